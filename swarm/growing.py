@@ -21,7 +21,7 @@ import rfc8785
 
 FIRST = "0.1"
 """The first release: its fields are always written."""
-THIS = "0.8"
+THIS = "0.9"
 """The release that this code becomes; the same as in pyproject.toml."""
 
 Fields = dict[str, dict[str, Any]]
