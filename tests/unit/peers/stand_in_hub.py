@@ -1,0 +1,88 @@
+"""A Hugging Face hub on loopback, with one model and the faults of the real one."""
+
+import hashlib
+import json
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import cast
+from urllib.parse import unquote, urlsplit
+
+import pytest
+from huggingface_hub import constants
+
+REPO, COMMIT = "maker/tiny-1.5", "c0ffee00" * 5
+
+
+class Hub(HTTPServer):
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.files: dict[str, bytes] = {}
+        self.fault = ""
+        """Empty, "gated", "busy" or "portal"; or for the weights "cut" or "damaged"."""
+        self.requests = 0
+        self.downloaded: list[str] = []
+
+
+class _Handler(BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        hub, path = cast(Hub, self.server), unquote(urlsplit(self.path).path)
+        hub.requests += 1
+        if hub.fault in ("busy", "portal"):
+            self._answer(503 if hub.fault == "busy" else 200, {}, b"<html>")
+        elif f"/{REPO}/" not in path:
+            self._answer(401, {"X-Error-Code": "RepoNotFound"})
+        elif not path.startswith("/api/"):
+            self._file(hub, path.removeprefix(f"/{REPO}/resolve/{COMMIT}/"))
+        elif path.partition("/revision/")[2] in ("main", "v1", "refs/pr/2", COMMIT):
+            files = [_described(name, data) for name, data in hub.files.items()]
+            self._answer(200, {}, json.dumps({"id": REPO, "sha": COMMIT, "siblings": files}).encode())
+        else:
+            self._answer(404, {"X-Error-Code": "RevisionNotFound"})
+
+    do_HEAD = do_GET
+
+    def _file(self, hub: Hub, name: str) -> None:
+        if hub.fault == "gated":
+            self._answer(401, {"X-Error-Code": "GatedRepo"})
+            return
+        data = hub.files[name]
+        headers = {"X-Repo-Commit": COMMIT, "ETag": hashlib.sha256(data).hexdigest()}
+        if self.command == "GET":
+            hub.downloaded.append(name)
+            if name.endswith(".safetensors"):
+                data = {"cut": data[:3], "damaged": data[::-1]}.get(hub.fault, data)
+        self._answer(200, headers, data)
+
+    def _answer(self, status: int, headers: dict[str, str], body: bytes = b"") -> None:
+        self.send_response_only(status)
+        for name, value in (headers | {"Content-Length": str(len(body))}).items():
+            self.send_header(name, value)
+        self.end_headers()
+        if self.command == "GET":
+            self.wfile.write(body)
+
+
+def _described(name: str, data: bytes) -> dict[str, object]:
+    lfs = {"size": len(data), "sha256": hashlib.sha256(data).hexdigest(), "pointerSize": 130}
+    return {"rfilename": name, "size": len(data)} | ({"lfs": lfs} if name.endswith(".safetensors") else {})
+
+
+@contextmanager
+def stand_in_hub(cache: Path) -> Iterator[Hub]:
+    """Points `huggingface_hub` in this process at a new hub and an empty cache."""
+    with Hub() as hub, pytest.MonkeyPatch.context() as patch:
+        address = f"http://127.0.0.1:{hub.server_port}"
+        patch.setattr(constants, "ENDPOINT", address)
+        patch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", address + "/{repo_id}/resolve/{revision}/{filename}")
+        patch.setattr(constants, "HF_HUB_CACHE", str(cache))
+        patch.setattr(constants, "HF_HUB_OFFLINE", False)
+        patch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
+        patch.setattr(constants, "HF_HUB_DISABLE_TELEMETRY", True)
+        threading.Thread(target=hub.serve_forever, args=(0.01,)).start()
+        try:
+            yield hub
+        finally:
+            hub.shutdown()
