@@ -4,6 +4,7 @@ A build never begins with an unverified base. A state folder proves its base by 
 weights alone proves nothing: it is accepted only inside a state folder that proves exactly the same base.
 """
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -11,14 +12,17 @@ import msgspec
 import numpy as np
 
 from peers.build.weights import refuse_pickles, weights_digest
-from peers.lineage.history import CHARTER_NAME, last_record, read_run, walk
-from peers.lineage.replay import replay
+from peers.lineage.history import CHARTER_NAME, Step, last_record, read_run, walk
+from peers.lineage.replay import restore
 from peers.lineage.weights import is_base, write_model
-from swarm.errors import ModelError, StateError, UsageError
+from swarm.charter.manifest import Dtype
+from swarm.errors import LineageError, ModelError, StateError, UsageError
 from swarm.state.chain import Mark
 from swarm.state.run import Run
 from swarm.state.shared_base import EXPORT
+from swarm.state.store import snapshot_rounds
 
+_TRIES = 20
 _LONGEST = ("max_position_embeddings", "n_positions")
 """Names of the context length in configs of `transformers`."""
 
@@ -32,7 +36,7 @@ class Verified:
     base_N: np.ndarray
     """Float32 [N]."""
     state: Path
-    """The state folder that proves it."""
+    """The state folder that proves it, or the folder with the charter and the files from a visit."""
 
 
 def verify_base(source: Path, round_number: int | None) -> Verified:
@@ -57,18 +61,42 @@ def verify_base(source: Path, round_number: int | None) -> Verified:
             "Give the state folder of a peer, which holds the charter and the signed records"
         )
     run = read_run(state, None)
-    last = last_record(state)
-    wanted = last if round_number is None else round_number
-    if wanted > last:
-        raise StateError(f"the records in {state} end at round {last}")
-    steps = list(walk(run, state, wanted))
+    steps, base_N = proven_base(run, state, round_number)
     mark = steps[-1].after if steps else Mark.genesis(run)
-    base_N = replay(run, state, steps).base_N
-    if base_N is None:
-        raise StateError(f"no checkpoint in {state} leads to round {wanted}: take a later one, or another peer's")
     if is_export and not is_base(source, base_N):
-        raise ModelError(f"the weights in {source} are not the Shared Base of round {wanted}: build on {state} instead")
+        raise ModelError(
+            f"the weights in {source} are not the Shared Base of round {mark.round}: build on {state} instead"
+        )
     return Verified(run, mark, base_N, state)
+
+
+def proven_base(run: Run, state: Path, round_number: int | None) -> tuple[list[Step], np.ndarray]:
+    """The verified rounds up to one (None: the last), and their base, float32 [N]. Raises as `verify_base`.
+
+    A running peer removes files meanwhile. So a failure counts only if the folder has not changed.
+    """
+    steps: list[Step] = []  # held between the tries, so that `walk` verifies each record once
+    for tries_left in reversed(range(_TRIES)):
+        last, checkpoints = last_record(state), snapshot_rounds(state)
+        wanted = last if round_number is None else round_number
+        if wanted > last:
+            raise StateError(f"the records in {state} end at round {last}")
+        try:
+            steps = list(walk(run, state, wanted))
+            base_N = restore(run, state, steps)
+            if base_N is None:
+                raise StateError(f"no checkpoint in {state} leads to round {wanted}: {_others(checkpoints)}")
+            return steps, base_N
+        except (LineageError, StateError):
+            if not tries_left or (last, checkpoints) == (last_record(state), snapshot_rounds(state)):
+                raise
+    raise AssertionError("the last try returns or raises")
+
+
+def _others(checkpoints: Sequence[int]) -> str:
+    if not checkpoints:
+        return "give the folder of a peer that has the model"
+    return f"take round {' or '.join(map(str, checkpoints[:3]))}, or another peer's folder"
 
 
 def write_base(verified: Verified, folder: Path) -> str:
@@ -79,15 +107,20 @@ def write_base(verified: Verified, folder: Path) -> str:
             folder lacks the charter's tokenizer.
         StateError, OSError: the folder cannot be written.
     """
+    if not verified.run.charter.model.config_json:
+        raise ModelError("the run's charter has no model config, so transformers cannot load its base")
+    write_loadable(verified, folder, "float32")
+    return weights_digest(folder)
+
+
+def write_loadable(verified: Verified, folder: Path, dtype: Dtype) -> None:
+    """As `write_model`, and with a tokenizer also where tokens are bytes."""
     from peers.build.tokens import write_tokenizer
 
     charter = verified.run.charter
-    if not charter.model.config_json:
-        raise ModelError("the run's charter has no model config, so transformers cannot load its base")
-    write_model(verified.run, verified.base_N, verified.state, folder)
-    if not charter.model.tokenizer_digest:
+    write_model(verified.run, verified.base_N, verified.state, folder, dtype)
+    if charter.model.config_json and not charter.model.tokenizer_digest:
         write_tokenizer(folder, longest_of(folder) or charter.training.sequence_length)
-    return weights_digest(folder)
 
 
 def longest_of(folder: Path) -> int | None:
@@ -97,4 +130,9 @@ def longest_of(folder: Path) -> int | None:
         config = msgspec.json.decode(path.read_bytes(), type=dict[str, object])
     except (OSError, msgspec.DecodeError) as error:
         raise ModelError(f"{path} cannot be read: {error}") from None
+    return longest_in(config)
+
+
+def longest_in(config: Mapping[str, object]) -> int | None:
+    """The context length by the fields of a config, in tokens; None if it has none."""
     return next((found for name in _LONGEST if isinstance(found := config.get(name), int)), None)

@@ -96,4 +96,6 @@ def put_base(verified: Verified, build: Path) -> Base:
         state=verified.mark.state_digest.hex(),
         checkpoint=str(verified.state.absolute()),
         weights=weights,
+        origin=verified.run.charter.model.origin,
+        licence=verified.run.charter.model.licence,
     )

@@ -5,6 +5,7 @@ The card leaves out the names of data sets that are not open, so that publishing
 
 from peers.build.limits import retention
 from peers.build.record import BuildRecord, Stage, trained
+from peers.export.card import origin_line, origin_matter
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import join_all, restrictions_of
@@ -27,6 +28,7 @@ def model_card(record: BuildRecord, name: str) -> str:
         "---",
         "library_name: transformers",
         "pipeline_tag: text-generation",
+        *origin_matter(record.base.origin),
         f"language: [{', '.join(languages)}]",
         "tags: [tapestry, sovereign-model]",
         "---",
@@ -40,6 +42,7 @@ def model_card(record: BuildRecord, name: str) -> str:
         "",
         f"- Shared Base of round {record.base.round} of run `{record.base.run_id}`, state `{record.base.state}`, "
         f"commit record `{record.base.record or 'the charter itself'}`; verified from the charter on.",
+        *([origin_line(record.base.origin, record.base.licence)] if record.base.origin else []),
         *(_stage_line(stage) for stage in stages),
         *_moved(record),
         f"- Made by tapestry-swarm {record.code}.",

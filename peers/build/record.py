@@ -50,6 +50,10 @@ class Base(_Part, frozen=True, kw_only=True):
     """The state folder that the base was taken from."""
     weights: str
     """`weights_digest` of BUILD/base."""
+    origin: str = ""
+    """The model that the run adopted, as its charter names it; empty if it names none."""
+    licence: str = ""
+    """The licence of that model."""
 
 
 class Settings(_Part, frozen=True, kw_only=True):

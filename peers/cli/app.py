@@ -17,7 +17,9 @@ from peers.cli import (
     data,
     demo,
     doctor,
+    evaluate,
     exit,
+    export,
     found,
     invite,
     join,
@@ -26,6 +28,7 @@ from peers.cli import (
     passport,
     pause,
     peer,
+    sample,
     watch,
 )
 from peers.cli.output import TapestryGroup
@@ -62,6 +65,9 @@ app.command("admit")(admit.admit)
 app.command("pause")(pause.pause)
 app.command("resume")(pause.resume)
 app.command("peer")(peer.peer)
+app.command("export")(export.export)
+app.command("sample")(sample.sample)
+app.command("eval")(evaluate.evaluate)
 app.command("demo")(demo.demo)
 app.command("doctor")(doctor.doctor)
 app.command("watch")(watch.watch)

@@ -20,7 +20,9 @@ State = Annotated[
 
 @app.command("sign")
 def sign(
-    build: Annotated[Path | None, typer.Argument(help="Folder of a Sovereign Build; or give --state.")] = None,
+    build: Annotated[
+        Path | None, typer.Argument(help="Folder of a Sovereign Build or an export; or give --state.")
+    ] = None,
     state: Annotated[
         Path | None,
         typer.Option(help="State folder of a peer: its Shared Base is signed, or BUILD with the records there."),
@@ -42,9 +44,10 @@ def sign(
     """
     from functools import partial
 
+    from peers.export.card import read_place
     from peers.lineage.builds import sign_build
     from peers.lineage.measured import held_out
-    from peers.lineage.sign import sign_state
+    from peers.lineage.sign import sign_export, sign_state
     from swarm.clock import unix_s
     from swarm.identity.key import Identity
 
@@ -53,15 +56,20 @@ def sign(
         arguments.existing_file(state, "--state")
     if build is not None:
         arguments.existing_file(build, "BUILD")
+    exported = None if build is None else read_place(build)
+    if exported is not None and state is None:
+        raise UsageError(f"give --state, the state folder whose records prove the export {build}")
     if data is not None:
         arguments.existing_file(data, "--data")
-        if build is not None:
+        if build is not None and exported is None:
             raise UsageError("--data is for the Shared Base: a build has been scored after every stage")
     key = Identity.load(arguments.key_of(state, identity))
-    if build is not None:
+    measure = None if data is None else partial(held_out, data=data, policy=policy)
+    if build is not None and exported is not None and state is not None:
+        signed = sign_export(build, exported, state, key, tier=shown_to, at=unix_s(), measure=measure)
+    elif build is not None:
         signed = sign_build(build, key, tier=shown_to, at=unix_s(), state=state)
     elif state is not None:
-        measure = None if data is None else partial(held_out, data=data, policy=policy)
         signed = sign_state(state, key, tier=shown_to, at=unix_s(), measure=measure)
     else:
         raise UsageError("give the folder of a build, or --state with a peer's state folder")
@@ -107,6 +115,8 @@ def verify(
         "run_id": lineage.base.run_id,
         "round": lineage.base.round,
         "state_digest": lineage.base.state,
+        "origin": lineage.base.origin,
+        "licence": lineage.base.licence,
         "signer": found.signer,
         "signer_is": found.signer_is,
         "coverage": msgspec.to_builtins(found.coverage),

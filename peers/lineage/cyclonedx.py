@@ -133,6 +133,8 @@ def _facts(lineage: Lineage, signer: PeerId) -> list[tuple[str, str]]:
         ("epoch", str(base.epoch)),
         ("code", lineage.code.digest),
     ]
+    if base.origin:
+        found += [("origin", base.origin), ("origin_licence", base.licence or words.NOT_KNOWN)]
     if lineage.privacy is not None:
         found += [("epsilon", f"{lineage.privacy.epsilon:.9g}"), ("delta", f"{lineage.privacy.delta:g}")]
     return found

@@ -94,7 +94,10 @@ def _general(statement: Statement, signer: PeerId) -> Answers:
         ("provider name and contact details", f"{NOT_KNOWN}; the statement is signed by peer {signer}"),
         ("authorised representative in the Union", NOT_KNOWN),
         ("versioned model name", f"{words.model_name(lineage)} ({words.fingerprint(statement)})"),
-        ("model dependencies", "; ".join(f"{parent.relation}: {parent.name}" for parent in lineage.parents)),
+        (
+            "model dependencies",
+            "; ".join([*(f"{parent.relation}: {parent.name}" for parent in lineage.parents), *words.adopted(lineage)]),
+        ),
         ("date of placing on the Union market", NOT_KNOWN),
         ("date of this statement", words.made_at(lineage).isoformat()),
         ("modality", "text"),

@@ -3,6 +3,7 @@
 import json
 from collections.abc import Iterator, Sequence
 
+from peers.lineage import words
 from peers.lineage.statement import DataSource, Lineage, Measure, Parent, Span, Stage, Statement
 from swarm.identity.peer_id import PeerId
 
@@ -13,7 +14,8 @@ _MODEL = "the model"
 def as_text(statement: Statement, signer: PeerId) -> str:
     """The graph as text: first the shared part, then the stages of a build, and the model last."""
     lineage = statement.predicate
-    lines = [_parent(parent) for parent in lineage.parents] if lineage.kind == "shared-base" else []
+    lines = words.adopted(lineage)
+    lines += [_parent(parent) for parent in lineage.parents] if lineage.kind == "shared-base" else []
     if lineage.rounds:
         lines.append(f"  | {lineage.base.round} rounds of run {lineage.base.run_name} ({lineage.base.run_id})")
         lines += [f"  |   {_span(span)}" for span in lineage.rounds]
@@ -43,6 +45,8 @@ def as_dot(statement: Statement) -> str:
 def _edges(lineage: Lineage) -> Iterator[str]:
     base = f"Shared Base of round {lineage.base.round}"
     stages = _stages(lineage)
+    for adopted in words.adopted(lineage):
+        yield f"{_quoted(adopted)} -> {_quoted(base)}"
     if lineage.kind == "shared-base":
         for parent in lineage.parents:
             yield f"{_quoted(parent.name)} -> {_quoted(base)} [label={_quoted(parent.relation)}]"

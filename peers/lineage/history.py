@@ -45,7 +45,11 @@ def read_run(state: Path, expected_run_id: str | None) -> Run:
         UsageError: there is no charter.
         LineageError: the signatures are not sufficient, or the charter is another run's.
     """
-    path = state / CHARTER_NAME
+    return run_in(state / CHARTER_NAME, expected_run_id)
+
+
+def run_in(path: Path, expected_run_id: str | None) -> Run:
+    """The run of a charter file. Raises as `read_run`."""
     signed = files.read(path)
     if expected_run_id is not None and run_id(signed.charter) != expected_run_id:
         raise LineageError(f"{path} is the charter of run {run_id(signed.charter)}, not of {expected_run_id}")
@@ -102,6 +106,8 @@ def base_at(run: Run, mark: Mark) -> Base:
         record=mark.digest.hex(),
         state=mark.state_digest.hex(),
         epoch=mark.rules.epoch,
+        origin=run.charter.model.origin,
+        licence=run.charter.model.licence,
     )
 
 

@@ -6,7 +6,7 @@ checkpoint with the record's digest. After missing means, the replay goes on at 
 """
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -43,6 +43,17 @@ def replay(run: Run, state: Path, steps: Iterable[Step], zero: Path | None = Non
     """
     first = None if zero is None else _state_zero(run, zero)
     return asyncio.run(_replay(run, state, steps, first))
+
+
+def restore(run: Run, state: Path, steps: Sequence[Step]) -> np.ndarray | None:
+    """The base after these rounds from the nearest checkpoint, float32 [N]; None if no file leads to it.
+
+    `steps` begin with round 1. Raises LineageError as `replay`.
+    """
+    store = DiskStore(state, read_only=True)
+    nearest = next((number for number in store.snapshots() if number <= len(steps)), 0)
+    head = _checkpoint(run, store, steps[nearest - 1].after if nearest else Mark.genesis(run))
+    return None if head is None else asyncio.run(_replay(run, state, steps[nearest:], head)).base_N
 
 
 def _state_zero(run: Run, path: Path) -> Head:

@@ -11,16 +11,18 @@ from pathlib import Path
 
 import numpy as np
 
+from peers.build.base import proven_base
 from peers.ecosystem.tokenizer import has_tokenizer
+from peers.export.card import Place
 from peers.lineage import dsse, statement
 from peers.lineage.code import code
-from peers.lineage.history import base_at, last_record, read_run, require_state, spans_of, walk
+from peers.lineage.history import Step, base_at, last_record, read_run, require_state, spans_of, walk
 from peers.lineage.measured import voted
 from peers.lineage.replay import replay
 from peers.lineage.sources import data_of, privacy_of
 from peers.lineage.statement import STATE_DIGEST, Lineage, Measure, Parent, Statement
 from peers.lineage.subjects import STATEMENT_NAME, subjects_of
-from peers.lineage.weights import is_base, write_model
+from peers.lineage.weights import has_buffers, is_base, write_model
 from swarm.errors import LineageError
 from swarm.identity.key import Identity
 from swarm.sovereignty.entry import Tier
@@ -65,17 +67,36 @@ def sign_state(
     """
     run = read_run(require_state(state), None)
     steps = list(walk(run, state, last_record(state)))
-    mark = steps[-1].after if steps else Mark.genesis(run)
     base_N = replay(run, state, steps).base_N
     if base_N is None:
         raise LineageError(
-            f"no checkpoint and no means in {state} lead to round {mark.round}, the last on record: "
+            f"no checkpoint and no means in {state} lead to round {len(steps)}, the last on record: "
             "start the peer once, and it fetches them"
         )
     folder = folder or state / EXPORT
-    if not _is_written(run, base_N, folder):
+    if not _is_written(run, base_N, state, folder):
         _write(run, base_N, state, folder)
     measured = () if measure is None else measure(run, base_N, folder)
+    return write_statement(folder, _lineage(run, state, steps, measured, tier, at), identity)
+
+
+def sign_export(
+    folder: Path, place: Place, state: Path, identity: Identity, *, tier: Tier, at: float, measure: Measuring | None
+) -> Signed:
+    """Signs a folder of `tapestry export`, in any dtype. `place` is from its card. Raises as `sign_state`."""
+    if not any(folder.glob("*.safetensors")):
+        raise LineageError(f"{folder} has no safetensors to compare with the base: sign an export in --format hf")
+    run = read_run(require_state(state), place.run_id)
+    steps, base_N = proven_base(run, state, place.round)
+    if not _is_written(run, base_N, state, folder):
+        raise LineageError(f"the model in {folder} is not the base of round {place.round}: export it again")
+    measured = () if measure is None else measure(run, base_N, folder)
+    return write_statement(folder, _lineage(run, state, steps, measured, tier, at), identity)
+
+
+def _lineage(run: Run, state: Path, steps: list[Step], measured: tuple[Measure, ...], tier: Tier, at: float) -> Lineage:
+    """The checked lineage of the base that these rounds lead to."""
+    mark = steps[-1].after if steps else Mark.genesis(run)
     lineage = Lineage(
         kind="shared-base",
         made_at=at,
@@ -90,7 +111,7 @@ def sign_state(
     )
     statement.check_rules(lineage)
     statement.check_private_data(lineage, run)
-    return write_statement(folder, lineage, identity)
+    return lineage
 
 
 def state_zero_of(run: Run) -> Parent:
@@ -114,9 +135,11 @@ def write_statement(folder: Path, lineage: Lineage, identity: Identity) -> Signe
     return Signed(file, made)
 
 
-def _is_written(run: Run, base_N: np.ndarray, folder: Path) -> bool:
-    """Whether a model folder holds this base, with the tokenizer if the charter names one."""
-    return folder.is_dir() and is_base(folder, base_N) and has_tokenizer(folder, run.charter.model.tokenizer_digest)
+def _is_written(run: Run, base_N: np.ndarray, state: Path, folder: Path) -> bool:
+    """Whether a model folder holds this base, with the run's tokenizer and buffers."""
+    if not (folder.is_dir() and is_base(folder, base_N)):
+        return False
+    return has_tokenizer(folder, run.charter.model.tokenizer_digest) and has_buffers(folder, run, state)
 
 
 def _write(run: Run, base_N: np.ndarray, state: Path, folder: Path) -> None:

@@ -60,6 +60,10 @@ class Base(_Part, frozen=True, kw_only=True):
     """Hex state digest."""
     epoch: int
     """Epoch of the charter in force at that round."""
+    origin: str = ""
+    """The model that the run adopted, as its charter names it; empty if it names none."""
+    licence: str = ""
+    """The licence of that model."""
 
 
 class Counted(_Part, frozen=True, kw_only=True):

@@ -8,6 +8,7 @@
     votes          with --state: members' votes on the base, as in the record
     parents        with --state: every Shared Base that is named is in the chain, or is called withdrawn
     weights        with --state: the model's weights, or those of a build's base, equal the stated base bit for bit
+                   (a 16-bit export: the base after the same cast)
 
 The first fault raises a LineageError with its cause. The verdict's coverage tells which checks were possible.
 """
@@ -18,14 +19,14 @@ from pathlib import Path
 from peers.build.mark import is_sovereign
 from peers.build.record import BASE_FOLDER, MODEL_FOLDER
 from peers.build.weights import require_digest
-from peers.lineage import statement
+from peers.lineage import statement, words
 from peers.lineage.dsse import read_envelope
 from peers.lineage.history import Step, base_at, check_parents, last_record, read_run, require_state, spans_of, walk
 from peers.lineage.measured import check_voted
 from peers.lineage.replay import Replayed, replay
 from peers.lineage.statement import Lineage, Statement
 from peers.lineage.subjects import STATEMENT_NAME, check_folder
-from peers.lineage.weights import is_base
+from peers.lineage.weights import has_buffers, is_base
 from swarm.errors import LineageError, ModelError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.state.chain import Mark
@@ -76,6 +77,7 @@ class Verdict:
         return (
             f"verified: {what} of round {lineage.base.round}, run {lineage.base.run_id}\n"
             f"signed by {self.signer} ({self.signer_is})\n{self.coverage.text}; {weights}"
+            + "".join(f"\n{each}" for each in words.adopted(lineage))
             + "".join(f"\nby the signer's word alone: {parent.name}" for parent in gone)
         )
 
@@ -139,6 +141,8 @@ def verify(path: Path, state: Path | None, expected_run_id: str | None, zero: Pa
     steps, replayed = walk_base(run, state, lineage, zero)
     statement.check_private_data(lineage, run)
     weights = _weights(lineage, folder, replayed)
+    if folder is not None and lineage.kind == "shared-base" and weights and not has_buffers(folder, run, state):
+        raise LineageError(f"the buffers in {folder} are not those that the run adopted")
     coverage = Coverage(files, len(steps), lineage.base.round, replayed.rounds, weights)
     return Verdict(found, signer, role_of(signer, run, steps), coverage)
 

@@ -4,6 +4,7 @@ from datetime import UTC, datetime
 
 from peers.lineage.statement import DataSource, Lineage, Statement
 from swarm.errors import UsageError
+from swarm.printable import printable
 
 NOT_KNOWN = "not known"
 
@@ -17,6 +18,12 @@ def model_name(lineage: Lineage) -> str:
 
 def model_version(lineage: Lineage) -> str:
     return f"round {lineage.base.round}"
+
+
+def adopted(lineage: Lineage) -> list[str]:
+    """A phrase for the model that the run adopted, with its licence; none if the statement names no such model."""
+    base = lineage.base
+    return [printable(f"adopted model {base.origin}, licence {base.licence or NOT_KNOWN}")] if base.origin else []
 
 
 def made_at(lineage: Lineage) -> datetime:
@@ -42,6 +49,7 @@ def training(lineage: Lineage) -> str:
         f"{lineage.base.run_id}, {rejected} of them rejected; updates were averaged peer to peer, data stayed with "
         "the members."
     )
+    text += "".join(f" The run began with the {each}." for each in adopted(lineage))
     for stage in lineage.stages:
         text += f" Then {stage.name} ({stage.method}) by one member alone, on data of its own."
     if lineage.privacy is not None:

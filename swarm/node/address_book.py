@@ -84,7 +84,7 @@ class AddressBook:
     def ways(self) -> dict[PeerId, Sequence[Multiaddr]]:
         """Addresses of each remembered peer, the one heard of last first."""
         newest_first = sorted((entry for entry, _ in self._entries.values()), key=lambda entry: -entry.at)
-        ways = {entry.peer: _dialable(entry) for entry in newest_first}
+        ways = {entry.peer: addresses_of(entry) for entry in newest_first}
         return {peer: addresses for peer, addresses in ways.items() if addresses}
 
     async def save(self) -> None:
@@ -120,7 +120,7 @@ def _read(path: Path, say: Callable[[str], None]) -> _Page:
         return _Page()
 
 
-def _dialable(entry: wire.Announcement) -> Sequence[Multiaddr]:
+def addresses_of(entry: wire.Announcement) -> Sequence[Multiaddr]:
     """The addresses in an announcement that parse and name its author."""
     parsed: list[Multiaddr] = []
     for text in entry.addresses:

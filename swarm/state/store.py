@@ -7,7 +7,7 @@
     STATE/results/000007-ab12   encoded results of a value of round 7, in grid order. The last `kept_rounds` stay,
                                 and all since the newest snapshot; with `tapestry peer --archive` all stay
     STATE/snapshots/000007      base and outer-optimiser state after round 7 (safetensors); the last two, or as many as
-                                `tapestry peer --checkpoints` says
+                                `tapestry peer --checkpoints` says. State 0 stays too if `is_zero_kept`
     STATE/residual              the rest of this peer's updates that no round has taken (swarm.state.checkpoints)
     STATE/spent                 the last round in which this peer revealed a self-mask (swarm.reduce.secure)
 
@@ -24,6 +24,7 @@ from typing import Protocol
 import numpy as np
 
 from swarm.charter.epochs import MAX_DOCUMENT_BYTES
+from swarm.charter.manifest import Model
 from swarm.errors import StateError
 from swarm.state.disk import read_file, remove_half_written, told, write_file
 from swarm.state.run import KEPT_ROUNDS
@@ -38,6 +39,11 @@ _ASIDE = ".damaged"
 _OWNER_ONLY = 0o600
 
 
+def is_zero_kept(model: Model) -> bool:
+    """Whether peers keep state 0 for `tapestry eval`: it came from a folder, so no seed and no hub gives it again."""
+    return bool(model.origin) and "/" not in model.origin
+
+
 class Store(Protocol):
     """Durable storage of one peer in one run. `save_*` return once a crash can no longer lose the data."""
 
@@ -45,6 +51,8 @@ class Store(Protocol):
     """Whether `save_residual` is worth the work of encoding one."""
     kept_rounds: int
     """Rounds back for which results are kept."""
+    keeps_zero: bool
+    """Whether the snapshot of state 0 stays beside the newest ones."""
 
     def load_acceptor(self) -> bytes | None: ...
     async def save_acceptor(self, data: bytes) -> None: ...
@@ -96,6 +104,7 @@ class DiskStore:
     """A store in a folder. Every error of the disk is a StateError that names the file."""
 
     keeps_residual = True
+    keeps_zero = False
 
     def __init__(
         self,
@@ -185,7 +194,7 @@ class DiskStore:
     def _remove_old_snapshots(self) -> None:
         with told(self.folder / "snapshots"):
             for old in self.snapshots()[self._kept_snapshots :]:
-                if old == 0 and self._archive:
+                if old == 0 and (self._archive or self.keeps_zero):
                     continue
                 (self.folder / "snapshots" / _name(old)).unlink(missing_ok=True)
 
@@ -257,6 +266,7 @@ class MemoryStore:
     """A store that survives the death of a simulated peer, because the test keeps it."""
 
     keeps_residual = True
+    keeps_zero = False
 
     def __init__(self) -> None:
         self.kept_rounds = KEPT_ROUNDS
@@ -306,7 +316,8 @@ class MemoryStore:
     async def save_snapshot(self, round_number: int, vectors: Sequence[np.ndarray]) -> None:
         self._snapshots[round_number] = tuple(vector.copy() for vector in vectors)
         for old in self.snapshots()[KEPT_SNAPSHOTS:]:
-            del self._snapshots[old]
+            if old or not self.keeps_zero:
+                del self._snapshots[old]
 
     def snapshots(self) -> Sequence[int]:
         return sorted(self._snapshots, reverse=True)

@@ -60,11 +60,15 @@ def make_state(state: Path, rounds: int = ROUNDS, checkpoint: Path | None = None
         names = {"config_json": adopted.config_json, "tokenizer_digest": adopted.tokenizer_digest}
         keep_tokenizer(state, checkpoint, adopted.tokenizer_digest)
     model = Model(parameters=zero.parameters, schema_digest=zero.schema_digest, state_digest=zero.state_digest, **names)
-    charter = msgspec.structs.replace(charter, model=model)
+    play(state, msgspec.structs.replace(charter, model=model), zero.base, rounds)
+
+
+def play(state: Path, charter: Charter, zero_N: np.ndarray, rounds: int) -> None:
+    """Plays a swarm of three from a state 0, and writes peer 0's files into a folder."""
     files.write(state / "charter.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
 
     async def main() -> None:
-        sim = _Seeded(charter, zero.base)
+        sim = _Seeded(charter, zero_N)
         await asyncio.gather(*(sim.start(number) for number in range(3)))
         await sim.until_round(rounds)
         save_disk(sim, state, rounds)

@@ -1,0 +1,118 @@
+"""Writes the model card of an export, and reads run and round back from it.
+
+Names and licences in a charter are strangers' text. They appear only as quoted values and in code spans.
+"""
+
+import json
+import re
+from pathlib import Path
+
+import msgspec
+
+from peers.models.files import CARD_NAME
+from peers.models.hub import is_commit
+from swarm.charter.manifest import Model
+from swarm.printable import printable
+from swarm.state.chain import Mark
+from swarm.state.run import Run
+
+CHARTER_COPY = "tapestry-charter.toml"
+"""The signed charter in an export. Under its usual name, it would make the export a state folder."""
+_REPOSITORY = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
+_HUB_LICENCE = re.compile(r"[a-z0-9][a-z0-9.+_-]*")
+
+
+class Place(msgspec.Struct, frozen=True):
+    """The point of a run that a card names. It is a claim until records prove it."""
+
+    run_id: str
+    round: int
+    state_digest: str
+
+
+def hub_repository(origin: str) -> str:
+    """The `owner/name` of an origin on the Hugging Face hub; empty for any other origin."""
+    repository, _, commit = origin.partition("@")
+    return repository if _REPOSITORY.fullmatch(repository) and is_commit(commit) else ""
+
+
+def as_code(text: str) -> str:
+    """Strangers' text as a Markdown code span that it cannot end."""
+    return "`" + printable(text).translate(str.maketrans("`<>", "'()")) + "`"
+
+
+def origin_matter(origin: str) -> list[str]:
+    """The line of front matter that names an adopted model; none unless the hub knows the model."""
+    repository = hub_repository(origin)
+    return [f"base_model: {json.dumps(repository)}"] if repository else []
+
+
+def origin_line(origin: str, licence: str) -> str:
+    """The list item that names an adopted model and its licence."""
+    terms = f"whose licence is {as_code(licence)}" if licence else "which names no licence"
+    return f"- The run continues the model {as_code(origin)}, {terms}."
+
+
+def model_card(run: Run, mark: Mark, dtype: str) -> str:
+    """Markdown with the front matter that the hub reads."""
+    charter = run.under(mark.rules).charter
+    model, corpora = charter.model, charter.data.corpora
+    licence = model.licence.lower() if _HUB_LICENCE.fullmatch(model.licence.lower()) else "other"
+    lines = [
+        "---",
+        *(["library_name: transformers", "pipeline_tag: text-generation"] if model.config_json else []),
+        *origin_matter(model.origin),
+        *([f"license: {json.dumps(licence)}"] if model.licence else []),
+        "tags:",
+        "- tapestry",
+        "tapestry:",
+        f'  run_id: "{run.id}"',
+        f"  round: {mark.round}",
+        f'  state_digest: "{mark.state_digest.hex()}"',
+        "---",
+        "",
+        f"# {as_code(charter.run.name)}, round {mark.round}",
+        "",
+        f"The Shared Base of a peer-to-peer training run with Tapestry: {model.parameters:,} parameters in {dtype}.",
+        "",
+        "## Where it comes from",
+        "",
+        _beginning(model),
+        f"- Run `{run.id}`, round {mark.round}, commit record `{mark.digest.hex() or 'the charter itself'}`.",
+        f"- State digest `{mark.state_digest.hex()}`. The float32 weights were verified from the charter on.",
+        "",
+        "## Data",
+        "",
+        *(
+            f"- Corpus {as_code(each.name)}: {each.tokens:,} tokens under "
+            f"{', '.join(map(as_code, each.licences)) or 'no stated licence'}, digest {as_code(each.digest)}."
+            for each in corpora
+        ),
+        f"- Peers {'may also train' if corpora else 'train'} on text of their own, which this card cannot name.",
+        "",
+        "## Limits",
+        "",
+        "Nothing was tested of quality, truth, safety or bias. Names and licences are the word of the run's founders.",
+        "",
+    ]
+    return "\n".join(lines)
+
+
+def read_place(folder: Path) -> Place | None:
+    """Run and round by a folder's card; None if the folder has no card of an export."""
+    from huggingface_hub.repocard import metadata_load
+    from yaml import YAMLError
+
+    try:
+        place = msgspec.convert((metadata_load(folder / CARD_NAME) or {}).get("tapestry"), Place)
+    except (OSError, ValueError, YAMLError, RecursionError, msgspec.ValidationError):
+        return None
+    return place if place.round >= 0 else None
+
+
+def _beginning(model: Model) -> str:
+    if model.origin:
+        return origin_line(model.origin, model.licence)
+    if model.checkpoint_digest:
+        return f"- The run continues a checkpoint with the digest {as_code(model.checkpoint_digest)}."
+    return f"- The run began with {'random weights' if model.config_json else 'weights that its members brought'}."

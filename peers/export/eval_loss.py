@@ -1,0 +1,104 @@
+"""Cuts text into windows, and measures a model's loss on them as `model(ids, labels=ids)` of transformers does.
+
+No window spans two documents. Each begins with BOS if the tokenizer adds one, and its first token is not scored. The
+router's term of a mixture of experts is no part of this loss.
+
+Shapes: L tokens of a window, V tokens of the vocabulary.
+"""
+
+import math
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch.nn import functional
+
+from peers.ecosystem.tokens import Words
+from peers.export.eval_text import TextFile
+from swarm.errors import DataError, ModelError
+
+_CHARACTERS_PER_TOKEN = 64
+"""More than real text has on average. Bounds the part of a huge document that is tokenized."""
+
+
+@dataclass
+class HeldOut:
+    """The windows that every model is scored on."""
+
+    windows: list[list[int]]
+    tokens: int = 0
+    """Tokens that are scored."""
+    bytes: int = 0
+    """UTF-8 bytes of those tokens."""
+    files: int = 0
+    is_cut: bool = False
+    """Whether the limit of tokens has left text out."""
+
+
+@dataclass(frozen=True)
+class Score:
+    loss: float
+    """Nats a token."""
+    bits_per_byte: float
+
+
+def held_out(files: Sequence[TextFile], words: Words | None, context: int, most_tokens: int) -> HeldOut:
+    """The beginnings of the files, in equal shares of `most_tokens`. Without `words`, tokens are bytes.
+
+    Raises:
+        DataError: a file cannot be read, or there is no token to score.
+    """
+    found = HeldOut([])
+    if len(files) * context <= most_tokens:  # small files go first, and leave the rest of their share to large ones
+        files = sorted(files, key=lambda file: file.path.stat().st_size)
+    for number, file in enumerate(files):
+        before = found.tokens
+        until = min(most_tokens, before + max(context - 1, (most_tokens - before) // (len(files) - number)))
+        texts = file.documents(_CHARACTERS_PER_TOKEN * (until - before + context))
+        for ids, ends in (window for text in texts for window in _windows(text, words, context)):
+            scored = min(len(ids) - 1, until - found.tokens)
+            if scored:
+                found.windows.append(ids[: scored + 1])
+                found.tokens += scored
+                found.bytes += ends[scored] - ends[0]
+            if scored < len(ids) - 1:
+                found.is_cut = True
+                break
+        found.files += found.tokens > before
+        if found.is_cut and found.tokens == most_tokens:
+            break
+    if not found.bytes:
+        raise DataError("the text is too short to score: give --text files with some sentences")
+    return found
+
+
+def score(model: torch.nn.Module, text: HeldOut, tell: Callable[[int], None]) -> Score:
+    """The mean over all scored tokens. `tell` gets the number of tokens done. Raises ModelError."""
+    nats, done = 0.0, 0
+    with torch.no_grad():
+        for ids in text.windows:
+            tell(done)
+            ids_L = torch.tensor(ids)
+            logits_LV = model(input_ids=ids_L[None], use_cache=False).logits[0]
+            nats += float(functional.cross_entropy(logits_LV[:-1].float(), ids_L[1:], reduction="sum"))
+            done += len(ids) - 1
+    if not math.isfinite(nats):
+        raise ModelError("the model's loss is not a finite number: its weights are broken, so take an earlier round")
+    return Score(nats / text.tokens, nats / math.log(2) / text.bytes)
+
+
+def _windows(text: str, words: Words | None, context: int) -> Iterator[tuple[list[int], list[int]]]:
+    """The tokens of each window of a document, and the byte at which each token ends."""
+    if words is None:
+        ids = list(text.encode())
+        ends = list(range(len(ids) + 1))
+    else:
+        encoded = words.tokenizer.encode(text, add_special_tokens=False)
+        ids, ends, at = encoded.ids, [0], 0
+        for _, end in encoded.offsets:
+            ends.append(ends[-1] + len(text[at:end].encode()))
+            at = max(at, end)
+    bos = [] if words is None or words.bos is None else [words.bos]
+    step = context - len(bos)
+    for start in range(0, len(ids), step):
+        yield [*bos, *ids[start : start + step]], ends[start + 1 - len(bos) : start + step + 1]

@@ -1,0 +1,83 @@
+"""Finds the weights that a run began with. Wherever they come from, they count only with the charter's digest."""
+
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import numpy as np
+
+from peers.export.card import hub_repository
+from peers.export.source import Fetcher, read_source
+from peers.model import build
+from peers.models import hub
+from peers.models.weights import flat, load_model
+from swarm.errors import ModelError, TapestryError
+from swarm.identity.peer_id import PeerId
+from swarm.net.invite import Invite
+from swarm.node.address_book import AddressBook
+from swarm.node.paths import CHARTER_NAME
+from swarm.node.way_in import in_turn
+from swarm.state.resume import read_state_zero, state_zero
+from swarm.state.run import Run
+from swarm.state.store import snapshot_rounds
+
+_STATE0_NAME = f"{Path(CHARTER_NAME).stem}.state0.safetensors"
+"""In the folder that `tapestry found` makes."""
+REMEDY = f"give --round0 with the run's invite, the adopted model, or the founder's {_STATE0_NAME}"
+
+
+def find_round_zero(run: Run, source: Path | Invite | None, fetcher: Fetcher) -> np.ndarray | str:
+    """The base of round 0, float32 [N], or a sentence that says why it cannot be had."""
+    causes: list[str] = []
+    for place, get in _places(run, source, fetcher):
+        fetcher.say(f"taking round 0 from {place}")
+        try:
+            return _verified(run, get(), place)
+        except TapestryError as error:
+            causes.append(str(error))
+    cause = "; ".join(causes) or "the run began with a model that is neither kept here nor on the hub"
+    return f"round 0 is not scored ({cause}): {REMEDY}"
+
+
+def given_round_zero(run: Run, text: str, fetcher: Fetcher) -> np.ndarray:
+    """The base of round 0 from the place that the user names, float32 [N]. Raises TapestryError."""
+    file = next(filter(os.path.isfile, (Path(text), Path(text, _STATE0_NAME))), None)
+    source = read_source(text)
+    if file is not None:
+        base_N = read_state_zero(file)
+    elif source is not None:
+        base_N = fetcher.base(source, 0).base_N
+    else:
+        base_N = flat(load_model(hub.resolve(text).folder))
+    return _verified(run, base_N, f"--round0 {text}")
+
+
+def _places(run: Run, source: Path | Invite | None, fetcher: Fetcher) -> Iterator[tuple[str, Callable[[], np.ndarray]]]:
+    """Ways to round 0 with their names, those without a download first."""
+    model = run.charter.model
+    if isinstance(source, Path) and 0 in snapshot_rounds(source):
+        yield "the state folder", lambda: fetcher.base(source, 0).base_N
+    if not (model.origin or model.checkpoint_digest):
+        yield "the usual seed", lambda: flat(build(model.config_json))
+    is_on_hub = bool(hub_repository(model.origin))
+    cached = hub.cached(model.origin) if is_on_hub else None
+    if cached is not None:
+        yield model.origin, lambda: flat(load_model(cached))
+    if isinstance(source, Invite):
+        yield "the run's nodes", lambda: fetcher.base(source, 0).base_N
+    if is_on_hub and cached is None:
+        yield model.origin, lambda: flat(load_model(hub.resolve(model.origin).folder))
+    if isinstance(source, Path) and (met := _peers_met(run, source)).addresses:
+        yield "the run's peers", lambda: fetcher.as_stranger(met, 0).base_N
+
+
+def _peers_met(run: Run, state: Path) -> Invite:
+    book = AddressBook(state / "addresses", PeerId(""), lambda text: None)
+    book.open(run)
+    return Invite(run.id, tuple(str(each) for addresses in in_turn(book.ways(), 0).values() for each in addresses))
+
+
+def _verified(run: Run, base_N: np.ndarray | None, place: str) -> np.ndarray:
+    if base_N is None or state_zero(run, base_N) is None:
+        raise ModelError(f"{place} gives other weights than those that the run began with")
+    return base_N

@@ -1,0 +1,96 @@
+"""Writes a verified Shared Base as a folder for transformers or llama.cpp, whole or not at all."""
+
+import errno
+import os
+import re
+import shutil
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from peers.build.base import Verified, write_loadable
+from peers.export.card import CHARTER_COPY, model_card
+from peers.figures import in_bytes
+from peers.models.files import CARD_NAME, put_licences
+from swarm.charter.manifest import Dtype
+from swarm.errors import ModelError, StateError
+from swarm.node.paths import CHARTER_NAME
+from swarm.state.disk import sync_folder
+from swarm.state.run import Run
+
+_NO_ROOM = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)))
+_NAME_CHARACTERS = 64
+
+
+@dataclass(frozen=True, kw_only=True)
+class Export:
+    """The folder that the user asks for."""
+
+    out: Path
+    form: str
+    """`hf` or `gguf`."""
+    dtype: str
+    """`original` or `float32`."""
+
+    def dtype_of(self, run: Run) -> Dtype:
+        return run.charter.model.dtype if self.dtype == "original" else "float32"
+
+    def check(self, run: Run) -> None:
+        """Raises ModelError if the run's model has no such form, and StateError if its weights cannot fit the disk."""
+        model = run.charter.model
+        needed_bytes = model.parameters * (4 if self.dtype_of(run) == "float32" else 2)
+        if self.form == "gguf":
+            from peers.export.gguf_file import require_convertible
+
+            if not model.config_json:
+                raise ModelError("this run's members bring the model themselves, so it has no GGUF: leave --format out")
+            require_convertible(model.config_json)
+            needed_bytes *= 2  # the GGUF is made from a folder for transformers
+        disk = shutil.disk_usage(self.out.parent)
+        if disk.total and disk.free < needed_bytes:  # some network file systems report no size
+            raise self._no_room(f"it needs {in_bytes(needed_bytes)} of disk space, and {in_bytes(disk.free)} are free")
+
+    def write(self, verified: Verified, scratch: Path, say: Callable[[str], None]) -> None:
+        """Makes the folder in `scratch`, which is on the same disk, and then gives it its name."""
+        run, folder = verified.run, scratch / "hf"
+        say(f"writing the model of round {verified.mark.round}")
+        write_loadable(verified, folder, self.dtype_of(run))
+        (folder / CARD_NAME).write_text(model_card(run, verified.mark, self.dtype_of(run)), encoding="utf-8")
+        shutil.copyfile(verified.state / CHARTER_NAME, folder / CHARTER_COPY)
+        if self.form == "gguf":
+            say("converting the model to GGUF")
+            folder = _as_gguf(verified, folder, scratch / "gguf")
+        for path in folder.glob("*.safetensors"):
+            shutil.copymode(folder / CARD_NAME, path)  # safetensors writes for the owner alone, whatever the umask
+        sync_folder(folder)
+        folder.rename(self.out)
+
+    @contextmanager
+    def disk_errors(self) -> Generator[None]:
+        """Turns a disk that refuses into a StateError with the remedy."""
+        try:
+            yield
+        except Exception as error:
+            # safetensors has its own error type and tokenizers raises a bare Exception: only the text tells the cause
+            cause = next((text for text in _NO_ROOM if text in str(error)), None)
+            if cause is not None:
+                raise self._no_room(cause.lower()) from None
+            if isinstance(error, OSError) and Path(error.filename or "").name == f".{self.out.name}.new":
+                raise StateError(f"cannot write {self.out} ({error.strerror}): give another --out") from None
+            raise
+
+    def _no_room(self, cause: str) -> StateError:
+        return StateError(f"cannot write {self.out} ({cause}): make room, or give an --out on another disk")
+
+
+def _as_gguf(verified: Verified, model: Path, folder: Path) -> Path:
+    from peers.export.gguf_file import write_gguf
+
+    name = verified.run.charter.run.name
+    plain = re.sub(r"[^A-Za-z0-9]+", "-", name)[:_NAME_CHARACTERS].strip("-") or "model"
+    folder.mkdir()
+    write_gguf(model, folder / f"{plain}-round-{verified.mark.round}.gguf", name=name)
+    shutil.copyfile(model / CARD_NAME, folder / CARD_NAME)
+    put_licences(model, folder)
+    return folder

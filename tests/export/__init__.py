@@ -1,0 +1,1 @@
+"""`tapestry export`, `sample` and `eval` without a network."""
