@@ -31,7 +31,7 @@ _BESIDE_WEIGHTS = re.compile(
     r"|(tokenizer|spiece)\.model|(merges|vocab)\.txt"
     r"|(chat_template|additional_chat_templates/[\w.-]+)\.jinja"
     r"|README\.md"
-    r"|(?i:([\w-]+[_-])?(licen[cs]e|notice|copying|us(ag)?e[_-]policy)([\w-]|\.\d)*(\.(txt|md|rst))?)"
+    r"|(?i:([\w-]+[_-])?(licen[cs]e|notice|copying|us(ag)?e[_-]policy)([\w-]|\.\d)*(\.(txt|md|rst|pdf))?)"
 )
 _HTTP_ERROR: type[Exception] = errors.HTTPError  # pyright: ignore[reportPrivateImportUsage]
 """Root of the errors of the hub's HTTP client, whose package differs between its versions."""

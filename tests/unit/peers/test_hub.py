@@ -21,7 +21,7 @@ ORIGIN = f"{REPO}@{COMMIT}"
 SMALL = (
     *("config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja"),
     *("additional_chat_templates/tools.jinja", "preprocessor_config.json", "README.md"),
-    *("LICENSE", "LICENSE-2.0.txt", "Notice.txt", "USE_POLICY.md"),
+    *("LICENSE", "LICENSE-2.0.txt", "Notice.pdf", "USE_POLICY.md"),
 )
 UNWANTED = ("pytorch_model.bin", "consolidated.safetensors", "onnx/config.json", "model.onnx", "license.py")
 
