@@ -23,7 +23,10 @@ def pack_corpus(
     out: Annotated[Path, typer.Option(metavar="DIR", help="Where to write the corpus; must not exist yet.")],
     tokenizer: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="Folder with a tokenizer; without it a new one is trained on the text."),
+        typer.Option(
+            metavar="MODEL",
+            help="Folder or Hugging Face id with a tokenizer; without it a new one is trained on the text.",
+        ),
     ] = None,
     vocabulary: Annotated[
         int | None,
@@ -31,6 +34,15 @@ def pack_corpus(
     ] = None,
     policy: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Policy file that labels the data, instead of the folder's.")
+    ] = None,
+    licence: Annotated[
+        str | None,
+        typer.Option(
+            "--licence",
+            "--license",
+            metavar="ID",
+            help="Label a folder without a policy as open text under this licence, such as CC0-1.0.",
+        ),
     ] = None,
     name: Annotated[
         str | None, typer.Option(metavar="TEXT", help="Name of the corpus; its folder's if left out.")
@@ -40,24 +52,28 @@ def pack_corpus(
     """Turn a data folder's text into token shards, which trainers read at full speed.
 
     Takes what `tapestry data show` lists as trained on. Every shard keeps the label of its text.
+
+    If the folder has no policy, a few questions in the terminal make one.
     """
     from rich.console import Console
 
-    from peers.cli.before_peer import require_policy
-    from peers.data.choice import choose
+    from peers.cli.corpus_labels import choose_labelled
     from peers.data.progress import shown_progress
+    from peers.models.hub import resolve
     from peers.shards.pack import pack
+    from peers.shards.vocabulary import require_size
 
     arguments.new_file(out)
-    require_policy(folder, policy)
-    choice = choose(folder, policy)
+    require_size(vocabulary, tokenizer)  # options fail before any question is asked
+    given = None if tokenizer is None else resolve(tokenizer, weights=False).folder
+    choice = choose_labelled(folder, policy, licence)
     console = Console(stderr=True)
     with shown_progress(console, "packing", choice.size_bytes) as progress:
         corpus = pack(
             choice,
             out,
             name=name or folder.absolute().name,
-            tokenizer=tokenizer,
+            tokenizer=given,
             vocabulary=vocabulary,
             say=lambda text: console.print(text, markup=False, highlight=False),
             progress=progress,

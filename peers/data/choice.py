@@ -67,7 +67,11 @@ def choose(folder: Path, policy: Path | None, *, shows_all: bool = False) -> Cho
     """
     if not folder.exists():
         raise UsageError(f"data folder {folder} does not exist")
-    rules = read_policy(find_policy(folder, policy))
+    return choose_by(folder, read_policy(find_policy(folder, policy)), shows_all=shows_all)
+
+
+def choose_by(folder: Path, rules: Policy, *, shows_all: bool = False) -> Choice:
+    """`choose` under a policy that need not be in a file."""
     found = survey(folder, rules)
     if shows_all:
         _require_nothing_hidden(found.left_out)

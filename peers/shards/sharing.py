@@ -87,42 +87,39 @@ def require_open(folder: Path, corpus: Corpus, accepted: Sequence[str]) -> None:
     """Refuses text that is not open to everybody, by the manifest or by the policy beside it.
 
     Raises:
-        PolicyError: names the data set and the reason.
+        PolicyError: names every obstacle with its data set, and has the code of the first.
         UnlabelledDataError: the corpus has no policy.
     """
     rules = read_policy(find_policy(folder, None))
+    found: dict[str, Reason] = {}  # by sentence, since manifest and policy mostly say the same
     for source in (*corpus.sources, *rules.datasets):
         if source.label is not Label.OPEN:
-            raise PolicyError(
-                f"{folder}: {source.name} is labelled {source.label}, and only open text may be shared with a run",
-                Reason.NEEDS_OPEN_DATA,
-            )
-        if source.licence.strip().casefold() in _NO_LICENCE:
-            raise PolicyError(
-                f"{folder}: {source.name} has no licence that lets it be passed on: find out its licence, write it in "
-                f"{POLICY_NAME} of the text, and pack that again",
-                Reason.LICENCE_NOT_ACCEPTED,
-            )
-        if unaccepted([source.licence], accepted):
-            raise PolicyError(
-                f"{folder}: {source.name} is under {source.licence}, and the charter accepts {', '.join(accepted)}",
-                Reason.LICENCE_NOT_ACCEPTED,
-            )
+            said = f"{source.name} is labelled {source.label}, and only open text may be shared with a run"
+            found[said] = Reason.NEEDS_OPEN_DATA
+        if not is_licence(source.licence):
+            found[f"{source.name} has no licence that lets it be passed on"] = Reason.LICENCE_NOT_ACCEPTED
+        elif unaccepted([source.licence], accepted):
+            said = f"{source.name} is under {source.licence}, and the charter accepts {', '.join(accepted)}"
+            found[said] = Reason.LICENCE_NOT_ACCEPTED
+    in_vain = "which nobody can demand of text that everybody has"
     for dataset in rules.datasets:
         if Use.SHARED_BASE not in dataset.uses:
-            raise PolicyError(f"{folder}: {dataset.name} is not for {Use.SHARED_BASE}", Reason.PURPOSE_MISMATCH)
+            found[f"{dataset.name} is not for {Use.SHARED_BASE}"] = Reason.PURPOSE_MISMATCH
         if dataset.privacy is not Privacy.LICENCE:
-            raise PolicyError(
-                f'{folder}: {dataset.name} has privacy = "{dataset.privacy}", which nobody can demand of text that '
-                "everybody has",
-                Reason.PRIVACY_MISSING,
-            )
+            found[f'{dataset.name} has privacy = "{dataset.privacy}", {in_vain}'] = Reason.PRIVACY_MISSING
     if rules.isolation != NONE:
+        found[f'{POLICY_NAME} demands isolation = "{rules.isolation}", {in_vain}'] = Reason.ISOLATION_TOO_LOW
+    if found:
         raise PolicyError(
-            f'{folder}: {POLICY_NAME} demands isolation = "{rules.isolation}", which nobody can demand of text that '
-            "everybody has",
-            Reason.ISOLATION_TOO_LOW,
+            f"{folder}: {'; '.join(found)}: if the text may be shared, correct the {POLICY_NAME} of the text, remove "
+            f"{folder}, and pack the text again",
+            next(iter(found.values())),
         )
+
+
+def is_licence(text: str) -> bool:
+    """Whether the text names a licence, and does not just say that none is known."""
+    return text.strip().casefold() not in _NO_LICENCE
 
 
 def contents_kept(

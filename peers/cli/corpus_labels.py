@@ -1,0 +1,169 @@
+"""Labels a folder without a policy for `tapestry corpus pack`: by `--licence`, or by questions in a terminal.
+
+The labels are saved as the folder's policy, where its owner can change them. An existing policy is never changed.
+"""
+
+import os
+import re
+import sys
+from collections.abc import Callable
+from contextlib import redirect_stdout
+from pathlib import Path
+from typing import TypeVar
+
+import tomli_w
+import typer
+
+from peers.cli import arguments
+from peers.cli.before_peer import suggested_policy, unlabelled
+from peers.data.choice import Choice, choose, choose_by
+from peers.founding.world import CODES
+from peers.shards.sharing import is_licence
+from swarm.charter.checks import MAX_NAME_CHARACTERS
+from swarm.charter.rules import UNNAMED_JURISDICTION
+from swarm.errors import StateError, UnlabelledDataError, UsageError
+from swarm.printable import printable
+from swarm.sovereignty.data_folder import list_folder
+from swarm.sovereignty.labels import Label
+from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, Dataset, Policy
+from swarm.sovereignty.uses import Use
+from swarm.state.disk import replace_file
+
+_OPEN_LICENCES = ("CC0-1.0", "CC-BY-4.0", "CC-BY-SA-3.0", "CC-BY-SA-4.0", "ODC-By-1.0", "Apache-2.0", "MIT")
+"""Usual ones for text, in SPDX's spelling. A charter compares licences letter by letter."""
+_UNNAMED_LANGUAGE = "und"
+_ABOUT_DATA = re.compile(r"(?i)(readme|licen[cs]e|notice|changelog|(dataset_)?infos?|meta(data)?)\.(md|json)")
+_LABELS = """\
+  open        anybody may have the text, so a run may pass it on to its peers
+  controlled  the text stays with your peers
+  sovereign   the text stays with your peers, in one country
+  private     not even updates leave your peers, unless the policy names a protection"""
+_Answer = TypeVar("_Answer")
+
+
+def choose_labelled(folder: Path, policy: Path | None, licence: str | None) -> Choice:
+    """The files to pack, under the existing policy or else under a new one.
+
+    Raises:
+        UsageError: `licence` is none, or contradicts the existing policy.
+        UnlabelledDataError: there is no policy, no licence, and no terminal to ask in.
+        TapestryError: as `choose`.
+    """
+    if licence is not None and not is_licence(licence := _licence(licence)):
+        raise UsageError(f"--licence: open text needs a known licence, such as CC0-1.0, and {licence!r} is none")
+    if policy is not None or not folder.is_dir() or os.path.lexists(folder / POLICY_NAME):
+        choice = choose(folder, policy)
+        if licence is not None:
+            _require_agreement(choice, licence)
+        return choice
+    dataset = _new_dataset(folder, licence)
+    choice = choose_by(folder, Policy(version=POLICY_VERSION, datasets=(dataset,), origin=str(folder / POLICY_NAME)))
+    _save(dataset, folder)
+    _say(f"a peer {choice.sentence}")
+    return choice
+
+
+def _require_agreement(choice: Choice, licence: str) -> None:
+    for dataset in (file.dataset for file in choice.trained):
+        if dataset.label is not Label.OPEN or dataset.licence.casefold() != licence.casefold():
+            raise UsageError(
+                f"--licence means open text under {licence}, but {choice.rules.origin} labels {dataset.name} as "
+                f"{dataset.label} under {dataset.licence}: change that file, or leave --licence out"
+            )
+
+
+def _new_dataset(folder: Path, licence: str | None) -> Dataset:
+    patterns = _patterns(folder)
+    label, residency, language = Label.OPEN, UNNAMED_JURISDICTION, _UNNAMED_LANGUAGE  # no country binds open text
+    if licence is None:
+        _require_terminal(folder)
+        _say(f"{folder} has no {POLICY_NAME} yet. Your answers label all text in it.")
+        licence = _ask("Licence of the text, such as CC0-1.0 or CC-BY-4.0", "unknown", _licence)
+        typer.echo(_LABELS, err=True)
+        label = _ask("Label", Label.OPEN if licence in _OPEN_LICENCES else Label.SOVEREIGN, _label)
+        if label is not Label.OPEN:
+            residency = _ask("Country whose law applies, such as DE", _country_of_locale(), _country)
+        language = _ask("Language, such as de (und leaves it unnamed)", language, lambda text: _line(text, "language"))
+    name = "".join(filter(str.isprintable, folder.resolve().name))[:MAX_NAME_CHARACTERS].strip()
+    return Dataset(
+        name=name or "text",
+        files=patterns,
+        label=label,
+        residency=residency,
+        licence=licence,
+        language=language,
+        uses=(Use.SHARED_BASE,),
+    )
+
+
+def _patterns(folder: Path) -> tuple[str, ...]:
+    """A pattern for each ending of the folder's data. A README.md beside other data adds none."""
+    files = list_folder(folder, enter_hidden=False).files
+    if not files:
+        raise unlabelled(folder, None)
+    data = [file for file in files if not _ABOUT_DATA.fullmatch(file.path.name)] or files
+    endings = {"".join(file.path.suffixes[-2 if file.format.packed else -1 :]).lower() for file in data}
+    return tuple(f"**/*{ending}" for ending in sorted(endings))
+
+
+def _require_terminal(folder: Path) -> None:
+    if not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
+        error = UnlabelledDataError(
+            f"{folder} has no {POLICY_NAME}: data without a label is refused; give --licence ID if it is open text, or "
+            "save the text above there, once it is true"
+        )
+        error.add_note(suggested_policy(folder, None))
+        raise error
+
+
+def _save(dataset: Dataset, folder: Path) -> None:
+    keys = ("name", "files", "label", "residency", "licence", "language", "uses")
+    table = tomli_w.dumps({key: getattr(dataset, key) for key in keys})
+    labelled = f"labelled as {dataset.label}, licence {dataset.licence}"
+    try:
+        replace_file(folder / POLICY_NAME, [f"version = {POLICY_VERSION}\n\n[[dataset]]\n{table}".encode()])
+    except StateError as error:
+        _say(f"{labelled}, in the corpus only ({error}); --policy FILE takes a policy from another place")
+    else:
+        _say(f"{labelled}, in {folder / POLICY_NAME}")
+
+
+def _ask(question: str, usual: str | None, read: Callable[[str], _Answer]) -> _Answer:
+    while True:
+        try:
+            with redirect_stdout(sys.stderr):  # `input` writes to standard output, which is for the result alone
+                return read(typer.prompt(question, default=usual and str(usual)))
+        except UsageError as error:
+            _say(str(error))
+
+
+def _say(text: str) -> None:
+    typer.echo(printable(text), err=True)
+
+
+def _line(text: str, meaning: str) -> str:
+    line = " ".join(text.split())
+    if not 0 < len(line) <= MAX_NAME_CHARACTERS or not line.isprintable():
+        raise UsageError(f"a {meaning} is named by 1 to {MAX_NAME_CHARACTERS} printable characters")
+    return line
+
+
+def _licence(text: str) -> str:
+    line = _line(text, "licence")
+    return next((usual for usual in _OPEN_LICENCES if usual.lower() == line.lower().replace(" ", "-")), line)
+
+
+def _label(text: str) -> Label:
+    return Label(arguments.one_of(text.strip().lower(), list(Label), "label"))
+
+
+def _country(text: str) -> str:
+    code = arguments.new_jurisdiction(text, "country")
+    if code not in CODES:
+        raise UsageError(f"country: {text!r} is not a two-letter ISO 3166 code such as DE")
+    return code
+
+
+def _country_of_locale() -> str | None:
+    code = (os.environ.get("LC_ALL") or os.environ.get("LANG", "")).partition("_")[2][:2]
+    return code if code in CODES else None
