@@ -22,6 +22,7 @@ from swarm.charter.manifest import Charter
 from swarm.charter.passport import Passport
 from swarm.charter.signing import check_not_expired, verify_charter
 from swarm.clock import unix_s
+from swarm.corpora import model_files
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
 from swarm.errors import ProtocolError
@@ -96,12 +97,14 @@ class BootstrapNode:
         self._listen = listen
         self._chosen = chosen
         self._sink = sink
-        base_N = read_state_zero(charter.with_suffix("").with_name(charter.stem + ".state0.safetensors"))
+        state0 = charter.with_suffix(".state0.safetensors")
+        base_N = read_state_zero(state0)
         self._head: Head | None = None if base_N is None else state_zero(self._run, base_N)
         self._evidence: Evidence | None = None
         """Checks peers' ledgers. Exists once the node listens."""
         self._donor = Donor(self._run, self._store, free_upload())
-        self._folders: list[CorpusFolder] = []
+        of_model = model_files.unpack(state0, self._run.charter.model.files_digest, state)
+        self._folders: list[CorpusFolder] = [] if of_model is None else [of_model]
         self._giver: Giver | None = None
         """Gives shards to peers. Exists once the node listens."""
         self._relay = Relay()
@@ -204,7 +207,7 @@ class BootstrapNode:
             case wire.GetState() if self._head is not None:
                 await self._donor.give_state(stream, request, self._head)
             case wire.GetCorpus() | wire.GetCorpusPieces() if self._giver is not None:
-                await self._giver.answer(stream, request, self.charter_now.data.shared)
+                await self._giver.answer(stream, request, self.charter_now.shared)
             case wire.GetRecords() | wire.GetState() | wire.GetResults():
                 await stream.send(wire.Missing())
             case wire.Prepare() if self._is_witness:

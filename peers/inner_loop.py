@@ -15,6 +15,7 @@ from peers.accumulation import Accumulator
 from peers.joint import Smaller, offered
 from peers.learning_rate import set_rate
 from peers.loss import Loss
+from peers.needs import cpu_micro_batch
 from peers.skipped_steps import SkippedSteps
 from swarm import events
 from swarm.charter.manifest import Training
@@ -69,11 +70,12 @@ def accumulator_for(
     def set_up(micro_batch: int, reason: str) -> None:
         end.send(SetUp(as_set_up(device, made.precision, micro_batch, count * rows, reason + has)))
 
+    most = cpu_micro_batch(training) if device.kind == "cpu" else rows
     made = Accumulator(
         model,
         loss,
         device,
-        rows if smaller is None else smaller.or_all(rows),
+        most if smaller is None else smaller.or_all(most),
         set_up,
         max_grad_norm=training.recipe.max_grad_norm,
         ranks=ranks,

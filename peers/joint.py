@@ -8,15 +8,13 @@ Otherwise each rank has a part of the model (FSDP), and no device ever holds all
 import json
 import os
 import sys
-from collections.abc import Callable, Generator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, cast
 
 import msgspec
-import numpy as np
-from numpy.typing import NDArray
 
 from peers.accelerator import Device, Split, devices_for
 from peers.data.handover import Given
@@ -97,25 +95,6 @@ def is_cut(split: Split, charter: Charter, device: Device, choices: Choices) -> 
     return split == "parts"
 
 
-@contextmanager
-def weightless() -> Generator[None]:
-    """Modules made in this context have parameters without memory, which `cut` allocates. Buffers are made as usual."""
-    from torch import nn
-
-    register = nn.Module.register_parameter
-
-    def without_memory(self: nn.Module, name: str, param: nn.Parameter | None) -> None:
-        if param is not None and not param.is_meta:  # a tied parameter stays the same object
-            param = nn.Parameter(param.to("meta"), param.requires_grad)
-        register(self, name, param)
-
-    nn.Module.register_parameter = without_memory
-    try:
-        yield
-    finally:
-        nn.Module.register_parameter = register
-
-
 def cut(model: Any, kind: str, ranks: Ranks) -> None:
     """Gives this rank its part of every parameter, with arbitrary content. A layer is assembled when it is computed.
 
@@ -137,23 +116,6 @@ def cut(model: Any, kind: str, ranks: Ranks) -> None:
         return torch.empty_like(tensor, device=kind) if tensor.is_meta else tensor.to(kind)
 
     model._apply(on_device)  # as `to_empty` does, but it would empty buffers too
-
-
-def save(model: Any, base_N: NDArray[np.float32], folder: str) -> None:
-    """Writes a model that is spread over the ranks, from the base in shared memory."""
-    import torch
-
-    from swarm.node.optimizer import shared_parameters
-
-    state: dict[str, torch.Tensor] = {
-        name: value for name, value in model.state_dict().items() if not hasattr(value, "to_local")
-    }
-    start = 0
-    for name, parameter in shared_parameters(model).items():
-        stop = start + parameter.numel()
-        state[name] = torch.from_numpy(base_N[start:stop]).view(parameter.shape)
-        start = stop
-    model.save_pretrained(folder, state_dict=state)
 
 
 class RankedFeed:

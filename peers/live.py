@@ -245,7 +245,7 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
             size = f"{event.bytes / 1e6:,.1f} MB in {event.seconds:.1f} s"
             return [(f"text to train on is here: shard {event.shard} of {event.corpus}, {size}", "dim")]
         case events.Note():
-            return [(event.text, "dim")]
+            return [(event.text, "yellow" if event.is_warning else "dim")]
         case events.NodeStopped():
             return [(f"saved {event.saved}", "")]
         case _:

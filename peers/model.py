@@ -8,16 +8,19 @@ import json
 import sys
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import torch
 from safetensors import SafetensorError
-from safetensors.torch import load_file, save_file
+from safetensors.numpy import save_file
+from safetensors.torch import load_file
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
 from transformers.utils import logging as transformers_logging
 
 from peers.shards.encoding import BYTE_VALUES
 from swarm.charter.manifest import Outer, Reduce
+from swarm.corpora.model_files import Files, as_tensors
 from swarm.errors import ModelError, StateError, UsageError
 from swarm.state.run import outer_rule
 from swarm.vector.digest import state_digest
@@ -44,9 +47,9 @@ def build(config_json: str, seed: int = 0) -> PreTrainedModel:
     """
     transformers_logging.set_verbosity_error()
     try:
-        fields = json.loads(config_json)
+        fields = json.loads(config_json, object_hook=_special_float)
         model_type = fields.pop("model_type")
-    except (json.JSONDecodeError, KeyError, AttributeError, TypeError):
+    except (ValueError, KeyError, AttributeError, TypeError):
         raise ModelError("the model config must be a JSON object with a model_type, such as llama") from None
     torch.manual_seed(seed)
     try:
@@ -56,7 +59,7 @@ def build(config_json: str, seed: int = 0) -> PreTrainedModel:
         if sys.flags.optimize > 1:
             raise ModelError("transformers needs docstrings, which python -OO removes: use -O instead") from None
         # transformers has no base class for its refusals: KeyError, TypeError, ValueError, its own and torch's
-        raise ModelError(f"transformers refuses the model config: {_first_line(error)}") from None
+        raise ModelError(f"transformers refuses the model config: {first_line(error)}") from None
     if model.get_input_embeddings().weight.shape[0] < BYTE_VALUES:
         raise ModelError(f"the built-in trainer's tokens are bytes: give the config vocab_size {BYTE_VALUES} or more")
     return model
@@ -84,25 +87,25 @@ def adopted_state(path: Path, outer: Outer, reduce: Reduce) -> State0:
     try:
         tensors = load_file(path)
     except (SafetensorError, OSError) as error:
-        raise ModelError(f"{path} is not a safetensors file: {_first_line(error)}") from None
+        raise ModelError(f"{path} is not a safetensors file: {first_line(error)}") from None
     named = {name: tensor for name, tensor in sorted(tensors.items()) if tensor.is_floating_point()}
     if not named:
         raise ModelError(f"{path} holds no floating-point tensor")
     return _state0(named, outer, reduce)
 
 
-def write_state0(path: Path, base_N: np.ndarray) -> None:
-    """Writes the base of state 0, as safetensors with one tensor named "base"; readable for all, like the charter.
+def write_state0(path: Path, base_N: np.ndarray, files: Files | None = None) -> None:
+    """Writes state 0 as safetensors: a tensor named "base", and the model's files. Readable for all, like the charter.
 
     Raises:
         StateError: the disk refuses; nothing half-written is left.
     """
     try:
-        save_file({"base": torch.from_numpy(base_N)}, path)
+        save_file({"base": base_N} | as_tensors(files or {}), path)
         path.chmod(0o644)
     except (SafetensorError, OSError) as error:
         path.unlink(missing_ok=True)
-        raise StateError(f"cannot write {path}: {_first_line(error)}") from None
+        raise StateError(f"cannot write {path}: {first_line(error)}") from None
 
 
 def load_vector(model: PreTrainedModel, vector_N: np.ndarray) -> None:
@@ -125,5 +128,11 @@ def state0_digest(base_N: np.ndarray, outer: Outer, reduce: Reduce) -> str:
     return state_digest(Grid(base_N.size, reduce.chunk_elements), base_N, zeros).hex()
 
 
-def _first_line(error: BaseException) -> str:
+def _special_float(fields: dict[str, Any]) -> Any:
+    """JSON has no infinity, so `transformers` writes {"__float__": "Infinity"}."""
+    return float(fields["__float__"]) if fields.keys() == {"__float__"} else fields
+
+
+def first_line(error: BaseException) -> str:
+    """The beginning of a library's message, for a sentence of ours."""
     return next(iter(str(error).splitlines()), type(error).__name__)

@@ -8,7 +8,18 @@ import json
 from dataclasses import dataclass
 from typing import Any, Literal, cast
 
-from swarm.charter.manifest import BLOCK_ELEMENTS, AdamW, Charter, Codec, Outer, QualityVotes, Reduce, SecureSum
+from peers.models.config import text_config
+from swarm.charter.manifest import (
+    BLOCK_ELEMENTS,
+    AdamW,
+    Charter,
+    Codec,
+    Outer,
+    QualityVotes,
+    Reduce,
+    SecureSum,
+    Training,
+)
 
 FLOAT_BYTES = 4
 KEPT_RESULTS = 9
@@ -23,6 +34,8 @@ _MASKED_BYTES = 2
 _KEPT_WIDTHS, _KEPT_INNER_WIDTHS, _KEPT_LOGITS = 10, 4, 3
 """Floats kept for each token: per layer, for its width and its inner layer's width; at the end, for each word."""
 
+_CPU_TOKENS = 4096
+"""Larger micro-batches make a CPU no faster."""
 _NODE_BYTES = 340 * 10**6
 """The command, the node with torch imported, and the daemon, without any vector."""
 _TRAINER_BYTES = 310 * 10**6
@@ -110,6 +123,11 @@ def needs_of(charter: Charter, choices: Choices = Choices()) -> Needs:
     )
 
 
+def cpu_micro_batch(training: Training) -> int:
+    """Sequences that a CPU computes at once. The kernel kills a process that takes too much, so there is no retry."""
+    return min(training.batch_size, max(1, _CPU_TOKENS // training.sequence_length))
+
+
 def _trainer(charter: Charter, choices: Choices, inner: int) -> tuple[int, int]:
     """The trainer's bytes of the machine's memory, and of the accelerator's.
 
@@ -123,7 +141,7 @@ def _trainer(charter: Charter, choices: Choices, inner: int) -> tuple[int, int]:
         aside += FLOAT_BYTES / charter.training.fragments  # the weights of the last update
     weights = FLOAT_BYTES if choices.own_trainer else 2 * FLOAT_BYTES + inner  # with their gradients
     if not choices.on_accelerator:
-        activations = 0 if choices.own_trainer else _activation_bytes(charter, charter.training.batch_size)
+        activations = 0 if choices.own_trainer else _activation_bytes(charter, cpu_micro_batch(charter.training))
         return choices.devices * (_TRAINER_BYTES + round((weights + aside) * parameters)) + activations, 0
     # The model is first made in the machine's memory. A batch that does not fit is cut, down to one sequence.
     host = choices.devices * (_TRAINER_BYTES + _ACCELERATOR_HOST_BYTES) + round((FLOAT_BYTES + aside) * parameters)
@@ -231,7 +249,7 @@ def _shape_of(config_json: str) -> _Shape | None:
         return None
     if not isinstance(fields, dict):
         return None
-    fields = cast(dict[str, Any], fields)
+    fields = text_config(cast(dict[str, Any], fields))
     found = {
         ours: next((fields[name] for name in names if isinstance(fields.get(name), int)), 0)
         for ours, names in _NAMES.items()

@@ -30,6 +30,7 @@ from peers.trainer_watch import LastWords, Movement
 from swarm import events
 from swarm.charter import files
 from swarm.clock import process_s, unix_s
+from swarm.corpora.model_files import FOLDER_NAME as MODEL_FILES
 from swarm.errors import StateError, TapestryError, UsageError
 from swarm.isolation.levels import NONE
 from swarm.isolation.places import program
@@ -98,9 +99,13 @@ class Training:
         return tuple(filter(None, (self.data, self.packed)))
 
     def readable(self, state: Path) -> tuple[Path, ...]:
-        """The paths that the trainer may read: its data or the run's corpora, and the adopted checkpoint."""
+        """The paths that the trainer may read: its data or the run's corpora, and the model's files."""
         data = state / CORPORA_NAME if self.data is None else self.data
-        return (data,) if self.adopted is None else (data, self.adopted)
+        if self.adopted is None:
+            return data, state / MODEL_FILES
+        # The files of a hub snapshot are links that lead out of its folder.
+        linked = (path.resolve() for path in self.adopted.iterdir() if path.is_symlink() and path.is_file())
+        return data, state / MODEL_FILES, self.adopted, *linked
 
 
 class Peer:
@@ -240,7 +245,9 @@ class Peer:
         control_fd = control.fileno()
         try:
             scratch = Scratch(Path(self._settings.state))
-            if self._training.data is None:  # a folder that is missing at the start stays hidden from the trainer
+            # A folder that is missing at the start stays hidden from the trainer.
+            (Path(self._settings.state) / MODEL_FILES).mkdir(exist_ok=True)
+            if self._training.data is None:
                 (Path(self._settings.state) / CORPORA_NAME).mkdir(exist_ok=True)
         except OSError as error:
             raise StateError(f"cannot use the state folder {self._settings.state}: {error.strerror}") from None
@@ -254,6 +261,7 @@ class Peer:
             packed=str(self._training.packed or ""),
             provided=self._training.data is None,
             adopted="" if self._training.adopted is None else str(self._training.adopted),
+            state=self._settings.state,
             seed=self._training.seed,
             threads=threads,
             device=self._training.device,

@@ -8,6 +8,7 @@ Modules that load slowly are imported where they are needed, so that a refusal c
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -158,6 +159,7 @@ def prepare(wanted: Settings, console: Console, lock_fd: int = -1) -> Prepared:
         check_size(wanted.state / CHARTER_NAME, planned, console)
 
     from peers.batches import own_seed
+    from peers.models.brought import bring
     from peers.supervisor import Training
     from swarm.charter.documents import read_document
     from swarm.charter.restart import MAX_RESTART_BYTES
@@ -191,6 +193,7 @@ def prepare(wanted: Settings, console: Console, lock_fd: int = -1) -> Prepared:
     )
     own_key = wanted.state / IDENTITY_NAME
     me = Identity.load_or_make(own_key) if wanted.identity is None else Identity.load(wanted.identity)
+    bring(wanted.adopt, wanted.state, partial(console.print, markup=False, emoji=False, highlight=False))
     training = Training(
         given=text.given,
         seed=own_seed(wanted.seed, me.peer_id),
@@ -300,7 +303,8 @@ def what_is_left(state: Path, round_number: int, exported: Path | None) -> str:
 
     if exported is None and not snapshot_rounds(state):
         return f"ended before there was a Shared Base in {state}"
-    return f"Shared Base of round {round_number}: {exported or f'in {state}, not exported for transformers'}"
+    unexported = f"in {state}, not exported for transformers; `tapestry export` writes it"
+    return f"Shared Base of round {round_number}: {exported or unexported}"
 
 
 def _absolute(path: Path | None) -> str | None:

@@ -30,14 +30,17 @@ if TYPE_CHECKING:
     from peers.device import Device
     from peers.ecosystem.reading import Reading
     from peers.joint import Begun
+    from peers.loss import Loss
     from peers.privacy.account import Account
-    from peers.shards.provided import ProvidedText
+    from peers.shards.mixture import Mixture
     from peers.shards.training import PackedText
-    from swarm.charter.manifest import Charter
+    from swarm.charter.manifest import Charter, Training
     from swarm.node.link import TrainerEnd
     from swarm.node.ranks import Ranks
     from swarm.node.shared import SharedVectors
     from swarm.vector.grid import Vector
+
+_LOOK_EVERY_S = 0.5
 
 
 class TrainerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -55,6 +58,8 @@ class TrainerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Whether the run provides the text, as shards that the node puts into the scratch folder."""
     adopted: str = ""
     """Folder with the tokenizer of the checkpoint that the run began from."""
+    state: str = ""
+    """The state folder, of which the trainer may read the model's files."""
     seed: int
     threads: int
     device: Choice = "auto"
@@ -94,13 +99,15 @@ def train(config: TrainerConfig) -> None:
     from peers.device import memory_for, probe
     from peers.ecosystem.reading import read_as
     from peers.model import build
+    from peers.models.weights import adopted_buffers, save_model, weightless
     from peers.needs import Choices
     from peers.scoring import MAX_SCORED_BYTES
-    from peers.shards.provided import ProvidedText
+    from peers.shards.mixture import Mixture
     from peers.shards.training import PackedText, packed_among
     from swarm.charter import files
     from swarm.node.ranked_end import RankedEnd
     from swarm.node.shared import SharedVectors
+    from swarm.state.disk import told
 
     torch.set_num_threads(config.threads)
     node, begun, ranks = _begin(config)
@@ -113,25 +120,32 @@ def train(config: TrainerConfig) -> None:
     is_cut = ranks.count > 1 and joint.is_cut(config.split, charter, device, choices)
     if is_cut and config.inner_state == "8bit":
         raise DeviceError("--inner-state 8bit is for devices that have the whole model: leave it out, or --split whole")
-    with joint.weightless() if is_cut else nullcontext():
+    with weightless() if is_cut else nullcontext():
         model: Any = build(charter.model.config_json)
-    with memory_for("the model", device):  # before the optimizer refers to the parameters
-        joint.cut(model, device.kind, ranks) if is_cut else model.to(device.kind)
-    model.train()
     packed = packed_among(given.trained)
     if packed is not None and packed.tokenizer_digest != charter.model.tokenizer_digest:
         packed = None  # packed for a run with another tokenizer: the text is used instead
     scratch = Path(config.scratch) if config.scratch else Path(gettempdir())
     provided = None
     if config.provided:
-        provided = text = ProvidedText(scratch, charter.training, config.seed)
+        provided = text = Mixture(scratch, charter.training, config.seed)
 
         def await_first() -> Path:
             assert node is not None, "it is the first rank's"
             return text.await_first(node)
 
         packed = PackedText(_told_path(ranks, await_first))
-    reading = read_as(charter.model, model.config, config.adopted or ("" if packed is None else str(packed.tokenizer)))
+    folder = config.adopted or ("" if packed is None else str(packed.tokenizer))
+    if charter.model.files_digest or (charter.data.corpora and not folder):
+        folder = str(_told_path(ranks, lambda: _await_files(node, Path(config.state), charter)))
+    reading = read_as(charter.model, model.config, folder, bos=charter.training.bos)
+    if provided is None and packed and reading.words and packed.begins_with(reading.words.bos) != charter.training.bos:
+        packed = None  # packed with BOS for a run without it, or the other way round
+    model_files = Path(folder) if folder else None
+    model.load_state_dict(adopted_buffers(charter.model, model_files), strict=False)
+    with memory_for("the model", device):  # before the optimizer refers to the parameters
+        joint.cut(model, device.kind, ranks) if is_cut else model.to(device.kind)
+    model.train()
     run = _Run(
         charter=charter,
         given=given,
@@ -150,13 +164,20 @@ def train(config: TrainerConfig) -> None:
         is_cut=is_cut,
     )
     base_N = _train_on_tokens(run, config) if config.dp is None else _train_on_records(run, config, config.dp)
-    if not ranks.is_first:
-        return
-    if is_cut:
-        joint.save(model, base_N, config.export)
-    else:
-        model.save_pretrained(config.export)
-    reading.put_beside(Path(config.export))
+    if ranks.is_first:
+        with told(Path(config.export)):
+            save_model(charter.model, base_N, model_files, Path(config.export))
+
+
+def _await_files(node: "TrainerEnd | None", state: Path, charter: "Charter") -> Path:
+    """Waits until the node has fetched the model's files. Raises NetworkError if the node ends first."""
+    from peers.models.files import fetched
+
+    assert node is not None, "it is the first rank's"
+    while (folder := fetched(state, charter.model)) is None:
+        if node.has_word(_LOOK_EVERY_S):
+            raise NetworkError("the node ended before the model's files were here")
+    return folder
 
 
 def _begin(config: TrainerConfig) -> "tuple[TrainerEnd | None, Begun, Ranks]":
@@ -197,7 +218,7 @@ class _Run:
     given: "Given"
     packed: "PackedText | None"
     """The peer's text, if it is already packed with the run's tokenizer."""
-    provided: "ProvidedText | None"
+    provided: "Mixture | None"
     """The run's own text, as shards that arrive while the trainer works; their tokenizer is in `packed`."""
     reading: "Reading"
     model: Any
@@ -224,11 +245,10 @@ def _train_on_tokens(run: _Run, config: TrainerConfig) -> "Vector":
     from peers.inner_parts import InnerParts
     from peers.inner_state import InnerState, made_with
     from peers.joint import RankedFeed, Smaller
-    from peers.loss import causal_loss, loss_for
     from peers.shards.own import packed_text
     from peers.shards.place import Place
     from peers.shards.sampler import PackedSampler
-    from peers.shards.training import PackedText, within_documents
+    from peers.shards.training import PackedText
     from swarm.node.messages import HeldOut
     from swarm.node.optimizer import SwarmOptimizer
 
@@ -240,9 +260,7 @@ def _train_on_tokens(run: _Run, config: TrainerConfig) -> "Vector":
         tokenizer, tell = run.charter.model.tokenizer_digest, ReadSoFar(run.scratch).tell
         encoding, folder = run.reading.encoding, Path(config.packed)
         packed = PackedText(_told_path(ranks, lambda: packed_text(run.given, folder, encoding, tokenizer, tell)))
-    loss = causal_loss if run.is_cut else loss_for(model, ours.batch_size * ours.sequence_length, device.memory_bytes)
-    if packed.tokenizer_digest:
-        loss = within_documents(model, loss, packed.boundary)
+    loss = _loss(run, packed, ours, router=training.router_loss)
     if run.provided is None:
         place = Place(run.scratch, training, config.seed, packed.digest)
         sampler = PackedSampler(
@@ -251,7 +269,8 @@ def _train_on_tokens(run: _Run, config: TrainerConfig) -> "Vector":
     else:
         place = sampler = run.provided
     scored = np.frombuffer(ranks.tell(lambda: sampler.held_out().tobytes()), np.int64).copy()
-    held_out = HeldOutText(scored.reshape(-1, training.sequence_length + 1), loss, device, training)
+    of_text = _loss(run, packed, ours, router=False) if training.router_loss else loss
+    held_out = HeldOutText(scored.reshape(-1, training.sequence_length + 1), of_text, device, training)
     smaller = Smaller(run.scratch) if run.is_cut else None
     accumulator = accumulator_for(model, loss, device, ours, run.end, ranks, smaller)
     compiling = Compiling(accumulator, loss, model, device, ours)
@@ -280,6 +299,21 @@ def _train_on_tokens(run: _Run, config: TrainerConfig) -> "Vector":
         if feed is not None:
             place.keep(feed.taken)
     return optimizer.base_N
+
+
+def _loss(run: _Run, packed: "PackedText", training: "Training", *, router: bool) -> "Loss":
+    """The loss on this rank's batches, with the router's term or without it."""
+    from peers.loss import loss_for, plain_loss
+    from peers.shards.training import after_bos, within_documents
+
+    if run.is_cut:
+        loss = plain_loss(run.model, router=router)
+    else:
+        tokens = training.batch_size * training.sequence_length
+        loss = loss_for(run.model, tokens, run.device.memory_bytes, router=router)
+    if packed.tokenizer_digest:
+        loss = within_documents(run.model, loss, packed.boundary)
+    return loss if run.reading.bos is None else after_bos(loss, run.reading.bos)
 
 
 def _train_on_records(run: _Run, config: TrainerConfig, rules: DpRules) -> "Vector":

@@ -1,7 +1,9 @@
 """Turns typed text into typed values. A wrong value is a UsageError that quotes it."""
 
 import json
+import re
 from collections.abc import Sequence
+from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -89,6 +91,20 @@ def elector(text: str, option: str) -> tuple[str, PeerId]:
     """
     member, peer = named(text, option) if "=" in text else ("", text)
     return member, peer_id(peer, option)
+
+
+def count(text: str, option: str, most: int) -> int:
+    """A large number as people write it: 20B, 1.5M, 2e9, 500,000 or 500_000.
+
+    Raises:
+        UsageError: the text is no whole number from 1 to `most`.
+    """
+    plain = re.sub(r"[,_ '](?=\d{3}(?:[,_ ']\d{3})*$)", "", text.strip().lower())
+    found = re.fullmatch(r"(\d{1,20}(?:\.\d{1,9}(?=\D))?(?:e\+?\d{1,2})?) ?([kmbgt]?)", plain)
+    number = Decimal(found[1]) * 1000 ** " kmbt".index(found[2].replace("g", "b")) if found else 0
+    if not 1 <= number <= most or number != int(number):
+        raise UsageError(f"{option}: {text!r} is no count from 1 to {most:.0e}: write it as 500000, 1.5M or 20B")
+    return int(number)
 
 
 def new_file(path: Path) -> Path:

@@ -1,5 +1,6 @@
 """`tapestry bootstrap`: the well-known address of a run."""
 
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -10,6 +11,7 @@ from peers.cli.output import JsonFlag, show
 from swarm.node.paths import BOOTSTRAP_KEY_NAME, IDENTITY_NAME
 
 if TYPE_CHECKING:
+    from bootstrap.node import BootstrapNode
     from swarm.net.offered import Offered
 
 _EVERYWHERE = "/ip4/0.0.0.0/tcp/31337"
@@ -36,7 +38,8 @@ def bootstrap(
     corpus: Annotated[
         list[Path] | None,
         typer.Option(
-            metavar="DIR", help="Give peers the shards of this corpus, which the charter must name. Repeat for more."
+            metavar="DIR",
+            help="A corpus of the charter to give to peers, unless it is where `found` saw it. Repeat for more.",
         ),
     ] = None,
     as_json: JsonFlag = False,
@@ -46,7 +49,6 @@ def bootstrap(
     Prints the multiaddr that peers give to --join, and the line with which others join. Then serves until Ctrl+C.
     """
     import asyncio
-    import sys
 
     import torch
     import uvloop
@@ -54,8 +56,6 @@ def bootstrap(
     from bootstrap.node import BootstrapNode, Entrance
     from peers.cli.bootstrap_place import place_of
     from peers.cli.invite import invite_to
-    from peers.data.progress import shown_reading
-    from peers.shards.sharing import as_served
     from swarm import events
     from swarm.charter import files
     from swarm.identity.key import Identity
@@ -94,25 +94,46 @@ def bootstrap(
         notes = [
             "serves the charter" + (" and state 0" if entrance.serves_state_0 else "; no state 0 file lies beside it")
         ]
-        notes += [f"gives the shards of {each.name}" for each in corpus or ()]
+        notes += [f"gives the shards of {each.name}" for each in served]
         if entrance.is_witness:
             notes.append("votes as a witness")
         if offered.limits:
             print(f"{offered.limits}: {_remedy(offered)}", file=sys.stderr, flush=True)
         show(
-            document
-            | {"witness": entrance.is_witness, "invite": invite, "corpora": [str(each) for each in corpus or ()]},
+            document | {"witness": entrance.is_witness, "invite": invite, "corpora": [str(each) for each in served]},
             f"{join}\nrun {entrance.run_id}: {', '.join(notes)}. Ctrl+C to stop.\n"
             f"others take part with this line:\ntapestry join {invite}",
             as_json=as_json,
         )
 
     node = BootstrapNode(charter=charter, identity=key, state=folder, listen=address, chosen=chosen, sink=log)
-    for each in corpus or ():
-        with shown_reading(each) as progress:
-            node.serve(as_served(each, node.charter_now.data.corpora, progress))
+    served = _serve_corpora(node, charter, corpus or [])
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(node.run(open_door))
+
+
+def _serve_corpora(node: "BootstrapNode", charter: Path, typed: list[Path]) -> list[Path]:
+    """Hands the node the typed corpora, and the others that `found` has noted. Returns their folders."""
+    from peers.data.progress import shown_reading
+    from peers.founding.corpora import noted_place
+    from peers.shards.sharing import as_served
+
+    named, served = node.charter_now.data.corpora, dict[str, Path]()
+
+    def serve(folder: Path) -> None:
+        with shown_reading(folder) as progress:
+            corpus = as_served(folder, named, progress)
+        node.serve(corpus)
+        served[corpus.digest] = folder
+
+    for folder in typed:
+        serve(folder)
+    for corpus in named:
+        if corpus.digest not in served and (folder := noted_place(charter, corpus)) is not None:
+            serve(folder)
+        if corpus.digest not in served:
+            print(f"corpus {corpus.name} is not here, and peers may wait for it: give --corpus DIR", file=sys.stderr)
+    return list(served.values())
 
 
 def _remedy(offered: "Offered") -> str:

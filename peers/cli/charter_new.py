@@ -1,10 +1,10 @@
 """`tapestry charter new`: makes an unsigned charter and state 0 from the typed rules of a run."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import wraps
 from pathlib import Path
-from typing import Any, Literal, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import msgspec
 import typer
@@ -14,12 +14,17 @@ from peers.cli import charter_options as options
 from peers.cli.keys_typed import said_with_options
 from peers.cli.output import JsonFlag, show
 from peers.founding.pacing import Wish, paced
+from peers.founding.recipe import with_safe_rate
+from peers.models.config import with_tokens
 from peers.usual_recipe import usual_decay, usual_recipe
 from swarm.charter import files, manifest
 from swarm.charter.needs import stated
 from swarm.charter.signing import SignedCharter, check_charter, run_id
 from swarm.clock import unix_s
 from swarm.errors import CharterError, UsageError
+
+if TYPE_CHECKING:
+    from peers.founding.start import Start
 
 MIN_MEMBERS_FOR_A_CAP = 3
 """With fewer members, a cap of 50 % leaves no choice."""
@@ -35,7 +40,10 @@ class Draft:
     out: Path
     state_file: Path
     adopt: Path | None
+    corpora: Sequence[Path]
     seed: int
+    sets_rate: bool
+    """Whether the founder has asked for the rate of the optimizer that sees gradients."""
     wish: Wish
     """How rounds and inner steps fit together."""
 
@@ -178,14 +186,30 @@ def draft(
         sets_outer=(outer, outer_lr, outer_momentum) != ("nesterov", None, _MOMENTUM)
         or arguments.is_typed(context, "outer_momentum"),
     )
-    return Draft(charter=charter, out=out, state_file=state_file, adopt=adopt, seed=seed, wish=wish)
+    sets_rate = outer_lr is not None if mode == "gradient" else arguments.is_typed(context, "inner_lr")
+    return Draft(
+        charter=charter,
+        out=out,
+        state_file=state_file,
+        adopt=adopt,
+        corpora=corpus or (),
+        seed=seed,
+        sets_rate=sets_rate,
+        wish=wish,
+    )
 
 
 @wraps(draft)
 def new(*typed: Any, json: bool = False, **named: Any) -> None:
     """The command: its options are those of `draft`."""
     made = draft(*typed, json=json, **named)
-    charter, pacing = write(made)
+    charter, start = begin(made)
+    if charter.model.checkpoint_digest:
+        from peers.models.trial import try_model
+
+        charter = charter if made.sets_rate else with_safe_rate(charter, made.wish.rounds)
+        try_model(charter, start.base_N, start.files, start.adopted_LV)
+    charter, pacing = write(replace(made, charter=charter), start)
     founders = charter.founders
     show(
         {"file": str(made.out), "state_file": str(made.state_file), "run_id": run_id(charter)}
@@ -199,63 +223,36 @@ def new(*typed: Any, json: bool = False, **named: Any) -> None:
     )
 
 
-def write(made: Draft) -> tuple[manifest.Charter, str]:
-    """Makes state 0, and writes both files or none. Returns the charter, and the reason why trainers wait for rounds or
-    not.
+def begin(made: Draft) -> "tuple[manifest.Charter, Start]":
+    """Makes or adopts the weights. Returns them, and the charter with their facts. Raises as `start.adopted`."""
+    from peers.founding import start
+
+    if made.adopt is None:
+        return start.fresh(made.charter, made.corpora, made.seed)
+    return start.adopted(made.charter, made.corpora, made.adopt)
+
+
+def write(made: Draft, start: "Start") -> tuple[manifest.Charter, str]:
+    """Writes the charter and state 0, or none of them. Returns the charter, and how its rounds go.
 
     Raises:
         CharterError: the charter breaks a rule, or the disk refuses.
     """
-    charter, pacing = _with_state(made)
+    from peers import model  # imports torch
+    from swarm.state.run import outer_rule
+
+    charter, pacing = paced(stated(made.charter), made.wish)
+    if outer_rule(charter.outer).vectors != outer_rule(start.outer).vectors:
+        digest = model.state0_digest(start.base_N, charter.outer, charter.reduce)
+        charter = msgspec.structs.replace(charter, model=msgspec.structs.replace(charter.model, state_digest=digest))
+    with said_with_options(options.OPTIONS):
+        check_charter(charter)
+    model.write_state0(made.state_file, start.base_N, start.files)
     try:
         files.write(made.out, SignedCharter(charter=charter))
     except CharterError:
         made.state_file.unlink()  # useless alone, and it would block the next attempt
         raise
-    return charter, pacing
-
-
-def _with_state(made: Draft) -> tuple[manifest.Charter, str]:
-    """Writes state 0 beside the charter. Returns the charter with its digests, and how rounds go."""
-    from peers import model  # imports torch
-    from peers.lineage.verify import require_shareable
-    from swarm.state.run import outer_rule
-
-    draft, adopt = made.charter, made.adopt
-    if adopt is not None:
-        require_shareable(adopt)
-    checkpoint = None
-    if adopt is not None and adopt.is_dir():
-        from peers.ecosystem.checkpoint import adopt as adopt_folder
-
-        checkpoint = adopt_folder(adopt, draft.outer, draft.reduce)
-        if draft.data.corpora and checkpoint.tokenizer_digest != draft.model.tokenizer_digest:
-            raise UsageError(
-                f"the corpora have other tokens than {adopt}: pack their text again, with --tokenizer {adopt}"
-            )
-        state = checkpoint.state
-    elif adopt is not None:
-        state = model.adopted_state(adopt, draft.outer, draft.reduce)
-    else:
-        state = model.initial_state(draft.model.config_json, made.seed, draft.outer, draft.reduce)
-    charter = msgspec.structs.replace(
-        draft,
-        model=manifest.Model(
-            config_json=draft.model.config_json if checkpoint is None else checkpoint.config_json,
-            parameters=state.parameters,
-            schema_digest=state.schema_digest,
-            state_digest=state.state_digest,
-            checkpoint_digest="" if checkpoint is None else checkpoint.digest,
-            tokenizer_digest=draft.model.tokenizer_digest if checkpoint is None else checkpoint.tokenizer_digest,
-        ),
-    )
-    charter, pacing = paced(charter, made.wish)
-    if outer_rule(charter.outer).vectors != outer_rule(draft.outer).vectors:
-        digest = model.state0_digest(state.base, charter.outer, charter.reduce)
-        charter = msgspec.structs.replace(charter, model=msgspec.structs.replace(charter.model, state_digest=digest))
-    with said_with_options(options.OPTIONS):
-        check_charter(charter)
-    model.write_state0(made.state_file, state.base)
     return charter, pacing
 
 
@@ -294,7 +291,7 @@ def _model(config: Path | None, adopt: Path | None, corpora: Sequence[Path], *, 
         tokenizer_digest = packed.tokenizer
         if adopt is None:
             fields = msgspec.json.decode(config_json, type=dict[str, Any])
-            fields |= config_of_tokens(packed.vocabulary, packed.boundary)
+            fields = with_tokens(fields, config_of_tokens(packed.vocabulary, packed.boundary))
             config_json = msgspec.json.encode(fields).decode()
     return manifest.Model(
         config_json=config_json,
@@ -309,7 +306,6 @@ def _config(config: Path | None, adopt: Path | None) -> str:
     if (config is None) == (adopt is None):
         raise UsageError("give either --config or --adopt")
     if adopt is not None:
-        arguments.existing_file(adopt, "--adopt")
         return ""
     assert config is not None
     return arguments.compact_json(config, "--config")

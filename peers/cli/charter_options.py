@@ -85,9 +85,8 @@ Config = Annotated[Path | None, typer.Option(metavar="FILE", help="A transformer
 Adopt = Annotated[
     Path | None,
     typer.Option(
-        metavar="PATH",
-        help="Instead of --config: a transformers folder of open weights and their tokenizer, or a safetensors "
-        "file of members' own model.",
+        metavar="MODEL",
+        help="Instead of --config: open weights, as a Hugging Face id or folder; or a safetensors file.",
     ),
 ]
 Corpus = Annotated[
@@ -208,7 +207,7 @@ SequenceLength = Annotated[
     ),
 ]
 InnerLr = Annotated[
-    float, typer.Option(metavar="X", rich_help_panel=_TRAINING, help="Learning rate of the inner AdamW.")
+    float, typer.Option(metavar="X", rich_help_panel=_TRAINING, help="Of the inner AdamW; a safe one with --adopt.")
 ]
 InnerOptimizer = Annotated[
     Literal["adamw", "muon"],

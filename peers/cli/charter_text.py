@@ -116,7 +116,8 @@ def _adopted(charter: Charter) -> list[tuple[str, str]]:
     if not charter.model.checkpoint_digest:
         return []
     tokens = f"tokens of its tokenizer {charter.model.tokenizer_digest[:16]}..." * bool(charter.model.tokenizer_digest)
-    return [("adopted", f"checkpoint {charter.model.checkpoint_digest[:16]}..., {tokens or 'tokens are bytes'}")]
+    origin = (charter.model.origin, charter.model.licence, f"checkpoint {charter.model.checkpoint_digest[:16]}...")
+    return [("adopted", ", ".join(filter(None, (*origin, tokens or "tokens are bytes"))))]
 
 
 def _codes(codes: Sequence[str]) -> str:
@@ -128,7 +129,8 @@ def _codes(codes: Sequence[str]) -> str:
 
 def _corpus(corpus: Corpus) -> str:
     licences = ", ".join(corpus.licences)
-    return f"{corpus.tokens:,} tokens, {corpus.bytes / 1e6:,.1f} MB, {licences}; peers get it from each other"
+    share = f"share {100 * corpus.share:.3g}%, " if corpus.share else ""
+    return f"{share}{corpus.tokens:,} tokens, {corpus.bytes / 1e6:,.1f} MB, {licences}; peers get it from each other"
 
 
 def _waiting(deadlines: Deadlines) -> str:
@@ -146,6 +148,8 @@ def _recipe(charter: Charter) -> list[tuple[str, str]]:
     clipped = f", gradients clipped to {recipe.max_grad_norm:g}" if recipe.max_grad_norm else ""
     last = decay.from_round + decay.rounds - 1
     falls = f"falls in rounds {decay.from_round:,} to {last:,}" if decay.from_round else "stays until an amendment"
+    if decay.tokens and not decay.from_round:
+        falls = f"falls in the last fifth of {decay.tokens:,} tokens"
     rate = f"the rate rises in {recipe.warmup_steps:,} steps and {falls}"
     return [("inner steps", f"{first}, betas {recipe.beta1:g} {recipe.beta2:g}{clipped}; {rate}")]
 

@@ -1,25 +1,30 @@
 """`tapestry found`: begins a run in one command."""
 
+import math
 import shlex
 import shutil
 import tempfile
 from collections.abc import Generator
 from contextlib import contextmanager
-from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any, get_args
 
 import typer
 
 from peers.cli import arguments
 from peers.cli.output import JsonFlag, show
-from swarm.node.paths import BOOTSTRAP_KEY_NAME, OPENING_KEY_NAME
+from peers.founding.recipe import Chosen
+from swarm.charter import rules
+from swarm.charter.manifest import Codec
+from swarm.errors import UsageError
 
 if TYPE_CHECKING:
     from swarm.charter.manifest import Charter
-    from swarm.identity.key import Identity
 
-_MEMBER = "founder"
+
+def _recipe(metavar: str, text: str, least: float | None = None, most: float | None = None) -> Any:
+    panel = "Recipe (chosen from the model, if left out)"
+    return typer.Option(metavar=metavar, help=text, min=least, max=most, rich_help_panel=panel)
 
 
 def found(
@@ -32,96 +37,105 @@ def found(
             help="A transformers config (JSON) of any causal LM; if left out, the largest model that suits gaming PCs.",
         ),
     ] = None,
+    adopt: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="MODEL", help="Continue open weights: a Hugging Face id (owner/name[@revision]) or a folder."
+        ),
+    ] = None,
     corpus: Annotated[
         list[Path] | None,
         typer.Option(
-            metavar="DIR",
-            help="Open text that peers get from the run, made by `tapestry corpus pack`. Repeat for more.",
+            metavar="DIR[=SHARE]",
+            help="Open text that peers get from the run, made by `tapestry corpus pack`. Repeat for more. Shares, such "
+            "as 30%, follow the sizes if left out.",
         ),
+    ] = None,
+    replay: Annotated[
+        Path | None,
+        typer.Option(metavar="DIR[=SHARE]", help="A corpus of general text, against forgetting; its share is 25%."),
     ] = None,
     open_: Annotated[bool, typer.Option("--open", help="Anyone may join. Else you admit each machine.")] = False,
     identity: Annotated[
         Path | None, typer.Option(metavar="KEY", help="Your key file; a new one is made beside FOLDER if left out.")
     ] = None,
+    tokens: Annotated[
+        str | None, _recipe("N", "Tokens of all peers together, such as 20B; the rate decays at their end.")
+    ] = None,
+    days: Annotated[int, _recipe("N", "Days until the charter expires.", 1, 36_500)] = 90,
+    sequence_length: Annotated[int | None, _recipe("N", "Context, in tokens.", 1, rules.MAX_SEQUENCE_BYTES)] = None,
+    batch_size: Annotated[int | None, _recipe("N", "Sequences a step and peer.", 1, rules.MAX_BATCH_SEQUENCES)] = None,
+    inner_lr: Annotated[float | None, _recipe("X", "Peak rate of the inner AdamW.", 0, rules.MAX_RATE)] = None,
+    warmup_steps: Annotated[
+        int | None, _recipe("N", "Steps of warm-up; cut to a tenth of --tokens.", 0, rules.MAX_INNER_STEPS)
+    ] = None,
+    inner_steps: Annotated[
+        int | None, _recipe("N", "Steps between two averages of a weight.", 1, rules.MAX_INNER_STEPS)
+    ] = None,
+    link_mbit: Annotated[float, _recipe("X", "The peers' uplinks, in Mbit/s.", 0.1, 1e6)] = Chosen.link_mbit,
+    codec: Annotated[Codec, _recipe("CODEC", f"Of updates: {', '.join(get_args(Codec))}.")] = "int2",
     as_json: JsonFlag = False,
 ) -> None:
-    """Begin a run: keys, a signed charter and the untrained model in one folder. Prints the command that comes next.
+    """Begin a run: keys, a signed charter and the first weights in one folder. Prints the recipe and the next command.
 
     All else is as `tapestry charter new` has it, which is for runs with several founders, or borders between regions.
     """
-    from peers.cli.long_work import ended_by_signals
+    from peers.cli.found_papers import Plan, write_papers
+    from peers.cli.long_work import Doing, ended_by_signals
+    from peers.founding import corpora, summary
     from swarm.charter.signing import run_id
     from swarm.identity.key import Identity
 
     arguments.new_file(folder)
+    if math.isnan(link_mbit):
+        raise UsageError("--link-mbit takes a number, such as 20")
+    if replay is not None and not corpus:
+        raise UsageError("--replay is mixed into the run's new text: give that with --corpus")
+    if adopt is not None and adopt.is_file():
+        raise UsageError(f"--adopt: {adopt} is a file: give the model's whole folder, or its Hugging Face id")
+    texts = [corpora.named(each, "--corpus") for each in corpus or ()]
+    texts += [] if replay is None else [corpora.named(replay, "--replay", corpora.REPLAY_SHARE)]
+    chosen = Chosen(
+        tokens=None if tokens is None else arguments.count(tokens, "--tokens", rules.MAX_RUN_TOKENS),
+        sequence_length=sequence_length,
+        batch_size=batch_size,
+        inner_lr=inner_lr,
+        inner_steps=inner_steps,
+        warmup_steps=warmup_steps,
+        link_mbit=link_mbit,
+    )
+    plan = Plan(
+        name=name, config=config, adopt=adopt, corpora=texts, is_open=open_, days=days, codec=codec, chosen=chosen
+    )
     key = identity or arguments.new_file(folder.with_name(f"{folder.name}-founder.key"))
     founder = Identity.generate() if identity is None else Identity.load(identity)
-    with ended_by_signals(), _whole_or_not_at_all(folder) as papers:
-        charter = _write_papers(papers, founder, name=name, config=config, corpora=corpus or [], is_open=open_)
+    with ended_by_signals(), _whole_or_not_at_all(folder) as papers, Doing() as doing:
+        charter = write_papers(papers, founder, plan, doing.say)
         if identity is None:
             founder.save(key)
-    words = ["tapestry", "bootstrap", "--charter", str(folder / "charter.toml")]
-    words += [word for each in corpus or () for word in ("--corpus", str(each))]
-    following = shlex.join(words)
+    following = shlex.join(["tapestry", "bootstrap", "--charter", str(folder / "charter.toml")])
+    warnings = summary.warnings(charter, has_general_text=replay is not None or corpora.are_varied(texts))
     document = {
         "folder": str(folder),
         "charter": str(folder / "charter.toml"),
         "identity": str(key),
         "run_id": run_id(charter),
         "parameters": charter.model.parameters,
+        "origin": charter.model.origin or None,
+        "recipe": summary.document(charter),
+        "warnings": warnings,
         "next": following,
     }
     lines = [
-        f"run {name} is in {folder}: {_size(charter, is_chosen=config is None)}",
+        f"run {name} is in {folder}: {_size(charter, link_mbit, is_chosen=config is None and adopt is None)}",
+        *summary.lines(charter),
+        *(f"warning: {text}" for text in warnings),
         f"your key is {key}: keep a copy of it, and never put it where a peer or a bootstrap node runs",
         *([] if open_ else ["you admit each machine: `tapestry join` shows the line for it there"]),
         "next, on the machine that others will reach:",
         following,
     ]
     show(document, "\n".join(lines), as_json=as_json)
-
-
-def _write_papers(
-    folder: Path, founder: "Identity", *, name: str, config: Path | None, corpora: list[Path], is_open: bool
-) -> "Charter":
-    """Everything that a bootstrap node of the run needs."""
-    import msgspec
-
-    from peers.cli import charter_new
-    from peers.founding import first_model, world
-    from swarm.charter import files
-    from swarm.charter.manifest import RESULT_CODECS
-    from swarm.charter.rules import UNNAMED_JURISDICTION
-    from swarm.charter.signing import sign_charter
-    from swarm.identity.key import Identity
-
-    node, opening = Identity.generate(), Identity.generate()
-    node.save(folder / BOOTSTRAP_KEY_NAME)
-    opening.save(folder / OPENING_KEY_NAME)
-    smallest = folder / "model.json"
-    smallest.write_bytes(msgspec.json.encode(first_model.config_of(first_model.SHAPES[-1], 1)))
-    codes = (*world.CODES, *([UNNAMED_JURISDICTION] if is_open else []))
-    draft = charter_new.draft(
-        folder / "charter.toml",
-        name=name,
-        region=[f"world={','.join(codes)}"],
-        founder=[founder.peer_id, opening.peer_id],
-        threshold=1,
-        genesis=[node.peer_id],
-        member=None if is_open else [f"{_MEMBER}={founder.peer_id}"],
-        config=config or smallest,
-        corpus=corpora,
-        share=bool(corpora),
-        open_=is_open,
-        codec="int2",
-        result_codec=RESULT_CODECS["int2"],
-    )
-    smallest.unlink()
-    if config is None:
-        draft = replace(draft, charter=first_model.with_first_model(draft.charter))
-    charter, _ = charter_new.write(draft)
-    files.write_signatures(draft.out, sign_charter(files.read(draft.out), founder))
-    return charter
 
 
 @contextmanager
@@ -136,9 +150,9 @@ def _whole_or_not_at_all(folder: Path) -> Generator[Path]:
         raise
 
 
-def _size(charter: "Charter", *, is_chosen: bool) -> str:
+def _size(charter: "Charter", link_mbit: float, *, is_chosen: bool) -> str:
     from peers.fit import traffic
-    from peers.founding.first_model import LINK_BPS, needs
+    from peers.founding.first_model import needs
 
-    why = "; the largest that 8 GB of GPU memory, 8 GB of memory and such a link train well" if is_chosen else ""
-    return f"a model of {charter.model.parameters:,} parameters, {traffic(needs(charter), LINK_BPS)}{why}"
+    why = "; the largest that 8 GB of GPU memory, 8 GB of memory and a home link train well" if is_chosen else ""
+    return f"a model of {charter.model.parameters:,} parameters, {traffic(needs(charter), link_mbit * 1e6)}{why}"

@@ -51,7 +51,7 @@ def peer(
     ] = None,
     adopt: Annotated[
         Path | None,
-        typer.Option(help="Folder with the tokenizer of the checkpoint that the run began from; kept in --state."),
+        typer.Option(help="Folder of the model that the run began from: its weights and tokenizer are not downloaded."),
     ] = None,
     checkpoints: Annotated[
         int, typer.Option(min=1, help="States of past rounds kept on disk: one to go on from, and those before it.")

@@ -13,7 +13,7 @@ from numpy.typing import NDArray
 
 from peers.batches import ByteSampler
 from peers.data.text import Text
-from peers.ecosystem.tokenizer import put_tokenizer, tokenizer_digest_of
+from peers.ecosystem.tokenizer import tokenizer_digest_of
 from peers.ecosystem.tokens import TokenSampler, Words, bits_per_byte_of_tokens, boundary_of, read_tokenizer
 from peers.scoring import MAX_SCORED_BYTES, bits_per_byte, pieces_of
 from peers.shards.encoding import Encoding, InBytes, InWords
@@ -35,6 +35,8 @@ class Reading:
     """The tokenizer's folder; None where tokens are bytes."""
     words: Words | None
     boundary: int
+    bos: int | None = None
+    """The token before every document, if the charter asks for it."""
 
     def sampler(self, texts: Text | Sequence[Path], training: Training, seed: int) -> Sampler:
         """Batches of these texts. Raises DataError."""
@@ -44,7 +46,7 @@ class Reading:
 
     @property
     def encoding(self) -> Encoding:
-        return InBytes() if self.words is None else InWords(self.words, self.boundary)
+        return InBytes() if self.words is None else InWords(self.words, self.boundary, self.bos)
 
     def scorer(self, paths: Sequence[Path], window: int) -> Callable[[Any], float] | None:
         """A scorer in bits per byte on the beginnings of these text files together; None without files."""
@@ -59,15 +61,10 @@ class Reading:
 
     def scorer_of(self, text: bytes, window: int) -> Callable[[Any], float]:
         """A scorer in bits per byte on a text."""
-        words, boundary = self.words, self.boundary
+        words, boundary = self.words, self.boundary if self.bos is None else self.bos
         if words is None:
             return lambda model: bits_per_byte(model, text, window, MAX_SCORED_BYTES)
         return lambda model: bits_per_byte_of_tokens(model, words, boundary, text, window)
-
-    def put_beside(self, export: Path) -> None:
-        """Copies the tokenizer into the folder of an exported model."""
-        if self.folder is not None:
-            put_tokenizer(self.folder, export)
 
 
 def _beginning(path: Path, size: int) -> bytes:
@@ -75,12 +72,13 @@ def _beginning(path: Path, size: int) -> bytes:
         return file.read(size)
 
 
-def read_as(charter_model: Model, config: Any, adopted: str) -> Reading:
+def read_as(charter_model: Model, config: Any, adopted: str, *, bos: bool = False) -> Reading:
     """The tokens that a charter names.
 
     Args:
         config: the model's config in `transformers`.
         adopted: this peer's tokenizer folder; empty for none.
+        bos: the charter's `training.bos`.
 
     Raises:
         ModelError: the folder is missing, not needed, or holds another tokenizer.
@@ -97,4 +95,5 @@ def read_as(charter_model: Model, config: Any, adopted: str) -> Reading:
     folder = Path(adopted)
     if tokenizer_digest_of(folder) != wanted:
         raise ModelError(f"the tokenizer in {folder} is not the one this run began with ({wanted[:16]}...)")
-    return Reading(folder, read_tokenizer(folder), boundary_of(config))
+    words = read_tokenizer(folder)
+    return Reading(folder, words, boundary_of(config), words.bos if bos else None)

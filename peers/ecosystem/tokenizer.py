@@ -1,6 +1,6 @@
 """Finds, digests and copies the files of an adopted checkpoint's tokenizer.
 
-A run's charter names the tokenizer by digest. A peer gets the checkpoint's folder, and keeps the tokenizer in
+A run's charter names the tokenizer by digest. A peer gets it from the run, or keeps the one of `--adopt` in
 STATE/tokenizer. So everything made from the state folder alone (a Shared Base, a build, a bundle) has the tokenizer as
 well. Files are only bytes here, and every reader compares the digest.
 """
@@ -9,7 +9,9 @@ import shutil
 from pathlib import Path
 
 from peers.build.weights import files_digest
+from swarm.corpora.model_files import FOLDER_NAME
 from swarm.errors import ModelError
+from swarm.node.paths import CORPORA_NAME
 from swarm.state.disk import told
 from swarm.state.shared_base import exports
 
@@ -67,7 +69,8 @@ def keep_tokenizer(state: Path, source: Path, digest: str) -> None:
 def tokenizer_of(state: Path, digest: str) -> Path:
     """The folder below a state folder that holds the run's tokenizer. Raises ModelError if there is none."""
     kept = state / TOKENIZER_FOLDER
-    for folder in (kept, *exports(state)):
+    provided = (state / FOLDER_NAME / TOKENIZER_FOLDER, *(state / CORPORA_NAME).glob(f"*/{TOKENIZER_FOLDER}"))
+    for folder in (*provided, state / FOLDER_NAME, kept, *exports(state)):
         if has_tokenizer(folder, digest):
             return folder
     raise ModelError(

@@ -41,6 +41,12 @@ class Words:
         """The number of tokens, with special ones."""
         return self.tokenizer.get_vocab_size(with_added_tokens=True)
 
+    @property
+    def bos(self) -> int | None:
+        """The token that the tokenizer puts before every text; None if it puts none."""
+        encoded = self.tokenizer.encode("a", add_special_tokens=True)
+        return encoded.ids[0] if len(encoded.ids) > 1 and encoded.special_tokens_mask[0] else None
+
     def encode(self, text: str) -> list[int]:
         """The tokens of a text, without special tokens around them."""
         return self.tokenizer.encode(text, add_special_tokens=False).ids
@@ -68,7 +74,8 @@ def config_of_tokens(vocabulary: int, boundary: int) -> dict[str, int]:
 
 def boundary_of(config: Any) -> int:
     """The token that ends a text for a model, or else the one that begins it; 0 if its config names neither."""
-    for named in (config.eos_token_id, config.bos_token_id):
+    parts = (config, getattr(config, "text_config", None))
+    for named in (getattr(part, key, None) for key in ("eos_token_id", "bos_token_id") for part in parts):
         first = named[0] if isinstance(named, list) and named else named
         if isinstance(first, int) and first >= 0:
             return first

@@ -6,7 +6,7 @@ round is still long, trainers go on meanwhile, and the model travels in fragment
 of the time.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import msgspec
 
@@ -22,6 +22,8 @@ SHORT, LONG = Nesterov(lr=1.0, momentum=0.5), Nesterov(lr=1.0, momentum=0.7)
 _SHORT_ROUNDS = 400
 BESIDE = Nesterov(lr=1.4, momentum=0.0)
 """Outer step for trainers that go on: momentum and delay work against each other (`tapestry bench curves`)."""
+PRETRAINED = Nesterov(lr=1.0, momentum=0.0)
+"""Outer step for an adopted model: the plain mean, which never goes further from its weights than the peers did."""
 
 
 @dataclass(frozen=True)
@@ -48,6 +50,8 @@ def paced(charter: Charter, wish: Wish) -> tuple[Charter, str]:
     def round_s_of(run: Run) -> float:
         return (run.part_bytes_total + run.encoded_bytes_total) * 8 / (wish.link_mbit * 1e6)
 
+    if charter.model.checkpoint_digest and charter.training.mode == "diloco" and not wish.sets_outer:
+        charter, wish = msgspec.structs.replace(charter, outer=PRETRAINED), replace(wish, sets_outer=True)
     run, phase_s = Run(charter), wish.phase_s
     is_plain = charter.training.mode == "diloco" and isinstance(charter.aggregation, Mean)
     if is_plain and not wish.sets_codec and round_s_of(run) > _WORTH * phase_s:

@@ -18,6 +18,7 @@ from swarm.charter import files
 from swarm.charter import passport as passports
 from swarm.charter.documents import read_document
 from swarm.charter.manifest import Charter
+from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.clock import unix_s
 from swarm.errors import PassportError, UsageError
 from swarm.identity.key import Identity
@@ -88,6 +89,8 @@ def arrive(invite: Invite, wishes: Wishes, person: Person, scout: Scout) -> Sett
         return None
     code = _jurisdiction(charter, wishes, person) if charter.admits_volunteers else None
     passport = None if charter.admits_volunteers else _passport(invite, state, person, scout)
+    if charter.model.origin:
+        _bring_cached(charter, found, state, person)
     return Settings(
         join=invite.addresses,
         data=wishes.data,
@@ -98,6 +101,16 @@ def arrive(invite: Invite, wishes: Wishes, person: Person, scout: Scout) -> Sett
         run_id=invite.run_id,
         upload_bps=wishes.upload_bps,
     )
+
+
+def _bring_cached(charter: Charter, found: Found, state: Path, person: Person) -> None:
+    """Takes the adopted model from the Hugging Face cache, while peers still have the results that lead on from it."""
+    from peers.models.brought import bring
+    from peers.models.hub import cached
+    from swarm.state.run import Run
+
+    if found.round <= Run(charter).kept_rounds:
+        bring(cached(charter.model.origin), state, person.tell)
 
 
 def _outlook(charter: Charter, found: Found, device: Device, wishes: Wishes) -> Outlook:
@@ -137,7 +150,8 @@ def _residency(data: Path | None) -> tuple[str, ...]:
     """The jurisdictions in which the policy keeps the data; empty without a policy."""
     if data is None or not (data / POLICY_NAME).exists():
         return ()
-    return tuple(dataset.residency for dataset in read_policy(data / POLICY_NAME).datasets)
+    codes = (dataset.residency for dataset in read_policy(data / POLICY_NAME).datasets)
+    return tuple(code for code in codes if code != UNNAMED_JURISDICTION)
 
 
 def _passport(invite: Invite, state: Path, person: Person, scout: Scout) -> Path:

@@ -23,7 +23,9 @@ from peers.build.record import MODEL_FOLDER, WORK_FOLDER
 from peers.ecosystem.tokenizer import TOKENIZER_FOLDER, tokenizer_files, tokenizer_of
 from peers.leaving.manifest import BUILDS_FOLDER, STATE_FOLDER
 from peers.lineage.subjects import STATEMENT_NAME, digests, files_of
+from peers.models.files import files_of as model_files_of
 from peers.privacy.account import ACCOUNT
+from swarm.charter.manifest import Model
 from swarm.errors import LineageError
 from swarm.node.spending import MARK
 from swarm.sovereignty.heads import HEADS_NAME
@@ -99,6 +101,12 @@ def tokenizer_pieces(state: Path, digest: str) -> list[Piece]:
     with told(folder):
         found = [(name, (folder / name).read_bytes()) for name in tokenizer_files(folder)]
     return [Piece.of(f"{STATE_FOLDER}/{TOKENIZER_FOLDER}/{name}", data) for name, data in found]
+
+
+def model_pieces(state: Path, model: Model) -> list[Piece]:
+    """The files of an adopted model, such as buffers and licence. Raises ModelError if some are missing."""
+    folder = model_files_of(state, model) if model.files_digest else None
+    return [] if folder is None else folder_pieces(folder, f"{STATE_FOLDER}/{folder.name}")
 
 
 def settled(pieces: Sequence[Piece], into: Path) -> list[Piece]:

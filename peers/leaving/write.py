@@ -15,7 +15,15 @@ from peers.ecosystem.tokenizer import has_tokenizer
 from peers.leaving import manifest as manifests
 from peers.leaving import tarball
 from peers.leaving.check import Findings, check_bundle, keys_of
-from peers.leaving.contents import Piece, build_pieces, settled, shared_base_pieces, state_pieces, tokenizer_pieces
+from peers.leaving.contents import (
+    Piece,
+    build_pieces,
+    model_pieces,
+    settled,
+    shared_base_pieces,
+    state_pieces,
+    tokenizer_pieces,
+)
 from peers.leaving.guide import guide
 from peers.leaving.manifest import Leaving, Manifest
 from peers.lineage.code import code
@@ -96,9 +104,10 @@ def _written(
 ) -> Findings:
     empty(scratch)  # remove files of an earlier try
     bundle, into = scratch / "bundle", scratch / "check"
-    tokenizer = read_run(state, None).charter.model.tokenizer_digest
+    model = read_run(state, None).charter.model
     say("copying the state folder")
-    pieces = settled([*state_pieces(state), *tokenizer_pieces(state, tokenizer)], scratch)
+    of_model = [*model_pieces(state, model), *tokenizer_pieces(state, model.tokenizer_digest)]
+    pieces = settled([*state_pieces(state), *of_model], scratch)
     taken = scratch / manifests.STATE_FOLDER
     run = read_run(taken, None)
     steps = _walked(run, taken, say)

@@ -54,11 +54,11 @@ def check_voted(run: Run, steps: Sequence[Step], evaluation: Sequence[Measure]) 
         raise LineageError("members' votes on the base in the statement are not those of the commit record")
 
 
-def held_out(run: Run, base_N: np.ndarray, tokenizer: Path, *, data: Path, policy: Path | None) -> tuple[Measure, ...]:
+def held_out(run: Run, base_N: np.ndarray, folder: Path, *, data: Path, policy: Path | None) -> tuple[Measure, ...]:
     """Bits per byte of a base on held-out text of a labelled data folder, by language.
 
     Args:
-        tokenizer: the folder with the run's tokenizer; ignored if tokens are bytes.
+        folder: the base as a model folder, with its buffers and the run's tokenizer.
 
     Raises:
         UsageError: the folder or policy is missing, has nothing to score on, or the run's members bring the model.
@@ -67,16 +67,16 @@ def held_out(run: Run, base_N: np.ndarray, tokenizer: Path, *, data: Path, polic
     """
     from peers.ecosystem.reading import read_as
     from peers.ecosystem.rows import as_text
-    from peers.model import build, load_vector
+    from peers.models.weights import load_model
 
     if not run.charter.model.config_json:
         raise UsageError("this run's members bring the model themselves: nobody here can score it")
     files = [file for file in label_folder(data, read_policy(find_policy(data, policy))) if _is_for_this(file.dataset)]
     if not files:
         raise UsageError(f"{data} has no data for evaluation alone: nothing to score on")
-    model = build(run.charter.model.config_json)
-    load_vector(model, base_N)
-    reading = read_as(run.charter.model, model.config, str(tokenizer) if run.charter.model.tokenizer_digest else "")
+    model = load_model(folder)
+    tokenizer = str(folder) if run.charter.model.tokenizer_digest else ""
+    reading = read_as(run.charter.model, model.config, tokenizer, bos=run.charter.training.bos)
     found: list[Measure] = []
     with TemporaryDirectory() as scratch:
         for language in sorted({file.dataset.language for file in files}):

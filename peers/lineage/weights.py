@@ -4,30 +4,88 @@ If the charter names a `transformers` config, `transformers` can load the folder
 safetensors file with one tensor.
 """
 
+from collections.abc import Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import numpy as np
 from safetensors import SafetensorError
 
-from peers.ecosystem.tokenizer import put_tokenizer, tokenizer_of
-from swarm.errors import LineageError
+from peers.models.files import files_of, put_files
+from swarm.charter.manifest import Dtype
+from swarm.errors import LineageError, ModelError
 from swarm.state.disk import replace_file
 from swarm.state.run import Run
 from swarm.state.tensors import safetensors_parts
 
+if TYPE_CHECKING:
+    import torch
+
 BASE_NAME = "base.safetensors"
 
 
-def flat_weights(folder: Path, elements: int) -> np.ndarray | None:
-    """All floating-point tensors in the order of their names, float32 [N]; None if their elements are not N.
+def is_base(folder: Path, base_N: np.ndarray) -> bool:
+    """Whether a folder's weights are exactly this base, cast to the dtype that the folder holds them in.
 
     Raises:
         LineageError: a file is not safetensors.
     """
-    import torch
-    from safetensors.torch import load_file
+    stored = _stored(folder)
+    dtypes = {tensor.dtype for tensor in stored.values() if tensor.element_size() > 1}
+    if _are_base(stored, base_N, dtypes):
+        return True
+    if not (folder / "config.json").exists():
+        return False
+    # Many architectures have other names and shapes in files than in the model, and buffers beside their parameters.
+    from peers.models.weights import load_model
+    from swarm.vector.flatten import named_parameters
 
-    from swarm.vector.flatten import gather
+    del stored
+    try:
+        return _are_base(named_parameters(load_model(folder)), base_N, dtypes)
+    except ModelError:
+        return False
+
+
+def has_buffers(folder: Path, run: Run, state: Path) -> bool:
+    """Whether a model folder has the buffers that the run adopted. Raises ModelError if the state folder lacks them."""
+    model = run.charter.model
+    if not model.files_digest:
+        return True
+    from peers.models.weights import adopted_buffers, buffers_of, load_model
+
+    adopted = adopted_buffers(model, files_of(state, model))
+    held = buffers_of(load_model(folder)) if adopted else {}
+    return all(name in held and held[name].equal(tensor) for name, tensor in adopted.items())
+
+
+def write_model(run: Run, base_N: np.ndarray, state: Path, folder: Path, dtype: Dtype = "float32") -> None:
+    """Writes a base as a new model folder, with the tokenizer and all other files of the run's model.
+
+    Args:
+        base_N: float32 [N].
+        state: the state folder that holds those files.
+
+    Raises:
+        ModelError: the state folder does not hold them; nothing was written.
+        StateError, OSError: the disk refuses.
+    """
+    model = run.charter.model
+    files = files_of(state, model)
+    folder.mkdir()
+    if model.config_json:
+        from peers.models.weights import save_model
+
+        save_model(model, base_N, files, folder, dtype)
+        return
+    replace_file(folder / BASE_NAME, safetensors_parts({"base": base_N}))
+    if files is not None:
+        put_files(files, folder)
+
+
+def _stored(folder: Path) -> dict[str, "torch.Tensor"]:
+    """The floating-point tensors of a folder's files. Raises LineageError."""
+    from safetensors.torch import load_file
 
     named: dict[str, torch.Tensor] = {}
     for path in sorted(folder.glob("*.safetensors")):
@@ -35,49 +93,20 @@ def flat_weights(folder: Path, elements: int) -> np.ndarray | None:
             named.update(load_file(path))
         except (SafetensorError, OSError) as error:
             raise LineageError(f"{path} is not a safetensors file: {error}") from None
-    floating = {name: tensor for name, tensor in named.items() if tensor.is_floating_point()}
-    if sum(tensor.numel() for tensor in floating.values()) != elements:
-        return None
-    vector_N = np.empty(elements, np.float32)
-    gather(floating, vector_N)
-    return vector_N
+    return {name: tensor for name, tensor in named.items() if tensor.is_floating_point()}
 
 
-def is_base(folder: Path, base_N: np.ndarray) -> bool:
-    """Whether a folder's weights are exactly this base. Raises LineageError as `flat_weights`."""
-    weights_N = flat_weights(folder, base_N.size)
-    return weights_N is not None and np.array_equal(weights_N.view(np.uint32), base_N.view(np.uint32))
+def _are_base(named: Mapping[str, "torch.Tensor"], base_N: np.ndarray, dtypes: set["torch.dtype"]) -> bool:
+    """Whether each tensor has the bits of its part of the base, after a cast to one of the dtypes."""
+    import torch
 
+    from swarm.vector.flatten import places
 
-def write_model(run: Run, base_N: np.ndarray, state: Path, folder: Path) -> None:
-    """Writes a base as a new model folder, with the tokenizer if the charter names one.
-
-    Args:
-        base_N: float32 [N].
-        state: the state folder that holds the tokenizer.
-
-    Raises:
-        ModelError: the state folder does not hold the tokenizer; nothing was written.
-        StateError, OSError: the disk refuses.
-    """
-    model = run.charter.model
-    tokenizer = tokenizer_of(state, model.tokenizer_digest) if model.tokenizer_digest else None
-    folder.mkdir()
-    if model.config_json:
-        _save(model.config_json, base_N, folder)
-    else:
-        replace_file(folder / BASE_NAME, safetensors_parts({"base": base_N}))
-    if tokenizer is not None:
-        put_tokenizer(tokenizer, folder)
-
-
-def _save(config_json: str, base_N: np.ndarray, folder: Path) -> None:
-    """Writes the base so that `transformers` loads it."""
-    from transformers.utils import logging as transformers_logging
-
-    from peers.model import build, load_vector
-
-    transformers_logging.disable_progress_bar()
-    model = build(config_json)
-    load_vector(model, base_N)
-    model.save_pretrained(folder)
+    if sum(tensor.numel() for tensor in named.values()) != base_N.size:
+        return False
+    for place in places(named):
+        bits = place.tensor.float().flatten().view(torch.int32)
+        wanted = torch.tensor(base_N[place.start : place.stop])
+        if not any(bits.equal(wanted.to(dtype).float().view(torch.int32)) for dtype in dtypes):
+            return False
+    return True

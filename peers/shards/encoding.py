@@ -28,6 +28,11 @@ class Encoding(Protocol):
         ...
 
     @property
+    def bos(self) -> int | None:
+        """The token before every document, if any."""
+        ...
+
+    @property
     def kind(self) -> TokenType: ...
 
     def encode(self, texts: Sequence[str]) -> Iterator[NDArray[np.int64]]:
@@ -41,6 +46,7 @@ class InWords:
 
     words: Words
     boundary: int
+    bos: int | None = None
 
     @property
     def size(self) -> int:
@@ -61,6 +67,7 @@ class InBytes:
 
     size: int = BYTE_VALUES
     boundary: int = LINE_END
+    bos: None = None
     kind: TokenType = "uint8"
 
     def encode(self, texts: Iterable[str]) -> Iterator[NDArray[np.int64]]:

@@ -67,7 +67,7 @@ def packed_text(given: Given, place: Path, encoding: Encoding, tokenizer: str, p
         DataError: a file cannot be read, there is no text, or the disk refuses.
     """
     folder = place / _FOLDER_NAME
-    name = _name_of(given, tokenizer)
+    name = _name_of(given, tokenizer if encoding.bos is None else f"{tokenizer} {encoding.bos}")
     if _is_whole(folder, name):
         return folder
     try:

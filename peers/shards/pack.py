@@ -58,7 +58,7 @@ def pack(
                 scratch,
                 [DataFile.of(file) for file in files],
                 choice.rules,
-                InWords(words, boundary),
+                InWords(words, boundary, words.bos),
                 name=name,
                 tokenizer=tokenizer_digest_of(folder),
                 progress=progress,

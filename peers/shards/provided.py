@@ -31,11 +31,12 @@ _MOST_SHORT = 20
 """Shards may be shorter than a sequence so many times in a row."""
 
 
+class WithdrawnError(DataError):
+    """The node offers no shards any more."""
+
+
 class ProvidedText:
     """The shards that the node offers in the scratch folder, as an endless stream of batches."""
-
-    drawn = 0
-    """Always 0: the place is kept for each group of shards, not for the whole text."""
 
     def __init__(self, scratch: Path, training: Training, seed: int) -> None:
         self._scratch = scratch
@@ -68,7 +69,7 @@ class ProvidedText:
             coming = self._coming()
             turns, is_again = coming or turns, not coming
             if not turns:
-                raise DataError("the run provides no text any more: give --data, a folder of text of your own")
+                raise WithdrawnError("the run provides no text any more: give --data, a folder of text of your own")
             try:
                 paths = [shard_path(Path(turn.path)) for turn in turns]
                 if sum(len(Shard(path).tokens_T) for path in paths) > 2 * self._training.sequence_length:

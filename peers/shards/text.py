@@ -18,9 +18,9 @@ def shard_documents(tokens: Path) -> Iterator[str]:
     """The documents of the shard with this tokens' file. Raises UsageError, ModelError or DataError."""
     corpus, words = read_manifest(tokens.parent), read_tokenizer(tokens.parent / TOKENIZER_FOLDER)
     shard = Shard(shard_path(tokens))
-    begin = 0
+    begin, bos = 0, words.bos
     for end in shard.ends_D.tolist():
         has_boundary = shard.tokens_T[end - 1] == corpus.boundary  # a document that goes on in the next shard has none
         ids = shard.tokens_T[begin : end - 1 if has_boundary else end].tolist()
-        yield words.tokenizer.decode(ids, skip_special_tokens=False)
+        yield words.tokenizer.decode(ids[1:] if ids[:1] == [bos] else ids, skip_special_tokens=False)
         begin = end

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from peers.data.gather import DataFile
 from peers.loss import Loss
+from peers.shards.layout import Shard
 from peers.shards.manifest import TOKENIZER_FOLDER, read_manifest
 from peers.shards.text import shard_path
 from swarm.sovereignty.formats import Format, Kind, format_of
@@ -26,6 +27,10 @@ class PackedText:
         self.tokenizer_digest = corpus.tokenizer
         self.boundary = corpus.boundary
         self.digest = corpus.digest
+
+    def begins_with(self, token: int | None) -> bool:
+        """Whether this is the first token of the text. Raises DataError."""
+        return Shard(min(self.shards)).tokens_T[:1].tolist() == [token]
 
 
 def packed_among(files: Sequence[DataFile]) -> PackedText | None:
@@ -50,6 +55,17 @@ def within_documents(model: Any, loss: Loss, boundary: int) -> Loss:
         return loss(model, tokens_BL, positions(tokens_BL[:, :-1], boundary))
 
     return within
+
+
+def after_bos(loss: Loss, bos: int) -> Loss:
+    """Begins every sequence with BOS, also inside a document: models that were trained with it fail without it."""
+
+    def begun(model: Any, tokens_BL: "Tensor") -> Any:
+        tokens_BL = tokens_BL.clone()
+        tokens_BL[:, 0] = bos  # no target is lost: the sequence before this one predicts that token
+        return loss(model, tokens_BL)
+
+    return begun
 
 
 def positions(tokens_BL: "Tensor", boundary: int) -> "Tensor":

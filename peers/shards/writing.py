@@ -113,10 +113,14 @@ def _packed(
 
 
 def _tokens(files: Sequence[DataFile], encoding: Encoding, progress: Told) -> Iterator[tuple[NDArray[np.int64], bool]]:
-    """The tokens of each piece, with the boundary if a document ends there, and whether it does."""
+    """The tokens of each piece, with BOS and boundary around documents, and whether a document ends there."""
+    begins_document = True
     for batch in _batches(files, progress):
         found = encoding.encode([text for text, _ in batch])
         for tokens, (_, ends_document) in zip(found, batch, strict=True):
+            if begins_document and encoding.bos is not None:
+                tokens = np.insert(tokens, 0, encoding.bos)
+            begins_document = ends_document
             yield np.append(tokens, encoding.boundary) if ends_document else tokens, ends_document
 
 

@@ -25,6 +25,9 @@ class RunTable(_Part, frozen=True, kw_only=True):
     """Unix seconds; from then on the charter is refused."""
 
 
+Dtype = Literal["float32", "bfloat16", "float16"]
+
+
 class Model(_Part, frozen=True, kw_only=True):
     config_json: str = ""
     """A `transformers` causal LM config as JSON; empty when members bring the model themselves (library use).
@@ -39,6 +42,15 @@ class Model(_Part, frozen=True, kw_only=True):
     """Hex BLAKE3 over the files of the checkpoint folder that state 0 was taken from; empty if it was made anew."""
     tokenizer_digest: str = ""
     """The same for the folder's tokenizer, which the built-in trainer then uses. Empty: its tokens are bytes."""
+    files_digest: str = ""
+    """Names an adopted model's tokenizer, chat template, generation settings, buffers and licence, which peers pass on
+    (`swarm.corpora.model_files`)."""
+    origin: str = ""
+    """The adopted model: `owner/name@commit` on the Hugging Face Hub, or the name of a folder."""
+    licence: str = ""
+    """The licence in the adopted model's card."""
+    dtype: Dtype = "float32"
+    """Of the adopted weights, and so of exports. The Shared Base is always float32."""
 
 
 class Recipe(_Part, frozen=True, kw_only=True):
@@ -57,6 +69,10 @@ class Recipe(_Part, frozen=True, kw_only=True):
     """Inner steps, from the run's first on, in which the learning rate rises to `training.inner_lr`."""
 
 
+WARM_UP_SHARE, DECAY_SHARE = 0.1, 0.2
+"""Shares of a run's planned tokens: the most for the warm-up, and that of the decay."""
+
+
 class RateDecay(_Part, frozen=True, kw_only=True):
     """The end of a run, in which the built-in trainer's learning rate falls in a straight line."""
 
@@ -64,6 +80,9 @@ class RateDecay(_Part, frozen=True, kw_only=True):
     """The first round in which the rate falls; 0: it never falls."""
     rounds: int = 1
     """Rounds in which the rate falls to a hundredth. It stays there."""
+    tokens: int = 0
+    """Planned tokens of all peers together; 0: no plan. By the tokens on record, warm-up ends after a tenth of them at
+    the latest, and the rate falls to a hundredth in their last fifth."""
 
 
 class Training(_Part, frozen=True, kw_only=True):
@@ -89,6 +108,10 @@ class Training(_Part, frozen=True, kw_only=True):
     is averaged after `inner_steps`, and a round sends and holds so much less."""
     waits: bool = True
     """Whether a trainer waits for a round's result. If not, it trains on, and those steps count in the next round."""
+    bos: bool = False
+    """Whether every document and every sequence begins with the tokenizer's BOS token."""
+    router_loss: bool = False
+    """Whether the loss has the load-balancing term that the config of a mixture of experts asks for."""
 
     @property
     def round_steps(self) -> int:
@@ -260,6 +283,8 @@ class Corpus(_Part, frozen=True, kw_only=True):
     tokens: int
     licences: tuple[str, ...]
     """The licences of the corpus's data sets, as their policy wrote them."""
+    share: float = 0.0
+    """The corpus's weight in every peer's sequences. 0 for all corpora: their shards are dealt as one set."""
 
 
 class Data(_Part, frozen=True, kw_only=True):
@@ -267,11 +292,6 @@ class Data(_Part, frozen=True, kw_only=True):
     """Licences of data that may train the Shared Base, as policies write them; empty: any."""
     corpora: tuple[Corpus, ...] = ()
     """Text for peers without data of their own. All corpora have the tokens of `model.tokenizer_digest`."""
-
-    @property
-    def shared(self) -> frozenset[str]:
-        """Digests of the corpora that may travel."""
-        return frozenset(corpus.digest for corpus in self.corpora)
 
 
 class Region(_Part, frozen=True, kw_only=True):
@@ -332,6 +352,11 @@ class Charter(_Part, frozen=True, kw_only=True):
     def admits_volunteers(self) -> bool:
         """Whether peers may sign their own passports."""
         return self.admission.kind != "member"
+
+    @property
+    def shared(self) -> frozenset[str]:
+        """Digests of the corpora and of the model's files, which peers may pass on."""
+        return frozenset(filter(None, (self.model.files_digest, *(corpus.digest for corpus in self.data.corpora))))
 
     def region_of(self, jurisdiction: str) -> str | None:
         """None if the charter has no region for the jurisdiction."""

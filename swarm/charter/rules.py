@@ -15,7 +15,7 @@ a limit, and every text is printable before a terminal shows it. The rules:
 10. licences of data are names, each once;
 11. a charter that older releases cannot read names the first release that can in `needs`;
 12. a recipe for inner steps and a decay of their rate are for mode `diloco`, which has an inner optimizer;
-13. corpora have names and digests of their own, licences, and the tokens of the run's tokenizer;
+13. corpora have names and digests of their own, licences, and the tokens of the run's tokenizer; all or none a share;
 14. fragments have sixteen chunks and an inner step each; they, and trainers that do not wait, are for plain means of
     mode `diloco`.
 """
@@ -58,6 +58,7 @@ OPEN_MEMBER = "open"
 """The one member that all volunteers belong to."""
 
 MAX_CONFIG_BYTES = 262_144
+MAX_ORIGIN_CHARACTERS = 256
 MAX_UNIX_S = 253_402_300_799
 """The last second of the year 9999."""
 MAX_PARAMETERS = 1_000_000_000_000
@@ -69,6 +70,7 @@ MAX_RATE = 10.0
 """The limit of learning rates and weight decays."""
 MAX_GRAD_NORM = 1e6
 MAX_DECAY_ROUND = 2**40
+MAX_RUN_TOKENS = 10**15
 MAX_BLOCK_ELEMENTS = 65_536
 FEW_BITS_BLOCKS = (64, 128, 256)
 CHUNKS_A_FRAGMENT = 16
@@ -148,9 +150,13 @@ def _check_run_and_model(charter: Charter) -> None:
     for key, digest in (
         ("model.checkpoint_digest", charter.model.checkpoint_digest),
         ("model.tokenizer_digest", charter.model.tokenizer_digest),
+        ("model.files_digest", charter.model.files_digest),
     ):
         if digest and HEX_DIGEST.fullmatch(digest) is None:
             raise CharterError(f"{key} must be empty or 64 lowercase hexadecimal digits")
+    for key, text in (("model.origin", charter.model.origin), ("model.licence", charter.model.licence)):
+        if len(text) > MAX_ORIGIN_CHARACTERS or not text.isprintable():
+            raise CharterError(f"{key} must be at most {MAX_ORIGIN_CHARACTERS} printable characters")
     if charter.model.config_json:
         _check_config(charter.model.config_json)
 
@@ -209,6 +215,7 @@ def _check_recipe(charter: Charter) -> None:
     check_number("training.recipe.warmup_steps", recipe.warmup_steps, 0, MAX_INNER_STEPS)
     check_number("lr_decay.from_round", decay.from_round, 0, MAX_DECAY_ROUND)
     check_number("lr_decay.rounds", decay.rounds, 1, MAX_DECAY_ROUND)
+    check_number("lr_decay.tokens", decay.tokens, 0, MAX_RUN_TOKENS)
     if charter.training.mode == "gradient" and (recipe, decay) != (Recipe(), RateDecay()):
         raise CharterError('training.mode "gradient" has no inner optimizer: leave out training.recipe and lr_decay')
 
@@ -350,6 +357,9 @@ def _check_corpora(charter: Charter) -> None:
             raise CharterError("data.corpora.digest must be 64 lowercase hexadecimal digits")
         check_number("data.corpora.bytes", corpus.bytes, 1, MAX_CORPUS_BYTES)
         check_number("data.corpora.tokens", corpus.tokens, 1, MAX_CORPUS_BYTES)
+        check_number("data.corpora.share", corpus.share, 0.0, 1.0)
+        if bool(corpus.share) != bool(corpora[0].share):
+            raise CharterError("data.corpora.share is set for some corpora only: give each corpus a share")
         _check_licences("data.corpora.licences", corpus.licences)
         if not corpus.licences:
             raise CharterError(f"corpus {corpus.name} has no licence: text without one cannot be passed on")

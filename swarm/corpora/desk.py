@@ -1,21 +1,26 @@
-"""Passes news of shards between node and trainer, in two files of the trainer's scratch folder.
+"""Passes news of shards between node and trainer, in files of the trainer's scratch folder.
 
     shards-offered.json   by the node: shards that are here, whole, in the order in which to train on them
     shards-trained.json   by the trainer: how far it is
+    mixture.json          by the node: the share of each corpus, if the charter has shares
 
+With shares, each corpus has the first two files in a folder of its own.
 Each file has one writer. In the state folder a trainer sees only its scratch folder and, read-only, the corpora.
 """
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
 
+from swarm.charter.manifest import Corpus
 from swarm.corpora.shares import ShardId
 from swarm.errors import StateError
 from swarm.state.disk import read_file, replace_file, told
 
 _OFFERED, _TRAINED = "shards-offered.json", "shards-trained.json"
+_MIXTURE = "mixture.json"
 _OWNER_ONLY = 0o600
 
 T = TypeVar("T")
@@ -44,11 +49,30 @@ class Trained(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Shards that the trainer draws from now."""
 
 
+class _Mixture(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    shares: dict[str, float] = {}
+    """By the digests of the corpora."""
+
+
+def mix(scratch: Path, corpora: Sequence[Corpus]) -> None:
+    """Writes the shares of the corpora. Raises StateError."""
+    _write(scratch / _MIXTURE, _Mixture(shares={corpus.digest: corpus.share for corpus in corpora if corpus.share}))
+
+
+def mixture(scratch: Path) -> dict[Path, float]:
+    """The folders in which the node offers shards, each with its share."""
+    shares = _read(scratch / _MIXTURE, _Mixture()).shares
+    return {folder_of(scratch, digest): share for digest, share in shares.items()} or {scratch: 1.0}
+
+
+def folder_of(scratch: Path, digest: str) -> Path:
+    """The folder for the news of one corpus that has a share."""
+    return scratch / f"corpus-{digest[:16]}"
+
+
 def offer(scratch: Path, offered: Offered) -> None:
     """Writes the node's offer. Raises StateError."""
-    with told(scratch):
-        scratch.mkdir(mode=0o700, parents=True, exist_ok=True)
-    replace_file(scratch / _OFFERED, [msgspec.json.encode(offered)], mode=_OWNER_ONLY)
+    _write(scratch / _OFFERED, offered)
 
 
 def offered(scratch: Path) -> Offered:
@@ -58,12 +82,18 @@ def offered(scratch: Path) -> Offered:
 
 def note(scratch: Path, trained: Trained) -> None:
     """Writes the trainer's progress. Raises StateError."""
-    replace_file(scratch / _TRAINED, [msgspec.json.encode(trained)], mode=_OWNER_ONLY)
+    _write(scratch / _TRAINED, trained)
 
 
 def trained(scratch: Path) -> Trained:
     """The trainer's progress, also after its end; at the beginning without a readable file."""
     return _read(scratch / _TRAINED, Trained())
+
+
+def _write(path: Path, news: msgspec.Struct) -> None:
+    with told(path.parent):
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    replace_file(path, [msgspec.json.encode(news)], mode=_OWNER_ONLY)
 
 
 def _read(path: Path, otherwise: T) -> T:

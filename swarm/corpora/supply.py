@@ -9,6 +9,7 @@ trainer goes on with the shards that are here.
 import asyncio
 import shutil
 from collections.abc import Callable, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -69,6 +70,7 @@ class Supply:
         scratch: Path,
         limit_bytes: int,
         sink: Callable[[events.AnyEvent], None],
+        only: str | None = None,
     ) -> None:
         """
         Args:
@@ -76,8 +78,10 @@ class Supply:
             folder: holds all corpora.
             scratch: the trainer's own folder.
             limit_bytes: the most bytes of all shards together.
+            only: the digest of the one corpus to supply; None for all.
         """
         self._run_id = run_id
+        self._only = only
         self._caller = caller
         self._giver = giver
         self._around = around
@@ -119,8 +123,10 @@ class Supply:
         corpora = self._around.corpora()
         await asyncio.to_thread(self._forget, {corpus.digest for corpus in corpora})
         if not corpora:
-            self._offer((), 1)
             self._say("the charter names no corpus any more: this peer needs --data to train on")
+        corpora = [corpus for corpus in corpora if self._only in (None, corpus.digest)]
+        if not corpora:
+            self._offer((), 1)
             return _FULL_PAUSE_S
         begun = [await self._begin(corpus) for corpus in corpora]
         if not any(begun):
@@ -187,7 +193,8 @@ class Supply:
             self._folder.mkdir(parents=True, exist_ok=True)
             for path in self._folder.iterdir():
                 if path.is_dir() and path.name not in named:
-                    shutil.rmtree(path)
+                    with suppress(FileNotFoundError):  # the supply of another corpus deletes it too
+                        shutil.rmtree(path)
 
     # --- room on the disk -----------------------------------------------------------------------------------------
 
@@ -201,7 +208,7 @@ class Supply:
         if 2 * largest > self._limit_bytes:
             raise DataError(
                 f"shards of this run take up to {largest / 1e9:.2f} GB and two must fit, but --data-disk allows "
-                f"{self._limit_bytes / 1e9:g} GB: allow more"
+                f"{self._limit_bytes / 1e9:g} GB{' for each corpus' if self._only else ''}: allow more"
             )
         return min(_AT_ONCE, self._limit_bytes // (2 * largest))
 
@@ -291,7 +298,7 @@ class Supply:
         """Reports a text, but not twice in a row."""
         if text != self._said:
             self._said = text
-            self._sink(events.Note(text=text))
+            self._sink(events.Note(text=text, is_warning=True))
 
     def _report(self, peer: PeerId, reason: str) -> None:
         """Reports a donor's failure once: a busy donor is asked again and again."""

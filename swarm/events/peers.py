@@ -247,6 +247,8 @@ class Note(Event, frozen=True, kw_only=True):
     """A text for people. No decision depends on it."""
 
     text: str
+    is_warning: bool = False
+    """Whether the peer cannot go on until somebody acts."""
 
 
 class NodeStopped(Event, frozen=True, kw_only=True):

@@ -339,7 +339,7 @@ class Engine:
             case wire.ShowHead() if self._evidence is not None:
                 await self._evidence.serve(stream, request)
             case wire.GetCorpus() | wire.GetCorpusPieces():
-                await self.giver.answer(stream, request, self.run_now.charter.data.shared)
+                await self.giver.answer(stream, request, self.run_now.charter.shared)
             case wire.Park() | wire.RelayTo():
                 await self._relay.attend(stream, request, is_observer=passport.role == "observer")
             case _ if self.ctx is None:

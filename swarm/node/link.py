@@ -147,6 +147,8 @@ class NodeEnd:
         """`Release` messages that are not answered yet: only the last answer sets the trainer free."""
         self._giving: asyncio.Task[None] | None = None
         """The task that writes a base, which takes a while."""
+        self.tokens_at: Callable[[int, bytes], int] = lambda round_number, digest: 0
+        """Counts the tokens on record; set when the node has its records."""
         self.hello: asyncio.Future[TrainerHello] = asyncio.get_running_loop().create_future()
 
     @classmethod
@@ -230,8 +232,14 @@ class NodeEnd:
         self._round, self._handed_over = head.round + 1, 0
         self._update = asyncio.get_running_loop().create_future()
         order = Base(self._round, seconds, head.rules.charter.lr_decay, keeps, is_fresh)
-        self._giving = asyncio.create_task(self._give(order, head.vectors, head.base_N))
+        self._giving = asyncio.create_task(self._give_base(order, head.record_digest, head.vectors, head.base_N))
         return self._update
+
+    async def _give_base(self, order: Base, record: bytes, vectors: StateVectors, base_N: Vector) -> None:
+        if order.lr_decay.tokens:  # in a thread, since the first count reads all records
+            tokens = await asyncio.to_thread(self.tokens_at, order.round - 1, record)
+            order = msgspec.structs.replace(order, tokens=tokens)
+        await self._give(order, vectors, base_N)
 
     async def _give(self, order: Base | Stop, vectors: StateVectors, base_N: Vector) -> None:
         place, there_N = await self._bases.lend(base_N)

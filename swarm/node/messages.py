@@ -124,6 +124,8 @@ class Base(Message, frozen=True):
     is_fresh: bool = False
     """Whether the inner optimizer forgets its state."""
     place: int = 0
+    tokens: int = 0
+    """Tokens on record before this round, if the decay follows them."""
 
 
 class Release(Message, frozen=True):

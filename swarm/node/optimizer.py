@@ -155,6 +155,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self.is_finished = False
         """True once the node has stopped: the model then holds the final Shared Base."""
         self.final_round = 0
+        self.tokens_on_record = 0
+        """Of all peers before this round, if the decay follows them."""
         self.lr_decay = RateDecay()
         """How the built-in trainer's learning rate falls, by the rules in force."""
         self.is_interrupted = False
@@ -433,6 +435,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         if not (base.keeps and self._steps):
             self._start_counting()
         self._round, self._seconds, self.lr_decay = base.round, base.seconds, base.lr_decay
+        self.tokens_on_record = base.tokens
         self._based_s = process_s()
         self._is_awaited, self._is_called = True, False
         if base.seconds == 0.0 or (self._steps and self._is_due()):

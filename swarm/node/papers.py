@@ -18,12 +18,14 @@ from swarm.charter.manifest import Charter
 from swarm.charter.passport import SignedPassport
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.clock import unix_s
+from swarm.corpora import model_files
 from swarm.errors import CharterError, PassportError, PolicyError, StateError, UsageError
 from swarm.identity.key import Identity
 from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
 from swarm.node.charters import ask_charter, verified
 from swarm.node.config import NodeConfig
+from swarm.node.paths import BROUGHT_NAME
 from swarm.sovereignty.dispatch import Request, check_dispatch, protections_of
 from swarm.sovereignty.gate import InForce
 from swarm.sovereignty.reasons import Reason
@@ -145,18 +147,21 @@ def run_before(state: Path) -> Run | None:
         return None
 
 
-async def adopt_state_zero(charter_path: str | None, run: Run, store: Store, say: Callable[[str], None]) -> None:
-    """Takes state 0 from beside a local charter file, so that a first peer needs no other peer."""
-    if charter_path is None or store.snapshots():
-        return
-    beside = Path(charter_path).with_suffix("")
+async def adopt_state_zero(config: NodeConfig, run: Run, store: Store, say: Callable[[str], None]) -> None:
+    """Takes state 0 from this machine, to spare a download: from beside a charter file, or from the state folder."""
+    state = Path(config.state)
+    path = state / BROUGHT_NAME if config.charter is None else Path(config.charter).with_suffix(".state0.safetensors")
     # In threads: gigabytes are read and hashed, and others may wait for this peer's answers.
-    base_N = await asyncio.to_thread(read_state_zero, beside.with_name(beside.name + ".state0.safetensors"))
+    await asyncio.to_thread(model_files.unpack, path, run.charter.model.files_digest, state)
+    base_N = None if store.snapshots() else await asyncio.to_thread(read_state_zero, path)
     head = None if base_N is None else await asyncio.to_thread(state_zero, run, base_N)
     if head is not None:
         await store.save_snapshot(0, (head.base_N, *head.outer_VN))
     elif base_N is not None:
-        say(f"the state beside {charter_path} is not the charter's state 0: asking the swarm for it")
+        where = "on this machine" if config.charter is None else f"beside {config.charter}"
+        say(f"the state {where} is not the charter's state 0: asking the swarm for it")
+    if config.charter is None:
+        path.unlink(missing_ok=True)
 
 
 def _only_jurisdiction(charter: Charter) -> str:

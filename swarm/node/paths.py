@@ -7,6 +7,8 @@ from swarm.errors import UsageError
 
 CHARTER_NAME = "charter.toml"
 """In the state folder, once a peer has met the run."""
+BROUGHT_NAME = "brought.safetensors"
+"""In the state folder: state 0 from weights that were on this machine, until the node has checked and stored it."""
 IDENTITY_NAME = "identity.key"
 """In the state folder of a peer that was started without a key file."""
 CORPORA_NAME = "corpora"

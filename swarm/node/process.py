@@ -65,6 +65,7 @@ from swarm.node.way_in import enter, port_of, with_port
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.state.run import Run
 from swarm.state.store import DiskStore
+from swarm.state.tokens import TokensOnRecord
 
 _SOON_S = 1.5
 """The user is told if the trainer needs longer than this to end its step."""
@@ -199,7 +200,7 @@ class Node:
         self, transport: LibP2PTransport, run: Run, passport: SignedPassport, charter_bytes: bytes
     ) -> Engine:
         store = session.open_store(self._config)
-        await adopt_state_zero(self._config.charter, run, store, self._say)
+        await adopt_state_zero(self._config, run, store, self._say)
         seeds = [peer_of(address) for address in self._entries]
 
         def accept(peer: PeerId, data: bytes) -> float | None:
@@ -298,8 +299,9 @@ class Node:
 
         standing = reaching.keep(contacts.dialable, stand)
         works: list[Coroutine[Any, Any, None]] = [contacts.keep_connected(), contacts.keep_entered(), asking, standing]
+        works.append(provided.keep_model_files(self._config, engine, seeds, self._sink))
         if self._config.corpora_bytes:
-            works.append(provided.supply(self._config, engine, seeds, self._sink).run())
+            works += [supply.run() for supply in provided.supplies(self._config, engine, seeds, self._sink)]
         for work in works:
             self._keeping.append(asyncio.create_task(work))
             self._stack.callback(self._keeping[-1].cancel)
@@ -360,6 +362,7 @@ class Node:
         await asyncio.gather(stopping, return_exceptions=True)
 
     async def _rounds(self, engine: Engine, link: NodeEnd) -> None:
+        link.tokens_at = TokensOnRecord(engine.run_info.charter.training, engine.load_record).at
         await link.hello
         await engine.come_up()
         if self._private is not None:

@@ -1,7 +1,12 @@
-"""Settings for a peer that brings no data: it trains on the run's corpora, under a policy made from the charter."""
+"""Gets what a run provides: its model's files for every peer, and its corpora for a peer that brings no data.
 
+Such a peer trains under a policy that is made from the charter.
+"""
+
+import asyncio
+import math
 from collections.abc import Callable, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 
 import msgspec
@@ -9,7 +14,9 @@ import tomli_w
 
 from swarm import events
 from swarm.charter.manifest import Charter, Corpus
-from swarm.corpora.supply import Around, Supply
+from swarm.clock import monotonic_s
+from swarm.corpora import desk, model_files
+from swarm.corpora.supply import PATIENCE_S, Around, Supply
 from swarm.errors import UnlabelledDataError
 from swarm.identity.peer_id import PeerId
 from swarm.isolation.start import SCRATCH_NAME
@@ -22,7 +29,11 @@ from swarm.sovereignty.lattice import join_all, restrictions_of
 from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, read_policy
 from swarm.sovereignty.uses import Use
 from swarm.state.disk import replace_file, told
+from swarm.state.electorate import few_of
 from swarm.state.policies import keep_policy
+
+_ASK_AGAIN_S = 5.0
+_MOST_DONORS = 8
 
 
 def labelled(config: NodeConfig, charter: Charter) -> NodeConfig:
@@ -45,6 +56,7 @@ def labelled(config: NodeConfig, charter: Charter) -> NodeConfig:
     replace_file(path, [_policy(corpora, charter).encode()])
     rules = read_policy(path)
     keep_policy(Path(config.state), rules)
+    desk.mix(Path(config.state) / SCRATCH_NAME, corpora)
     return msgspec.structs.replace(
         config,
         policy=rules.digest,
@@ -73,10 +85,10 @@ def _policy(corpora: Sequence[Corpus], charter: Charter) -> str:
     return tomli_w.dumps({"version": POLICY_VERSION, "dataset": tables})
 
 
-def supply(
+def supplies(
     config: NodeConfig, engine: Engine, seeds: Sequence[PeerId], sink: Callable[[events.AnyEvent], None]
-) -> Supply:
-    """Makes the `Supply` that brings shards to this peer's trainer, and reports that the trainer waits for the first.
+) -> list[Supply]:
+    """Makes the supplies of this peer's trainer, one for each share, and reports that it waits for the first shard.
 
     Args:
         config: as `labelled` returns it. Corpora that an amendment adds count from the next start on.
@@ -92,19 +104,52 @@ def supply(
         last = None if engine.ctx is None else engine.ctx.archive.committed(round_number)
         return engine.run_info.charter.genesis.peers if last is None else last.roster.peers
 
-    def donors() -> Sequence[PeerId]:
-        return [peer for peer in dict.fromkeys((*seeds, *engine.announced())) if peer != engine.caller.peer_id]
-
     named = ", ".join(f"{corpus.name}, {corpus.bytes / 1e6:,.1f} MB" for corpus in corpora())
     text = f"this peer trains on text that the run provides ({named}): it waits for the first shard"
     sink(events.Note(text=text))
-    return Supply(
-        run_id=engine.run_info.id,
-        caller=engine.caller,
-        giver=engine.giver,
-        around=Around(corpora=corpora, roster=lambda: roster(engine.head.round), donors=donors),
-        folder=state / CORPORA_NAME,
-        scratch=state / SCRATCH_NAME,
-        limit_bytes=config.corpora_bytes,
-        sink=sink,
-    )
+    around = Around(corpora=corpora, roster=lambda: roster(engine.head.round), donors=partial(_donors, engine, seeds))
+    scratch = state / SCRATCH_NAME
+    digest_at = {desk.folder_of(scratch, digest): digest for digest in digests}
+    folders = desk.mixture(scratch)
+    return [
+        Supply(
+            run_id=engine.run_info.id,
+            caller=engine.caller,
+            giver=engine.giver,
+            around=around,
+            folder=state / CORPORA_NAME,
+            scratch=folder,
+            limit_bytes=config.corpora_bytes // len(folders),
+            sink=sink,
+            only=digest_at.get(folder),
+        )
+        for folder in folders
+    ]
+
+
+async def keep_model_files(
+    config: NodeConfig, engine: Engine, seeds: Sequence[PeerId], sink: Callable[[events.AnyEvent], None]
+) -> None:
+    """Asks for the model's files until they are here, then gives them to others for ever.
+
+    Raises as `model_files.fetch`.
+    """
+    charter, warn_s = engine.run_now.charter, monotonic_s() + PATIENCE_S
+    comes_with_shards = config.corpora_bytes and not charter.model.files_digest
+    refusals: dict[PeerId, str] = {}
+    while model_files.digest_of(charter) and not comes_with_shards:
+        donors = few_of(_donors(engine, seeds), _MOST_DONORS, f"{engine.caller.peer_id}/{monotonic_s()}")
+        folder = await model_files.fetch(engine.caller, donors, charter, Path(config.state), refusals.__setitem__)
+        if folder is not None:
+            engine.giver.offer(folder)
+            break
+        if monotonic_s() >= warn_s:
+            warn_s, why = math.inf, next(iter(refusals.values()), "no peer has it")
+            text = f"nobody gives the model's tokenizer so far ({why}): the run's bootstrap node has to be up with it"
+            sink(events.Note(text=text, is_warning=True))
+        await asyncio.sleep(_ASK_AGAIN_S)
+    await asyncio.Event().wait()  # the end of one of its tasks ends the node
+
+
+def _donors(engine: Engine, seeds: Sequence[PeerId]) -> list[PeerId]:
+    return [peer for peer in dict.fromkeys((*seeds, *engine.announced())) if peer != engine.caller.peer_id]

@@ -50,6 +50,16 @@ def drop_weights(folder: Path) -> None:
         path.unlink()
 
 
+def pickle_weights(folder: Path) -> None:
+    drop_weights(folder)
+    (folder / "pytorch_model.bin").write_bytes(b"\x80\x04.")
+
+
+def cut_weights(folder: Path) -> None:
+    shard = sorted(folder.glob("*.safetensors"))[0]
+    shard.write_bytes(shard.read_bytes()[:-100])
+
+
 def drop_a_weight(folder: Path) -> None:
     shard = sorted(folder.glob("*.safetensors"))[0]
     tensors = load_file(shard)
@@ -95,9 +105,9 @@ def larger_tokenizer(folder: Path) -> None:
 @pytest.mark.parametrize(
     ("spoil", "cause"),
     [
-        (lambda folder: (folder / "pytorch_model.bin").write_bytes(b"x"), "pickle file"),
-        (lambda folder: (folder / "training_args.pt").write_bytes(b"x"), "pickle file"),
-        (lambda folder: (folder / "optimizer.pkl").write_bytes(b"x"), "pickle file"),
+        (pickle_weights, "only pickled weights.*save_pretrained"),
+        (cut_weights, "damaged.*get them again"),
+        (lambda folder: (folder / "adapter_config.json").write_text("{}"), "merge it"),
         (drop_weights, "no safetensors file"),
         (drop_a_weight, "not whole"),
         (poison, "a NaN or an infinity"),
@@ -117,6 +127,13 @@ def test_what_is_not_whole_or_not_safe_is_refused(copy: Path, spoil: Callable[[P
         adopt(copy, OUTER, REDUCE)
 
 
+def test_pickles_beside_safetensors_are_neither_read_nor_passed_on(checkpoint: Path, copy: Path) -> None:
+    for name in ("pytorch_model.bin", "training_args.bin", "optimizer.pt", "rng_state.pth", "license.py"):
+        (copy / name).write_bytes(b"no reader would take this")
+    clean, trainers = adopt(checkpoint, OUTER, REDUCE), adopt(copy, OUTER, REDUCE)
+    assert (trainers.digest, trainers.files) == (clean.digest, clean.files)
+
+
 def test_code_of_a_checkpoint_never_runs(copy: Path, tmp_path: Path) -> None:
     (copy / "modeling_own.py").write_text(f"open({str(tmp_path / 'ran')!r}, 'w').close()")
     change_config(auto_map={"AutoModelForCausalLM": "modeling_own.Own"})(copy)
@@ -126,14 +143,12 @@ def test_code_of_a_checkpoint_never_runs(copy: Path, tmp_path: Path) -> None:
 
 @LONG
 def test_the_command_line_refuses_pickles_in_one_sentence(copy: Path, tmp_path: Path) -> None:
-    (copy / "pytorch_model.bin").write_bytes(b"\x80\x04.")
+    pickle_weights(copy)
     key = "12D3KooWQ45M7d5X8ykr7wXdnTh1cnKZt9fQPA6kw3dknnoD2Rep"
     words = ["--adopt", copy, "--open", "--name", "x", "--region", "eu=DE", "--founder", key, "--genesis", key]
     done = tapestry("charter", "new", tmp_path / "run.toml", *words, "--min-contributors", 1)
     assert done.returncode == 1
-    assert done.stderr.strip() == (
-        f"tapestry: {copy / 'pytorch_model.bin'} is a pickle file, which can run code when it is read: safetensors only"
-    )
+    assert done.stderr.startswith(f"tapestry: {copy} has only pickled weights") and done.stderr.count("\n") == 1
     assert not list(tmp_path.glob("run*")), "nothing is left of the attempt"
 
 

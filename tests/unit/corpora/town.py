@@ -89,7 +89,7 @@ class Town:
             if answer is not None and await answer(stream, request):
                 return
             assert isinstance(request, wire.GetCorpus | wire.GetCorpusPieces)
-            await giver.answer(stream, request, self.run.charter.data.shared)
+            await giver.answer(stream, request, self.run.charter.shared)
 
         transport = self.audited(identity, gate)
         server = Server(

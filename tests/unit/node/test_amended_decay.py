@@ -5,6 +5,7 @@ import socket
 from dataclasses import replace
 
 import msgspec
+import pytest
 
 from swarm.charter.manifest import RateDecay
 from swarm.node.link import NodeEnd, TrainerEnd
@@ -15,13 +16,15 @@ from swarm.state.run import Run
 from tests.unit.state.samples import small_charter, zero_head
 
 
-def test_the_rules_of_the_head_count_and_not_those_of_the_first_charter() -> None:
+@pytest.mark.parametrize(("decay", "tokens"), [(RateDecay(from_round=5, rounds=3), 0), (RateDecay(tokens=900), 70)])
+def test_the_rules_of_the_head_count_and_not_those_of_the_first_charter(decay: RateDecay, tokens: int) -> None:
     async def heard() -> object:
         ours, theirs = socket.socketpair()
         trainer, head = TrainerEnd(theirs), zero_head(Run(small_charter()))
-        charter = msgspec.structs.replace(head.rules.charter, lr_decay=RateDecay(from_round=5, rounds=3))
+        charter = msgspec.structs.replace(head.rules.charter, lr_decay=decay)
         shared = SharedVectors(make_shared_fd(), head.base_N.size)
         end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", lambda _: None)
+        end.tokens_at = lambda round_number, digest: 70
         end.begin(replace(head, rules=replace(head.rules, charter=charter)))
         trainer.await_charter()
         try:
@@ -29,4 +32,4 @@ def test_the_rules_of_the_head_count_and_not_those_of_the_first_charter() -> Non
         finally:
             theirs.close()
 
-    assert asyncio.run(heard()) == Base(1, None, RateDecay(from_round=5, rounds=3))
+    assert asyncio.run(heard()) == Base(1, None, decay, tokens=tokens)

@@ -1,0 +1,88 @@
+"""A founder's corpora: their shares of the mixture, and a note of their folders for the bootstrap node."""
+
+import json
+import math
+import os
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from peers.shards.manifest import read_manifest
+from swarm.charter.manifest import Corpus
+from swarm.errors import UsageError
+from swarm.state.disk import read_file, replace_file
+
+REPLAY_SHARE = 0.25
+"""Of general text beside a new language. A new domain needs less."""
+_PLACES_SUFFIX = ".corpora.json"
+_ROUNDING = 0.011
+"""Three times 33 % is the whole."""
+
+
+@dataclass(frozen=True)
+class Named:
+    """A corpus as it was typed."""
+
+    folder: Path
+    share: float | None = None
+
+
+def named(typed: Path, option: str, otherwise: float | None = None) -> Named:
+    """`DIR`, `DIR=25%` or `DIR=0.25`. Raises UsageError."""
+    folder, equals, text = str(typed).rpartition("=")
+    if not equals or typed.exists():
+        return Named(typed, otherwise)
+    try:
+        number = float(text.removesuffix("%").replace(",", "."))
+    except ValueError:
+        number = math.nan
+    share = number / 100 if text.endswith("%") or number > 1 else number
+    if not 0 < share <= 1:
+        raise UsageError(f"{option}: {text!r} is no share: write DIR=25%, above 0 and up to 100")
+    return Named(Path(folder), share)
+
+
+def with_shares(corpora: Sequence[Corpus], shares: Sequence[float | None]) -> tuple[Corpus, ...]:
+    """Corpora without a typed share divide the rest by their tokens. Raises UsageError unless all make a whole."""
+    pairs = list(zip(corpora, shares, strict=True))
+    rest = 1 - math.fsum(share for share in shares if share is not None)
+    free_tokens = sum(corpus.tokens for corpus, share in pairs if share is None)
+    if pairs and (rest <= 0 if free_tokens else abs(rest) > _ROUNDING):
+        raise UsageError(
+            f"the shares of the corpora add up to {1 - rest:.0%}: make them 100%, or less beside a --corpus without one"
+        )
+    return tuple(
+        msgspec.structs.replace(corpus, share=share or rest * corpus.tokens / free_tokens) for corpus, share in pairs
+    )
+
+
+def are_varied(corpora: Sequence[Named]) -> bool:
+    """Whether one corpus may be general text beside another: there are several, not all labelled as one language."""
+    languages = {source.language for each in corpora for source in read_manifest(each.folder).sources}
+    return len(corpora) > 1 and (len(languages) > 1 or languages <= {"und", "mul"})
+
+
+def note_places(charter: Path, corpora: Sequence[Corpus], folders: Sequence[Path]) -> None:
+    """Notes the folders beside the charter. One of two paths stays right if the run moves with its text or without.
+
+    Raises:
+        StateError: the disk refuses.
+    """
+    places = {
+        corpus.digest: [os.path.relpath(folder.resolve(), charter.parent.resolve()), str(folder.resolve())]
+        for corpus, folder in zip(corpora, folders, strict=True)
+    }
+    if places:
+        replace_file(charter.with_suffix(_PLACES_SUFFIX), [json.dumps(places, indent=2).encode()])
+
+
+def noted_place(charter: Path, corpus: Corpus) -> Path | None:
+    """The folder that a corpus was in when the run was founded; None if it is unknown or gone."""
+    try:
+        noted = json.loads(read_file(charter.with_suffix(_PLACES_SUFFIX)) or b"{}")
+        places = msgspec.convert(noted, dict[str, list[str]]).get(corpus.digest, [])
+    except (ValueError, msgspec.ValidationError):
+        return None
+    return next((folder.resolve() for place in places if (folder := charter.parent / place).is_dir()), None)

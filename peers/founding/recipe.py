@@ -1,0 +1,130 @@
+"""Chooses a new run's training recipe from the model's size, and from whether it is pretrained. Pure.
+
+The values are anchored at a billion parameters, and scaled by powers of the size (docs/models.md has the table).
+"""
+
+import json
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from peers.models.config import context_of
+from peers.needs import part_bytes, result_bytes
+from swarm.charter.manifest import WARM_UP_SHARE, AdamW, Charter, Corpus, RateDecay, Training
+from swarm.charter.rules import MAX_BATCH_SEQUENCES, MAX_RUN_TOKENS
+
+PEERS = 8
+"""The swarm that batches are chosen for. The schedule follows tokens, so it suits any other size."""
+MOST_EPOCHS = 4
+"""Further repetition of a text teaches little."""
+TINY = 5_000_000
+"""Models with fewer parameters are for trying things out on a CPU."""
+_ANCHOR = 1e9
+_GPU_FLOPS = 10e12
+"""A gaming GPU's speed in training."""
+_DUTY = 1 / 3
+"""Share of the day in which a volunteer's PC trains."""
+_TOKENS_A_PARAMETER = 20
+_LEAST_STEPS = 500
+"""A run with few tokens gets smaller batches, so that it has so many steps."""
+_WARM_UP, _WARM_UP_PRETRAINED = 500, 100
+_INNER_STEPS, _MOST_INNER_STEPS = 30, 100
+
+
+@dataclass(frozen=True, kw_only=True)
+class Chosen:
+    """A founder's own values; None leaves one to the recipe."""
+
+    tokens: int | None = None
+    sequence_length: int | None = None
+    batch_size: int | None = None
+    inner_lr: float | None = None
+    inner_steps: int | None = None
+    warmup_steps: int | None = None
+    link_mbit: float = 20.0
+
+
+def rate_for(parameters: int, *, is_pretrained: bool) -> float:
+    """The inner AdamW's peak rate. A pretrained model forgets at the rates that a fresh one needs."""
+    rate, most = (3e-5, 3e-5) if is_pretrained else (7e-4, 2e-3)
+    return float(f"{min(most, rate * (_ANCHOR / parameters) ** 0.25):.2g}")
+
+
+def length_for(parameters: int) -> int:
+    """Tokens of a sequence, where the model allows so many."""
+    return Training().sequence_length if parameters < TINY else 1024 if parameters < 1e8 else 2048
+
+
+def with_recipe(charter: Charter, chosen: Chosen) -> Charter:
+    """The draft of a charter whose model is known, with rate, warm-up, context, batch, inner steps and decay."""
+    parameters, is_pretrained = charter.model.parameters, bool(charter.model.checkpoint_digest)
+    usual_length = length_for(parameters)
+    context = context_of(json.loads(charter.model.config_json)) or usual_length
+    length = chosen.sequence_length or min(usual_length, context)
+    tokens = chosen.tokens or _planned_tokens(charter)
+    if parameters < TINY:
+        batch_size, inner_steps = Training().batch_size, Training().inner_steps
+        warmup_steps = inner_steps // 5
+    else:
+        step_tokens = (2**19 if is_pretrained else 2**21) / PEERS * math.sqrt(min(1.0, parameters / _ANCHOR))
+        sequences = min(step_tokens, tokens / (PEERS * _LEAST_STEPS)) / length
+        batch_size = min(MAX_BATCH_SEQUENCES, 2 ** max(0, round(math.log2(sequences))))
+        inner_steps = _inner_steps(charter, step_tokens, chosen.link_mbit)
+        warmup_steps = _WARM_UP_PRETRAINED if is_pretrained else _WARM_UP
+    batch_size = chosen.batch_size or batch_size
+    if chosen.warmup_steps is None:
+        warmup_steps = min(warmup_steps, int(WARM_UP_SHARE * tokens / (PEERS * batch_size * length)))
+    else:
+        warmup_steps = min(chosen.warmup_steps, int(WARM_UP_SHARE * tokens / (batch_size * length)))
+    training = replace(
+        charter.training,
+        sequence_length=length,
+        batch_size=batch_size,
+        inner_steps=chosen.inner_steps or inner_steps,
+        inner_lr=rate_for(parameters, is_pretrained=is_pretrained) if chosen.inner_lr is None else chosen.inner_lr,
+        recipe=replace(charter.training.recipe, warmup_steps=warmup_steps),
+    )
+    return replace(charter, training=training, lr_decay=RateDecay(tokens=tokens))
+
+
+def with_safe_rate(charter: Charter, rounds: int | None) -> Charter:
+    """The draft of a charter with the rate and the warm-up of a pretrained model, and nothing else of the recipe."""
+    training, rate = charter.training, rate_for(charter.model.parameters, is_pretrained=True)
+    if training.mode == "gradient":  # the outer optimizer is the only one
+        return replace(charter, outer=replace(charter.outer, lr=rate)) if isinstance(charter.outer, AdamW) else charter
+    most = int(WARM_UP_SHARE * rounds * training.inner_steps) if rounds else _WARM_UP_PRETRAINED
+    recipe = replace(training.recipe, warmup_steps=min(_WARM_UP_PRETRAINED, most))
+    return replace(charter, training=replace(training, inner_lr=rate, recipe=recipe))
+
+
+def gpu_seconds(parameters: int, tokens: float) -> float:
+    """A gaming GPU's time for so many tokens, at six operations for each parameter and token."""
+    return 6 * parameters * tokens / _GPU_FLOPS
+
+
+def epochs(corpora: Sequence[Corpus], tokens: int) -> list[float]:
+    """How often a run of so many tokens reads each corpus."""
+    return [tokens * corpus.share / corpus.tokens for corpus in corpora]
+
+
+def _planned_tokens(charter: Charter) -> int:
+    """As many tokens as the text is good for, if the swarm can train on them before the charter expires."""
+    parameters, corpora = charter.model.parameters, charter.data.corpora
+    tokens = PEERS * _DUTY * (charter.run.expires - charter.run.created) / gpu_seconds(parameters, 1)
+    if corpora:
+        main = max(corpora, key=lambda corpus: corpus.share)
+        one_epoch = main.tokens / main.share
+        if charter.model.checkpoint_digest:
+            tokens = min(tokens, 2 * one_epoch)
+        else:
+            tokens = min(tokens, max(MOST_EPOCHS * one_epoch, _TOKENS_A_PARAMETER * parameters))
+    return max(1, min(MAX_RUN_TOKENS, int(tokens)))
+
+
+def _inner_steps(charter: Charter, step_tokens: float, link_mbit: float) -> int:
+    """More than the usual steps where the link needs longer for the model than a GPU for them."""
+    parameters = charter.model.parameters
+    link_s = 8 * parameters * (part_bytes(charter.reduce) + result_bytes(charter.reduce)) / (link_mbit * 1e6)
+    return min(_MOST_INNER_STEPS, max(_INNER_STEPS, math.ceil(link_s / gpu_seconds(parameters, step_tokens))))

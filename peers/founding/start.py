@@ -1,0 +1,99 @@
+"""Makes the weights that a run begins from, fresh or adopted, and writes their facts into the draft of its charter."""
+
+import json
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+from msgspec.structs import replace
+
+from peers.ecosystem.tokenizer import tokenizer_digest_of
+from peers.ecosystem.tokens import read_tokenizer
+from peers.lineage.verify import require_shareable
+from peers.models import hub
+from peers.models.config import text_config
+from peers.shards.manifest import TOKENIZER_FOLDER
+from swarm.charter.manifest import Charter, Outer
+from swarm.corpora.model_files import digest_over
+from swarm.errors import UsageError
+from swarm.printable import printable
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from peers.model import State0
+
+
+@dataclass(frozen=True)
+class Start:
+    """The content of a state 0 file."""
+
+    base_N: np.ndarray
+    outer: Outer
+    """The outer step that the charter's state digest was computed for."""
+    files: dict[str, bytes] = field(default_factory=dict[str, bytes])
+    adopted_LV: "Tensor | None" = None
+    """Logits of the adopted checkpoint, for `peers.models.trial`."""
+
+
+def fresh(draft: Charter, corpora: Sequence[Path], seed: int) -> tuple[Charter, Start]:
+    """Seeded weights for the draft's config. Raises ModelError."""
+    from peers import model  # imports torch
+
+    state = model.initial_state(draft.model.config_json, seed, draft.outer, draft.reduce)
+    tokenizer = corpora[0] / TOKENIZER_FOLDER if corpora else None
+    return _with_loss(_with_state(draft, state), tokenizer), Start(state.base, draft.outer)
+
+
+def adopted(draft: Charter, corpora: Sequence[Path], typed: Path) -> tuple[Charter, Start]:
+    """The weights of a Hugging Face id, a model folder or a safetensors file.
+
+    Raises:
+        UsageError: there is no such model, or a corpus has other tokens.
+        ModelError: the model cannot be fetched or read.
+        LineageError: the model is a member's own.
+    """
+    if typed.is_file():
+        from peers.model import adopted_state
+
+        require_shareable(typed)
+        state = adopted_state(typed, draft.outer, draft.reduce)
+        return _with_state(draft, state), Start(state.base, draft.outer)
+    # Before gigabytes are downloaded.
+    if corpora and tokenizer_digest_of(hub.resolve(typed, weights=False).folder) != draft.model.tokenizer_digest:
+        raise UsageError(f"the corpora have other tokens than {typed}: pack their text again, with --tokenizer {typed}")
+    found = hub.resolve(typed)
+    require_shareable(found.folder)
+
+    from peers.ecosystem.checkpoint import adopt
+
+    checkpoint = adopt(found.folder, draft.outer, draft.reduce)
+    model = replace(
+        draft.model,
+        config_json=checkpoint.config_json,
+        checkpoint_digest=checkpoint.digest,
+        tokenizer_digest=checkpoint.tokenizer_digest,
+        files_digest=digest_over(checkpoint.files),
+        origin=found.origin or printable(found.folder.resolve().name),
+        licence=checkpoint.licence,
+        dtype=checkpoint.dtype,
+    )
+    charter = _with_state(replace(draft, model=model), checkpoint.state)
+    start = Start(checkpoint.state.base, draft.outer, checkpoint.files, checkpoint.logits_LV)
+    return _with_loss(charter, found.folder if model.tokenizer_digest else None), start
+
+
+def _with_state(draft: Charter, state: "State0") -> Charter:
+    model = replace(
+        draft.model, parameters=state.parameters, schema_digest=state.schema_digest, state_digest=state.state_digest
+    )
+    return replace(draft, model=model)
+
+
+def _with_loss(draft: Charter, tokenizer: Path | None) -> Charter:
+    """Switches on BOS and the router's term only where they matter, so that older peers can join all other runs."""
+    bos = None if tokenizer is None else read_tokenizer(tokenizer).bos
+    is_routed = bool(text_config(json.loads(draft.model.config_json)).get("output_router_logits"))
+    return replace(draft, training=replace(draft.training, bos=bos is not None, router_loss=is_routed))

@@ -1,0 +1,115 @@
+"""The files that belong to a model besides its config and its parameters: which they are, and where a peer has them.
+
+`swarm.corpora.model_files` carries them to every peer. They come from the run's founder, who may be a stranger. So only
+files with the names below reach a model folder, and none of them is code.
+"""
+
+import re
+import shutil
+from pathlib import Path
+
+from peers.ecosystem.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, has_tokenizer, tokenizer_of
+from swarm.charter.manifest import Model
+from swarm.charter.rules import MAX_ORIGIN_CHARACTERS
+from swarm.corpora import model_files
+from swarm.errors import ModelError
+from swarm.printable import printable
+
+GENERATION_NAME = "generation_config.json"
+BUFFERS_NAME = "buffers.safetensors"
+"""The tensors of a checkpoint that are no parameters, such as a router's bias. They stay as they were adopted."""
+FLOAT32_NAME = "float32.json"
+"""Names of the tensors that a 16-bit checkpoint holds in float32."""
+CARD_NAME, ORIGINAL_CARD_NAME = "README.md", "ORIGINAL_README.md"
+
+_SETTINGS = (GENERATION_NAME, "chat_template.json", "preprocessor_config.json", "processor_config.json")
+_TEMPLATE = re.compile(r"additional_chat_templates/[\w-]{1,80}\.jinja", re.ASCII)
+_LEGAL = re.compile(
+    r"[\w-]{0,40}(licen[cs]e|notice|copying|(use|usage)_policy)[\w-]{0,40}(\.\d)?(\.(txt|md|rst|pdf))?",
+    re.ASCII | re.IGNORECASE,
+)
+
+
+def read_files(folder: Path) -> dict[str, bytes]:
+    """The files of a checkpoint folder that go with its weights, by name. Raises ModelError."""
+    try:
+        paths = {name: folder / name for name in _names(folder)}
+        if (folder / CARD_NAME).is_file():
+            paths[ORIGINAL_CARD_NAME] = folder / CARD_NAME
+        require_size(sum(path.stat().st_size for path in paths.values()), folder)
+        return {name: path.read_bytes() for name, path in paths.items()}
+    except OSError as error:
+        raise ModelError(f"{error.filename} cannot be read: {error.strerror}") from None
+
+
+def require_size(size_bytes: int, folder: Path) -> None:
+    """Raises ModelError if peers would refuse files of this size."""
+    if size_bytes > model_files.MAX_BYTES:
+        most = f"{model_files.MAX_BYTES / 1e6:.0f} MB"
+        raise ModelError(f"tokenizer, licence and buffers in {folder} take more than {most}: adopt another model")
+
+
+def licence_in(card: bytes) -> str:
+    """The licence that the front matter of a model card names; empty if it names none."""
+    import yaml
+
+    found = re.match(r"\s*---\s*\n(.*?)\n---", card.decode("utf-8-sig", "replace"), re.DOTALL)
+    try:
+        fields = None if found is None else yaml.safe_load(found[1])
+    except (yaml.YAMLError, ValueError, RecursionError):
+        return ""
+    if not isinstance(fields, dict):
+        return ""
+    named = fields.get("license_name") or fields.get("license")
+    names = [name for name in (named if isinstance(named, list) else [named]) if isinstance(name, str)]
+    return printable(" AND ".join(names))[:MAX_ORIGIN_CHARACTERS]
+
+
+def fetched(state: Path, model: Model) -> Path | None:
+    """The verified folder with the files that a node has fetched; None until all are there."""
+    folder = state / model_files.FOLDER_NAME
+    if model.files_digest:
+        return None if model_files.verified(state, model.files_digest) is None else folder
+    return folder / TOKENIZER_FOLDER if has_tokenizer(folder / TOKENIZER_FOLDER, model.tokenizer_digest) else None
+
+
+def files_of(state: Path, model: Model) -> Path | None:
+    """The verified folder with a model's files, below a state folder; None if the run has no such files.
+
+    Raises:
+        ModelError: the files are missing or changed.
+    """
+    if not model.files_digest:
+        return tokenizer_of(state, model.tokenizer_digest) if model.tokenizer_digest else None
+    folder = fetched(state, model)
+    if folder is None:
+        raise ModelError(
+            f"{state / model_files.FOLDER_NAME} lacks files of this run's model, or they were changed: "
+            "start the peer, which fetches them again"
+        )
+    return folder
+
+
+def put_files(files: Path, folder: Path) -> None:
+    """Copies tokenizer, settings and licences into a model folder. Raises OSError."""
+    for name in _names(files):
+        (folder / name).parent.mkdir(exist_ok=True)
+        shutil.copyfile(files / name, folder / name)
+
+
+def put_licences(files: Path | None, folder: Path) -> None:
+    """Copies the licences and the original model card alone. Raises OSError."""
+    if files is not None:
+        for name in filter(_is_legal, _names(files)):
+            shutil.copyfile(files / name, folder / name)
+
+
+def _names(folder: Path) -> list[str]:
+    paths = (*folder.iterdir(), *folder.glob("additional_chat_templates/*"))
+    names = sorted(path.relative_to(folder).as_posix() for path in paths if path.is_file())
+    known = (*TOKENIZER_FILES, *_SETTINGS)
+    return [name for name in names if name in known or _is_legal(name) or _TEMPLATE.fullmatch(name)]
+
+
+def _is_legal(name: str) -> bool:
+    return name == ORIGINAL_CARD_NAME or _LEGAL.fullmatch(name) is not None

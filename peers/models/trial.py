@@ -1,0 +1,93 @@
+"""Tries a new run's model as a peer will build and train it, so that the founder meets every refusal."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+import torch
+from safetensors.torch import load
+from torch import Tensor
+
+from peers.loss import plain_loss
+from peers.model import first_line
+from peers.models.config import context_of
+from peers.models.files import BUFFERS_NAME
+from peers.models.weights import around
+from peers.shards.training import within_documents
+from swarm.charter.manifest import Charter
+from swarm.errors import ModelError
+from swarm.vector.flatten import named_parameters, schema, schema_digest
+
+_TOKENS = (101, 32, 115, 116, 97, 110, 100, 108)
+"""Every vocabulary has them."""
+
+
+def logits_of(model: Any, tokens: tuple[int, ...] = _TOKENS) -> Tensor:
+    """A model's logits [L, V] for a few tokens. Raises ModelError."""
+    try:
+        with torch.no_grad():
+            return model(input_ids=torch.tensor([tokens]), use_cache=False).logits[0]
+    except Exception as error:  # noqa: BLE001 - transformers has no base class for its refusals
+        raise _refusal(f"its forward pass fails ({first_line(error)})") from None
+
+
+def try_model(charter: Charter, base_N: np.ndarray, files: Mapping[str, bytes], adopted_LV: Tensor | None) -> None:
+    """Makes one forward and backward pass, in the memory of the base. Raises ModelError.
+
+    Args:
+        adopted_LV: `logits_of` the adopted checkpoint, which a peer's model must reproduce.
+    """
+    try:
+        model = around(charter.model.config_json, base_N, load(files[BUFFERS_NAME]) if BUFFERS_NAME in files else {})
+    except (ValueError, RuntimeError) as error:
+        raise _refusal(f"its config does not give its weights' shapes ({first_line(error)})") from None
+    if schema_digest(schema(named_parameters(model).items())) != charter.model.schema_digest:
+        raise _refusal("its config does not give its weights' names")
+    logits_LV = logits_of(model)
+    if adopted_LV is not None and not _are_close(logits_LV, adopted_LV):
+        raise _refusal("built from its config, it computes other logits than its checkpoint")
+    if not _are_close(logits_of(model, (*_TOKENS[:2], *_TOKENS[:1:-1]))[:2], logits_LV[:2]):
+        raise _refusal("it looks at later tokens, so it is no causal language model")
+    _require_context(model, charter.training.sequence_length)
+    try:
+        is_finite = _backward(model, charter.training.sequence_length)
+    except Exception as error:  # noqa: BLE001 - as above
+        raise _refusal(f"a training step fails ({first_line(error)})") from None
+    if not is_finite:
+        raise _refusal("its gradients are not finite")
+
+
+def _require_context(model: Any, length: int) -> None:
+    """Refuses sequences beyond a table of learned positions. RoPE goes on past the config's context."""
+    context = context_of(model.config.to_dict())
+    if context is None or length <= context:
+        return
+    try:
+        with torch.no_grad():
+            model(input_ids=torch.tensor([_TOKENS[:2]]), position_ids=torch.tensor([[length - 2, length - 1]]))
+    except (IndexError, RuntimeError):
+        raise ModelError(f"this model has {context:,} positions: give --sequence-length {context} or less") from None
+
+
+def _backward(model: Any, length: int) -> bool:
+    """Whether all gradients are finite. Each is dropped at once: a founder's machine may have no room for them all."""
+    finite: list[bool] = []
+
+    def look(parameter: Tensor) -> None:
+        finite.append(parameter.grad is None or bool(parameter.grad.isfinite().all()))
+        parameter.grad = None
+
+    for parameter in model.train().parameters():
+        if parameter.requires_grad:
+            parameter.register_post_accumulate_grad_hook(look)
+    loss = within_documents(model, plain_loss(model), boundary=_TOKENS[3])
+    loss(model, torch.tensor([_TOKENS[: length + 1]])).backward()
+    return all(finite)
+
+
+def _are_close(ours_LV: Tensor, theirs_LV: Tensor) -> bool:
+    return bool((ours_LV - theirs_LV).abs().max() <= 1e-4 * theirs_LV.abs().max())
+
+
+def _refusal(cause: str) -> ModelError:
+    return ModelError(f"peers cannot train this model, since {cause}: take another model, or mend its config")

@@ -1,0 +1,153 @@
+"""Converts between a flat base, a model of `transformers`, and a model folder. Safetensors only; no foreign code runs.
+
+`transformers` renames, splits and fuses tensors between files and modules. So folders are read and written through it.
+"""
+
+import json
+from collections.abc import Collection, Generator, Mapping
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import load_file
+from torch import Tensor, nn
+from transformers import AutoModelForCausalLM, GenerationConfig
+from transformers.utils import logging as transformers_logging
+
+from peers.model import build, first_line
+from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, GENERATION_NAME, put_files
+from peers.models.hub import CONFIG_NAME
+from swarm.charter.manifest import Dtype, Model
+from swarm.errors import ModelError
+from swarm.vector.flatten import check_length, gather, named_parameters, places
+
+
+def load_model(folder: Path) -> Any:
+    """The model with exactly the folder's weights, in float32. Raises ModelError."""
+    transformers_logging.set_verbosity_error()
+    transformers_logging.disable_progress_bar()
+    try:
+        loaded: Any = AutoModelForCausalLM.from_pretrained(
+            folder,
+            local_files_only=True,
+            use_safetensors=True,
+            trust_remote_code=False,
+            dtype=torch.float32,
+            output_loading_info=True,
+        )
+    except SafetensorError as error:
+        raise ModelError(f"the weights in {folder} are damaged ({error}): delete them, and get them again") from None
+    except Exception as error:  # noqa: BLE001 - transformers has no base class for its refusals
+        raise ModelError(f"transformers cannot load {folder}: {first_line(error)}") from None
+    model, told = loaded
+    missing = sorted((*told["missing_keys"], *(str(each) for each in told["mismatched_keys"])))
+    if missing:
+        raise ModelError(
+            f"{folder} is not whole: {len(missing)} weights are missing or of another shape ({missing[0]})"
+        )
+    return model
+
+
+def flat(model: nn.Module) -> np.ndarray:
+    """A copy of the model's parameters as a base, float32 [N]."""
+    named = named_parameters(model)
+    base_N = np.empty(sum(tensor.numel() for tensor in named.values()), np.float32)
+    gather(named, base_N)
+    return base_N
+
+
+def buffers_of(model: nn.Module) -> dict[str, Tensor]:
+    """The tensors that a checkpoint holds and a base does not."""
+    state = model.state_dict(keep_vars=True).items()
+    return {name: each for name, each in state if not (isinstance(each, nn.Parameter) and each.is_floating_point())}
+
+
+def adopted_buffers(model: Model, files: Path | None) -> dict[str, Tensor]:
+    """The buffers among a run's verified model files."""
+    if files is None or not model.files_digest or not (files / BUFFERS_NAME).exists():
+        return {}
+    return load_file(files / BUFFERS_NAME)
+
+
+@contextmanager
+def weightless() -> Generator[None]:
+    """Modules made in this context have floating-point parameters without memory. Buffers are made as usual."""
+    register = nn.Module.register_parameter
+
+    def without_memory(self: nn.Module, name: str, param: nn.Parameter | None) -> None:
+        if param is not None and not param.is_meta and param.is_floating_point():  # a tied one stays the same object
+            param = nn.Parameter(param.to("meta"), param.requires_grad)
+        register(self, name, param)
+
+    nn.Module.register_parameter = without_memory
+    try:
+        yield
+    finally:
+        nn.Module.register_parameter = register
+
+
+def around(config_json: str, base_N: np.ndarray, buffers: Mapping[str, Tensor]) -> Any:
+    """A model in evaluation mode whose parameters are views of a base. Raises ValueError for another model's base."""
+    with weightless():
+        model: Any = build(config_json)
+    named = named_parameters(model)
+    check_length(named, base_N)
+    base_N = base_N if base_N.flags.writeable else base_N.copy()  # torch has no read-only tensors
+    for place in places(named):
+        piece = torch.from_numpy(base_N[place.start : place.stop])
+        view = nn.Parameter(piece.view(place.whole.shape), place.whole.requires_grad)
+        torch.utils.swap_tensors(place.whole, view)  # in place, so that tied parameters stay tied
+    model.load_state_dict(buffers, strict=False)
+    return model.eval()
+
+
+def model_with(model: Model, base_N: np.ndarray, files: Path | None) -> Any:
+    """A run's model around a base, with the buffers and generation settings of its verified files."""
+    made = around(model.config_json, base_N, adopted_buffers(model, files))
+    if files is not None and (files / GENERATION_NAME).exists():
+        made.generation_config = GenerationConfig.from_pretrained(files)
+    return made
+
+
+def save_model(model: Model, base_N: np.ndarray, files: Path | None, folder: Path, dtype: Dtype = "float32") -> None:
+    """Writes a base as a folder that `transformers` loads, with all of the model's files. Raises OSError."""
+    transformers_logging.disable_progress_bar()
+    made = around(model.config_json, base_N, adopted_buffers(model, files))
+    listed = None if files is None else files / FLOAT32_NAME
+    _cast(made, getattr(torch, dtype), json.loads(listed.read_bytes()) if listed and listed.exists() else ())
+    try:
+        made.save_pretrained(folder)
+    except SafetensorError as error:
+        raise OSError(None, first_line(error), str(folder)) from None
+    saved, original = json.loads((folder / CONFIG_NAME).read_bytes()), json.loads(model.config_json)
+    # An adopted config stays in its authors' spelling, which older readers know.
+    is_kept = bool(model.checkpoint_digest) and original["model_type"] == saved["model_type"]
+    config = {"architectures": saved["architectures"]} | original if is_kept else saved
+    config = _for_all_readers(config | {"dtype": dtype}, dtype)
+    (folder / CONFIG_NAME).write_text(json.dumps(config, indent=2, sort_keys=True) + "\n")
+    if files is not None:
+        put_files(files, folder)
+
+
+def _cast(model: nn.Module, dtype: torch.dtype, kept: Collection[str]) -> None:
+    for name, tensor in (named_parameters(model) | buffers_of(model)).items():
+        if tensor.is_floating_point() and name not in kept:
+            tensor.data = tensor.data.to(dtype)
+
+
+def _for_all_readers(config: dict[str, Any], dtype: str) -> dict[str, Any]:
+    """A config that names the dtype at every depth, and RoPE also as transformers 4 reads it."""
+    found: dict[str, Any] = {
+        key: _for_all_readers(value, dtype) if isinstance(value, dict) else value for key, value in config.items()
+    }
+    found |= {key: dtype for key in ("dtype", "torch_dtype") if found.get(key)}
+    found.pop("auto_map", None)  # names code to run
+    rope: dict[str, Any] = found.get("rope_parameters") or {}
+    if "rope_theta" in rope:  # without it, such readers silently take 10,000
+        found.setdefault("rope_theta", rope["rope_theta"])
+        if rope.get("rope_type", "default") != "default":
+            found.setdefault("rope_scaling", rope)
+    return found

@@ -1,0 +1,115 @@
+"""Brings every peer the files that belong to a run's model: tokenizer, chat template, buffers, licence and the like.
+
+    STATE/model-files/    the files, with their contents (`folder.py`)
+
+The files of an adopted model travel like a corpus of one shard, and the charter names their digest. They begin their
+way inside the state 0 file, so that no node has the weights without them. Any other model needs only its tokenizer,
+which comes from the run's first corpus.
+"""
+
+import asyncio
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+import numpy as np
+from safetensors import SafetensorError, safe_open
+
+from swarm.charter.manifest import Charter
+from swarm.corpora import contents
+from swarm.corpora.contents import PIECE_BYTES, Contents, File, file_digest, piece_digests, pieces_of
+from swarm.corpora.fetching import FileFetch, Report, fetch_contents
+from swarm.corpora.folder import CorpusFolder
+from swarm.errors import ModelError, StateError
+from swarm.identity.peer_id import PeerId
+from swarm.net.calls import Caller
+from swarm.state.disk import replace_file, told
+
+FOLDER_NAME = "model-files"
+MAX_BYTES = 512 * 10**6
+"""Of all files together. The largest tokenizers have some 40 MB."""
+_PREFIX = "files/"
+"""Of their tensors' names in a state 0 file."""
+
+Files = Mapping[str, bytes]
+
+
+def digest_of(charter: Charter) -> str:
+    """The digest under which peers ask for the model's files; empty if none travel in this run."""
+    return charter.model.files_digest or next((corpus.digest for corpus in charter.data.corpora), "")
+
+
+def digest_over(files: Files) -> str:
+    """The `files_digest` of a charter; empty without files."""
+    return contents.digest_of(_contents(files)) if files else ""
+
+
+def as_tensors(files: Files) -> dict[str, np.ndarray]:
+    """The files as uint8 tensors of a state 0 file."""
+    return {_PREFIX + name: np.frombuffer(data, np.uint8) for name, data in files.items()}
+
+
+def unpack(state0: Path, digest: str, state: Path) -> CorpusFolder | None:
+    """Puts the files of a state 0 file into a state folder; None if it has none with this digest. Raises StateError."""
+    if not digest or not state0.exists():
+        return None
+    try:
+        with safe_open(state0, "np") as opened:
+            names: list[str] = opened.keys()
+            ours = (name for name in names if name.startswith(_PREFIX))
+            files = {name.removeprefix(_PREFIX): opened.get_tensor(name).tobytes() for name in ours}
+    except (SafetensorError, OSError) as error:
+        raise StateError(f"{state0} is not a state 0 file: {error}") from None
+    if digest_over(files) != digest:
+        return None
+    folder = CorpusFolder.begin(state / FOLDER_NAME, _contents(files))
+    for name, data in files.items():
+        replace_file(folder.path / name, [data])
+    return folder
+
+
+def verified(state: Path, digest: str) -> CorpusFolder | None:
+    """An adopted model's files in a state folder; None if one is missing or changed. Raises StateError."""
+    folder = CorpusFolder.open(state / FOLDER_NAME, digest)
+    if folder is None or not all(_is_intact(folder, number) for number in range(len(folder.files))):
+        return None
+    return folder
+
+
+async def fetch(
+    caller: Caller, donors: Sequence[PeerId], charter: Charter, state: Path, report: Report
+) -> CorpusFolder | None:
+    """Fetches the files that are missing or damaged in a state folder; None if the donors did not give them all.
+
+    Raises:
+        ModelError: the files are larger than `MAX_BYTES`.
+        StateError: the disk refuses.
+    """
+    digest, path = digest_of(charter), state / FOLDER_NAME
+    folder = CorpusFolder.open(path, digest) or await fetch_contents(caller, donors, digest, path, report)
+    if folder is None:
+        return None
+    wanted = range(len(folder.files)) if charter.model.files_digest else folder.common
+    if sum(folder.files[number].bytes for number in wanted) > MAX_BYTES:
+        raise ModelError(f"the files beside this run's weights take more than {MAX_BYTES / 1e6:.0f} MB")
+    liars = set[PeerId]()
+    for number in wanted:
+        if await asyncio.to_thread(_is_intact, folder, number):
+            continue
+        if not await FileFetch(caller, folder, number, liars, report).run(donors):
+            return None
+    return folder
+
+
+def _is_intact(folder: CorpusFolder, number: int) -> bool:
+    file = folder.files[number]
+    with told(folder.path):
+        return folder.has(number) and file_digest(piece_digests(pieces_of(folder.path / file.name))) == file.digest
+
+
+def _contents(files: Files) -> bytes:
+    def described(name: str) -> File:
+        data = files[name]
+        pieces = (data[at : at + PIECE_BYTES] for at in range(0, len(data), PIECE_BYTES))
+        return File(name=name, bytes=len(data), digest=file_digest(piece_digests(pieces)))
+
+    return contents.encode(Contents(common=(), shards=(tuple(map(described, sorted(files))),)))

@@ -1,0 +1,75 @@
+"""Tiny checkpoints of today's architectures, with all that real ones have: trained buffers, BOS, a licence."""
+
+from pathlib import Path
+from typing import Any
+
+import torch
+from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
+from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedTokenizerFast
+
+BOS, EOS = 256, 257
+TEMPLATE = "{% for m in messages %}<s>{{ m['content'] }}</s>{% endfor %}"
+_TOKENS = {"vocab_size": 264, "bos_token_id": BOS, "eos_token_id": EOS, "pad_token_id": EOS}
+_LAYERS = _TOKENS | {"hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 2, "num_attention_heads": 2}
+_DENSE = _LAYERS | {"num_key_value_heads": 2, "head_dim": 16}
+_ROUTED = _DENSE | {"num_experts_per_tok": 2, "output_router_logits": True, "router_aux_loss_coef": 0.1}
+_GEMMA4 = _DENSE | {
+    "vocab_size_per_layer_input": 264,
+    "hidden_size_per_layer_input": 8,
+    "global_head_dim": 16,
+    "final_logit_softcapping": 30.0,
+    "num_hidden_layers": 4,
+    "layer_types": ["sliding_attention", "full_attention"] * 2,
+    "num_kv_shared_layers": 2,
+}
+_VISION = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+
+CONFIGS: dict[str, dict[str, Any]] = {
+    "llama": _DENSE | {"tie_word_embeddings": True, "rope_theta": 100_000.0},
+    "qwen3": _DENSE,
+    "qwen3_moe": _ROUTED | {"num_experts": 4, "moe_intermediate_size": 16},
+    "gemma3": {
+        "text_config": _DENSE,
+        "vision_config": _VISION | {"image_size": 28, "patch_size": 14},
+        "mm_tokens_per_image": 4,
+    },
+    "gemma3_text": _DENSE,
+    "gemma4": {"text_config": _GEMMA4},
+    "gemma4_text": _GEMMA4,
+    "olmo2": _DENSE,
+    "olmoe": _ROUTED | {"num_experts": 4},
+    "mixtral": _ROUTED | {"num_local_experts": 4},
+    "apertus": _DENSE,
+    "deepseek_v3": _LAYERS
+    | {"num_key_value_heads": 2, "n_routed_experts": 4, "num_experts_per_tok": 2, "n_group": 1, "topk_group": 1}
+    | {"first_k_dense_replace": 1, "moe_intermediate_size": 16, "kv_lora_rank": 8, "q_lora_rank": 8}
+    | {"qk_rope_head_dim": 8, "qk_nope_head_dim": 8, "v_head_dim": 16},
+    "gpt_oss": _ROUTED | {"num_local_experts": 4},
+    "gpt_neox": _LAYERS,
+    "gpt2": _TOKENS | {"n_embd": 32, "n_layer": 2, "n_head": 2, "n_positions": 64},
+    "mamba2": _TOKENS
+    | {"hidden_size": 32, "num_hidden_layers": 1, "num_heads": 4, "head_dim": 16, "n_groups": 1}
+    | {"state_size": 8, "chunk_size": 16},
+}
+
+
+def make_model(name: str, folder: Path) -> Path:
+    """Writes a checkpoint in bfloat16. Its buffers differ from a fresh model's, and need float32."""
+    torch.manual_seed(1)
+    model = AutoModelForCausalLM.from_config(AutoConfig.for_model(name, **CONFIGS[name]), dtype=torch.bfloat16)
+    for key, buffer in model.named_buffers():
+        if key.endswith(("layer_scalar", "e_score_correction_bias")):
+            buffer.data = torch.rand(buffer.shape)
+    model.generation_config.update(eos_token_id=[EOS, 260], do_sample=True, temperature=0.6)
+    model.save_pretrained(folder)
+    alphabet = sorted(pre_tokenizers.ByteLevel.alphabet())
+    tokenizer = Tokenizer(models.BPE({letter: number for number, letter in enumerate(alphabet)}, []))
+    tokenizer.pre_tokenizer, tokenizer.decoder = pre_tokenizers.ByteLevel(add_prefix_space=False), decoders.ByteLevel()
+    tokenizer.add_special_tokens(["<s>", "</s>"])
+    tokenizer.post_processor = processors.TemplateProcessing(single="<s> $A", special_tokens=[("<s>", BOS)])
+    wrapped = PreTrainedTokenizerFast(tokenizer_object=tokenizer, bos_token="<s>", eos_token="</s>")
+    wrapped.chat_template = TEMPLATE
+    wrapped.save_pretrained(folder)
+    (folder / "LICENSE").write_text("Keep this notice.\n")
+    (folder / "README.md").write_text("---\nlicense: apache-2.0\n---\nA tiny model.\n")
+    return folder
