@@ -10,7 +10,7 @@ export OMP_NUM_THREADS ?= 1
 # Order in sets of names decides who is told first: fixed, a failure in virtual time is the same the next time.
 export PYTHONHASHSEED ?= 0
 
-.PHONY: setup check test processes bench demo chaos sigkills partitions fulldisk soak simulate unequal wan nat large gpu canaries ecosystem egress leaving builds curves screens pilot released clean
+.PHONY: setup check test processes bench demo chaos sigkills partitions fulldisk soak simulate unequal wan nat large gpu canaries continued languages ecosystem egress leaving builds curves screens pilot released clean
 
 setup: $(READY)
 
@@ -76,6 +76,12 @@ canaries: setup ## secrets planted in the text are looked for in all that leaves
 
 ecosystem: setup ## a Trainer, an Accelerate loop, an adopted checkpoint and metrics services, with real peers (about ten minutes)
 	$(BIN)/python -m tests.ecosystem
+
+continued: setup ## two real peers continue SmolLM2-135M-Instruct on German text; transformers and llama.cpp judge the export
+	$(BIN)/python -m tests.continued --out benchmarks/results/continued/smollm2-135m.json
+
+languages: setup ## guards on real updates of honest peers with different languages, and of broken peers
+	$(BIN)/python -m tests.languages
 
 egress: setup ## bytes counted by network interfaces beside the ledgers, in network namespaces
 	$(BIN)/python -m tests.egress

@@ -57,22 +57,24 @@ def fetch(cache: Path, say: Callable[[str], None]) -> RawText:
     home.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".fetch-", dir=home) as scratch:
         folder = Path(scratch).resolve()
-        packages = _download(folder, say)
-        for package in packages:
-            say(f"Unpacking {package.name.split('_')[0]}")
-            run_tool(
-                ("dpkg-deb", "-x", str(package), str(folder / "unpacked")),
-                folder=folder,
-                timeout_s=_UNPACK_TIMEOUT_S,
-            )
+        say(f"Downloading {len(_PACKAGES)} Debian documentation packages (about 37 MB)")
+        packages = unpack(_PACKAGES, folder, say)
         return _read(folder / "unpacked", packages, say)
 
 
-def _download(folder: Path, say: Callable[[str], None]) -> list[Path]:
+def unpack(names: Sequence[str], folder: Path, say: Callable[[str], None]) -> list[Path]:
+    """Downloads packages into an empty folder, and unpacks them to `unpacked` in it. Raises DataError."""
+    packages = _download(names, folder, say)
+    for package in packages:
+        say(f"Unpacking {package.name.split('_')[0]}")
+        run_tool(("dpkg-deb", "-x", str(package), str(folder / "unpacked")), folder=folder, timeout_s=_UNPACK_TIMEOUT_S)
+    return packages
+
+
+def _download(names: Sequence[str], folder: Path, say: Callable[[str], None]) -> list[Path]:
     """Downloads the packages: with the system's package lists if they work, otherwise with lists of our own."""
-    say(f"Downloading {len(_PACKAGES)} Debian documentation packages (about 37 MB)")
     try:
-        return _apt_download(folder / "by-system-lists", ())
+        return _apt_download(names, folder / "by-system-lists", ())
     except DataError:
         say("The system's package lists do not serve; fetching lists of our own")
     options = _own_lists(folder)
@@ -81,12 +83,12 @@ def _download(folder: Path, say: Callable[[str], None]) -> list[Path]:
     except DataError as error:
         # One unreachable third-party source fails the whole update. The fetched lists may still be enough.
         say(f"Fetching package lists was not without fault ({error})")
-    return _apt_download(folder / "by-own-lists", options)
+    return _apt_download(names, folder / "by-own-lists", options)
 
 
-def _apt_download(folder: Path, options: Sequence[str]) -> list[Path]:
+def _apt_download(names: Sequence[str], folder: Path, options: Sequence[str]) -> list[Path]:
     folder.mkdir()
-    run_tool((*_APT, *options, "download", *_PACKAGES), folder=folder, timeout_s=_DOWNLOAD_TIMEOUT_S)
+    run_tool((*_APT, *options, "download", *names), folder=folder, timeout_s=_DOWNLOAD_TIMEOUT_S)
     return sorted(folder.glob("*.deb"))
 
 
