@@ -127,7 +127,8 @@ def _scores(opened: "Opened", held: "HeldOut", round0: str | None, fetcher: "Fet
 
 
 def _name(opened: "Opened") -> str:
-    return "the model" if opened.round is None else f"round {opened.round}"
+    is_named = opened.round or (opened.round == 0 and opened.source is not None)
+    return f"round {opened.round}" if is_named else "the model"
 
 
 def _row(name: str, found: "Score") -> str:

@@ -10,10 +10,11 @@ A visit by invite needs a passport. The first of these gives one:
 
 import asyncio
 import os
-from collections.abc import Callable
+import signal
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from peers.build.base import Verified, verify_base
 from peers.joining import jurisdiction, place
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
 _PASSPORT_S = 86_400
 _SHORTEST_INVITE = 40
 """Letters. A shorter word counts as a name, a longer one as an invite, which may be cut."""
+
+T = TypeVar("T")
 
 
 def read_source(text: str) -> Path | Invite | None:
@@ -71,6 +74,7 @@ class Fetcher:
             self.check(read_run(require_state(source), None))
             self.say("verifying the run's records and the model, from the charter on")
             return verify_base(source, round_number)
+        self.say("looking for the run")
         joined = None if self.identity is not None else _joined(source.run_id)
         if joined is None:
             return self.as_stranger(source, round_number)
@@ -108,17 +112,37 @@ class Fetcher:
         return signed
 
     def _visit(self, invite: Invite, visitor: "Visitor", round_number: int | None) -> Verified:
-        import uvloop
-
         from swarm.node.visit import Visit
 
         folder = self.scratch / invite.run_id
         folder.mkdir(exist_ok=True)
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            run, taken = runner.run(Visit(invite, visitor, folder, self.say).take(round_number))
+        run, taken = run_until_signal(Visit(invite, visitor, folder, self.say).take(round_number))
         if taken.doubt:
             self.warn(taken.doubt)
         return Verified(run, taken.mark, taken.base_N, folder)
+
+
+def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
+    """Runs `work` on uvloop. A signal that would end the command cancels it, and then raises KeyboardInterrupt."""
+    import uvloop
+
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        loop = runner.get_loop()
+        task = loop.create_task(work)
+
+        def cancel(*_: object) -> None:
+            # It must not raise: inside a transport's callback, uvloop logs the exception and goes on.
+            loop.call_soon_threadsafe(task.cancel)
+
+        heard = [each for each in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP) if callable(signal.getsignal(each))]
+        before = {each: signal.signal(each, cancel) for each in heard}
+        try:
+            return loop.run_until_complete(task)
+        except asyncio.CancelledError:
+            raise KeyboardInterrupt from None
+        finally:
+            for each, handler in before.items():
+                signal.signal(each, handler)
 
 
 def _joined(run_id: str) -> Path | None:

@@ -20,7 +20,7 @@ from swarm.state.disk import sync_folder
 from swarm.state.run import Run
 
 _NO_ROOM = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)))
-_NAME_CHARACTERS = 64
+_NAME_CHARACTERS = 48
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,7 +88,7 @@ def _as_gguf(verified: Verified, model: Path, folder: Path) -> Path:
     from peers.export.gguf_file import write_gguf
 
     name = verified.run.charter.run.name
-    plain = re.sub(r"[^A-Za-z0-9]+", "-", name)[:_NAME_CHARACTERS].strip("-") or "model"
+    plain = re.sub(r"\W+", "-", name)[:_NAME_CHARACTERS].strip("-") or "model"
     folder.mkdir()
     write_gguf(model, folder / f"{plain}-round-{verified.mark.round}.gguf", name=name)
     shutil.copyfile(model / CARD_NAME, folder / CARD_NAME)

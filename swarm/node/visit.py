@@ -75,7 +75,6 @@ class Visit:
             ModelError: the run has a tokenizer that does not travel.
             StateError: the disk refuses.
         """
-        self.say("looking for the run")
         return await from_outside(self.visitor.key, partial(self._over, round_number))
 
     async def _over(self, round_number: int | None, transport: LibP2PTransport) -> tuple[Run, Taken]:

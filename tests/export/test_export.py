@@ -1,8 +1,10 @@
 """`tapestry export` from state folders: the model, its card, its lineage, and failures that leave nothing."""
 
+import asyncio
 import resource
 import shutil
 import signal
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +20,9 @@ from peers.build import base
 from peers.build.base import verify_base
 from peers.build.begin import put_base
 from peers.build.card import model_card as build_card
+from peers.cli.long_work import ended_by_signals
 from peers.export.card import model_card
+from peers.export.source import run_until_signal
 from peers.models.weights import flat, load_model
 from swarm.state.chain import Mark
 from swarm.state.run import Run
@@ -108,6 +112,16 @@ def test_a_signal_leaves_nothing(adopted: Path, tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr("peers.export.write.sync_folder", lambda folder: signal.raise_signal(signal.SIGTERM))
     assert "was not written" in tapestry("export", adopted, "--out", tmp_path / "m", code=1)
     assert not list(tmp_path.iterdir())
+
+
+def test_a_signal_ends_a_download_whose_transport_swallows_exceptions() -> None:
+    async def download() -> None:
+        with suppress(KeyboardInterrupt):
+            signal.raise_signal(signal.SIGTERM)
+        await asyncio.sleep(5)
+
+    with pytest.raises(KeyboardInterrupt), ended_by_signals():
+        run_until_signal(download())
 
 
 def test_strangers_text_stays_text(tmp_path: Path) -> None:
