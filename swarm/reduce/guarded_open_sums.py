@@ -22,6 +22,7 @@ class GuardedOpenSums(OpenSums):
     def __init__(self, run: Run, roster: Roster, judge: Judge) -> None:
         super().__init__(run, roster)
         self._judge = judge
+        judge.peaks.begin(roster.round, run.charter.training)
         self._weight = sum(roster.weights[seat] for seat in self._givers)
         self._open: dict[int, GuardedSum] = {}
         self._own_factors: dict[int, float] = {}
@@ -52,7 +53,8 @@ class GuardedOpenSums(OpenSums):
         self.check_sum(passed)
         if self._may_count(passed.chunk, seats):
             weight = sum(self._roster.weights[seat] for seat in seats)
-            self._sum(passed.chunk).add_mean(passed.data, weight, passed.length)
+            peers = [self._roster.peers[seat] for seat in seats]
+            self._sum(passed.chunk).add_mean(passed.data, weight, passed.length, peers)
             self._count(self._open_sum(passed.chunk), seats, self._sum(passed.chunk).sum_n)
 
     def add_own(self, chunk: int, seat: int, x_n: Vector) -> None:

@@ -5,18 +5,20 @@ of a peer that contradicts all others count for nothing (`judge`): like late one
 Otherwise this is the plain weighted mean. A group's mean goes up with the mean length of its updates, because a mean of
 many updates is short by itself.
 
+In a chunk that most peers left idle, the same limits hold for each peer's longest recent chunk instead (`peaks`).
+
 Shape letter: n elements of the chunk.
 """
 
 import math
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, replace
 
 import numpy as np
 
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.judge import Judge
-from swarm.reduce.patterns import likenesses, pattern
+from swarm.reduce.patterns import Pattern, likenesses, pattern
 from swarm.vector.bounds import Buffer, squares
 from swarm.vector.codec import Codec
 from swarm.vector.grid import Vector, add_weighted
@@ -26,6 +28,10 @@ MOST_LENGTHS = 2.0
 MOST_SHARE = 0.25
 """An update may also be longer, if it moves the round's mean by at most this share of the median length. An owner's
 update carries the loss of a whole mean (`swarm.vector.feedback`), which grows with the number of peers."""
+_IDLE = 1 / 8
+"""A length below this share of a trained one counts as idle: weight decay, old momentum, or a few rows."""
+_CHANCE = 3.0
+"""Standard deviations by which a cosine must exceed that of noise."""
 
 _Key = PeerId | int
 """A peer, or the number of a group's mean."""
@@ -41,7 +47,10 @@ class _Given:
     norm: float
     length: float
     """A single update's norm, or the mean length of a group's updates."""
-    pattern: Vector | None = None
+    peak: float
+    """The length that this chunk would have at its sender's peak."""
+    may_be_noise: bool = False
+    pattern: Pattern | None = None
     """The pattern of its magnitudes; None for updates that may be noise, and for groups' means."""
     factor: float = 1.0
     """Scale in the sum, besides the weight."""
@@ -60,7 +69,10 @@ class Merged:
     length: float
     """Mean length of the updates after scaling."""
     own_factor: float
-    """Factor by which this peer's own update counts; 0 if it does not, or if there was no `add_own`."""
+    """Factor by which this peer's own update counts; 0 if it does not, or if there was no `add_own`.
+
+    It is also 0 for zeros among mostly zeros, so that this peer does not carry the loss from quantising the mean.
+    That loss would pass for a tiny update in the next round, and limit the peers that train."""
     left_out: frozenset[PeerId]
 
 
@@ -77,6 +89,7 @@ class GuardedSum:
         self._weight = weight
         self.sum_n = sum_n
         self._scratch_n = scratch_n
+        self._length_per_rms = math.sqrt(sum_n.size)
         self._given: dict[_Key, _Given] = {}
         self._summed: dict[_Key, float] = {}
         """Updates in `sum_n`, with their factors. The judge may change its mind after an update was added."""
@@ -88,31 +101,31 @@ class GuardedSum:
         `may_be_noise` is for peers that add noise for differential privacy.
         """
         norm = self._norm(data)
-        self._take(peer, _Given(bytes(data), weight, norm, norm, None if may_be_noise else pattern(self._scratch_n)))
+        found = None if may_be_noise else pattern(self._scratch_n)
+        self._take(peer, _Given(bytes(data), weight, norm, norm, self._peak([peer], norm), may_be_noise, found))
 
     def add_own(self, peer: PeerId, x_n: Vector, weight: int, *, may_be_noise: bool = False) -> None:
         """Adds this peer's own update unquantised. It is judged like all others."""
         norm = math.sqrt(squares(x_n))
         self._own = peer
-        self._take(peer, _Given(x_n, weight, norm, norm, None if may_be_noise else pattern(x_n)))
+        found = None if may_be_noise else pattern(x_n)
+        self._take(peer, _Given(x_n, weight, norm, norm, self._peak([peer], norm), may_be_noise, found))
 
-    def add_mean(self, data: Buffer, weight: int, length: float) -> None:
-        """Adds a group's encoded mean. Its bytes were checked."""
-        self._take(len(self._given), _Given(bytes(data), weight, self._norm(data), length))
+    def add_mean(self, data: Buffer, weight: int, length: float, peers: Collection[PeerId] = ()) -> None:
+        """Adds the encoded mean of a group of `peers`. Its bytes were checked."""
+        self._take(len(self._given), _Given(bytes(data), weight, self._norm(data), length, self._peak(peers, length)))
 
     def merge(self) -> Merged:
         """The mean of all updates that count, in the memory of `sum_n`."""
         counted = self._bounded(self._allowed())
-        patterns = {
-            key: one.pattern for key, one in self._given.items() if isinstance(key, str) and one.pattern is not None
-        }
-        self._judge.see(self._cosines(counted), likenesses(patterns, {key for key in patterns if key in counted}))
+        self._show_judge(counted)
         if self._allowed() != counted.keys():
             counted = self._bounded(self._allowed())
         weight = sum(given.weight for given in counted.values())
         np.divide(self.sum_n, np.float32(weight), out=self.sum_n)
         length = sum(given.weight * given.factor * given.length for given in counted.values()) / weight
-        own_factor = counted[self._own].factor if self._own is not None and self._own in counted else 0.0
+        own = None if self._own is None else counted.get(self._own)
+        own_factor = own.factor if own is not None and (own.length or _median_length(counted.values())) else 0.0
         left_out = frozenset(key for key in self._given.keys() - counted.keys() if isinstance(key, str))
         return Merged(self.sum_n, length, own_factor, left_out)
 
@@ -120,6 +133,9 @@ class GuardedSum:
         self._given[key] = given
         if not self._is_left_out(key):
             self._add(key, given)
+
+    def _peak(self, peers: Collection[PeerId], length: float) -> float:
+        return self._judge.peaks.see(peers, length / self._length_per_rms) * self._length_per_rms
 
     def _allowed(self) -> set[_Key]:
         """All updates that the judge does not leave out; all if none would remain."""
@@ -131,19 +147,58 @@ class GuardedSum:
     def _bounded(self, allowed: Iterable[_Key]) -> dict[_Key, _Given]:
         """Scales down allowed updates that are too long. Then `sum_n` is the sum of exactly the allowed ones."""
         given = {key: self._given[key] for key in allowed}
-        median = _median([(one.weight, one.length) for one in given.values()])
+        median, peak = _median_length(given.values()), self._peak_if_idle(given.values())
         counted: dict[_Key, _Given] = {}
         for key, one in given.items():
             most = max(MOST_LENGTHS, MOST_SHARE * self._weight / one.weight)
-            if isinstance(key, str) and median > 0:
-                self._judge.measured(key, one.length / median, most)
-            is_long = one.length > most * median
-            counted[key] = replace(one, factor=most * median / one.length) if is_long else one
+            factor = most * median / one.length if one.length > most * median else 1.0
+            length, usual = one.length, median
+            # Noise for privacy fills all idle rows, and would drown the few trained ones.
+            if peak and factor < 1 and not (one.may_be_noise and median):
+                # by its peak, so that a peer that is too loud elsewhere gains nothing here
+                factor = max(factor, min(1.0, most * peak / one.peak))
+                length, usual = one.peak, peak
+            if isinstance(key, str) and usual > 0:
+                self._judge.measured(key, length / usual, most)
+            counted[key] = replace(one, factor=factor) if factor < 1 else one
         if self._summed != {key: one.factor for key, one in counted.items()}:
             self._summed.clear()
             for key, one in counted.items():
                 self._add(key, one)
         return counted
+
+    def _peak_if_idle(self, given: Collection[_Given]) -> float:
+        """The median peak if most peers left this chunk idle, or else 0."""
+        median = _median_length(given)
+        presumed = 0.0 if median else self._judge.peaks.presumed_rms * self._length_per_rms
+        peak = _median([(one.weight, one.peak or presumed) for one in given])
+        return peak if median < _IDLE * peak else 0.0
+
+    def _show_judge(self, counted: dict[_Key, _Given]) -> None:
+        patterns = {key: one.pattern for key, one in self._given.items() if isinstance(key, str) and one.pattern}
+        cosines, alike = self._cosines(counted), likenesses(patterns, {key for key in patterns if key in counted})
+        # An update that points the others' way is no noise. In a model's head, languages share little else.
+        for peer in alike.keys() & cosines.keys():
+            likeness, others = alike[peer]
+            alike[peer] = max(likeness, cosines[peer][0] - _CHANCE / self._length_per_rms), others
+        self._judge.see(cosines, alike, self._excused(patterns, counted.values()))
+
+    def _excused(self, patterns: dict[PeerId, Pattern], counted: Collection[_Given]) -> set[PeerId]:
+        """Peers that may have trained other rows of this chunk than the rest did."""
+        ranked = sorted((one.pattern for one in counted if one.pattern), key=lambda each: each.untouched)
+        if not ranked or self._peak_if_idle(counted):
+            return set(patterns)
+        median, usual = _median_length(counted), ranked[len(ranked) // 2]
+        # A new owner knows no peaks yet, but sees that idle peers give the same weight decay.
+        short = [one.pattern for one in counted if one.pattern and one.length <= MOST_LENGTHS * median]
+        may_be_decay = any(map(Pattern.is_twin_of, short, short[1:]))
+        return {
+            peer
+            for peer, own in patterns.items()
+            if own.may_differ_from(usual)
+            or self._given[peer].length < _IDLE * median
+            or (may_be_decay and self._given[peer].length > MOST_LENGTHS * median)
+        }
 
     def _cosines(self, counted: dict[_Key, _Given]) -> dict[PeerId, tuple[float, float]]:
         """For each single update: its mean cosine with the others that count, and the others' among themselves."""
@@ -184,6 +239,10 @@ class GuardedSum:
             np.multiply(given.values, np.float32(times), out=self.sum_n)
         else:
             add_weighted(self.sum_n, given.values, np.float32(times))
+
+
+def _median_length(given: Iterable[_Given]) -> float:
+    return _median([(one.weight, one.length) for one in given])
 
 
 def _median(weighted: list[tuple[int, float]]) -> float:

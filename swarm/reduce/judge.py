@@ -8,14 +8,17 @@ owner judges only in such times, and remembers its judgements in between. They e
 Peers do not vote on judgements. An owner may leave out any update, and the contributors listed in the result show that.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass, field
 
 from swarm.identity.peer_id import PeerId
+from swarm.reduce.peaks import Peaks
 
 _AGREEING = 0.2
 """Other peers' updates agree if their mean cosine is above this. Early in a run it is, and seldom later. The updates of
 the only peer of a language can contradict others that agree less."""
+_AGREEING_IN_FEW_ROWS = 0.5
+"""The same in sparse and idle chunks. A few rows agree or contradict each other by chance."""
 _CONTRADICTING = -0.5
 """A peer is left out if its agreement, divided by the others', is below this. That of a negated update is near -0.9,
 and that of the only peer of a language above -0.2, in the trainings of `tapestry bench curves`."""
@@ -24,6 +27,8 @@ _ALIKE = 0.05
 _NOISE = 0.1
 """A peer is left out if its magnitudes' agreement, divided by the others', is below this. That of noise is near 0.03,
 and that of the only peer of a language above 0.25."""
+_SOUND = 2 * _NOISE
+"""A peer that was left out for noise counts again above this."""
 _ENOUGH = 0.5
 """The others' agreement, summed over chunks, that it takes to call an update noise."""
 _KEPT = 0.95
@@ -73,7 +78,7 @@ class _Record:
     def is_sound_again(self) -> bool:
         if self.left_out_for == _CONTRADICT:
             return self.directions.share > 0
-        return self.magnitudes.share > 2 * _NOISE
+        return self.magnitudes.share > _SOUND
 
 
 class Judge:
@@ -85,24 +90,27 @@ class Judge:
         self._me = me
         self._records: dict[PeerId, _Record] = {}
         self._long: set[PeerId] = set()
+        self.peaks = Peaks()
 
     def leaves_out(self, peer: PeerId) -> bool:
         """Whether a peer's updates count for nothing here."""
         record = self._records.get(peer)
         return record is not None and bool(record.left_out_for)
 
-    def see(self, cosines: Agreements, likenesses: Agreements) -> None:
+    def see(self, cosines: Agreements, likenesses: Agreements, excused: Set[PeerId] = frozenset()) -> None:
         """Takes in one chunk: how directions agree, and how magnitudes do.
+
+        `excused` peers may have trained other rows than the rest. Their magnitudes can only speak for them.
 
         One call leaves out at most one more peer, because without that peer the others may look better.
         """
         seen: dict[PeerId, _Record] = {}
         for peer, (agreement, others) in cosines.items():
-            if others > _AGREEING:
+            if others > (_AGREEING_IN_FEW_ROWS if peer in excused else _AGREEING):
                 seen[peer] = self._record(peer)
                 seen[peer].directions.add(agreement, others)
         for peer, (agreement, others) in likenesses.items():
-            if others > _ALIKE:
+            if others > _ALIKE and (peer not in excused or agreement > max(_ALIKE, _SOUND * others)):
                 seen[peer] = self._record(peer)
                 seen[peer].magnitudes.add(agreement, others)
         suspects: list[tuple[float, PeerId]] = []

@@ -1,12 +1,14 @@
 """Tells noise from updates by the pattern of their magnitudes, in one chunk.
 
 Updates of peers with different data point in different directions, but they are large and small in related places. The
-magnitudes of noise have nothing to do with those of other updates.
+magnitudes of noise have nothing to do with those of other updates. Sparse updates are the exception: peers of
+different languages touch unrelated rows of an embedding.
 
 Shape letters: n elements of the chunk, s of the sample, P updates.
 """
 
 from collections.abc import Mapping, Set
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -15,34 +17,61 @@ from swarm.vector.grid import Vector
 
 _SAMPLED = 4096
 """Elements of a chunk that are looked at, at least, if the chunk has so many."""
+_UNTOUCHED = 0.05
+"""An element is untouched below this share of the touched ones' magnitude. Weight decay keeps it from being zero."""
+_SPARSE, _PARTLY_SPARSE = 0.5, 0.2
+"""Shares of untouched elements. Gaussian noise has 0.05."""
+_TWINS = 0.75
+"""Weight decay alone gives every peer the same pattern. Its copies correlate above this, even in int2."""
 
 
-def pattern(values_n: Vector) -> Vector | None:
-    """Sampled magnitudes less their mean, scaled to length 1; None if all are equal."""
+@dataclass(frozen=True)
+class Pattern:
+    """The places where an update is large."""
+
+    magnitudes_s: Vector
+    """Sampled magnitudes less their mean, scaled to length 1."""
+    untouched: float
+    """Share of the elements that are next to zero."""
+
+    def may_differ_from(self, usual: "Pattern") -> bool:
+        """Whether so many rows are untouched that honest patterns may be unrelated."""
+        return usual.untouched > _SPARSE or min(self.untouched, usual.untouched) > _PARTLY_SPARSE
+
+    def is_twin_of(self, other: "Pattern") -> bool:
+        return float(np.dot(self.magnitudes_s, other.magnitudes_s)) > _TWINS
+
+
+def pattern(values_n: Vector) -> Pattern | None:
+    """None if all sampled magnitudes are equal."""
     # an odd step, so that the sample has all columns of a matrix
     sample_s = np.abs(values_n[:: max(1, values_n.size // _SAMPLED) | 1])
-    sample_s -= sample_s.mean()
-    length = float(np.linalg.norm(sample_s))
-    return sample_s / np.float32(length) if length > 0 else None
+    centred_s = sample_s - sample_s.mean()
+    length = float(np.linalg.norm(centred_s))
+    if not length > 0:
+        return None
+    # a mean in which each magnitude is its own weight, so that untouched elements hardly count
+    touched = float(np.dot(sample_s, sample_s)) / float(sample_s.sum())
+    return Pattern(centred_s / np.float32(length), float(np.mean(sample_s < _UNTOUCHED * touched)))
 
 
-def likenesses(patterns: Mapping[PeerId, Vector], counted: Set[PeerId]) -> dict[PeerId, tuple[float, float]]:
+def likenesses(patterns: Mapping[PeerId, Pattern], counted: Set[PeerId]) -> dict[PeerId, tuple[float, float]]:
     """For each update: how much its pattern has to do with the others that count, and theirs with each other.
 
     Both are mean correlations. The first has no sign, since an update may also be large where others are small.
     """
-    chosen = [patterns[peer] for peer in patterns if peer in counted]
+    chosen = [patterns[peer].magnitudes_s for peer in patterns if peer in counted]
     if not chosen:
         return {}
     sum_s = np.sum(chosen, axis=0)
     whole = float(np.dot(sum_s, sum_s))
     found: dict[PeerId, tuple[float, float]] = {}
-    for peer, pattern_s in patterns.items():
+    for peer, one in patterns.items():
         own = 1 if peer in counted else 0
         others = len(chosen) - own
         if others < 2:
             continue
-        along = float(np.dot(pattern_s, sum_s))
+        along = float(np.dot(one.magnitudes_s, sum_s))
         rest = whole - own * (2 * along - 1)
         found[peer] = abs(along - own) / others, (rest - others) / (others * (others - 1))
     return found

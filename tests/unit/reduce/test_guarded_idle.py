@@ -1,0 +1,135 @@
+"""Guards where peers train different rows: other languages, rare experts, frozen layers."""
+
+from collections.abc import Sequence
+
+import numpy as np
+import pytest
+
+from benchmarks.curves_round import average
+from swarm.charter.manifest import Training
+from swarm.identity.peer_id import PeerId
+from swarm.reduce.guarded_open_sums import GuardedOpenSums
+from swarm.reduce.guarded_sum import MOST_LENGTHS, Merged
+from swarm.reduce.judge import Judge
+from swarm.reduce.peaks import Peaks
+from swarm.vector.codec import make_codec
+from swarm.vector.grid import Grid, Vector
+from tests.unit.reduce.test_guarded_sum import CODEC, LENGTH, ME, merging, part
+from tests.unit.round.crew import RUN, roster_of
+
+ZEROS, DECAY = np.zeros(LENGTH, np.float32), part(99, 0.003)
+ROWS = np.arange(LENGTH) // 16
+IDLE = pytest.mark.parametrize("idle_n", [ZEROS, DECAY], ids=["zeros", "weight decay"])
+
+
+def merge(judge: Judge, parts: Sequence[Vector], private: int | None = None) -> Merged:
+    updates = merging(judge, len(parts))
+    for number, x_n in enumerate(parts):
+        updates.add_part(PeerId(f"p{number}"), CODEC.encode(x_n), 1, may_be_noise=number == private)
+    return updates.merge()
+
+
+def after_a_busy_chunk(last_length: float = 1.0) -> Judge:
+    judge = Judge()
+    merge(judge, [part(0), part(1), part(2, last_length)])
+    return judge
+
+
+def left_out(parts: Sequence[Vector], judge: Judge | None = None) -> set[PeerId]:
+    judge = judge or Judge()
+    return {peer for _ in range(20) for peer in merge(judge, parts).left_out}
+
+
+def touching(seed: int, rows_n: np.ndarray) -> Vector:
+    return DECAY + np.where(rows_n, part(seed), ZEROS)
+
+
+@pytest.mark.parametrize(("most", "other"), [(1, 1), (1, 16), (10, 3)])
+def test_a_peer_that_touches_unrelated_rows_is_not_noise(most: int, other: int) -> None:
+    """The numbers are sixteenths of all rows."""
+    assert not left_out([touching(0, most > ROWS % 16), touching(1, most > ROWS % 16), touching(2, other > ROWS // 16)])
+
+
+def test_an_update_that_points_the_others_way_is_not_noise() -> None:
+    same_signs_n = np.copysign(part(2), part(3, common=3))
+    assert not left_out([part(0, common=3), part(1, common=3), same_signs_n])
+
+
+@pytest.mark.parametrize(("common", "expected"), [(0.7, set[str]()), (3, {"p2"})])
+def test_a_few_rows_contradict_only_others_that_agree_closely(common: float, expected: set[str]) -> None:
+    first_n, second_n, third_n = (np.where(ROWS < 16, part(seed, common=common), ZEROS) for seed in range(3))
+    assert left_out([first_n, second_n, -third_n]) == expected
+
+
+def test_sparse_or_loud_noise_among_dense_updates_is_left_out() -> None:
+    for noise_n in (touching(2, ROWS % 8 == 0), part(2, 100)):
+        assert left_out([part(0, common=2), part(1, common=2), noise_n]) == {"p2"}
+
+
+def test_neither_the_only_idle_peer_nor_the_only_busy_one_is_noise() -> None:
+    assert not left_out([part(0, common=2), part(1, common=2), DECAY])
+    assert not left_out([DECAY, DECAY, part(2)])
+    assert not left_out([part(0, 0.05, common=2), part(1, 0.05, common=2), part(2)], after_a_busy_chunk())
+
+
+@IDLE
+def test_the_only_peer_that_trained_a_chunk_counts_in_full(idle_n: Vector) -> None:
+    mean_n = merge(after_a_busy_chunk(), [idle_n, idle_n, part(5)]).values_n
+    assert np.abs(3 * mean_n - 2 * idle_n - part(5)).max() < 1e-6
+
+
+@IDLE
+def test_a_liar_in_an_idle_chunk_is_held_to_the_others_peaks(idle_n: Vector) -> None:
+    judge = after_a_busy_chunk()
+    for _ in range(10):
+        mean_n = merge(judge, [idle_n, idle_n, part(5, 1e6)]).values_n
+        assert np.linalg.norm(3 * mean_n - 2 * idle_n) == pytest.approx(MOST_LENGTHS, rel=1e-3)
+
+
+def test_neither_a_loud_peer_nor_noise_for_privacy_gains_by_an_idle_chunk() -> None:
+    for judge, private in ((after_a_busy_chunk(1000), None), (after_a_busy_chunk(), 2)):
+        mean_n = merge(judge, [DECAY, DECAY, part(5)], private).values_n
+        assert np.linalg.norm(3 * mean_n - 2 * DECAY) == pytest.approx(MOST_LENGTHS * 0.003, rel=1e-3)
+
+
+@pytest.mark.parametrize(("length", "counts_as"), [(1, 1), (1e6, MOST_LENGTHS)])
+def test_the_only_group_that_trained_a_chunk_is_limited_like_a_peer(length: float, counts_as: float) -> None:
+    judge, mean_n = Judge(), ZEROS
+    for lengths in ((1, 1, 1), (0, 0, length)):
+        updates = merging(judge, 3)
+        for number, one in enumerate(lengths):
+            updates.add_mean(CODEC.encode(part(number, one)), 1, one, [PeerId(f"p{number}")])
+        mean_n = updates.merge().values_n
+    assert np.linalg.norm(3 * mean_n) == pytest.approx(counts_as, rel=1e-3)
+
+
+def test_without_any_peaks_the_charter_limits_a_liar_and_the_owner_says_so() -> None:
+    said, training = list[str](), RUN.charter.training
+    open_sums = GuardedOpenSums(RUN, roster_of((1, 1, 1)), Judge(said.append))
+    for seat, value in enumerate((0, 0, 5)):
+        open_sums.add_part(0, seat, RUN.codec.encode(np.full(RUN.grid.length(0), value, np.float32)))
+    mean_n = open_sums.take(0, 0, goes_up=False).values_n
+    assert 3 * mean_n == pytest.approx(MOST_LENGTHS * training.inner_lr * training.inner_steps, rel=1e-3)
+    assert len(said) == 1 and said[0].startswith("an update of p2 is")
+
+
+@pytest.mark.parametrize("busy", [4, 1])
+def test_peers_that_train_a_quarter_each_make_the_plain_mean_in_every_round(busy: int) -> None:
+    """The other peers give nothing but zeros."""
+    grid, random = Grid(16 * 256, 256), np.random.default_rng(0)
+    judges, residuals_PN = {PeerId(f"p{number}"): Judge() for number in range(4)}, [ZEROS] * 4
+    for round_number in range(1, 9):
+        x_PN = np.zeros((4, grid.elements), np.float32)
+        for peer in range(busy):
+            x_PN[peer].reshape(4, -1)[peer] = random.normal(0, 1e-3, grid.elements // 4)
+        averaged = average(grid, make_codec("int8", 128), list(x_PN + residuals_PN), round_number, judges)
+        residuals_PN = list(averaged.residuals_PN)
+        assert np.linalg.norm(averaged.mean_N - x_PN.mean(axis=0)) < 0.02 * np.linalg.norm(x_PN.mean(axis=0))
+
+
+def test_a_peak_is_forgotten_after_some_rounds() -> None:
+    peaks, found = Peaks(), list[float]()
+    for round_number in range(1, 10):
+        peaks.begin(round_number, Training())
+        found.append(peaks.see([ME], 9 if round_number == 1 else 1))
+    assert found == [9] * 7 + [1] * 2
