@@ -81,7 +81,7 @@ continued: setup ## two real peers continue SmolLM2-135M-Instruct on German text
 	$(BIN)/python -m tests.continued --out benchmarks/results/continued/smollm2-135m.json
 
 languages: setup ## guards on real updates of honest peers with different languages, and of broken peers
-	$(BIN)/python -m tests.languages
+	$(BIN)/python -m tests.languages --out benchmarks/results/faults/guards-languages.json
 
 egress: setup ## bytes counted by network interfaces beside the ledgers, in network namespaces
 	$(BIN)/python -m tests.egress

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from swarm.charter.manifest import Training
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.judge import Judge
@@ -49,6 +50,8 @@ def average(
     peers, of_results = len(x_PN), result_codec or codec
     mean_N = np.empty_like(x_PN[0])
     residuals_PN = tuple(np.zeros_like(x_N) for x_N in x_PN)
+    for judge in (judges or {}).values():
+        judge.peaks.begin(round_number, Training())
     for chunk in range(grid.chunks):
         bounds, length = grid.bounds(chunk), grid.length(chunk)
         owner = (chunk + round_number) % peers

@@ -107,7 +107,8 @@ def needs_of(charter: Charter, choices: Choices = Choices()) -> Needs:
     # The Shared Base, and the update.
     shared = FLOAT_BYTES * (1 + 1 / fragments) + candidate
     # Besides states and results: the residual in int8, the Shared Base as a model, and inner states.
-    disk = (choices.checkpoints + 1) * state + KEPT_RESULTS * result + _KEPT_BYTES + FLOAT_BYTES + inner
+    states = choices.checkpoints + 1 + charter.model.is_from_folder
+    disk = states * state + KEPT_RESULTS * result + _KEPT_BYTES + FLOAT_BYTES + inner
     trainer_bytes, accelerator_bytes = _trainer(charter, choices, inner)
     round_bytes = _round_bytes(charter, result)
     rule = charter.deadlines

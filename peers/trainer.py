@@ -6,12 +6,13 @@ folder, and the socket and shared memory from its node process.
 
 import math
 import os
+import shutil
 import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from tempfile import gettempdir
+from tempfile import gettempdir, mkdtemp
 from typing import TYPE_CHECKING, Any, Literal
 
 import msgspec
@@ -138,6 +139,8 @@ def train(config: TrainerConfig) -> None:
     folder = config.adopted or ("" if packed is None else str(packed.tokenizer))
     if charter.model.files_digest or (charter.data.corpora and not folder):
         folder = str(_told_path(ranks, lambda: _await_files(node, Path(config.state), charter)))
+    elif provided is not None and not config.adopted:  # the run may withdraw that corpus before the export
+        folder = shutil.copytree(folder, mkdtemp(), dirs_exist_ok=True)
     reading = read_as(charter.model, model.config, folder, bos=charter.training.bos)
     if provided is None and packed and reading.words and packed.begins_with(reading.words.bos) != charter.training.bos:
         packed = None  # packed with BOS for a run without it, or the other way round
@@ -312,7 +315,7 @@ def _loss(run: _Run, packed: "PackedText", training: "Training", *, router: bool
         tokens = training.batch_size * training.sequence_length
         loss = loss_for(run.model, tokens, run.device.memory_bytes, router=router)
     if packed.tokenizer_digest:
-        loss = within_documents(run.model, loss, packed.boundary)
+        loss = within_documents(run.model, loss, packed.boundary, run.reading.bos)
     return loss if run.reading.bos is None else after_bos(loss, run.reading.bos)
 
 

@@ -33,6 +33,7 @@ from peers.build.mark import DOMAIN_KEY, SOVEREIGN, mark_weights
 from peers.build.tokens import reading_of
 from peers.build.weights import is_whole, weights_digest
 from peers.ecosystem.rows import as_text
+from peers.models.files import put_licences
 from swarm.errors import ModelError, TapestryError
 from swarm.isolation.start import CONTROL_VARIABLE
 from swarm.net.lifeline import ignore_stop_signals
@@ -129,6 +130,7 @@ def run(job: Job, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable
             for folder in job.adapters:
                 model = _with_adapter(model, folder)
             _save(model, _tokenizer(job.base), Path(after))
+            put_licences(Path(job.base), Path(after))
     tell(Doing(what="scoring"))
     evaluation = evaluate(load, job.base, before, after, _held_out(job), job.scoring)
     return Done(evaluation=evaluation, final_loss=final_loss)
@@ -153,6 +155,7 @@ def _train(
     else:
         model = trained.model
     _save(model, tokenizer, out / WEIGHTS_FOLDER)
+    put_licences(Path(job.parent), out / WEIGHTS_FOLDER)
     for name in _made(job):
         sync_folder(out / name)
     digests = {name: weights_digest(out / name) for name in _made(job)}

@@ -274,7 +274,7 @@ def _model(config: Path | None, adopt: Path | None, corpora: Sequence[Path], *, 
     """As far as the model is known before its weights are made."""
     config_json, tokenizer_digest = _config(config, adopt), ""
     if corpora:
-        from peers.ecosystem.tokens import config_of_tokens
+        from peers.ecosystem.tokens import config_of_tokens, read_tokenizer
         from peers.shards.manifest import TOKENIZER_FOLDER, read_manifest
 
         if adopt is not None and not share:
@@ -291,7 +291,8 @@ def _model(config: Path | None, adopt: Path | None, corpora: Sequence[Path], *, 
         tokenizer_digest = packed.tokenizer
         if adopt is None:
             fields = msgspec.json.decode(config_json, type=dict[str, Any])
-            fields = with_tokens(fields, config_of_tokens(packed.vocabulary, packed.boundary))
+            bos = read_tokenizer(corpora[0] / TOKENIZER_FOLDER).bos
+            fields = with_tokens(fields, config_of_tokens(packed.vocabulary, packed.boundary, bos))
             config_json = msgspec.json.encode(fields).decode()
     return manifest.Model(
         config_json=config_json,

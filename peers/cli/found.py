@@ -103,6 +103,7 @@ def found(
         inner_steps=inner_steps,
         warmup_steps=warmup_steps,
         link_mbit=link_mbit,
+        replays=replay is not None,
     )
     plan = Plan(
         name=name, config=config, adopt=adopt, corpora=texts, is_open=open_, days=days, codec=codec, chosen=chosen
@@ -114,7 +115,7 @@ def found(
         if identity is None:
             founder.save(key)
     following = shlex.join(["tapestry", "bootstrap", "--charter", str(folder / "charter.toml")])
-    warnings = summary.warnings(charter, has_general_text=replay is not None or corpora.are_varied(texts))
+    warnings = summary.warnings(charter, has_general_text=chosen.replays)
     document = {
         "folder": str(folder),
         "charter": str(folder / "charter.toml"),
@@ -128,7 +129,7 @@ def found(
     }
     lines = [
         f"run {name} is in {folder}: {_size(charter, link_mbit, is_chosen=config is None and adopt is None)}",
-        *summary.lines(charter),
+        *summary.lines(charter, link_mbit),
         *(f"warning: {text}" for text in warnings),
         f"your key is {key}: keep a copy of it, and never put it where a peer or a bootstrap node runs",
         *([] if open_ else ["you admit each machine: `tapestry join` shows the line for it there"]),

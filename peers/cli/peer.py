@@ -127,6 +127,7 @@ def peer(
 
     from rich.console import Console
 
+    from peers.models.hub import resolve
     from peers.taking_part import Settings, Summary, prepare, what_is_left
     from peers.watch.metrics import Metrics, parse_endpoint
 
@@ -146,7 +147,7 @@ def peer(
             listen=listen or (),
             announce=announce or (),
             max_rounds=max_rounds,
-            adopt=adopt,
+            adopt=None if adopt is None else resolve(adopt, weights=False).folder,
             checkpoints=checkpoints,
             archive=archive,
             restart=restart,

@@ -27,7 +27,7 @@ from peers.model import BYTE_VALUES, State0, state_of
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, ORIGINAL_CARD_NAME, licence_in, read_files, require_size
 from peers.models.hub import CONFIG_NAME, INDEX_NAME, refuse_only_pickles
 from peers.models.trial import logits_of
-from peers.models.weights import buffers_of, load_model
+from peers.models.weights import buffers_of, generation_settings, load_model
 from swarm.charter.manifest import Dtype, Outer, Reduce
 from swarm.charter.rules import MAX_CONFIG_BYTES
 from swarm.errors import ModelError, UsageError
@@ -73,6 +73,7 @@ def adopt(folder: Path, outer: Outer, reduce: Reduce) -> Checkpoint:
         raise ModelError(f"{folder} holds no safetensors file: give the folder with the weights, or a Hugging Face id")
     tokenizer_digest = _check_tokenizer(folder, fields)
     files = read_files(folder)
+    generation_settings(folder)  # transformers passes over a damaged file, and the charter would pin it
     model = load_model(folder)
     dtype = _dtype_of(folder / name for name in weights)
     files |= _beside_parameters(model, dtype)

@@ -67,9 +67,9 @@ def read_tokenizer(folder: Path) -> Words:
     return Words(tokenizer)
 
 
-def config_of_tokens(vocabulary: int, boundary: int) -> dict[str, int]:
+def config_of_tokens(vocabulary: int, boundary: int, bos: int | None = None) -> dict[str, int]:
     """The fields about tokens in a new model's config; `boundary_of` reads them."""
-    return {"vocab_size": vocabulary, "bos_token_id": boundary, "eos_token_id": boundary}
+    return {"vocab_size": vocabulary, "bos_token_id": boundary if bos is None else bos, "eos_token_id": boundary}
 
 
 def boundary_of(config: Any) -> int:

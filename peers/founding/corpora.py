@@ -9,7 +9,6 @@ from pathlib import Path
 
 import msgspec
 
-from peers.shards.manifest import read_manifest
 from swarm.charter.manifest import Corpus
 from swarm.errors import UsageError
 from swarm.state.disk import read_file, replace_file
@@ -56,12 +55,6 @@ def with_shares(corpora: Sequence[Corpus], shares: Sequence[float | None]) -> tu
     return tuple(
         msgspec.structs.replace(corpus, share=share or rest * corpus.tokens / free_tokens) for corpus, share in pairs
     )
-
-
-def are_varied(corpora: Sequence[Named]) -> bool:
-    """Whether one corpus may be general text beside another: there are several, not all labelled as one language."""
-    languages = {source.language for each in corpora for source in read_manifest(each.folder).sources}
-    return len(corpora) > 1 and (len(languages) > 1 or languages <= {"und", "mul"})
 
 
 def note_places(charter: Path, corpora: Sequence[Corpus], folders: Sequence[Path]) -> None:

@@ -26,7 +26,9 @@ _GPU_FLOPS = 10e12
 """A gaming GPU's speed in training."""
 _DUTY = 1 / 3
 """Share of the day in which a volunteer's PC trains."""
-_TOKENS_A_PARAMETER = 20
+TOKENS_A_PARAMETER = 20
+"""With fewer, a smaller model would learn more from the same computing."""
+_EPOCHS_PRETRAINED = 2
 _LEAST_STEPS = 500
 """A run with few tokens gets smaller batches, so that it has so many steps."""
 _WARM_UP, _WARM_UP_PRETRAINED = 500, 100
@@ -44,6 +46,8 @@ class Chosen:
     inner_steps: int | None = None
     warmup_steps: int | None = None
     link_mbit: float = 20.0
+    replays: bool = False
+    """Whether the last corpus is general text, which does not decide the length of the run."""
 
 
 def rate_for(parameters: int, *, is_pretrained: bool) -> float:
@@ -63,7 +67,7 @@ def with_recipe(charter: Charter, chosen: Chosen) -> Charter:
     usual_length = length_for(parameters)
     context = context_of(json.loads(charter.model.config_json)) or usual_length
     length = chosen.sequence_length or min(usual_length, context)
-    tokens = chosen.tokens or _planned_tokens(charter)
+    tokens = chosen.tokens or _planned_tokens(charter, charter.data.corpora[: -1 if chosen.replays else None])
     if parameters < TINY:
         batch_size, inner_steps = Training().batch_size, Training().inner_steps
         warmup_steps = inner_steps // 5
@@ -71,7 +75,9 @@ def with_recipe(charter: Charter, chosen: Chosen) -> Charter:
         step_tokens = (2**19 if is_pretrained else 2**21) / PEERS * math.sqrt(min(1.0, parameters / _ANCHOR))
         sequences = min(step_tokens, tokens / (PEERS * _LEAST_STEPS)) / length
         batch_size = min(MAX_BATCH_SEQUENCES, 2 ** max(0, round(math.log2(sequences))))
-        inner_steps = _inner_steps(charter, step_tokens, chosen.link_mbit)
+        # By the full batch: a short run with more inner steps would average each weight only a few times.
+        steps_beside_link = math.ceil(link_seconds(charter, chosen.link_mbit) / gpu_seconds(parameters, step_tokens))
+        inner_steps = min(_MOST_INNER_STEPS, max(_INNER_STEPS, steps_beside_link))
         warmup_steps = _WARM_UP_PRETRAINED if is_pretrained else _WARM_UP
     batch_size = chosen.batch_size or batch_size
     if chosen.warmup_steps is None:
@@ -104,27 +110,24 @@ def gpu_seconds(parameters: int, tokens: float) -> float:
     return 6 * parameters * tokens / _GPU_FLOPS
 
 
+def link_seconds(charter: Charter, link_mbit: float) -> float:
+    """A link's time for averaging the whole model."""
+    sent_bytes = charter.model.parameters * (part_bytes(charter.reduce) + result_bytes(charter.reduce))
+    return 8 * sent_bytes / (link_mbit * 1e6)
+
+
 def epochs(corpora: Sequence[Corpus], tokens: int) -> list[float]:
     """How often a run of so many tokens reads each corpus."""
     return [tokens * corpus.share / corpus.tokens for corpus in corpora]
 
 
-def _planned_tokens(charter: Charter) -> int:
+def _planned_tokens(charter: Charter, corpora: Sequence[Corpus]) -> int:
     """As many tokens as the text is good for, if the swarm can train on them before the charter expires."""
-    parameters, corpora = charter.model.parameters, charter.data.corpora
+    parameters = charter.model.parameters
     tokens = PEERS * _DUTY * (charter.run.expires - charter.run.created) / gpu_seconds(parameters, 1)
     if corpora:
         main = max(corpora, key=lambda corpus: corpus.share)
-        one_epoch = main.tokens / main.share
-        if charter.model.checkpoint_digest:
-            tokens = min(tokens, 2 * one_epoch)
-        else:
-            tokens = min(tokens, max(MOST_EPOCHS * one_epoch, _TOKENS_A_PARAMETER * parameters))
+        of_text = (_EPOCHS_PRETRAINED if charter.model.checkpoint_digest else MOST_EPOCHS) * main.tokens / main.share
+        is_toy = parameters < TINY and not charter.model.checkpoint_digest  # its few pages would end it within seconds
+        tokens = min(tokens, max(of_text, TOKENS_A_PARAMETER * parameters if is_toy else 0))
     return max(1, min(MAX_RUN_TOKENS, int(tokens)))
-
-
-def _inner_steps(charter: Charter, step_tokens: float, link_mbit: float) -> int:
-    """More than the usual steps where the link needs longer for the model than a GPU for them."""
-    parameters = charter.model.parameters
-    link_s = 8 * parameters * (part_bytes(charter.reduce) + result_bytes(charter.reduce)) / (link_mbit * 1e6)
-    return min(_MOST_INNER_STEPS, max(_INNER_STEPS, math.ceil(link_s / gpu_seconds(parameters, step_tokens))))

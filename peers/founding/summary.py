@@ -3,7 +3,7 @@
 import json
 from typing import Any
 
-from peers.founding.recipe import MOST_EPOCHS, epochs, rate_for
+from peers.founding.recipe import MOST_EPOCHS, TOKENS_A_PARAMETER, epochs, gpu_seconds, link_seconds, rate_for
 from peers.models.config import text_config
 from swarm.charter.manifest import DECAY_SHARE, Charter
 
@@ -28,11 +28,12 @@ def document(charter: Charter) -> dict[str, Any]:
     }
 
 
-def lines(charter: Charter) -> list[str]:
+def lines(charter: Charter, link_mbit: float) -> list[str]:
     """The recipe as a table, with the option that changes each row."""
     model, training, corpora, tokens = charter.model, charter.training, charter.data.corpora, charter.lr_decay.tokens
     step_tokens = training.batch_size * training.sequence_length
     pacing = "trainers wait for rounds" if training.waits else "trainers go on during rounds"
+    gpu_s, link_s = gpu_seconds(model.parameters, training.inner_steps * step_tokens), link_seconds(charter, link_mbit)
     rows = [
         ("tokens", f"{tokens:,} by all peers together", "--tokens"),
         ("context", f"{training.sequence_length:,} tokens", "--sequence-length"),
@@ -45,7 +46,8 @@ def lines(charter: Charter) -> list[str]:
         ("warm-up", f"{training.recipe.warmup_steps:,} steps", "--warmup-steps"),
         ("decay", f"linear, over the last {round(DECAY_SHARE * tokens):,} tokens", "--tokens"),
         ("DiLoCo", f"{training.inner_steps:,} inner steps, outer rate {charter.outer.lr:g}", "--inner-steps"),
-        ("updates", f"{charter.reduce.codec}; {pacing}", "--codec, --link-mbit"),
+        ("updates", f"{charter.reduce.codec}; {pacing}", "--codec"),
+        ("time", f"those steps: about {gpu_s:,.0f} s of a GPU, {link_s:,.0f} s of the link", "--link-mbit"),
         *(
             ("corpus", f"{corpus.name}: share {100 * corpus.share:.3g}%, {times:,.1f} epochs", "DIR=SHARE")
             for corpus, times in zip(corpora, epochs(corpora, tokens), strict=True)
@@ -64,6 +66,9 @@ def warnings(charter: Charter, *, has_general_text: bool) -> list[str]:
         found.append(
             "without general text the model will forget what it knows: pack text like that of its pre-training, and "
             "give it with --replay DIR beside --corpus"
+            if len(corpora) < 2
+            else "one corpus should be like the model's pre-training text, or it loses what it knows: name that one "
+            "with --replay"
         )
     found += [
         f"corpus {corpus.name} is repeated for {times:,.1f} epochs, and more than {MOST_EPOCHS} teach little: bring "
@@ -71,6 +76,11 @@ def warnings(charter: Charter, *, has_general_text: bool) -> list[str]:
         for corpus, times in zip(corpora, epochs(corpora, charter.lr_decay.tokens), strict=True)
         if round(times, 1) > MOST_EPOCHS
     ]
+    if not model.checkpoint_digest and charter.lr_decay.tokens < TOKENS_A_PARAMETER * model.parameters:
+        found.append(
+            f"a new model of this size needs about {TOKENS_A_PARAMETER * model.parameters:,} tokens: bring more text, "
+            "take a smaller --config, or continue an open model with --adopt"
+        )
     safe = rate_for(model.parameters, is_pretrained=True)
     if model.checkpoint_digest and charter.training.inner_lr > _DANGEROUS * safe:
         found.append(f"a rate of {charter.training.inner_lr:g} can wreck a pretrained model: take --inner-lr {safe:g}")

@@ -58,7 +58,7 @@ def held_out(run: Run, base_N: np.ndarray, folder: Path, *, data: Path, policy: 
     """Bits per byte of a base on held-out text of a labelled data folder, by language.
 
     Args:
-        folder: the base as a model folder, with its buffers and the run's tokenizer.
+        folder: a model folder of the run, for the tokenizer and the adopted buffers.
 
     Raises:
         UsageError: the folder or policy is missing, has nothing to score on, or the run's members bring the model.
@@ -67,14 +67,15 @@ def held_out(run: Run, base_N: np.ndarray, folder: Path, *, data: Path, policy: 
     """
     from peers.ecosystem.reading import read_as
     from peers.ecosystem.rows import as_text
-    from peers.models.weights import load_model
+    from peers.models.weights import around, buffers_of, load_model
 
     if not run.charter.model.config_json:
         raise UsageError("this run's members bring the model themselves: nobody here can score it")
     files = [file for file in label_folder(data, read_policy(find_policy(data, policy))) if _is_for_this(file.dataset)]
     if not files:
         raise UsageError(f"{data} has no data for evaluation alone: nothing to score on")
-    model = load_model(folder)
+    buffers = buffers_of(load_model(folder)) if run.charter.model.files_digest else {}
+    model = around(run.charter.model.config_json, base_N, buffers)
     tokenizer = str(folder) if run.charter.model.tokenizer_digest else ""
     reading = read_as(run.charter.model, model.config, tokenizer, bos=run.charter.training.bos)
     found: list[Measure] = []

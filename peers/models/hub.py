@@ -159,7 +159,7 @@ def _parse(text: str) -> HubId | None:
 
 def _model_in(folder: Path, needed: str) -> Path:
     """The folder itself, or else the snapshot or the newest `Trainer` checkpoint in it."""
-    if (folder / CONFIG_NAME).exists() or (folder / needed).exists():
+    if has_weights(folder):
         return folder
     if (folder / "snapshots").is_dir():
         snapshots = list((folder / "snapshots").iterdir())

@@ -1,6 +1,8 @@
 """Tries a new run's model as a peer will build and train it, so that the founder meets every refusal."""
 
+import inspect
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -62,11 +64,11 @@ def _require_context(model: Any, length: int) -> None:
     context = context_of(model.config.to_dict())
     if context is None or length <= context:
         return
-    try:
-        with torch.no_grad():
+    if "position_ids" in inspect.signature(model.forward).parameters:
+        with torch.no_grad(), suppress(IndexError, RuntimeError):
             model(input_ids=torch.tensor([_TOKENS[:2]]), position_ids=torch.tensor([[length - 2, length - 1]]))
-    except (IndexError, RuntimeError):
-        raise ModelError(f"this model has {context:,} positions: give --sequence-length {context} or less") from None
+            return
+    raise ModelError(f"this model has {context:,} positions: give --sequence-length {context} or less")
 
 
 def _backward(model: Any, length: int) -> bool:

@@ -107,9 +107,18 @@ def around(config_json: str, base_N: np.ndarray, buffers: Mapping[str, Tensor]) 
 def model_with(model: Model, base_N: np.ndarray, files: Path | None) -> Any:
     """A run's model around a base, with the buffers and generation settings of its verified files."""
     made = around(model.config_json, base_N, adopted_buffers(model, files))
-    if files is not None and (files / GENERATION_NAME).exists():
-        made.generation_config = GenerationConfig.from_pretrained(files)
+    if files is not None:
+        made.generation_config = generation_settings(files) or made.generation_config
     return made
+
+
+def generation_settings(folder: Path) -> GenerationConfig | None:
+    """None if the folder has none. Raises ModelError."""
+    transformers_logging.set_verbosity_error()
+    try:
+        return GenerationConfig.from_pretrained(folder) if (folder / GENERATION_NAME).exists() else None
+    except (OSError, ValueError, TypeError):
+        raise ModelError(f"{folder / GENERATION_NAME} holds no settings in UTF-8 JSON: mend it, or delete it") from None
 
 
 def save_model(model: Model, base_N: np.ndarray, files: Path | None, folder: Path, dtype: Dtype = "float32") -> None:

@@ -8,7 +8,7 @@ from typing import TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
-from peers.shards.provided import ProvidedText, WithdrawnError
+from peers.shards.provided import NO_TEXT, NoShardError, ProvidedText
 from swarm.charter.manifest import Training
 from swarm.corpora import desk
 from swarm.node.link import TrainerEnd
@@ -27,8 +27,11 @@ class Mixture:
         self._shares = {ProvidedText(folder, training, seed): share for folder, share in desk.mixture(scratch).items()}
 
     def await_first(self, end: TrainerEnd) -> Path:
-        """Waits for a shard of every corpus, and returns the folder of one. Raises as `ProvidedText.await_first`."""
-        return min(text.await_first(end) for text in self._shares)
+        """Waits for a shard of every corpus, and returns the folder of one. Raises NetworkError or DataError."""
+        folders = [folder for text in self._shares if (folder := text.await_first(end)) is not None]
+        if not folders:
+            raise NoShardError(NO_TEXT)
+        return folders[0]
 
     def batches(self) -> Iterator[NDArray[np.int64]]:
         """[B, L+1] arrays of tokens. Raises as `ProvidedText.batches`."""
@@ -48,16 +51,17 @@ class Mixture:
             text.keep(sequences)
 
     def _sequences(self) -> Iterator[NDArray[np.int64]]:
-        shares = {chain.from_iterable(text.batches()): share for text, share in self._shares.items()}
-        while True:
-            for rows in by_shares(shares):
-                try:
-                    yield next(rows)
-                except WithdrawnError:
-                    del shares[rows]  # the other corpora fill its place
-                    if not shares:
-                        raise
-                    break
+        rows = {text: chain.from_iterable(text.batches()) for text in self._shares}
+        empty = set[ProvidedText]()
+        for text in by_shares(self._shares):
+            try:
+                yield next(rows[text])
+                empty.clear()
+            except NoShardError:  # the others fill its place, and its next turn tries again
+                rows[text] = chain.from_iterable(text.batches())
+                empty.add(text)
+                if len(empty) == len(rows):
+                    raise
 
 
 def by_shares(shares: Mapping[T, float]) -> Iterator[T]:

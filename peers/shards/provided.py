@@ -29,10 +29,11 @@ _LOOK_EVERY_BATCHES = 64
 _AGAIN = 2**32
 _MOST_SHORT = 20
 """Shards may be shorter than a sequence so many times in a row."""
+NO_TEXT = "the run provides no text any more: give --data, a folder of text of your own"
 
 
-class WithdrawnError(DataError):
-    """The node offers no shards any more."""
+class NoShardError(DataError):
+    """The node offers no shard now, and no earlier one is left."""
 
 
 class ProvidedText:
@@ -46,16 +47,18 @@ class ProvidedText:
         self._place: Place | None = None
         self._sampler: PackedSampler | None = None
 
-    def await_first(self, end: TrainerEnd) -> Path:
-        """Waits for the first shard. Returns the folder of its corpus.
+    def await_first(self, end: TrainerEnd) -> Path | None:
+        """Waits for the first shard. Returns the folder of its corpus; None if the run withdraws the text.
 
         Raises:
             NetworkError: the node ended before there was any text.
         """
-        while not (turns := desk.offered(self._scratch).turns):
+        while not (offered := desk.offered(self._scratch)).turns:
+            if offered.is_withdrawn:
+                return None
             if end.has_word(_LOOK_EVERY_S):
                 raise NetworkError("the node ended before there was any text")
-        return Path(turns[0].path).parent
+        return Path(offered.turns[0].path).parent
 
     def batches(self) -> Iterator[NDArray[np.int64]]:
         """An endless stream of [B, L+1] arrays of tokens. Needs a shard.
@@ -69,7 +72,7 @@ class ProvidedText:
             coming = self._coming()
             turns, is_again = coming or turns, not coming
             if not turns:
-                raise WithdrawnError("the run provides no text any more: give --data, a folder of text of your own")
+                raise NoShardError(NO_TEXT)
             try:
                 paths = [shard_path(Path(turn.path)) for turn in turns]
                 if sum(len(Shard(path).tokens_T) for path in paths) > 2 * self._training.sequence_length:

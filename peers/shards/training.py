@@ -46,13 +46,13 @@ def packed_among(files: Sequence[DataFile]) -> PackedText | None:
     return PackedText(folders.pop(), [shard_path(Path(file.name)) for file in files])
 
 
-def within_documents(model: Any, loss: Loss, boundary: int) -> Loss:
+def within_documents(model: Any, loss: Loss, boundary: int, bos: int | None = None) -> Loss:
     """Limits the loss's attention to documents, if the model takes `position_ids`."""
     if "position_ids" not in inspect.signature(model.forward).parameters:
         return loss
 
     def within(model: Any, tokens_BL: "Tensor") -> Any:
-        return loss(model, tokens_BL, positions(tokens_BL[:, :-1], boundary))
+        return loss(model, tokens_BL, positions(tokens_BL[:, :-1], boundary, bos))
 
     return within
 
@@ -68,11 +68,12 @@ def after_bos(loss: Loss, bos: int) -> Loss:
     return begun
 
 
-def positions(tokens_BL: "Tensor", boundary: int) -> "Tensor":
+def positions(tokens_BL: "Tensor", boundary: int, bos: int | None = None) -> "Tensor":
     """The place of each token in its document. With these places, `transformers` keeps attention inside documents."""
     import torch
 
     places_BL = torch.arange(tokens_BL.shape[1], device=tokens_BL.device).expand_as(tokens_BL)
     begins_BL = torch.zeros_like(places_BL)
-    begins_BL[:, 1:] = places_BL[:, 1:] * (tokens_BL[:, :-1] == boundary)
+    # Where one token is both BOS and boundary, a document begins at it instead of after it.
+    begins_BL[:, 1:] = places_BL[:, 1:] * ((tokens_BL[:, 1:] if bos == boundary else tokens_BL[:, :-1]) == boundary)
     return places_BL - begins_BL.cummax(1).values

@@ -52,6 +52,11 @@ class Model(_Part, frozen=True, kw_only=True):
     dtype: Dtype = "float32"
     """Of the adopted weights, and so of exports. The Shared Base is always float32."""
 
+    @property
+    def is_from_folder(self) -> bool:
+        """Whether no seed and no hub gives state 0 again. Peers then keep it, for `tapestry eval`."""
+        return bool(self.origin) and "/" not in self.origin
+
 
 class Recipe(_Part, frozen=True, kw_only=True):
     """How the built-in trainer makes an inner step. Every default is that of the first release."""

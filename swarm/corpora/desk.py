@@ -39,6 +39,8 @@ class Offered(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     turns: tuple[Turn, ...] = ()
     at_once: int = 1
     """Shards to draw from at the same time. Others still have room on the disk then."""
+    is_withdrawn: bool = False
+    """Whether no shard will come, since the charter no longer names the text."""
 
 
 class Trained(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -55,8 +57,10 @@ class _Mixture(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 def mix(scratch: Path, corpora: Sequence[Corpus]) -> None:
-    """Writes the shares of the corpora. Raises StateError."""
+    """Writes the shares of the corpora, and takes back the offers of an earlier node. Raises StateError."""
     _write(scratch / _MIXTURE, _Mixture(shares={corpus.digest: corpus.share for corpus in corpora if corpus.share}))
+    for folder in mixture(scratch):
+        offer(folder, Offered())
 
 
 def mixture(scratch: Path) -> dict[Path, float]:

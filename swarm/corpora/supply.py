@@ -126,7 +126,7 @@ class Supply:
             self._say("the charter names no corpus any more: this peer needs --data to train on")
         corpora = [corpus for corpus in corpora if self._only in (None, corpus.digest)]
         if not corpora:
-            self._offer((), 1)
+            self._offer(Offered(is_withdrawn=True))
             return _FULL_PAUSE_S
         begun = [await self._begin(corpus) for corpus in corpora]
         if not any(begun):
@@ -135,7 +135,7 @@ class Supply:
         at_once = self._at_once()
         trained = desk.trained(self._scratch)
         coming = await asyncio.to_thread(self._coming, trained, 2 * at_once)
-        self._offer(coming, at_once)
+        self._offer(Offered(turns=tuple(turn for turn in coming if self._has(turn.shard)), at_once=at_once))
         missing = [turn for turn in coming if not self._has(turn.shard)]
         for turn in missing:
             if not self._make_room(turn.shard, {*trained.now, *(other.shard for other in coming)}):
@@ -174,8 +174,7 @@ class Supply:
         folder = self._folders[shard[0]]
         return Turn(epoch=epoch, shard=shard, path=str(folder.path / folder.contents.shards[shard[1]][0].name))
 
-    def _offer(self, coming: Sequence[Turn], at_once: int) -> None:
-        now = Offered(turns=tuple(turn for turn in coming if self._has(turn.shard)), at_once=at_once)
+    def _offer(self, now: Offered) -> None:
         if now != self._offered:
             desk.offer(self._scratch, now)
             self._offered = now

@@ -243,7 +243,7 @@ class FirstCounted(Event, frozen=True, kw_only=True):
     """Seconds of the built-in trainer's imports, beside most of the above; 0 for a script of the user's own."""
 
 
-class Note(Event, frozen=True, kw_only=True):
+class Note(Event, frozen=True, kw_only=True, omit_defaults=True):
     """A text for people. No decision depends on it."""
 
     text: str

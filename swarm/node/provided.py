@@ -135,6 +135,8 @@ async def keep_model_files(
     Raises as `model_files.fetch`.
     """
     charter, warn_s = engine.run_now.charter, monotonic_s() + PATIENCE_S
+    if not model_files.digest_of(charter):
+        charter = engine.run_info.charter  # the trainer knows no amendment, and waits by this charter
     comes_with_shards = config.corpora_bytes and not charter.model.files_digest
     refusals: dict[PeerId, str] = {}
     while model_files.digest_of(charter) and not comes_with_shards:
@@ -145,7 +147,7 @@ async def keep_model_files(
             break
         if monotonic_s() >= warn_s:
             warn_s, why = math.inf, next(iter(refusals.values()), "no peer has it")
-            text = f"nobody gives the model's tokenizer so far ({why}): the run's bootstrap node has to be up with it"
+            text = f"nobody gives the model's tokenizer so far ({why}): start its bootstrap node, or use `peer --adopt`"
             sink(events.Note(text=text, is_warning=True))
         await asyncio.sleep(_ASK_AGAIN_S)
     await asyncio.Event().wait()  # the end of one of its tasks ends the node

@@ -23,7 +23,7 @@ from swarm.state.archive import Archive
 from swarm.state.head import Head
 from swarm.state.residual import LeftOver, Residual, read_left_over
 from swarm.state.run import Run
-from swarm.state.store import Store, is_zero_kept
+from swarm.state.store import Store
 from swarm.vector.bounds import Buffer
 from swarm.vector.grid import Vector
 
@@ -79,7 +79,7 @@ class Checkpoints:
         self._run = run
         self._me = me
         self._store = store
-        store.keeps_zero = is_zero_kept(run.charter.model)
+        store.keeps_zero = run.charter.model.is_from_folder
         self._sink = sink
         self._states = _Newest[_State]()
         self._residuals = _Newest[Iterator[Buffer]]()

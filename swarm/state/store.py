@@ -7,7 +7,7 @@
     STATE/results/000007-ab12   encoded results of a value of round 7, in grid order. The last `kept_rounds` stay,
                                 and all since the newest snapshot; with `tapestry peer --archive` all stay
     STATE/snapshots/000007      base and outer-optimiser state after round 7 (safetensors); the last two, or as many as
-                                `tapestry peer --checkpoints` says. State 0 stays too if `is_zero_kept`
+                                `tapestry peer --checkpoints` says. State 0 stays too if `Model.is_from_folder`
     STATE/residual              the rest of this peer's updates that no round has taken (swarm.state.checkpoints)
     STATE/spent                 the last round in which this peer revealed a self-mask (swarm.reduce.secure)
 
@@ -24,7 +24,6 @@ from typing import Protocol
 import numpy as np
 
 from swarm.charter.epochs import MAX_DOCUMENT_BYTES
-from swarm.charter.manifest import Model
 from swarm.errors import StateError
 from swarm.state.disk import read_file, remove_half_written, told, write_file
 from swarm.state.run import KEPT_ROUNDS
@@ -37,11 +36,6 @@ KEPT_ASIDE = 2
 """Snapshots set aside that stay. Without a limit, a run that parts again and again would fill the disk."""
 _ASIDE = ".damaged"
 _OWNER_ONLY = 0o600
-
-
-def is_zero_kept(model: Model) -> bool:
-    """Whether peers keep state 0 for `tapestry eval`: it came from a folder, so no seed and no hub gives it again."""
-    return bool(model.origin) and "/" not in model.origin
 
 
 class Store(Protocol):

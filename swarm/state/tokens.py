@@ -1,14 +1,15 @@
 """Counts the tokens that a run has trained on, by its commit records. The learning rate's schedule follows them."""
 
 from collections.abc import Callable
+from statistics import median_low
 
 from swarm.charter.manifest import Training
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.state.records import Record, Value
 
-_MOST_ROUNDS = 16
-"""One update counts for at most so many rounds' tokens: nobody can check a claim, and it must not end the schedule."""
+_MOST_ROUNDS, _MOST_MEDIANS = 16, 4
+"""Nobody can check a claim. So an update counts for at most so many usual updates, and so many medians of its round."""
 
 
 class TokensOnRecord:
@@ -42,4 +43,6 @@ class TokensOnRecord:
             joins = [] if value.is_rejected else [wire.decode(sealed.payload, wire.Join) for sealed in roster.joins]
         except ProtocolError:
             return 0, None
-        return sum(min(join.tokens, self._most) for join in joins if join.contributes), value.previous
+        claims = [join.tokens for join in joins if join.contributes and join.tokens > 0]
+        most = min(self._most, _MOST_MEDIANS * median_low(claims or [0]))
+        return sum(min(tokens, most) for tokens in claims), value.previous

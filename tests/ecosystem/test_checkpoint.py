@@ -108,6 +108,7 @@ def larger_tokenizer(folder: Path) -> None:
         (pickle_weights, "only pickled weights.*save_pretrained"),
         (cut_weights, "damaged.*get them again"),
         (lambda folder: (folder / "adapter_config.json").write_text("{}"), "merge it"),
+        (lambda folder: (folder / "generation_config.json").write_text("{"), "mend it, or delete it"),
         (drop_weights, "no safetensors file"),
         (drop_a_weight, "not whole"),
         (poison, "a NaN or an infinity"),

@@ -57,8 +57,13 @@ def test_packed_documents_begin_with_bos_and_decode_without_it() -> None:
     ],
 )
 def test_each_corpus_has_a_share(words: str, shares: list[float]) -> None:
-    assert found(*ADOPT, *words.split())["warnings"] == []
+    assert len(found(*ADOPT, *words.split())["warnings"]) == ("--replay" not in words)
     assert [each.share for each in files.read(Path("run/charter.toml")).charter.data.corpora] == pytest.approx(shares)
+
+
+def test_the_new_text_decides_the_length_of_the_run() -> None:
+    corpora = found(*ADOPT, "--corpus", "de", "--replay", "en=60%")["recipe"]["corpora"]
+    assert [each["epochs"] for each in corpora] == pytest.approx([2, 12])
 
 
 def test_the_recipe_is_printed_with_its_dangers() -> None:
@@ -80,6 +85,7 @@ def test_the_recipe_is_printed_with_its_dangers() -> None:
         ("--adopt model/model.safetensors", 2, "give the model's whole folder"),
         ("--adopt modle", 2, "give a folder, or a Hugging Face id"),
         ("--adopt model --config model/config.json", 2, "either --config or --adopt"),
+        ("--config mpt.json --sequence-length 65", 1, "give --sequence-length 64 or less"),
         ("--config bert.json", 1, "no causal language model"),
         ("--config heads.json", 1, "forward pass fails"),
     ],
@@ -87,6 +93,8 @@ def test_the_recipe_is_printed_with_its_dangers() -> None:
 def test_what_cannot_work_is_refused_with_a_remedy(words: str, code: int, remedy: str) -> None:
     Path("bert.json").write_text(json.dumps(CONFIGS["gpt_neox"] | {"model_type": "bert"}))
     Path("heads.json").write_text(json.dumps(CONFIGS["qwen3"] | {"model_type": "qwen3", "num_key_value_heads": 3}))
+    mpt = {"model_type": "mpt", "vocab_size": 256, "d_model": 16, "n_heads": 2, "n_layers": 1, "max_seq_len": 64}
+    Path("mpt.json").write_text(json.dumps(mpt))
     before = set(Path().iterdir())
     assert remedy in tapestry(*FOUND, *words.split(), code=code)
     assert set(Path().iterdir()) == before
@@ -95,9 +103,10 @@ def test_what_cannot_work_is_refused_with_a_remedy(words: str, code: int, remedy
 def test_a_config_takes_the_tokens_of_the_corpus() -> None:
     config = CONFIGS["llama"] | {"model_type": "llama", "vocab_size": 100_352, "pad_token_id": 100_277}
     Path("model.json").write_text(json.dumps(config))
-    found("--config", "model.json", "--corpus", "de")
+    (warning,) = found("--config", "model.json", "--corpus", "de", "--tokens", 8000)["warnings"]
+    assert "a new model of this size needs" in warning
     fields = json.loads(files.read(Path("run/charter.toml")).charter.model.config_json)
-    assert (fields["vocab_size"], fields["pad_token_id"]) == (258, None)
+    assert (fields["vocab_size"], fields["pad_token_id"], fields["bos_token_id"]) == (258, None, BOS)
 
 
 @pytest.mark.parametrize("moved", [("run",), ("run", "de")])

@@ -1,5 +1,6 @@
 """Every peer draws from the run's corpora by their shares, whatever their sizes."""
 
+import socket
 from itertools import islice
 from pathlib import Path
 
@@ -11,6 +12,7 @@ from swarm.charter.manifest import Corpus, Training
 from swarm.corpora import desk
 from swarm.corpora.desk import Offered
 from swarm.errors import DataError
+from swarm.node.link import TrainerEnd
 from tests.unit.peers.test_shards_provided import turn
 
 TRAINING = Training(batch_size=4, sequence_length=16)
@@ -43,3 +45,18 @@ def test_a_withdrawn_corpus_leaves_its_share_to_the_others(scratch: Path) -> Non
 def test_a_charter_without_shares_keeps_its_one_place_in_the_text(tmp_path: Path) -> None:
     desk.mix(tmp_path, [Corpus(name=name, digest=name, bytes=1, tokens=1, licences=()) for name in "ab"])
     assert desk.mixture(tmp_path) == {tmp_path: 1.0}
+
+
+def test_a_corpus_whose_shard_comes_late_gets_its_share_back(scratch: Path) -> None:
+    folder = desk.folder_of(scratch, "2")
+    late, batches = desk.offered(folder), Mixture(scratch, TRAINING, seed=1).batches()
+    desk.offer(folder, Offered())
+    assert np.all(next(batches) == 1)
+    desk.offer(folder, late)
+    assert sorted(next(batches)[:, 0]) == [1, 1, 1, 2]
+
+
+def test_nobody_waits_for_a_withdrawn_corpus(scratch: Path) -> None:
+    desk.offer(desk.folder_of(scratch, "1"), Offered(is_withdrawn=True))
+    with socket.socket() as unused:
+        assert Mixture(scratch, TRAINING, seed=1).await_first(TrainerEnd(unused)) == scratch

@@ -151,3 +151,7 @@ def test_packed_tokens_are_read_at_millions_a_second(tmp_path: Path) -> None:
     for _ in range(400):
         next(batches)
     assert 400 * 8 * 1024 / (time.process_time() - began) > 5e6
+
+
+def test_a_document_sees_its_bos_also_where_that_token_ends_documents() -> None:
+    assert positions(torch.tensor([[2, 5, 6, 2, 2, 7, 8]]), 2, bos=2).tolist() == [[0, 1, 2, 0, 0, 1, 2]]
