@@ -110,7 +110,12 @@ def test_a_base_goes_to_the_trainer_in_turns(tmp_path: Path) -> None:
             shared.base(place)[:] = 0  # its pages are there
         end = NodeEnd(ControlSocket(ours, MAX_REPORT_BYTES), shared, "", lambda message: None)
         for time, vectors in enumerate(bases, 1):  # noqa: B007 - `times` reads it
-            end.begin(cast(Head, SimpleNamespace(round=1, base_N=vectors.base_N, vectors=vectors, rules=rules)))
+            end.begin(
+                cast(
+                    Head,
+                    SimpleNamespace(round=1, record_digest=b"", base_N=vectors.base_N, vectors=vectors, rules=rules),
+                )
+            )
             end.finish()
             said = b""
             while said.count(b"\n") < 2:

@@ -147,6 +147,8 @@ def test_a_trainers_folder_gives_its_final_model_or_else_its_newest(tmp_path: Pa
         (tmp_path / name / "config.json").touch()
     assert resolve(tmp_path) == Located(tmp_path / "checkpoint-1000", "")
     (tmp_path / "config.json").touch()
+    assert resolve(tmp_path).folder == tmp_path / "checkpoint-1000", "a config alone is no model"
+    (tmp_path / "model.safetensors").touch()
     assert resolve(tmp_path) == Located(tmp_path, "")
 
 
