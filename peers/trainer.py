@@ -13,7 +13,7 @@ from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import gettempdir, mkdtemp
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any, Literal, cast
 
 import msgspec
 
@@ -40,8 +40,6 @@ if TYPE_CHECKING:
     from swarm.node.ranks import Ranks
     from swarm.node.shared import SharedVectors
     from swarm.vector.grid import Vector
-
-_LOOK_EVERY_S = 0.5
 
 
 class TrainerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -100,6 +98,7 @@ def train(config: TrainerConfig) -> None:
     from peers.device import memory_for, probe
     from peers.ecosystem.reading import read_as
     from peers.model import build
+    from peers.models.files import await_files
     from peers.models.weights import adopted_buffers, save_model, weightless
     from peers.needs import Choices
     from peers.scoring import MAX_SCORED_BYTES
@@ -138,7 +137,9 @@ def train(config: TrainerConfig) -> None:
         packed = PackedText(_told_path(ranks, await_first))
     folder = config.adopted or ("" if packed is None else str(packed.tokenizer))
     if charter.model.files_digest or (charter.data.corpora and not folder):
-        folder = str(_told_path(ranks, lambda: _await_files(node, Path(config.state), charter)))
+        folder = str(
+            _told_path(ranks, lambda: await_files(cast("TrainerEnd", node), Path(config.state), charter.model))
+        )
     elif provided is not None and not config.adopted:  # the run may withdraw that corpus before the export
         folder = shutil.copytree(folder, mkdtemp(), dirs_exist_ok=True)
     reading = read_as(charter.model, model.config, folder, bos=charter.training.bos)
@@ -170,17 +171,6 @@ def train(config: TrainerConfig) -> None:
     if ranks.is_first:
         with told(Path(config.export)):
             save_model(charter.model, base_N, model_files, Path(config.export))
-
-
-def _await_files(node: "TrainerEnd | None", state: Path, charter: "Charter") -> Path:
-    """Waits until the node has fetched the model's files. Raises NetworkError if the node ends first."""
-    from peers.models.files import fetched
-
-    assert node is not None, "it is the first rank's"
-    while (folder := fetched(state, charter.model)) is None:
-        if node.has_word(_LOOK_EVERY_S):
-            raise NetworkError("the node ended before the model's files were here")
-    return folder
 
 
 def _begin(config: TrainerConfig) -> "tuple[TrainerEnd | None, Begun, Ranks]":

@@ -7,13 +7,18 @@ files with the names below reach a model folder, and none of them is code.
 import re
 import shutil
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from peers.ecosystem.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, has_tokenizer, tokenizer_of
+from peers.ecosystem.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, tokenizer_of
 from swarm.charter.manifest import Model
 from swarm.charter.rules import MAX_ORIGIN_CHARACTERS
-from swarm.corpora import model_files
-from swarm.errors import ModelError
+from swarm.corpora import desk, model_files
+from swarm.errors import ModelError, NetworkError
+from swarm.isolation.start import SCRATCH_NAME
 from swarm.printable import printable
+
+if TYPE_CHECKING:
+    from swarm.node.link import TrainerEnd
 
 GENERATION_NAME = "generation_config.json"
 BUFFERS_NAME = "buffers.safetensors"
@@ -22,6 +27,7 @@ FLOAT32_NAME = "float32.json"
 """Names of the tensors that a 16-bit checkpoint holds in float32."""
 CARD_NAME, ORIGINAL_CARD_NAME = "README.md", "ORIGINAL_README.md"
 
+_LOOK_EVERY_S = 0.5
 _SETTINGS = (GENERATION_NAME, "chat_template.json", "preprocessor_config.json", "processor_config.json")
 _TEMPLATE = re.compile(r"additional_chat_templates/[\w-]{1,80}\.jinja", re.ASCII)
 _LEGAL = re.compile(
@@ -65,12 +71,17 @@ def licence_in(card: bytes) -> str:
     return printable(" AND ".join(names))[:MAX_ORIGIN_CHARACTERS]
 
 
-def fetched(state: Path, model: Model) -> Path | None:
-    """The verified folder with the files that a node has fetched; None until all are there."""
+def await_files(node: "TrainerEnd", state: Path, model: Model) -> Path:
+    """A trainer's folder with the model's files, as soon as its node has fetched and checked them.
+
+    Raises:
+        NetworkError: the node ended first.
+    """
+    while not desk.has_model_files(state / SCRATCH_NAME):
+        if node.has_word(_LOOK_EVERY_S):
+            raise NetworkError("the node ended before the model's files were here")
     folder = state / model_files.FOLDER_NAME
-    if model.files_digest:
-        return None if model_files.verified(state, model.files_digest) is None else folder
-    return folder / TOKENIZER_FOLDER if has_tokenizer(folder / TOKENIZER_FOLDER, model.tokenizer_digest) else None
+    return folder if model.files_digest else folder / TOKENIZER_FOLDER
 
 
 def files_of(state: Path, model: Model) -> Path | None:
@@ -81,13 +92,13 @@ def files_of(state: Path, model: Model) -> Path | None:
     """
     if not model.files_digest:
         return tokenizer_of(state, model.tokenizer_digest) if model.tokenizer_digest else None
-    folder = fetched(state, model)
+    folder = model_files.verified(state, model.files_digest)
     if folder is None:
         raise ModelError(
             f"{state / model_files.FOLDER_NAME} lacks files of this run's model, or they were changed: "
             "start the peer, which fetches them again"
         )
-    return folder
+    return folder.path
 
 
 def put_files(files: Path, folder: Path) -> None:

@@ -3,9 +3,12 @@
     shards-offered.json   by the node: shards that are here, whole, in the order in which to train on them
     shards-trained.json   by the trainer: how far it is
     mixture.json          by the node: the share of each corpus, if the charter has shares
+    model-files.json      by the node: whether the model's files are whole
 
 With shares, each corpus has the first two files in a folder of its own.
-Each file has one writer. In the state folder a trainer sees only its scratch folder and, read-only, the corpora.
+Each file has one writer. In the state folder a trainer sees only its scratch folder and, read-only, the corpora and
+the model's files. It must not look for a file there before the node names it: the sandbox's overlay remembers for good
+that a file was missing.
 """
 
 from collections.abc import Sequence
@@ -20,7 +23,7 @@ from swarm.errors import StateError
 from swarm.state.disk import read_file, replace_file, told
 
 _OFFERED, _TRAINED = "shards-offered.json", "shards-trained.json"
-_MIXTURE = "mixture.json"
+_MIXTURE, _MODEL_FILES = "mixture.json", "model-files.json"
 _OWNER_ONLY = 0o600
 
 T = TypeVar("T")
@@ -74,6 +77,15 @@ def folder_of(scratch: Path, digest: str) -> Path:
     return scratch / f"corpus-{digest[:16]}"
 
 
+def offer_model_files(scratch: Path, *, are_whole: bool) -> None:
+    """Tells the trainer whether it may read the model's files. Raises StateError."""
+    _write(scratch / _MODEL_FILES, are_whole)
+
+
+def has_model_files(scratch: Path) -> bool:
+    return _read(scratch / _MODEL_FILES, False)
+
+
 def offer(scratch: Path, offered: Offered) -> None:
     """Writes the node's offer. Raises StateError."""
     _write(scratch / _OFFERED, offered)
@@ -94,7 +106,7 @@ def trained(scratch: Path) -> Trained:
     return _read(scratch / _TRAINED, Trained())
 
 
-def _write(path: Path, news: msgspec.Struct) -> None:
+def _write(path: Path, news: msgspec.Struct | bool) -> None:
     with told(path.parent):
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     replace_file(path, [msgspec.json.encode(news)], mode=_OWNER_ONLY)

@@ -10,7 +10,7 @@ import asyncio
 import shutil
 from collections.abc import Callable, Sequence, Set
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
@@ -54,6 +54,8 @@ class Around:
     """Of the last committed round."""
     donors: Callable[[], Sequence[PeerId]]
     """Peers to ask, the likeliest first: those that this peer joined through may have whole corpora."""
+    downloading: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held by the node's one download of a file: a donor ends a peer's earlier stream when that peer asks again."""
 
 
 class Supply:
@@ -270,7 +272,8 @@ class Supply:
         return True
 
     async def _fetch_file(self, folder: CorpusFolder, number: int, donors: Sequence[PeerId]) -> bool:
-        return await FileFetch(self._caller, folder, number, self._liars, self._report).run(donors)
+        async with self._around.downloading:
+            return await FileFetch(self._caller, folder, number, self._liars, self._report).run(donors)
 
     def _donors_of(self, turn: Turn) -> list[PeerId]:
         """The peers that owned the shard in earlier epochs, and some others."""

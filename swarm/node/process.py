@@ -151,6 +151,7 @@ class Node:
         documents = await ask_documents(Caller(door), self._entries, self._say)
         self._run_at_start = await governed(run, documents, DiskStore(self._state))
         self._config = provided.labelled(self._config, self._run_at_start.charter)
+        provided.begin(self._config, charter)
         papers.follow(self._config)
         passport = papers.passport(self._run_at_start)
         shared = SharedVectors(self._config.shared_fd, charter.model.parameters)
@@ -299,9 +300,7 @@ class Node:
 
         standing = reaching.keep(contacts.dialable, stand)
         works: list[Coroutine[Any, Any, None]] = [contacts.keep_connected(), contacts.keep_entered(), asking, standing]
-        works.append(provided.keep_model_files(self._config, engine, seeds, self._sink))
-        if self._config.corpora_bytes:
-            works += [supply.run() for supply in provided.supplies(self._config, engine, seeds, self._sink)]
+        works += provided.works(self._config, engine, seeds, self._sink)
         for work in works:
             self._keeping.append(asyncio.create_task(work))
             self._stack.callback(self._keeping[-1].cancel)

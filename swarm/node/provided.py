@@ -5,7 +5,7 @@ Such a peer trains under a policy that is made from the charter.
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from functools import lru_cache, partial
 from pathlib import Path
 
@@ -85,8 +85,27 @@ def _policy(corpora: Sequence[Corpus], charter: Charter) -> str:
     return tomli_w.dumps({"version": POLICY_VERSION, "dataset": tables})
 
 
-def supplies(
+def begin(config: NodeConfig, charter: Charter) -> None:
+    """Takes back an earlier node's word on the model's files, before the trainer starts. Raises StateError."""
+    if model_files.digest_of(charter):
+        desk.offer_model_files(Path(config.state) / SCRATCH_NAME, are_whole=False)
+
+
+def works(
     config: NodeConfig, engine: Engine, seeds: Sequence[PeerId], sink: Callable[[events.AnyEvent], None]
+) -> list[Coroutine[None, None, None]]:
+    """The node's tasks that fetch what the run provides. They end only with an error."""
+    downloading = asyncio.Lock()
+    supplies = _supplies(config, engine, seeds, sink, downloading) if config.corpora_bytes else []
+    return [_keep_model_files(config, engine, seeds, sink, downloading), *(supply.run() for supply in supplies)]
+
+
+def _supplies(
+    config: NodeConfig,
+    engine: Engine,
+    seeds: Sequence[PeerId],
+    sink: Callable[[events.AnyEvent], None],
+    downloading: asyncio.Lock,
 ) -> list[Supply]:
     """Makes the supplies of this peer's trainer, one for each share, and reports that it waits for the first shard.
 
@@ -107,7 +126,12 @@ def supplies(
     named = ", ".join(f"{corpus.name}, {corpus.bytes / 1e6:,.1f} MB" for corpus in corpora())
     text = f"this peer trains on text that the run provides ({named}): it waits for the first shard"
     sink(events.Note(text=text))
-    around = Around(corpora=corpora, roster=lambda: roster(engine.head.round), donors=partial(_donors, engine, seeds))
+    around = Around(
+        corpora=corpora,
+        roster=lambda: roster(engine.head.round),
+        donors=partial(_donors, engine, seeds),
+        downloading=downloading,
+    )
     scratch = state / SCRATCH_NAME
     digest_at = {desk.folder_of(scratch, digest): digest for digest in digests}
     folders = desk.mixture(scratch)
@@ -127,8 +151,12 @@ def supplies(
     ]
 
 
-async def keep_model_files(
-    config: NodeConfig, engine: Engine, seeds: Sequence[PeerId], sink: Callable[[events.AnyEvent], None]
+async def _keep_model_files(
+    config: NodeConfig,
+    engine: Engine,
+    seeds: Sequence[PeerId],
+    sink: Callable[[events.AnyEvent], None],
+    downloading: asyncio.Lock,
 ) -> None:
     """Asks for the model's files until they are here, then gives them to others for ever.
 
@@ -141,9 +169,11 @@ async def keep_model_files(
     refusals: dict[PeerId, str] = {}
     while model_files.digest_of(charter) and not comes_with_shards:
         donors = few_of(_donors(engine, seeds), _MOST_DONORS, f"{engine.caller.peer_id}/{monotonic_s()}")
-        folder = await model_files.fetch(engine.caller, donors, charter, Path(config.state), refusals.__setitem__)
+        async with downloading:
+            folder = await model_files.fetch(engine.caller, donors, charter, Path(config.state), refusals.__setitem__)
         if folder is not None:
             engine.giver.offer(folder)
+            desk.offer_model_files(Path(config.state) / SCRATCH_NAME, are_whole=True)
             break
         if monotonic_s() >= warn_s:
             warn_s, why = math.inf, next(iter(refusals.values()), "no peer has it")

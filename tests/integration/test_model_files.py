@@ -72,3 +72,22 @@ def test_the_tokenizer_of_a_new_model_comes_from_the_corpus_that_found_was_given
         tmp_path / "packed/tokenizer/tokenizer.json"
     ).read_text()
     assert not list(state.rglob("*.tokens.bin")), "it has text of its own"
+
+
+def test_a_trainer_that_is_ready_before_the_tokenizer_comes_goes_on_when_it_does(tmp_path: Path) -> None:
+    """The sandbox's overlay would hide, for good, a file that the trainer had looked for too early."""
+    text, packed, charter = write_data(tmp_path / "text", "ada"), tmp_path / "packed", tmp_path / "run/charter.toml"
+    tapestry("corpus", "pack", text, "--out", packed, "--vocabulary", 300)
+    (tmp_path / "model.json").write_text(json.dumps(MODEL))
+    tapestry("found", charter.parent, "--name", "x", "--open", "--config", tmp_path / "model.json", "--corpus", packed)
+    with ExitStack() as stack:
+        node = Running("bootstrap", "--charter", charter, "--state", tmp_path / "b", "--listen", LOOPBACK, "--json")
+        stack.callback(node.kill)
+        wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
+        away = (packed / "tokenizer").rename(tmp_path / "away")
+        words = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")
+        peer = Peer(tmp_path / "state", *words, "--data", text, "--max-rounds", 1)
+        stack.callback(peer.kill)
+        peer.wait_for(events.Note, lambda note: note.is_warning and "nobody gives the model's tokenizer" in note.text)
+        away.rename(packed / "tokenizer")
+        assert peer.end() == 0 and peer.round == 1, peer.stderr

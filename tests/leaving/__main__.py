@@ -40,7 +40,7 @@ def main() -> None:
             crew[peer].wait_for_round(ROUNDS)
         ada, bo = (left(crew, peer, folder / f"{peer}.tar") for peer in ("ada", "bo"))
         assert ada["means"] == ada["round"] >= ROUNDS, "an archive can be replayed from state 0"
-        assert 0 < bo["means"] <= KEPT_ROUNDS < bo["round"], "others keep the last rounds' means"
+        assert 0 < bo["means"] <= KEPT_ROUNDS + 1 < bo["round"], "others keep the newest means and those before"
         crew.end()
         crew.bootstrap.kill()
         checked_alone(crew, folder, {"ada": ada, "bo": bo})
