@@ -51,6 +51,7 @@ from swarm.state.resume import state_zero
 from swarm.state.run import Run
 from swarm.state.store import MemoryStore
 from swarm.vector.digest import state_digest
+from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid
 from tests.chaos.checks import check_all
 from tests.chaos.disk import Disk, Mount
@@ -127,6 +128,8 @@ class FakeTrainer:
         self._coming: asyncio.Future[Update] | None = None
         self.is_prompt = False
         """Whether its steps are short, so that it hands over its update at once when it is asked."""
+        self.goes_on = False
+        """Whether it begins the next step as soon as it has handed over an update."""
         self.scoring_s: Callable[[], float] = lambda: 0.0
         self.scores: Callable[[np.ndarray], float | None] | None = None
         """The loss of a base; None for a trainer without held-out data."""
@@ -138,9 +141,13 @@ class FakeTrainer:
         coming = self._coming = asyncio.get_running_loop().create_future()
         if seconds == 0.0 or (keeps and self._has_stepped):
             self._hand_over()
-        else:
+        elif not (self.goes_on and self._is_stepping):
             self._step = asyncio.create_task(self._make_step())
         return coming
+
+    @property
+    def _is_stepping(self) -> bool:
+        return self._step is not None and not self._step.done() and self._step is not asyncio.current_task()
 
     async def _make_step(self) -> None:
         await asyncio.sleep(self._seconds())
@@ -153,17 +160,27 @@ class FakeTrainer:
             self._coming.set_result(self.made(self._head))
             self._handed_over = self._head.round + 1
             self._has_stepped = False
+            if self.goes_on and not self._is_stepping:
+                self._step = asyncio.create_task(self._make_step())
 
     def made(self, head: Head) -> Update:
         """The update of a round after a head."""
         noise_N = self._random.standard_normal(head.base_N.size).astype(np.float32)
-        return Update(head.base_N * np.float32(0.1) + noise_N * np.float32(0.01), 1000)
+        update_N = head.base_N * np.float32(0.1) + noise_N * np.float32(0.01)
+        charter = head.rules.charter
+        if charter.training.fragments > 1:  # the round's fragment goes to the front
+            fragments = Fragments(Grid(update_N.size, charter.reduce.chunk_elements), charter.training.fragments)
+            for there, here in fragments.places(fragments.of_round(head.round + 1)):
+                update_N[here] = update_N[there]
+        return Update(update_N, 1000)
 
     def reads(self, round_number: int) -> bool:
         return self._handed_over != round_number
 
     async def release(self) -> None:
-        self._coming = None
+        is_beside, self._coming = self.goes_on and not self.is_at_work, None
+        if is_beside:
+            return  # like `NodeEnd`, which does not wait for a trainer that has handed over
         if self._step is not None and self.is_prompt and not self._step.done():
             self._step.cancel()
             self._has_stepped = True
@@ -244,6 +261,7 @@ class Simulation:
         self.scoring_s: Callable[[], float] = lambda: 0.0
         """How long a trainer takes to score a base."""
         self.prompt_trainers = False
+        self.trainers_go_on = False
         self.training_s: Callable[[], float] = lambda: self.random.uniform(0.5, 1.5)
 
     async def start(
@@ -368,6 +386,7 @@ class Simulation:
         trainer.scores = self.scores.get(peer.number)
         trainer.scoring_s = self.scoring_s
         trainer.is_prompt = self.prompt_trainers
+        trainer.goes_on = self.trainers_go_on
         self.trainers[peer.number] = trainer
         await peer.engine.run(trainer, self.rounds)
 

@@ -1,9 +1,10 @@
 """Random schedules of faults, each a function of its seed: `python -m tests.chaos.schedules --seed N -v` replays one.
 
 A schedule makes a swarm of 3 to 8 peers under a charter of its own: any codec, one to three regions, one level or two,
-groups so small that regions form cohorts, and links said to be unequal. Several faults strike at once: deaths at the
-k-th frame or write of a peer, Ctrl+C at a frame, freezes, partitions, slow links, slow trainers, newcomers, and the
-death of all peers at one instant.
+groups so small that regions form cohorts, links said to be unequal, guards, fragments, and steps beside rounds.
+
+Several faults strike at once: deaths at the k-th frame or write of a peer, Ctrl+C at a frame, freezes, partitions, slow
+links, slow trainers, newcomers, and the death of all peers at one instant.
 
 Then the faults stop, and the schedule demands what tests/chaos/checks.py lists. All live peers must also get three more
 rounds and a seat in one of them, within `RECOVERY_LIMIT_S`.
@@ -26,7 +27,7 @@ from swarm.state.records import Electorate, Value, value_digest
 from swarm.state.roster import read_roster
 from tests.chaos.chains import electorate_after, is_whole, last_round
 from tests.chaos.interrupt import interrupt
-from tests.chaos.seeds import Outcome, OverdueError, at_most, play_all
+from tests.chaos.seeds import Outcome, OverdueError, at_most, chained, play_all
 from tests.chaos.shapes import JURISDICTIONS, Shape
 from tests.hash_seed import hold_hash_seed, replay
 from tests.memo import memoised
@@ -35,6 +36,8 @@ from tests.simulation import Simulation, peer_identity
 from tests.summary import write_summary
 
 WITNESS = 9
+UNSTREAMED = (2664, 20004, 6000205, 1000072)
+"""Seeds that are regression tests for rounds of the whole model, with trainers that wait."""
 FAULTS_END_S = 40.0
 MORE_ROUNDS = 3
 NOTICED_S = 0.1
@@ -62,10 +65,13 @@ class Schedule:
     say: Callable[[str], None]
     faults: list[str] = field(default_factory=list[str])
     kinds: Counter[str] = field(default_factory=Counter[str])
+    events_digest: str = ""
 
     def __post_init__(self) -> None:
         self.random = random.Random(self.seed)
         self.shape = Shape.draw(self.random)
+        if self.seed not in UNSTREAMED:
+            self.shape = self.shape.streamed(random.Random(f"streamed {self.seed}"))
         self.genesis = self.random.randint(2, 5 if self.shape.group_peers is None else 6)
         most = 6 if self.shape.group_peers is None else 8
         self.newcomers = list(range(self.genesis, self.random.randint(max(3, self.genesis), most)))
@@ -84,6 +90,7 @@ class Schedule:
             self.sim.network.declare_rates(peer_identity(number).peer_id, *self.shape.rates(self.random))
         self.sim.write_s = lambda: self.random.uniform(0.0, 0.004)
         self.sim.may_give_up = True
+        self.sim.trainers_go_on = not self.shape.waits
         self.slow_trainers: dict[int, float] = {}
         self.at_frame: list[Trap] = []
         self.at_write: list[Trap] = []
@@ -132,7 +139,7 @@ class Schedule:
         await sim.finish()
         sim.check()
         self.check_nothing_was_refused()
-        return Outcome(self.faults, self.kinds, target, recovery_s)
+        return Outcome(self.faults, self.kinds, target, recovery_s, self.events_digest)
 
     def check_nothing_was_refused(self) -> None:
         """All peers here are honest, so a refused frame is a bug of its sender."""
@@ -147,6 +154,10 @@ class Schedule:
     def note(self, text: str) -> None:
         text = f"{asyncio.get_running_loop().time():8.3f}  {text}"
         self.faults.append(text)
+        self._tell(text)
+
+    def _tell(self, text: str) -> None:
+        self.events_digest = chained(self.events_digest, text)
         self.say(text)
 
     def strike(self, kind: str, whom: str) -> None:
@@ -164,7 +175,7 @@ class Schedule:
             jurisdiction=jurisdiction,
             training_s=lambda: self.random.uniform(0.3, 1.0) * self.slow_trainers.get(number, 1.0),
         )
-        peer.show = lambda event: self.say(f"{asyncio.get_running_loop().time():8.3f}    {number} {event}")
+        peer.show = lambda event: self._tell(f"{asyncio.get_running_loop().time():8.3f}    {number} {event}")
 
     # --- faults -------------------------------------------------------------------------------------------------------
 

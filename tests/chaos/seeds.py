@@ -1,5 +1,6 @@
 """Plays many seeds, on as many cores as it is given, and adds up their results."""
 
+import hashlib
 import signal
 import time
 import traceback
@@ -28,6 +29,13 @@ class Outcome:
     rounds: int
     recovery_s: float
     """Virtual seconds from the last fault to three more rounds."""
+    events_digest: str = ""
+    """Of all faults and events with their times. A change that only moves code keeps it."""
+
+
+def chained(digest: str, text: str) -> str:
+    """The digest of a series of texts, after one more."""
+    return hashlib.sha256(f"{digest}{text}".encode()).hexdigest()[:16]
 
 
 class OverdueError(KeyboardInterrupt):
@@ -77,12 +85,14 @@ class Tally:
     rounds: int = 0
     faults: Counter[str] = field(default_factory=Counter[str])
     recoveries_s: list[float] = field(default_factory=list[float])
+    events_digest: str = ""
 
     def add(self, seed: int, outcome: Outcome | AssertionError) -> None:
         self.seeds += 1
         if isinstance(outcome, AssertionError):
             self.failed.append(seed)
             return
+        self.events_digest = chained(self.events_digest, outcome.events_digest)
         self.rounds += outcome.rounds
         self.faults += outcome.kinds
         self.recoveries_s.append(outcome.recovery_s)
@@ -108,6 +118,7 @@ def play_all(play: Play, seeds: Sequence[int], processes: int) -> Tally:
         if tally.seeds % _TELL_EVERY == 0 or tally.seeds == len(seeds):
             stand = f"{tally.seeds} seeds, {len(tally.failed)} failed, {time.monotonic() - began_s:.0f} s"
             print(f"{stand}, slowest recovery {max(tally.recoveries_s, default=0.0):.0f} s", flush=True)
+    print(f"digest of all events: {tally.events_digest}")
     print(f"failed: {tally.failed}" if tally.failed else "none failed")
     return tally
 

@@ -3,22 +3,29 @@
 import random
 from collections.abc import Generator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from unittest.mock import patch
 
 import msgspec
+import numpy as np
 
+from peers.founding.pacing import Wish, paced
 from swarm.charter.manifest import Charter, Mean, Region
 from swarm.charter.needs import stated
+from swarm.charter.rules import CHUNKS_A_FRAGMENT
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.attempt import WINDOW_CHUNKS
 from swarm.reduce.plan import MAX_GROUP_PEERS
-from tests.simulation import make_charter
+from swarm.state.run import Run
+from swarm.vector.digest import state_digest
+from tests.simulation import base_zero, make_charter
 
 JURISDICTIONS = ("DE", "JP", "US")
 REGIONS = tuple(Region(name=code.lower(), jurisdictions=(code,)) for code in JURISDICTIONS)
 RATES_BPS = (0, 10_000_000, 40_000_000, 100_000_000)
 CEILING_S = 10.0
+_SLOW_LINK = Wish(link_mbit=0.001)
+"""As slow for the tiny model here as a home link is for a real one."""
 
 
 @dataclass(frozen=True)
@@ -35,6 +42,11 @@ class Shape:
     """Whether links are said to be unequal."""
     result_codec: str
     is_guarded: bool
+    fragments: int = 1
+    waits: bool = True
+    """False if trainers make steps beside the rounds."""
+    is_founded: bool = False
+    """Whether the code of `tapestry found` chooses codecs, fragments, overlap and outer step."""
 
     @classmethod
     def draw(cls, draw: random.Random) -> "Shape":
@@ -49,18 +61,46 @@ class Shape:
             is_guarded=draw.random() < 0.5,
         )
 
+    def streamed(self, draw: random.Random) -> "Shape":
+        """A third of the shapes stay, a third are what `tapestry found` writes, and a third mix their parts."""
+        match draw.randrange(3):
+            case 0:
+                return self
+            case 1:
+                chosen = replace(self, codec="int2", result_codec="int3", fragments=4, waits=False)
+                return replace(chosen, chunk_elements=256, is_guarded=True, is_founded=True)
+            case _:
+                fragments, waits = draw.choice(((1, False), (2, False), (2, True), (3, False), (3, True)))
+                return replace(self, fragments=fragments, waits=waits)
+
+    @property
+    def elements(self) -> int:
+        if self.fragments == 1:
+            return 1200
+        # One short chunk more, so that the fragments differ in size.
+        return self.fragments * CHUNKS_A_FRAGMENT * self.chunk_elements + 70
+
     def charter(self, genesis: int, witnesses: tuple[PeerId, ...]) -> Charter:
         made = make_charter(
             genesis,
             witnesses=witnesses,
-            elements=1200,
+            elements=self.elements,
             chunk_elements=self.chunk_elements,
             codec=self.codec,
             ceiling_s=CEILING_S,
             regions=REGIONS[: self.regions],
         )
         reduce = msgspec.structs.replace(made.reduce, levels=self.levels, result_codec=self.result_codec)
-        return stated(msgspec.structs.replace(made, reduce=reduce, aggregation=Mean(guarded=self.is_guarded)))
+        made = msgspec.structs.replace(made, reduce=reduce, aggregation=Mean(guarded=self.is_guarded))
+        if self.is_founded:
+            made, _ = paced(made, _SLOW_LINK)
+            # State 0 holds the outer rule's vectors, and that rule is another one now.
+            run = Run(made)
+            zeros_VN = (np.zeros(self.elements, np.float32),) * run.rule.vectors
+            digest = state_digest(run.grid, base_zero(self.elements), zeros_VN).hex()
+            return msgspec.structs.replace(made, model=msgspec.structs.replace(made.model, state_digest=digest))
+        training = msgspec.structs.replace(made.training, fragments=self.fragments, waits=self.waits)
+        return stated(msgspec.structs.replace(made, training=training))
 
     def rates(self, draw: random.Random) -> tuple[int, int]:
         return (draw.choice(RATES_BPS), draw.choice(RATES_BPS)) if self.has_rates else (0, 0)

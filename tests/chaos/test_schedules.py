@@ -10,11 +10,12 @@ from pathlib import Path
 
 import pytest
 
+from swarm.charter.manifest import Charter, Mean
 from tests.chaos import schedules
 from tests.chaos.schedules import Schedule, play
 from tests.chaos.seeds import Outcome, OverdueError, at_most, play_all
 from tests.long import LONG, long_after
-from tests.memory_network import VirtualDeadlockError
+from tests.memory_network import VirtualDeadlockError, run_virtual
 from tests.summary import Spread
 
 SEEDS = 130
@@ -35,6 +36,18 @@ def test_every_schedule_keeps_one_state_and_recovers(first: int) -> None:
 @pytest.mark.parametrize("seed", FOUND)
 def test_a_schedule_that_once_failed_does_not_fail_again(seed: int) -> None:
     assert play(seed).faults
+
+
+def test_the_quick_seeds_draw_what_found_writes_and_its_parts() -> None:
+    async def charters() -> list[Charter]:
+        return [Schedule(seed, print).sim.charter for seed in range(PER_TEST)]
+
+    drawn = {
+        (each.training.fragments, each.training.waits, each.reduce.codec, each.reduce.result_codec, each.aggregation)
+        for each in run_virtual(charters())
+    }
+    assert (4, False, "int2", "int3", Mean(guarded=True)) in drawn
+    assert len({each[:2] for each in drawn}) >= 3
 
 
 @LONG
