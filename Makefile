@@ -4,8 +4,8 @@ VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 # Tests with whole peers as processes take turns; `make test` has those of SWARM.
-PEERS := tests/integration tests/released/test_goes_on.py
-SWARM := tests/integration/test_swarm.py
+PEERS := tests/processes tests/compat/released/test_goes_on.py
+SWARM := tests/processes/test_swarm.py
 export OMP_NUM_THREADS ?= 1
 # Order in sets of names decides who is told first: fixed, a failure in virtual time is the same the next time.
 export PYTHONHASHSEED ?= 0
@@ -39,58 +39,58 @@ processes: setup ## long tests and cases that `test` leaves out; then, one by on
 	$(BIN)/pytest $(PEERS) --ignore $(SWARM)
 
 chaos: setup ## 10,000 random fault schedules on the in-memory network, on all cores (two hours of one)
-	$(BIN)/python -m tests.chaos.schedules --count 10000 --processes $$(nproc)
+	$(BIN)/python -m tests.simulated.chaos.schedules --count 10000 --processes $$(nproc)
 
 sigkills: setup ## real peers, a random process killed every ten seconds
-	$(BIN)/python -m tests.chaos.sigkills --count 100
+	$(BIN)/python -m tests.lab.sigkills --count 100
 
 soak: setup ## real peers for ten minutes, somebody joining or killed every second
-	$(BIN)/python -m tests.soak --minutes 10
+	$(BIN)/python -m tests.lab.soak --minutes 10
 
 partitions: setup ## a real swarm of five on two sides of a cable that is cut for several rounds
-	$(BIN)/python -m tests.chaos.split
+	$(BIN)/python -m tests.lab.partitions
 
 fulldisk: setup ## a real peer whose disk fills up in the middle of its rounds, in a mount namespace
-	$(BIN)/python -m tests.chaos.full_disk
+	$(BIN)/python -m tests.lab.fulldisk
 
 simulate: setup ## 1,000 peers under churn on the in-memory network, in virtual time
-	$(BIN)/python -m tests.scale
+	$(BIN)/python -m tests.simulated.scale
 
 unequal: setup ## two peers, and the same two with one ten times slower, on loopback (about five minutes)
-	$(BIN)/python -m tests.unequal
+	$(BIN)/python -m tests.lab.unequal
 
 wan: setup ## the engine on slow, unequal and bordered links, in network namespaces
 	$(BIN)/tapestry bench wan
 
 nat: setup ## one public peer and two behind NATs train together, in network namespaces
-	$(BIN)/python -m tests.integration.nat
+	$(BIN)/python -m tests.lab.nat
 
 large: setup ## two real peers with 250 million parameters each through five rounds, beside what was predicted (18 GB of free memory)
-	$(BIN)/python -m tests.large --inner-state 8bit --option=--outer-momentum --option=0
+	$(BIN)/python -m tests.lab.large --inner-state 8bit --option=--outer-momentum --option=0
 
 gpu: setup ## what only an accelerator can show, as one JSON file (ten minutes at most)
-	$(BIN)/python -m tests.gpu
+	$(BIN)/python -m tests.lab.gpu
 
 canaries: setup ## secrets planted in the text are looked for in all that leaves and all that is kept, and in the model
-	$(BIN)/python -m tests.canaries
+	$(BIN)/python -m tests.lab.canaries
 
 ecosystem: setup ## a Trainer, an Accelerate loop, an adopted checkpoint and metrics services, with real peers (about ten minutes)
-	$(BIN)/python -m tests.ecosystem
+	$(BIN)/python -m tests.lab.ecosystem
 
 continued: setup ## two real peers continue SmolLM2-135M-Instruct on German text; transformers and llama.cpp judge the export
-	$(BIN)/python -m tests.continued --out benchmarks/results/continued/smollm2-135m.json
+	$(BIN)/python -m tests.lab.continued --out benchmarks/results/continued/smollm2-135m.json
 
 languages: setup ## guards on real updates of honest peers with different languages, and of broken peers
-	$(BIN)/python -m tests.languages --out benchmarks/results/faults/guards-languages.json
+	$(BIN)/python -m tests.lab.languages --out benchmarks/results/faults/guards-languages.json
 
 egress: setup ## bytes counted by network interfaces beside the ledgers, in network namespaces
-	$(BIN)/python -m tests.egress
+	$(BIN)/python -m tests.lab.egress
 
 leaving: setup ## a real peer leaves with a bundle, which is believed without a network, and goes on from it
-	$(BIN)/python -m tests.leaving
+	$(BIN)/python -m tests.lab.leaving
 
 builds: setup ## whole Sovereign Builds, killed and gone on with, on a machine whose every packet is counted
-	$(BIN)/python -m tests.build
+	$(BIN)/python -m tests.lab.builds
 
 curves: setup ## loss over 200 rounds of a real training, with broken peers and a larger model too (about an hour and a half)
 	$(BIN)/tapestry bench curves --seeds 3 --rounds 200 --out benchmarks/results
@@ -100,18 +100,18 @@ bench: setup ## our all-reduce beside hivemind's and gloo's, in one run
 	$(BIN)/tapestry bench quantise
 
 screens: setup ## looks at the dashboard in headless Chromium and at the terminal view; takes the README's pictures
-	$(BIN)/python -m tests.screens --out docs/pictures
+	$(BIN)/python -m tests.lab.screens --out docs/pictures
 
 pilot: setup ## the pilot with every region's own model, to its end, and its page in headless Chromium
-	$(BIN)/python -m tests.pilot --out out/pilot
+	$(BIN)/python -m tests.lab.pilot --out out/pilot
 
 demo: setup ## three regions train one shared model on this machine
 	$(BIN)/tapestry demo --out out/demo
 
 released: setup ## at a release: stores what it writes, offers and sends, for the tests of later ones (a few minutes)
-	$(BIN)/python -m tests.released
-	$(BIN)/python -m tests.programs $$(git rev-parse --short HEAD)
-	$(BIN)/python -m tests.growing
+	$(BIN)/python -m tests.compat.released
+	$(BIN)/python -m tests.compat.programs $$(git rev-parse --short HEAD)
+	$(BIN)/python -m tests.compat.growing
 
 clean: ## removes what the targets made, except the cache of texts
 	rm -rf $(VENV) swarm/vector/_*.so out .pytest_cache .ruff_cache .hypothesis build *.egg-info

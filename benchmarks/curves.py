@@ -23,7 +23,7 @@ from benchmarks.curves_setup import CODECS, MILLION, REFERENCE, CodecName, Setup
 from benchmarks.curves_texts import Texts, write_texts
 from benchmarks.curves_training import initial_base, train
 from benchmarks.machine import fingerprint
-from peers.corpus.corpus import default_cache, prepare
+from peers.demo.text.corpus import default_cache, prepare
 from swarm.charter.manifest import Nesterov
 
 Say = Callable[[str], None]

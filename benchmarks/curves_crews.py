@@ -7,7 +7,7 @@ import msgspec
 
 from benchmarks.curves_pacing import Paced
 from benchmarks.curves_setup import Variant
-from peers.needs import part_bytes, result_bytes
+from peers.machine.needs import part_bytes, result_bytes
 from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Reduce
 
 _PEERS = 8

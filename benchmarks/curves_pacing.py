@@ -21,12 +21,12 @@ from benchmarks.curves_round import average
 from benchmarks.curves_setup import Setup
 from benchmarks.curves_texts import Texts
 from benchmarks.curves_training import Scorer, initial_base
-from peers.batches import ByteSampler
+from peers.data.batches import ByteSampler
 from peers.founding.pacing import BESIDE, SHORT
-from peers.loss import causal_loss
-from peers.model import build
+from peers.models.loss import causal_loss
+from peers.models.model import build
 from swarm.charter.manifest import Nesterov
-from swarm.node.inner_steps import InnerSteps
+from swarm.diloco.inner_steps import InnerSteps
 from swarm.vector.codec import make_codec
 from swarm.vector.flatten import named_parameters, places
 from swarm.vector.fragments import Fragments

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from benchmarks.curves_setup import Setup
-from peers.corpus.store import Corpus
+from peers.demo.text.store import Corpus
 
 
 @dataclass(frozen=True)

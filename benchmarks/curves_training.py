@@ -13,10 +13,10 @@ import torch
 from benchmarks.curves_round import average
 from benchmarks.curves_setup import Fault, Point, Setup, Variant
 from benchmarks.curves_texts import Texts
-from peers.batches import ByteSampler
-from peers.loss import causal_loss
-from peers.model import build, load_vector
-from peers.scoring import bits_per_byte
+from peers.data.batches import ByteSampler
+from peers.models.loss import causal_loss
+from peers.models.model import build, load_vector
+from peers.models.scoring import bits_per_byte
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.judge import Judge
 from swarm.vector.flatten import elements, gather, named_parameters, schema

@@ -14,10 +14,10 @@ import msgspec
 import torch
 
 from benchmarks.machine import Machine, available_memory_bytes, fingerprint
-from peers.accelerator import Choice, Device, Precision, find
-from peers.accumulation import Accumulator, Loss
-from peers.device import is_out_of_memory, memory_for, peak_bytes, release_memory, wait_for
-from peers.loss import causal_loss
+from peers.machine.accelerator import Choice, Device, Precision, find
+from peers.machine.device import is_out_of_memory, memory_for, peak_bytes, release_memory, wait_for
+from peers.models.loss import causal_loss
+from peers.training.accumulation import Accumulator, Loss
 from swarm.charter.manifest import Training
 from swarm.clock import process_s
 from swarm.errors import DeviceError
@@ -85,7 +85,7 @@ def run(charter: Path | None, choice: Choice, largest: int | None, say: Callable
         DeviceError: an accelerator does not start, the one asked for is not there, or it has no room for the model.
         CharterError, ModelError: the charter or its model cannot be used.
     """
-    from peers.model import build
+    from peers.models.model import build
 
     config_json, training, source = charter_model(charter)
     device = find(choice)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from peers.doctor import cgroup
+from peers.machine import cgroup
 
 _KIB = 1024
 

@@ -9,9 +9,9 @@ from typing import Any, Self
 import msgspec
 
 from swarm.clock import process_s
+from swarm.diloco.optimizer import shared_parameters
 from swarm.node.link import TrainerEnd
 from swarm.node.messages import Base, FromNode, FromTrainer, Stop, TrainerHello, UpdateMade
-from swarm.node.optimizer import shared_parameters
 from swarm.node.shared import SharedVectors
 from swarm.node.spawn import make_shared_fd
 from swarm.vector.flatten import elements, gather, schema

@@ -43,7 +43,7 @@ from swarm.clock import unix_s
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net.daemon import Daemon
-from swarm.net.kademlia import KademliaDirectory
+from swarm.net.dht.kademlia import KademliaDirectory
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.transport import StreamLostError, Transport
 from swarm.node.announcements import kept_until_s

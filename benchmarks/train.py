@@ -18,21 +18,21 @@ import torch
 from benchmarks.device import charter_model
 from benchmarks.machine import Machine, fingerprint
 from benchmarks.stand_in_node import StandInNode
-from peers.accelerator import Choice, Device, find
-from peers.accumulation import Accumulator
-from peers.compiling import Compiling
-from peers.device import DTYPES, memory_for, wait_for
-from peers.feed import Feed
-from peers.held_out import HeldOutText
-from peers.inner_loop import accumulator_for, train_plainly
-from peers.inner_optimizer import inner_optimizer
-from peers.inner_state import InnerState
-from peers.loss import Loss, loss_for
-from peers.shards.layout import ShardWriter, token_type
-from peers.shards.sampler import PackedSampler
+from peers.data.shards.layout import ShardWriter, token_type
+from peers.data.shards.sampler import PackedSampler
+from peers.machine.accelerator import Choice, Device, find
+from peers.machine.device import DTYPES, memory_for, wait_for
+from peers.models.loss import Loss, loss_for
+from peers.training.accumulation import Accumulator
+from peers.training.compiling import Compiling
+from peers.training.feed import Feed
+from peers.training.held_out import HeldOutText
+from peers.training.inner_loop import accumulator_for, train_plainly
+from peers.training.inner_optimizer import inner_optimizer
+from peers.training.inner_state import InnerState
 from swarm.charter.manifest import Recipe, Training
 from swarm.clock import process_s
-from swarm.node.optimizer import SwarmOptimizer
+from swarm.diloco.optimizer import SwarmOptimizer
 
 PAIRS = 5
 _MATMUL = 2048
@@ -86,7 +86,7 @@ def run(charter: Path | None, choice: Choice, steps: int, say: Callable[[str], N
         DeviceError: an accelerator does not start, or the model does not fit.
         CharterError, ModelError: the charter or its model cannot be used.
     """
-    from peers.model import build
+    from peers.models.model import build
 
     config_json, training, source = charter_model(charter)
     if training.recipe == Recipe():

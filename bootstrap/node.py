@@ -31,8 +31,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.daemon import Daemon
+from swarm.net.dht.kademlia import KademliaDirectory
 from swarm.net.interfaces import bridged_hosts
-from swarm.net.kademlia import KademliaDirectory
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.offered import Offered, announced, offered
 from swarm.net.relay import Relay

@@ -22,7 +22,7 @@ import swarm
 from swarm.errors import UsageError
 
 if TYPE_CHECKING:
-    from swarm.node.optimizer import SwarmOptimizer
+    from swarm.diloco.optimizer import SwarmOptimizer
 
 
 class TapestryCallback(TrainerCallback):

@@ -1,5 +1,6 @@
 """Tapestry: many parties train one shared model and keep their data at home. This file exports the public names."""
 
+from swarm.diloco.library import Swarm, join
 from swarm.errors import (
     CharterError,
     DataError,
@@ -14,7 +15,10 @@ from swarm.errors import (
     UnlabelledDataError,
     UsageError,
 )
-from swarm.node.library import Swarm, join
+from swarm.moved import MOVED as _MOVED
+from swarm.moved import keep_working as _keep_working
+
+_keep_working(_MOVED)
 
 __all__ = [
     "join",

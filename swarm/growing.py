@@ -19,6 +19,8 @@ from typing import Any, cast
 import msgspec
 import rfc8785
 
+from swarm.moved import today
+
 FIRST = "0.1"
 """The first release: its fields are always written."""
 THIS = "0.9"
@@ -26,7 +28,10 @@ THIS = "0.9"
 
 Fields = dict[str, dict[str, Any]]
 """For each field, by its written name: its type, its default if it has one, and the words that it may hold."""
-_RELEASES: dict[str, dict[str, Fields]] = json.loads(Path(__file__).with_name("releases.json").read_bytes())
+_RELEASES: dict[str, dict[str, Fields]] = {
+    release: {today(name): fields for name, fields in types.items()}
+    for release, types in json.loads(Path(__file__).with_name("releases.json").read_bytes()).items()
+}
 RELEASES = tuple(dict.fromkeys((*_RELEASES, THIS)))
 """All releases that this code knows, oldest first."""
 

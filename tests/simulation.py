@@ -1,7 +1,7 @@
 """A whole swarm in one process under virtual time: real engines, made-up trainers, the in-memory network.
 
-A test describes what happens to the network; `Simulation` runs it, and `check` demands what tests/chaos/checks.py
-lists.
+A test describes what happens to the network; `Simulation` runs it, and `check` demands what
+tests/simulated/chaos/checks.py lists.
 """
 
 import asyncio
@@ -53,9 +53,9 @@ from swarm.state.store import MemoryStore
 from swarm.vector.digest import state_digest
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid
-from tests.chaos.checks import check_all
-from tests.chaos.disk import Disk, Mount
 from tests.memory_network import Link, MemoryDirectory, MemoryNetwork
+from tests.simulated.chaos.checks import check_all
+from tests.simulated.chaos.disk import Disk, Mount
 
 CREATED_S = 1_750_000_000
 ELEMENTS = 3000

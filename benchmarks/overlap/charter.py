@@ -17,7 +17,7 @@ def charter_for(played: Played, cards: list[Card]) -> Charter:
     """Every peer is in genesis and has a member of its own."""
     from peers.cli.charter_new import draft  # the command line, needed by one peer only
     from peers.founding.pacing import paced
-    from peers.model import state0_digest
+    from peers.models.model import state0_digest
 
     with tempfile.TemporaryDirectory() as folder:
         config = Path(folder) / "model.json"

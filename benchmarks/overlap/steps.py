@@ -16,9 +16,9 @@ from torch import nn
 
 from swarm.charter import files
 from swarm.clock import pause_s, process_s, thread_busy_s, thread_cpu_s
+from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.errors import NetworkError
 from swarm.node.link import TrainerEnd
-from swarm.node.optimizer import SwarmOptimizer
 from swarm.node.shared import SharedVectors
 
 _MOVED = 1e-3

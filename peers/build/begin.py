@@ -7,12 +7,13 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from peers.build.base import Verified, verify_base, write_base
 from peers.build.confined import BuildError
 from peers.build.folder import make_folder
 from peers.build.limits import missing
-from peers.build.record import BASE_FOLDER, Base, BuildRecord, write_record
+from peers.build.record import Base, BuildRecord, write_record
 from peers.build.sources import Ground, decide, held_out_files, own_languages, read_ground
+from peers.lineage.base import Verified, verify_base, write_base
+from peers.lineage.mark import BASE_FOLDER
 from swarm.clock import unix_s
 from swarm.errors import StateError
 from swarm.state.policies import keep_policy

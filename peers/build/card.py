@@ -5,7 +5,7 @@ The card leaves out the names of data sets that are not open, so that publishing
 
 from peers.build.limits import retention
 from peers.build.record import BuildRecord, Stage, trained
-from peers.export.card import origin_line, origin_matter
+from peers.models.card import origin_line, origin_matter
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import join_all, restrictions_of

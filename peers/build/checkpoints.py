@@ -15,8 +15,8 @@ from pathlib import Path
 
 import msgspec
 
-from peers.build.mark import mark_weights
-from peers.build.weights import files_digest
+from peers.data.digests import files_digest
+from peers.lineage.mark import mark_weights
 from swarm.state.disk import read_file, replace_file, sync_folder, told
 
 _WHOLE = "whole.json"

@@ -1,6 +1,6 @@
 """Runs a worker in confinement, passes its messages on, and ends it cleanly on Ctrl+C.
 
-The worker gets the kernel's walls of a trainer (`swarm.isolation`): no network, and only the files of its job. It
+The worker gets the kernel's walls of a trainer (`swarm.sandbox`): no network, and only the files of its job. It
 always dies with this process.
 """
 
@@ -17,12 +17,12 @@ from pathlib import Path
 import msgspec
 
 from peers.build.jobs import STOP, Confined, Doing, Done, FromWorker, Job, Step, Stopped
-from peers.foreman import Crew
+from peers.training.launcher import Crew
 from swarm.clock import process_s
 from swarm.errors import StateError, TapestryError
-from swarm.isolation.levels import NONE
-from swarm.isolation.start import Scratch, start_confined
 from swarm.node.spawn import describe_exit, make_shared_fd, read_cause
+from swarm.sandbox.levels import NONE
+from swarm.sandbox.start import Scratch, start_confined
 
 STOP_LIMIT_S = 30.0
 """Seconds for a training worker to write a checkpoint after Ctrl+C; then it is killed, and the last one counts."""
@@ -79,7 +79,7 @@ def run_confined(
     command = [sys.executable, "-P", "-m", "peers.build.worker", str(path.absolute())]
     if ranks > 1:
         crew = Crew(ranks=ranks, threads=1, control_fd=theirs.fileno(), shared_fd=shared_fd)
-        command = [sys.executable, "-P", "-m", "peers.foreman", msgspec.json.encode(crew).decode(), *command]
+        command = [sys.executable, "-P", "-m", "peers.training.launcher", msgspec.json.encode(crew).decode(), *command]
     errors = scratch.path / "errors.log"
     with ours, errors.open("wb") as log:
         process = start_confined(

@@ -11,10 +11,10 @@ from typing import Any
 
 from peers.build.jobs import Scoring
 from peers.build.record import CanaryScore, Evaluation, LanguageScore
-from peers.build.tokens import encoder, reading_of
-from peers.ecosystem.reading import Reading
-from peers.extraction import causal_score, measure
-from peers.scoring import MAX_SCORED_BYTES
+from peers.models.byte_tokenizer import encoder, reading_of
+from peers.models.reading import Reading
+from peers.models.scoring import MAX_SCORED_BYTES
+from peers.privacy.extraction import causal_score, measure
 from swarm.errors import DataError
 
 HeldOut = Mapping[str, Sequence[Path]]
@@ -65,7 +65,7 @@ def language_scores(model: Any, reading: Reading, held_out: HeldOut, window: int
 
 
 def canary_scores(model: Any, reading: Reading, scoring: Scoring) -> tuple[CanaryScore, ...]:
-    """The exposure (peers.extraction) of every canary that can be measured."""
+    """The exposure (peers.privacy.extraction) of every canary that can be measured."""
     encode = encoder(reading)
     likelihood = causal_score(model, lambda text: encode(text.encode()))
     found: list[CanaryScore] = []

@@ -14,9 +14,9 @@ from typing import Any
 import msgspec
 
 from peers.build.record import StageName
-from peers.build.tokens import ROLES
-from peers.ecosystem.rows import rows
-from peers.extraction import Canary
+from peers.data.formats.rows import rows
+from peers.models.byte_tokenizer import ROLES
+from peers.privacy.extraction import Canary
 from swarm.errors import DataError
 
 Example = dict[str, Any]

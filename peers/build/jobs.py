@@ -9,7 +9,7 @@ from typing import Literal
 import msgspec
 
 from peers.build.record import Evaluation, Method, Settings, StageName
-from peers.extraction import Canary
+from peers.privacy.extraction import Canary
 
 STOP = b"stop\n"
 """The parent's request to write a checkpoint and end."""

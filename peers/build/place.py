@@ -13,8 +13,9 @@ import msgspec
 from peers.build.card import model_card
 from peers.build.confined import remove
 from peers.build.jobs import ADAPTER_FOLDER, WEIGHTS_FOLDER
-from peers.build.record import MODEL_FOLDER, BuildRecord, Method, Result, Stage, read_record, write_record
-from peers.build.weights import is_whole, weights_digest
+from peers.build.record import BuildRecord, Method, Result, Stage, read_record, write_record
+from peers.data.digests import is_whole, weights_digest
+from peers.lineage.mark import MODEL_FOLDER
 from swarm.state.disk import replace_file, told
 
 _NEW, _BEFORE = "model.new", "model.before"

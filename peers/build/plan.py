@@ -8,7 +8,7 @@ import msgspec
 from peers.build.confined import remove, work_folder
 from peers.build.recipe import Asked
 from peers.build.record import Canaries, Method, Settings, Stage, StageName
-from peers.extraction import Canary, new_canaries
+from peers.privacy.extraction import Canary, new_canaries
 from swarm.clock import unix_s
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.state.disk import read_file, replace_file

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import msgspec
 
-from peers.build.base import Verified, verify_base
 from peers.build.begin import DISTRIBUTION, put_base
 from peers.build.confined import BuildError, Ended, remove, run_confined, work_folder
 from peers.build.folder import alone, make_folder
@@ -20,9 +19,7 @@ from peers.build.jobs import WEIGHTS_FOLDER, FromWorker, Rebase, Score
 from peers.build.limits import judge
 from peers.build.place import mended_record, place_model
 from peers.build.record import (
-    BASE_FOLDER,
     DECISIONS_NAME,
-    MODEL_FOLDER,
     WORK_FOLDER,
     Base,
     BuildRecord,
@@ -34,8 +31,10 @@ from peers.build.record import (
 )
 from peers.build.scored_on import readable, scoring_of
 from peers.build.sources import read_ground, require_allowed
-from peers.build.weights import require_digest
+from peers.data.digests import require_digest
+from peers.lineage.base import Verified, verify_base
 from peers.lineage.history import last_record, round_with, walk
+from peers.lineage.mark import BASE_FOLDER, MODEL_FOLDER
 from swarm.clock import unix_s
 from swarm.state.disk import read_file, replace_file
 from swarm.state.policies import POLICIES_NAME

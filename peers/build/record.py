@@ -18,14 +18,14 @@ from typing import Literal
 
 import msgspec
 
+from peers.lineage.mark import RECORD_NAME
 from swarm import growing
 from swarm.errors import StateError, UsageError
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.state.disk import read_file, replace_file, sync_folder, told
 
-RECORD_NAME = "build.json"
 DECISIONS_NAME = "decisions.jsonl"
-MODEL_FOLDER, BASE_FOLDER, WORK_FOLDER = "model", "base", "work"
+WORK_FOLDER = "work"
 RECORD_VERSION = 1
 
 StageName = Literal["cpt", "sft", "dpo"]
@@ -147,7 +147,7 @@ class Stage(_Part, frozen=True, kw_only=True):
     decision: str
     """The policy's decision on the stage's data, as in decisions.jsonl."""
     isolation: str
-    """The isolation level (`swarm.isolation.levels`) that the training process reported."""
+    """The isolation level (`swarm.sandbox.levels`) that the training process reported."""
     final_loss: float | None
     """Training loss of the last logged step, in nats per token; for `dpo` the preference loss. None if not logged."""
     started: float

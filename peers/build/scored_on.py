@@ -3,13 +3,14 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from peers.build.base import longest_of
 from peers.build.confined import BuildError
 from peers.build.jobs import Scoring
 from peers.build.limits import missing
-from peers.build.record import BASE_FOLDER, BuildRecord
+from peers.build.record import BuildRecord
 from peers.build.sources import Ground, held_out_files, own_languages
-from peers.extraction import Canary, read_canaries
+from peers.lineage.base import longest_of
+from peers.lineage.mark import BASE_FOLDER
+from peers.privacy.extraction import Canary, read_canaries
 from swarm.errors import StateError
 
 CANARIES_NAME = "canaries.json"

@@ -15,8 +15,9 @@ from peers.build.record import BuildRecord, Stage, StageName
 from swarm.errors import DataError, PolicyError, UnlabelledDataError
 from swarm.sovereignty.decisions import Decision
 from swarm.sovereignty.formats import format_of
+from swarm.sovereignty.labelling import LabelledFile, label_folder
 from swarm.sovereignty.lattice import Labelled, restrictions_of
-from swarm.sovereignty.policy import Dataset, LabelledFile, Policy, label_folder, read_policy
+from swarm.sovereignty.policy import Dataset, Policy, read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
 

@@ -11,8 +11,6 @@ from pathlib import Path
 
 import msgspec
 
-from peers.accelerator import devices_for
-from peers.build.base import longest_of
 from peers.build.confined import BuildError, Ended, remove, run_confined, work_folder
 from peers.build.folder import alone
 from peers.build.jobs import WEIGHTS_FOLDER, FromWorker, Scoring, TrainStage
@@ -20,23 +18,19 @@ from peers.build.limits import judge
 from peers.build.place import mended_record, place_model, place_stage, with_stage
 from peers.build.plan import Plan, begin_or_resume, plan_behind, plan_of
 from peers.build.recipe import Asked
-from peers.build.record import (
-    BASE_FOLDER,
-    MODEL_FOLDER,
-    WORK_FOLDER,
-    BuildRecord,
-    Stage,
-    write_record,
-)
+from peers.build.record import WORK_FOLDER, BuildRecord, Stage, write_record
 from peers.build.scored_on import CANARIES_NAME, readable, scoring_of
 from peers.build.sources import Ground, data_file, read_ground, require_allowed, training_files
-from peers.build.weights import require_digest
-from peers.extraction import write_canaries
-from peers.fingerprint import data_used
+from peers.data.digests import require_digest
+from peers.data.fingerprint import data_used
+from peers.lineage.base import longest_of
+from peers.lineage.mark import BASE_FOLDER, MODEL_FOLDER
+from peers.machine.accelerator import devices_for
+from peers.privacy.extraction import write_canaries
 from swarm.clock import unix_s
 from swarm.errors import DataError
 from swarm.sovereignty.artefacts import DataUsed
-from swarm.sovereignty.policy import LabelledFile
+from swarm.sovereignty.labelling import LabelledFile
 from swarm.state.disk import told
 
 _OWNER_ONLY = 0o600

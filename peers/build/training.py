@@ -21,12 +21,12 @@ from peers.build import checkpoints
 from peers.build.examples import examples, planted_tokens
 from peers.build.jobs import CHECKPOINTS_FOLDER, Doing, FromWorker, Step, TrainStage
 from peers.build.record import Settings
-from peers.build.tokens import encoder
 from peers.build.windows import Windows, places
 from peers.data.gather import DataFile, gather
-from peers.ecosystem.reading import Reading
+from peers.models.byte_tokenizer import encoder
+from peers.models.reading import Reading
+from swarm.diloco.ranks import ALONE, Ranks
 from swarm.errors import DataError
-from swarm.node.ranks import ALONE, Ranks
 
 Arguments = TypeVar("Arguments", bound=TrainingArguments)
 

@@ -4,18 +4,18 @@ Shapes: L tokens of a window. No state is kept. Imports no torch, and knows no t
 """
 
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from peers.batches import as_one
+from peers.data.batches import as_one
 from peers.data.text import Text
-from peers.extraction import Canary
+from peers.models.byte_tokenizer import Encode
+from peers.privacy.extraction import Canary
 from swarm.errors import DataError
 
-Encode = Callable[[bytes], Sequence[int]]
 _MAX_PIECES = 100
 """Pieces of text drawn for one window. Text that fills no window with so many has hardly any tokens."""
 

@@ -1,6 +1,6 @@
 """The build's worker, which reads the member's data: it trains a stage, or scores models.
 
-Run as `python -m peers.build.worker JOB`. The worker has no network. Its launcher (`swarm.isolation`) leaves it only
+Run as `python -m peers.build.worker JOB`. The worker has no network. Its launcher (`swarm.sandbox`) leaves it only
 the files of its job, its scratch folder, and a socket on which it reports progress. The worker ends with its parent.
 """
 
@@ -29,19 +29,19 @@ from peers.build.jobs import (
     Stopped,
     TrainStage,
 )
-from peers.build.mark import DOMAIN_KEY, SOVEREIGN, mark_weights
-from peers.build.tokens import reading_of
-from peers.build.weights import is_whole, weights_digest
-from peers.ecosystem.rows import as_text
+from peers.data.digests import is_whole, weights_digest
+from peers.data.formats.rows import as_text
+from peers.lineage.mark import DOMAIN_KEY, SOVEREIGN, mark_weights
+from peers.models.byte_tokenizer import reading_of
 from peers.models.files import put_licences
 from swarm.errors import ModelError, TapestryError
-from swarm.isolation.start import CONTROL_VARIABLE
 from swarm.net.lifeline import ignore_stop_signals
 from swarm.node.spawn import write_cause
+from swarm.sandbox.start import CONTROL_VARIABLE
 from swarm.state.disk import read_file, replace_file, sync_folder
 
 if TYPE_CHECKING:
-    from swarm.node.ranks import Ranks
+    from swarm.diloco.ranks import Ranks
 
 OFFLINE = ("HF_HUB_OFFLINE", "HF_DATASETS_OFFLINE", "TRANSFORMERS_OFFLINE", "HF_HUB_DISABLE_TELEMETRY")
 """Keeps libraries from trying to download files: the worker has no network."""
@@ -98,7 +98,7 @@ def _help(job: Job) -> None:
 def _come_together() -> "Ranks":
     import torch
 
-    from peers.joint import come_together, offered
+    from peers.training.parallel import come_together, offered
 
     return come_together("cuda" if torch.cuda.is_available() else "cpu", *offered())
 

@@ -35,7 +35,7 @@ def admit(
 
     import uvloop
 
-    from peers.joining.admitting import hand_over
+    from peers.running.admitting import hand_over
     from swarm.charter import passport as passports
     from swarm.charter.passport import SignedPassport
     from swarm.clock import unix_s

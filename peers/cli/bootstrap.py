@@ -115,8 +115,8 @@ def bootstrap(
 def _serve_corpora(node: "BootstrapNode", charter: Path, typed: list[Path]) -> list[Path]:
     """Hands the node the typed corpora, and the others that `found` has noted. Returns their folders."""
     from peers.data.progress import shown_reading
+    from peers.data.shards.sharing import as_served
     from peers.founding.corpora import noted_place
-    from peers.shards.sharing import as_served
 
     named, served = node.charter_now.data.corpora, dict[str, Path]()
 

@@ -191,7 +191,7 @@ def _choose(device: Literal["auto", "cpu"], devices: int | None) -> int:
 
     Raises DeviceError if an accelerator does not start: training on the CPU instead could take hours.
     """
-    from peers.accelerator import cpu, devices_to_use, find
+    from peers.machine.accelerator import cpu, devices_to_use, find
 
     if device == "cpu":
         os.environ["CUDA_VISIBLE_DEVICES"] = ""  # the training process inherits it; ROCm obeys it too
@@ -230,7 +230,7 @@ def _stages(
 
 
 def _sign(build: Path, identity: Path, tier: "Tier") -> str:
-    from peers.lineage.builds import sign_build
+    from peers.build.lineage import sign_build
     from swarm.clock import unix_s
     from swarm.identity.key import Identity
 

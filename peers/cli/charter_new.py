@@ -15,9 +15,9 @@ from peers.cli.keys_typed import said_with_options
 from peers.cli.output import JsonFlag, show
 from peers.founding.pacing import Wish, paced
 from peers.founding.recipe import with_safe_rate
-from peers.models.config import with_tokens
-from peers.usual_recipe import usual_decay, usual_recipe
+from peers.founding.usual_recipe import usual_decay, usual_recipe
 from swarm.charter import files, manifest
+from swarm.charter.model_config import with_tokens
 from swarm.charter.needs import stated
 from swarm.charter.signing import SignedCharter, check_charter, run_id
 from swarm.clock import unix_s
@@ -238,7 +238,7 @@ def write(made: Draft, start: "Start") -> tuple[manifest.Charter, str]:
     Raises:
         CharterError: the charter breaks a rule, or the disk refuses.
     """
-    from peers import model  # imports torch
+    from peers.models import model  # imports torch
     from swarm.state.run import outer_rule
 
     charter, pacing = paced(stated(made.charter), made.wish)
@@ -259,7 +259,7 @@ def write(made: Draft, start: "Start") -> tuple[manifest.Charter, str]:
 def _shared(folders: Sequence[Path], licences: Sequence[str]) -> tuple[manifest.Corpus, ...]:
     """The charter's entries for the corpora that the run provides."""
     from peers.data.progress import shown_reading
-    from peers.shards.sharing import as_shared
+    from peers.data.shards.sharing import as_shared
 
     if not folders:
         raise UsageError("--share is for text that --corpus names")
@@ -274,8 +274,8 @@ def _model(config: Path | None, adopt: Path | None, corpora: Sequence[Path], *, 
     """As far as the model is known before its weights are made."""
     config_json, tokenizer_digest = _config(config, adopt), ""
     if corpora:
-        from peers.ecosystem.tokens import config_of_tokens, read_tokenizer
-        from peers.shards.manifest import TOKENIZER_FOLDER, read_manifest
+        from peers.data.shards.manifest import TOKENIZER_FOLDER, read_manifest
+        from peers.data.tokens import config_of_tokens, read_tokenizer
 
         if adopt is not None and not share:
             raise UsageError("--corpus gives a new model its tokens, and --adopt brings its own: leave one out")

@@ -10,7 +10,7 @@ from peers.cli.output import JsonFlag, show
 from swarm.printable import printable
 
 if TYPE_CHECKING:
-    from peers.shards.manifest import Corpus
+    from peers.data.shards.manifest import Corpus
 
 app = typer.Typer(help="Pack text into token shards, and check and show them.")
 
@@ -59,9 +59,9 @@ def pack_corpus(
 
     from peers.cli.corpus_labels import choose_labelled
     from peers.data.progress import shown_progress
-    from peers.models.hub import resolve
-    from peers.shards.pack import pack
-    from peers.shards.vocabulary import require_size
+    from peers.data.shards.pack import pack
+    from peers.data.shards.vocabulary import require_size
+    from peers.models.locate import resolve
 
     arguments.new_file(out)
     require_size(vocabulary, tokenizer)  # options fail before any question is asked
@@ -84,7 +84,7 @@ def pack_corpus(
 @app.command("verify")
 def verify(folder: _Folder, json: JsonFlag = False) -> None:
     """Check every shard against the manifest's digests. Exit 1 with the first one that differs."""
-    from peers.shards.verify import verify_corpus
+    from peers.data.shards.verify import verify_corpus
 
     _show(folder, verify_corpus(folder), as_json=json)
 
@@ -92,7 +92,7 @@ def verify(folder: _Folder, json: JsonFlag = False) -> None:
 @app.command("show")
 def show_corpus(folder: _Folder, json: JsonFlag = False) -> None:
     """Show what a corpus holds, by its manifest."""
-    from peers.shards.manifest import read_manifest
+    from peers.data.shards.manifest import read_manifest
 
     _show(folder, read_manifest(folder), as_json=json)
 

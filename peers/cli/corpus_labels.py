@@ -17,8 +17,8 @@ import typer
 from peers.cli import arguments
 from peers.cli.before_peer import suggested_policy, unlabelled
 from peers.data.choice import Choice, choose, choose_by
+from peers.data.shards.sharing import is_licence
 from peers.founding.world import CODES
-from peers.shards.sharing import is_licence
 from swarm.charter.checks import MAX_NAME_CHARACTERS
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.errors import StateError, UnlabelledDataError, UsageError

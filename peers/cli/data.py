@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from peers.cli.output import JsonFlag, show
-from peers.figures import in_bytes
+from peers.terminal.figures import in_bytes
 from swarm.errors import DataError, PolicyError
 from swarm.printable import printable
 

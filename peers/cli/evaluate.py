@@ -48,10 +48,10 @@ def evaluate(
     code = None if jurisdiction is None else arguments.jurisdiction(jurisdiction, "--jurisdiction")
     files = find_text(text, field, code, warn)
     with ended_by_signals(), Doing() as doing, TemporaryDirectory(prefix="tapestry-eval-") as scratch:
-        from peers.build.tokens import reading_of
         from peers.export.eval_loss import held_out
         from peers.export.opened import open_model
         from peers.export.source import Fetcher
+        from peers.models.byte_tokenizer import reading_of
 
         fetcher = Fetcher(scratch=Path(scratch), identity=identity, say=doing.say, warn=warn)
         opened = open_model(model, round_number, fetcher)
@@ -99,7 +99,7 @@ def _scores(opened: "Opened", held: "HeldOut", round0: str | None, fetcher: "Fet
     """The scores of the model and of round 0. The model holds the weights of round 0 afterwards."""
     from peers.export.eval_loss import score
     from peers.export.round_zero import find_round_zero, given_round_zero
-    from peers.model import load_vector
+    from peers.models.model import load_vector
 
     def scored(name: str) -> "Score":
         return score(opened.model, held, lambda done: fetcher.say(f"{name}: {done:,} of {held.tokens:,} tokens scored"))

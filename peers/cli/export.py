@@ -54,8 +54,8 @@ def export(
 
     from peers.export.source import Fetcher, read_source
     from peers.export.write import Export
-    from peers.figures import in_bytes
-    from peers.scratch import hidden_beside
+    from peers.machine.scratch import hidden_beside
+    from peers.terminal.figures import in_bytes
 
     found = read_source(source)
     if found is None:

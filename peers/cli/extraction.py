@@ -7,7 +7,7 @@ import typer
 
 from peers.cli import arguments
 from peers.cli.output import JsonFlag, show
-from peers.extraction import REFERENCES, THRESHOLD_BITS
+from peers.privacy.extraction import REFERENCES, THRESHOLD_BITS
 from swarm.errors import ModelError
 
 
@@ -19,7 +19,7 @@ def canaries(
     """Make secrets to plant in training text: put each printed line into the text once, and keep the file."""
     import msgspec
 
-    from peers.extraction import new_canaries, write_canaries
+    from peers.privacy.extraction import new_canaries, write_canaries
 
     arguments.new_file(out)
     made = new_canaries(count)
@@ -43,8 +43,8 @@ def extraction(
     """
     import msgspec
 
-    from peers import extraction as gate
-    from peers.checkpoint_score import score_of
+    from peers.privacy import extraction as gate
+    from peers.privacy.checkpoint_score import score_of
 
     planted = gate.read_canaries(arguments.existing_file(canaries, "--canaries"))
     score = score_of(arguments.existing_file(checkpoint, "CHECKPOINT"))

@@ -152,8 +152,8 @@ def _whole_or_not_at_all(folder: Path) -> Generator[Path]:
 
 
 def _size(charter: "Charter", link_mbit: float, *, is_chosen: bool) -> str:
-    from peers.fit import traffic
     from peers.founding.first_model import needs
+    from peers.machine.fit import traffic
 
     why = "; the largest that 8 GB of GPU memory, 8 GB of memory and a home link train well" if is_chosen else ""
     return f"a model of {charter.model.parameters:,} parameters, {traffic(needs(charter), link_mbit * 1e6)}{why}"

@@ -47,9 +47,9 @@ def join(
     from rich.console import Console
     from rich.text import Text
 
-    from peers.joining import control, place
-    from peers.joining.arrival import Person, Wishes, arrive, scout_for
-    from peers.taking_part import Settings, Summary, prepare, what_is_left
+    from peers.running import control, place
+    from peers.running.arrival import Person, Wishes, arrive, scout_for
+    from peers.running.taking_part import Settings, Summary, prepare, what_is_left
 
     span = None if hours is None else control.parse_hours(hours)
     folder = state or place.place_of(found.run_id)
@@ -72,8 +72,8 @@ def join(
         state=folder, data=data, jurisdiction=code, max_rounds=max_rounds, upload_bps=int(1e6 * (upload_limit or 0))
     )
 
-    from peers.joining.given import Tally
-    from peers.joining.screen import Screen
+    from peers.running.given import Tally
+    from peers.running.screen import Screen
 
     with ExitStack() as stack:
         lock = stack.enter_context(place.lock(folder))
@@ -91,7 +91,7 @@ def join(
         if settings is None:
             return
 
-        from peers.joining.shift import Shift
+        from peers.running.shift import Shift
 
         prepared = prepare(settings, console, lock.descriptor)
         if first is not None:

@@ -44,10 +44,10 @@ def sign(
     """
     from functools import partial
 
-    from peers.export.card import read_place
-    from peers.lineage.builds import sign_build
+    from peers.build.lineage import sign_build
     from peers.lineage.measured import held_out
     from peers.lineage.sign import sign_export, sign_state
+    from peers.models.card import read_place
     from swarm.clock import unix_s
     from swarm.identity.key import Identity
 

@@ -20,7 +20,7 @@ def pause(state: State = None, as_json: JsonFlag = False) -> None:
 
     `tapestry join` stays in its terminal and says that it is paused; `tapestry resume` lets it go on.
     """
-    from peers.joining import control, place
+    from peers.running import control, place
 
     running = [folder for folder in _folders(state) if place.is_held(folder)]
     if not running:
@@ -35,7 +35,7 @@ def pause(state: State = None, as_json: JsonFlag = False) -> None:
 
 def resume(state: State = None, as_json: JsonFlag = False) -> None:
     """Let a paused machine take part again."""
-    from peers.joining import control
+    from peers.running import control
 
     resumed = [str(folder) for folder in _folders(state) if control.resume(folder)]
     if not resumed:
@@ -44,7 +44,7 @@ def resume(state: State = None, as_json: JsonFlag = False) -> None:
 
 
 def _folders(state: Path | None) -> list[Path]:
-    from peers.joining import place
+    from peers.running import place
 
     if state is None:
         return place.places()
@@ -55,7 +55,7 @@ def _folders(state: Path | None) -> list[Path]:
 
 def _await_rest(folder: Path) -> None:
     """Waits until the peer's trainer has ended. Raises StateError for a peer that does not listen."""
-    from peers.joining import control, place
+    from peers.running import control, place
     from swarm.clock import pause_s, process_s
 
     until_s = process_s() + _LIMIT_S

@@ -127,8 +127,8 @@ def peer(
 
     from rich.console import Console
 
-    from peers.models.hub import resolve
-    from peers.taking_part import Settings, Summary, prepare, what_is_left
+    from peers.models.locate import resolve
+    from peers.running.taking_part import Settings, Summary, prepare, what_is_left
     from peers.watch.metrics import Metrics, parse_endpoint
 
     endpoint = None if metrics is None else parse_endpoint(metrics)
@@ -165,7 +165,7 @@ def peer(
         console,
     )
 
-    from peers.live import LiveView
+    from peers.running.live import LiveView
 
     summary = Summary()
 

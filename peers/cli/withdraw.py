@@ -31,7 +31,7 @@ def withdraw(
     json: JsonFlag = False,
 ) -> None:
     """Name the rounds and bases a data set went into, the last clean base, and erase the packed copies of its text."""
-    from peers.shards.own import erase
+    from peers.data.shards.own import erase
     from swarm.charter import files
     from swarm.charter.signing import verify_charter
     from swarm.sovereignty.withdrawal import impact

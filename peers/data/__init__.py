@@ -1,1 +1,1 @@
-"""The data that a peer trains on: chosen by its policy, handed to the trainer, and read as one long text."""
+"""Training data: file formats, the policy's choice of files, tokenizers, token shards and batches."""

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from peers.figures import in_bytes
-from peers.shards.layout import INDEX_SUFFIX
-from peers.shards.manifest import MANIFEST_NAME, TOKENIZER_FOLDER
+from peers.data.shards.layout import INDEX_SUFFIX
+from peers.data.shards.manifest import MANIFEST_NAME, TOKENIZER_FOLDER
+from peers.terminal.figures import in_bytes
 from swarm.errors import UnlabelledDataError, UsageError
 from swarm.printable import printable
 from swarm.sovereignty.data_folder import HIDDEN, LeftOut

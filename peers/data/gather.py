@@ -16,11 +16,11 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from peers.data.formats.rows import documents
 from peers.data.text import Piece, Text, open_piece
-from peers.ecosystem.rows import documents
 from swarm.errors import DataError
 from swarm.sovereignty.formats import Format, Kind, format_of
-from swarm.sovereignty.policy import LabelledFile
+from swarm.sovereignty.labelling import LabelledFile
 from swarm.written import mark_of
 
 IN_PLACE_BYTES = 2**26

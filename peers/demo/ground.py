@@ -9,15 +9,16 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from peers.corpus.corpus import default_cache, prepare
-from peers.corpus.folder import read_folder
-from peers.corpus.regions import COMMONS, REGIONS, PilotRegion, write_region_folder
-from peers.corpus.store import Corpus
 from peers.demo.own_text import OwnText, require_readable_everywhere, set_apart, write_own_folder
 from peers.demo.settings import Settings
 from peers.demo.terms import Terms
+from peers.demo.text.corpus import default_cache, prepare
+from peers.demo.text.folder import read_folder
+from peers.demo.text.regions import COMMONS, REGIONS, PilotRegion, write_region_folder
+from peers.demo.text.store import Corpus
+from swarm.sovereignty.labelling import files_for, label_folder
 from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
-from swarm.sovereignty.policy import DpRules, files_for, find_policy, label_folder, read_policy
+from swarm.sovereignty.policy import DpRules, find_policy, read_policy
 from swarm.sovereignty.uses import Privacy, Use
 
 _Bound = dict[str, tuple[Restrictions, DpRules | None]]

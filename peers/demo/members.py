@@ -10,7 +10,7 @@ from peers.demo.processes import PeerPapers, Workbench
 from peers.demo.settings import Settings
 from peers.demo.terms import Terms
 from peers.demo.workbench import MakeState0, MakeTokenizer, State0Facts, TokenizerFacts
-from peers.usual_recipe import usual_decay, usual_recipe
+from peers.founding.usual_recipe import usual_decay, usual_recipe
 from swarm.charter import files, manifest
 from swarm.charter import passport as passports
 from swarm.charter.documents import write_document

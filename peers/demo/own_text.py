@@ -19,11 +19,11 @@ from pathlib import Path
 import msgspec
 import tomli_w
 
-from peers.corpus.regions import PilotRegion
-from peers.corpus.store import Corpus
 from peers.demo.terms import HELD_OUT_BYTES
+from peers.demo.text.regions import PilotRegion
+from peers.demo.text.store import Corpus
 from swarm.errors import PolicyError
-from swarm.isolation.levels import LADDER
+from swarm.sandbox.levels import LADDER
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, DpRules

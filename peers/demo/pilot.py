@@ -13,8 +13,6 @@ from typing import Any
 
 import msgspec
 
-from peers.corpus.regions import REGIONS
-from peers.corpus.store import Corpus
 from peers.demo.builders import require_libraries
 from peers.demo.ground import Ground, PilotMember, lay_out
 from peers.demo.jobs import run_jobs
@@ -31,6 +29,8 @@ from peers.demo.sovereign import build_all
 from peers.demo.sovereign_report import own_sentences
 from peers.demo.sovereign_result import Sovereign
 from peers.demo.terms import terms_of
+from peers.demo.text.regions import REGIONS
+from peers.demo.text.store import Corpus
 from peers.demo.together import Giver, Together
 from peers.demo.watched import Watched, rounds_seen
 from peers.demo.workbench import Score, TokenizerFacts

@@ -8,10 +8,10 @@ from torch import nn
 from transformers import PreTrainedModel
 
 from peers.demo.own_text import scored_text
-from peers.ecosystem.reading import Reading, Sampler
-from peers.inner_optimizer import inner_optimizer
-from peers.learning_rate import share_at
-from peers.loss import causal_loss
+from peers.models.loss import causal_loss
+from peers.models.reading import Reading, Sampler
+from peers.training.inner_optimizer import inner_optimizer
+from peers.training.learning_rate import share_at
 from swarm.charter.manifest import RateDecay, Training
 
 

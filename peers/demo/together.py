@@ -45,8 +45,8 @@ def together(job: Together) -> dict[str, float]:
     import torch
 
     from peers.demo.practice import Practice, held_out_scores
-    from peers.ecosystem.reading import read_as
-    from peers.model import build, load_vector
+    from peers.models.model import build, load_vector
+    from peers.models.reading import read_as
     from swarm.charter import files
     from swarm.state.resume import read_state_zero
     from swarm.state.run import outer_rule

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from peers.demo.together import Together, together
-from peers.usual_recipe import usual_decay
+from peers.founding.usual_recipe import usual_decay
 from swarm.charter.manifest import Outer, Reduce
 from swarm.net.lifeline import die_with_parent
 
@@ -108,9 +108,9 @@ def _answer(job: Job) -> "TokenizerFacts | State0Facts | dict[str, float]":
 def make_tokenizer(job: MakeTokenizer) -> TokenizerFacts:
     """Trains the tokenizer as `tapestry corpus pack` does."""
     from peers.data.choice import choose
-    from peers.ecosystem.tokenizer import tokenizer_digest_of
-    from peers.ecosystem.tokens import config_of_tokens
-    from peers.shards.vocabulary import put_vocabulary
+    from peers.data.shards.vocabulary import put_vocabulary
+    from peers.data.tokenizer import tokenizer_digest_of
+    from peers.data.tokens import config_of_tokens
 
     texts = {
         region: [file for folder in folders for file in choose(Path(folder), None).trained]
@@ -137,7 +137,7 @@ def make_tokenizer(job: MakeTokenizer) -> TokenizerFacts:
 
 def make_state0(job: MakeState0) -> State0Facts:
     """Writes the fresh weights of state 0."""
-    from peers.model import initial_state, write_state0
+    from peers.models.model import initial_state, write_state0
 
     state0 = initial_state(job.config_json, job.seed, job.outer, job.reduce)
     write_state0(Path(job.path), state0.base)
@@ -151,7 +151,7 @@ def score(job: Score) -> dict[str, float]:
     import torch
 
     from peers.demo.practice import Practice, held_out_scores
-    from peers.ecosystem.reading import read_as
+    from peers.models.reading import read_as
     from swarm.charter import files
 
     torch.set_num_threads(1)
@@ -174,7 +174,7 @@ def _load(job: Score, config_json: str) -> "PreTrainedModel":
     import torch
     from transformers import AutoModelForCausalLM
 
-    from peers.model import build, load_vector
+    from peers.models.model import build, load_vector
     from swarm.state.resume import read_state_zero
 
     base = Path(job.base)

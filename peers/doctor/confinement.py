@@ -3,8 +3,8 @@
 import sys
 
 from peers.doctor.finding import Finding, good, note, wrong
-from peers.inside import run_inside
-from swarm.isolation import landlock, levels
+from peers.machine.sandboxed import run_inside
+from swarm.sandbox import landlock, levels
 
 _LIMIT_S = 20.0
 
@@ -18,7 +18,7 @@ def trainer() -> Finding:
 
 
 def of_level(level: str, detail: str) -> Finding:
-    """The finding for a level of `swarm.isolation.levels`."""
+    """The finding for a level of `swarm.sandbox.levels`."""
     if level == levels.CONFINED:
         return good("trainer", f"{level}: {detail}")
     return note("trainer", f'only "{level}"', f"{detail}; policies that demand more refuse to train here")

@@ -11,9 +11,9 @@ from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
 
 import swarm
-from peers.accelerator import AcceleratorError, find
-from peers.doctor import cgroup
 from peers.doctor.finding import Finding, good, note, wrong
+from peers.machine import cgroup
+from peers.machine.accelerator import AcceleratorError, find
 
 MIN_MEMORY_BYTES = 2 * 10**9
 """Enough for a trainer and a node, each with torch imported (about 250 MB), and for the pilot's model."""

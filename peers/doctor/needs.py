@@ -4,11 +4,11 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from peers.accelerator import AcceleratorError, cpu, find
 from peers.doctor.finding import Finding, good, note, wrong
-from peers.fit import Fit, compare, traffic
-from peers.needs import Choices, Needs, needs_of
-from peers.room import Room, room_here
+from peers.machine.accelerator import AcceleratorError, cpu, find
+from peers.machine.fit import Fit, compare, traffic
+from peers.machine.needs import Choices, Needs, needs_of
+from peers.machine.resources import Room, room_here
 from swarm.charter import files
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 import torch
 from torch.nn import functional
 
-from peers.ecosystem.tokens import Words
+from peers.data.tokens import Words
 from peers.export.eval_text import TextFile
 from swarm.errors import DataError, ModelError
 

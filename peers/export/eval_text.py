@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
-from peers.ecosystem.rows import TEXT_FIELD, documents
+from peers.data.formats.rows import TEXT_FIELD, documents
 from swarm.errors import DataError, PolicyError, UsageError
-from swarm.isolation.levels import NONE
+from swarm.sandbox.levels import NONE
 from swarm.sovereignty.data_folder import list_folder
 from swarm.sovereignty.formats import DATA_SUFFIXES, format_of
 from swarm.sovereignty.labelling import LabelledFile, label_folder

@@ -9,8 +9,8 @@ from gguf import GGUFWriter, TokenType
 from transformers import TokenizersBackend
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
-from peers.ecosystem.tokenizer import TOKENIZER_NAME
-from peers.ecosystem.tokens import read_tokenizer
+from peers.data.tokenizer import TOKENIZER_NAME
+from peers.data.tokens import read_tokenizer
 from peers.export.gguf_model import not_written
 from peers.export.gguf_splitting import SPACE, ByteLevel, SentencePiece, splitting_of
 

@@ -7,14 +7,14 @@ from pathlib import Path
 from transformers import PreTrainedModel
 from transformers.utils import logging as transformers_logging
 
-from peers.build.base import longest_in
-from peers.build.tokens import write_tokenizer
-from peers.ecosystem.tokenizer import tokenizer_files
-from peers.export.card import CHARTER_COPY, read_place
+from peers.data.tokenizer import tokenizer_files
 from peers.export.source import Fetcher, read_source
+from peers.lineage.base import longest_in
 from peers.lineage.history import read_run, run_in
+from peers.models.byte_tokenizer import write_tokenizer
+from peers.models.card import CHARTER_COPY, read_place
 from peers.models.files import files_of
-from peers.models.hub import resolve
+from peers.models.locate import resolve
 from peers.models.weights import load_model, model_with
 from swarm.errors import ModelError, UsageError
 from swarm.net.invite import Invite

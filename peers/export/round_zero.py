@@ -6,10 +6,10 @@ from pathlib import Path
 
 import numpy as np
 
-from peers.export.card import hub_repository
 from peers.export.source import Fetcher, read_source
-from peers.model import build
-from peers.models import hub
+from peers.models import hub, locate
+from peers.models.card import hub_repository
+from peers.models.model import build
 from peers.models.weights import flat, load_model
 from swarm.errors import ModelError, TapestryError
 from swarm.identity.peer_id import PeerId
@@ -48,7 +48,7 @@ def given_round_zero(run: Run, text: str, fetcher: Fetcher) -> np.ndarray:
     elif source is not None:
         base_N = fetcher.base(source, 0).base_N
     else:
-        base_N = flat(load_model(hub.resolve(text).folder))
+        base_N = flat(load_model(locate.resolve(text).folder))
     return _verified(run, base_N, f"--round0 {text}")
 
 
@@ -66,7 +66,7 @@ def _places(run: Run, source: Path | Invite | None, fetcher: Fetcher) -> Iterato
     if isinstance(source, Invite):
         yield "the run's nodes", lambda: fetcher.base(source, 0).base_N
     if is_on_hub and cached is None:
-        yield model.origin, lambda: flat(load_model(hub.resolve(model.origin).folder))
+        yield model.origin, lambda: flat(load_model(locate.resolve(model.origin).folder))
     if isinstance(source, Path) and (met := _peers_met(run, source)).addresses:
         yield "the run's peers", lambda: fetcher.as_stranger(met, 0).base_N
 

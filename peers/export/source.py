@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from peers.build.base import Verified, verify_base
-from peers.joining import jurisdiction, place
+from peers.lineage.base import Verified, verify_base
 from peers.lineage.history import read_run, require_state
+from peers.running import jurisdiction, place
 from swarm.charter import passport as passports
 from swarm.charter.admission import Refused
 from swarm.charter.documents import read_document
@@ -33,7 +33,7 @@ from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.state.run import Run
 
 if TYPE_CHECKING:
-    from swarm.node.visit import Visitor
+    from swarm.observer.visit import Visitor
 
 _PASSPORT_S = 86_400
 _SHORTEST_INVITE = 40
@@ -87,7 +87,7 @@ class Fetcher:
     def as_stranger(self, invite: Invite, round_number: int | None) -> Verified:
         """Visits a run with a throw-away key."""
         from swarm.node.outside import fresh_identity
-        from swarm.node.visit import Visitor
+        from swarm.observer.visit import Visitor
 
         member = None if self.identity is None else Identity.load(self.identity)
         with fresh_identity() as key:
@@ -95,7 +95,7 @@ class Fetcher:
             return self._visit(invite, visitor, round_number)
 
     def _as_peer(self, invite: Invite, round_number: int | None, state: Path) -> Verified:
-        from swarm.node.visit import Visitor
+        from swarm.observer.visit import Visitor
 
         kept = passports.decode(read_document(state / PASSPORT_NAME, passports.MAX_PASSPORT_BYTES, PassportError))
         visitor = Visitor(state / IDENTITY_NAME, lambda run: self._admitted(run, kept), state / LEDGER_NAME)
@@ -112,7 +112,7 @@ class Fetcher:
         return signed
 
     def _visit(self, invite: Invite, visitor: "Visitor", round_number: int | None) -> Verified:
-        from swarm.node.visit import Visit
+        from swarm.observer.visit import Visit
 
         folder = self.scratch / invite.run_id
         folder.mkdir(exist_ok=True)

@@ -9,10 +9,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from peers.build.base import Verified, write_loadable
-from peers.export.card import CHARTER_COPY, model_card
-from peers.figures import in_bytes
+from peers.lineage.base import Verified, write_loadable
+from peers.models.card import CHARTER_COPY, model_card
 from peers.models.files import CARD_NAME, put_licences
+from peers.terminal.figures import in_bytes
 from swarm.charter.manifest import Dtype
 from swarm.errors import ModelError, StateError
 from swarm.node.paths import CHARTER_NAME

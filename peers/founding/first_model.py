@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 import msgspec
 
-from peers.fit import Fit, compare
-from peers.needs import Choices, Needs, needs_of
-from peers.room import Room
+from peers.machine.fit import Fit, compare
+from peers.machine.needs import Choices, Needs, needs_of
+from peers.machine.resources import Room
 from swarm.charter.manifest import Charter
 
 LINK_BPS = 20e6

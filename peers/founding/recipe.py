@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from peers.models.config import context_of
-from peers.needs import part_bytes, result_bytes
+from peers.machine.needs import part_bytes, result_bytes
 from swarm.charter.manifest import WARM_UP_SHARE, AdamW, Charter, Corpus, RateDecay, Training
+from swarm.charter.model_config import context_of
 from swarm.charter.rules import MAX_BATCH_SEQUENCES, MAX_RUN_TOKENS
 
 PEERS = 8

@@ -9,13 +9,13 @@ from typing import TYPE_CHECKING
 import numpy as np
 from msgspec.structs import replace
 
-from peers.ecosystem.tokenizer import tokenizer_digest_of
-from peers.ecosystem.tokens import read_tokenizer
+from peers.data.shards.manifest import TOKENIZER_FOLDER
+from peers.data.tokenizer import tokenizer_digest_of
+from peers.data.tokens import read_tokenizer
 from peers.lineage.verify import require_shareable
-from peers.models import hub
-from peers.models.config import text_config
-from peers.shards.manifest import TOKENIZER_FOLDER
+from peers.models import locate
 from swarm.charter.manifest import Charter, Outer
+from swarm.charter.model_config import text_config
 from swarm.corpora.model_files import digest_over
 from swarm.errors import UsageError
 from swarm.printable import printable
@@ -23,7 +23,7 @@ from swarm.printable import printable
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from peers.model import State0
+    from peers.models.model import State0
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,7 @@ class Start:
 
 def fresh(draft: Charter, corpora: Sequence[Path], seed: int) -> tuple[Charter, Start]:
     """Seeded weights for the draft's config. Raises ModelError."""
-    from peers import model  # imports torch
+    from peers.models import model  # imports torch
 
     state = model.initial_state(draft.model.config_json, seed, draft.outer, draft.reduce)
     tokenizer = corpora[0] / TOKENIZER_FOLDER if corpora else None
@@ -56,18 +56,18 @@ def adopted(draft: Charter, corpora: Sequence[Path], typed: Path) -> tuple[Chart
         LineageError: the model is a member's own.
     """
     if typed.is_file():
-        from peers.model import adopted_state
+        from peers.models.model import adopted_state
 
         require_shareable(typed)
         state = adopted_state(typed, draft.outer, draft.reduce)
         return _with_state(draft, state), Start(state.base, draft.outer)
     # Before gigabytes are downloaded.
-    if corpora and tokenizer_digest_of(hub.resolve(typed, weights=False).folder) != draft.model.tokenizer_digest:
+    if corpora and tokenizer_digest_of(locate.resolve(typed, weights=False).folder) != draft.model.tokenizer_digest:
         raise UsageError(f"the corpora have other tokens than {typed}: pack their text again, with --tokenizer {typed}")
-    found = hub.resolve(typed)
+    found = locate.resolve(typed)
     require_shareable(found.folder)
 
-    from peers.ecosystem.checkpoint import adopt
+    from peers.models.checkpoint import adopt
 
     checkpoint = adopt(found.folder, draft.outer, draft.reduce)
     model = replace(

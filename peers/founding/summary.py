@@ -4,8 +4,8 @@ import json
 from typing import Any
 
 from peers.founding.recipe import MOST_EPOCHS, TOKENS_A_PARAMETER, epochs, gpu_seconds, link_seconds, rate_for
-from peers.models.config import text_config
 from swarm.charter.manifest import DECAY_SHARE, Charter
+from swarm.charter.model_config import text_config
 
 _DANGEROUS = 10
 """Times the recipe's rate."""

@@ -22,14 +22,14 @@ from pathlib import Path
 import msgspec
 
 from peers.build.decisions import policies_named
-from peers.build.record import RECORD_NAME
-from peers.ecosystem.tokenizer import TOKENIZER_FOLDER, has_tokenizer
+from peers.data.tokenizer import TOKENIZER_FOLDER, has_tokenizer
 from peers.leaving import manifest as manifests
 from peers.leaving import tarball
 from peers.leaving.manifest import Key, Manifest
 from peers.lineage import verify
 from peers.lineage.dsse import MAX_ENVELOPE_BYTES, unseal
 from peers.lineage.history import Step, base_at, last_record, read_run, walk
+from peers.lineage.mark import RECORD_NAME
 from peers.lineage.replay import replay
 from peers.lineage.subjects import STATEMENT_NAME, Subject, digests
 from swarm.charter import passport as passports

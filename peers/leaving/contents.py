@@ -19,9 +19,10 @@ from dataclasses import dataclass, replace
 from io import BytesIO
 from pathlib import Path
 
-from peers.build.record import MODEL_FOLDER, WORK_FOLDER
-from peers.ecosystem.tokenizer import TOKENIZER_FOLDER, tokenizer_files, tokenizer_of
+from peers.build.record import WORK_FOLDER
+from peers.data.tokenizer import TOKENIZER_FOLDER, tokenizer_files, tokenizer_of
 from peers.leaving.manifest import BUILDS_FOLDER, STATE_FOLDER
+from peers.lineage.mark import MODEL_FOLDER
 from peers.lineage.subjects import STATEMENT_NAME, digests, files_of
 from peers.models.files import files_of as model_files_of
 from peers.privacy.account import ACCOUNT

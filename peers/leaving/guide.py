@@ -1,6 +1,6 @@
 """Writes HOW_TO_RESTORE.md: a bundle's contents and use, for a reader who has never seen this program."""
 
-from peers.ecosystem.tokenizer import TOKENIZER_FOLDER
+from peers.data.tokenizer import TOKENIZER_FOLDER
 from peers.leaving.manifest import Leaving
 from peers.lineage.code import DISTRIBUTION
 from swarm.charter.manifest import Model

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import msgspec
 
-from peers.ecosystem.tokenizer import has_tokenizer
+from peers.data.tokenizer import has_tokenizer
 from peers.leaving import manifest as manifests
 from peers.leaving import tarball
 from peers.leaving.check import Findings, check_bundle, keys_of
@@ -33,7 +33,7 @@ from peers.lineage.sign import sign_state
 from peers.lineage.statement import Base
 from peers.lineage.subjects import STATEMENT_NAME, Subject
 from peers.lineage.verify import read_statement, verify
-from peers.scratch import empty, hidden_beside
+from peers.machine.scratch import empty, hidden_beside
 from swarm import growing
 from swarm.charter.documents import read_document
 from swarm.charter.passport import MAX_PASSPORT_BYTES

@@ -18,8 +18,9 @@ from peers.lineage.statement import Measure
 from swarm.charter.manifest import NoFloor
 from swarm.errors import DataError, LineageError, UsageError
 from swarm.net import wire
+from swarm.sovereignty.labelling import label_folder
 from swarm.sovereignty.labels import Label
-from swarm.sovereignty.policy import Dataset, find_policy, label_folder, read_policy
+from swarm.sovereignty.policy import Dataset, find_policy, read_policy
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.state.quality import tally_of
 from swarm.state.run import Run
@@ -65,8 +66,8 @@ def held_out(run: Run, base_N: np.ndarray, folder: Path, *, data: Path, policy: 
         DataError, PolicyError, UnlabelledDataError: data or policy cannot be used.
         ModelError: the tokenizer is not that of the run.
     """
-    from peers.ecosystem.reading import read_as
-    from peers.ecosystem.rows import as_text
+    from peers.data.formats.rows import as_text
+    from peers.models.reading import read_as
     from peers.models.weights import around, buffers_of, load_model
 
     if not run.charter.model.config_json:

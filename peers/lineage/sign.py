@@ -11,10 +11,9 @@ from pathlib import Path
 
 import numpy as np
 
-from peers.build.base import proven_base
-from peers.ecosystem.tokenizer import has_tokenizer
-from peers.export.card import Place
+from peers.data.tokenizer import has_tokenizer
 from peers.lineage import dsse, statement
+from peers.lineage.base import proven_base
 from peers.lineage.code import code
 from peers.lineage.history import Step, base_at, last_record, read_run, require_state, spans_of, walk
 from peers.lineage.measured import voted
@@ -23,6 +22,7 @@ from peers.lineage.sources import data_of, privacy_of
 from peers.lineage.statement import STATE_DIGEST, Lineage, Measure, Parent, Statement
 from peers.lineage.subjects import STATEMENT_NAME, subjects_of
 from peers.lineage.weights import has_buffers, is_base, write_model
+from peers.models.card import Place
 from swarm.errors import LineageError
 from swarm.identity.key import Identity
 from swarm.sovereignty.entry import Tier

@@ -28,7 +28,7 @@ PREDICATE_TYPE = "urn:tapestry-swarm:lineage:v1"
 STATE_DIGEST = "tapestryState"
 """Algorithm name of a Merkle root over base and outer-optimiser state (swarm.vector.digest)."""
 WEIGHTS_DIGEST = "tapestryWeights"
-"""Algorithm name of a digest over a folder's safetensors files (peers.build.weights)."""
+"""Algorithm name of a digest over a folder's safetensors files (peers.data.digests)."""
 
 Domain = Literal["shared", "sovereign"]
 Relation = Literal["shared-base", "fine-tune", "adapter", "rebase", "withdrawn"]

@@ -12,7 +12,7 @@ from typing import BinaryIO
 import msgspec
 from blake3 import blake3
 
-from peers.build.weights import refuse_pickles
+from peers.data.digests import refuse_pickles
 from swarm.errors import LineageError, ModelError, UsageError
 
 STATEMENT_NAME = "statement.dsse.json"

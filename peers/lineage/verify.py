@@ -16,12 +16,11 @@ The first fault raises a LineageError with its cause. The verdict's coverage tel
 from dataclasses import dataclass
 from pathlib import Path
 
-from peers.build.mark import is_sovereign
-from peers.build.record import BASE_FOLDER, MODEL_FOLDER
-from peers.build.weights import require_digest
+from peers.data.digests import require_digest
 from peers.lineage import statement, words
 from peers.lineage.dsse import read_envelope
 from peers.lineage.history import Step, base_at, check_parents, last_record, read_run, require_state, spans_of, walk
+from peers.lineage.mark import BASE_FOLDER, MODEL_FOLDER, is_sovereign
 from peers.lineage.measured import check_voted
 from peers.lineage.replay import Replayed, replay
 from peers.lineage.statement import Lineage, Statement

@@ -1,1 +1,1 @@
-"""Open models: where they come from, the files that belong to them, and their weights as a folder."""
+"""Models: their source, their files, their weights as a flat vector or a folder, their loss and their scores."""

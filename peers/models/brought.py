@@ -27,8 +27,8 @@ def bring(weights: Path | None, state: Path, say: Callable[[str], None]) -> None
 
 
 def main(weights: Path, out: Path) -> None:
-    from peers.ecosystem.checkpoint import adopt
-    from peers.model import write_state0
+    from peers.models.checkpoint import adopt
+    from peers.models.model import write_state0
     from swarm.charter.manifest import Nesterov, Reduce
     from swarm.errors import TapestryError
 

@@ -9,13 +9,13 @@ import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from peers.ecosystem.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, tokenizer_of
+from peers.data.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, tokenizer_of
 from swarm.charter.manifest import Model
 from swarm.charter.rules import MAX_ORIGIN_CHARACTERS
 from swarm.corpora import desk, model_files
 from swarm.errors import ModelError, NetworkError
-from swarm.isolation.start import SCRATCH_NAME
 from swarm.printable import printable
+from swarm.sandbox.start import SCRATCH_NAME
 
 if TYPE_CHECKING:
     from swarm.node.link import TrainerEnd

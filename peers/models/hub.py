@@ -1,17 +1,13 @@
-"""Finds the folder of a MODEL, which is a folder or a Hugging Face id, and names the model's origin.
-
-Only reads this machine. `hub_download.py` talks to the hub, and is imported when an id needs it.
-"""
+"""Reads Hugging Face ids, and finds their models in this machine's cache. `hub_download.py` talks to the hub."""
 
 import json
-import os
 import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from urllib.parse import unquote
 
-from swarm.errors import ModelError, UsageError
+from swarm.errors import ModelError
 
 CONFIG_NAME = "config.json"
 WEIGHTS_NAME = "model.safetensors"
@@ -28,17 +24,8 @@ _URL = re.compile(
     r"(?:/(?:tree|blob|resolve|commit)/(?P<revision>refs/pr/\d+|[^/?#]+))?(?:[/?#].*)?",
     re.ASCII,
 )
-_SNAPSHOT = re.compile(rf".*/models--({_WORD})--({_WORD})/snapshots/({_COMMIT.pattern})", re.ASCII)
+SNAPSHOT = re.compile(rf".*/models--({_WORD})--({_WORD})/snapshots/({_COMMIT.pattern})", re.ASCII)
 _PICKLED = re.compile(r"(pytorch_model|model|consolidated).*\.(bin|pt|pth|ckpt)")
-
-
-@dataclass(frozen=True)
-class Located:
-    """A model on this machine."""
-
-    folder: Path
-    origin: str
-    """`owner/name@commit` for a model of the hub, else empty. Never a path, so it may be published."""
 
 
 @dataclass(frozen=True)
@@ -56,42 +43,12 @@ class HubId:
         return Path(constants.HF_HUB_CACHE).expanduser() / f"models--{self.repo.replace('/', '--')}"
 
 
-def resolve(model: str | Path, *, weights: bool = True) -> Located:
-    """The model's folder, downloaded if need be. A folder goes before an id of the same name.
-
-    Args:
-        model: a folder, `owner/name`, `owner/name@revision`, or the URL of a model's page.
-        weights: False if tokenizer and settings are enough.
-
-    Raises:
-        UsageError: there is no such folder, id or revision.
-        ModelError: the model is gated or has no safetensors, the hub is out of reach, or the download failed.
-    """
-    text = str(model).strip()
-    # Unlike the methods of `Path`, these two take a name that is too long or forbidden as missing.
-    if os.path.isdir(model):  # noqa: PTH112
-        folder = _model_in(Path(model), CONFIG_NAME if weights else "tokenizer.json")
-        if weights:
-            refuse_only_pickles(str(folder), (path.name for path in folder.glob("*")))
-    elif os.path.exists(model):  # noqa: PTH110
-        raise UsageError(f"{model} is a file: give the model's whole folder, or its Hugging Face id")
-    elif named := _parse(text):
-        from peers.models.hub_download import download
-
-        folder = download(named, weights=weights)
-        return Located(folder, f"{named.repo}@{folder.name}")
-    else:
-        raise UsageError(f"{text or repr(text)} does not exist: give a folder, or a Hugging Face id as owner/name")
-    found = _SNAPSHOT.fullmatch(folder.resolve().as_posix())
-    return Located(folder, "{}/{}@{}".format(*found.groups()) if found else "")
-
-
 def cached(origin: str) -> Path | None:
     """The snapshot of `owner/name@commit`, if this machine has it with all weights. Never uses the network.
 
     The origin may be a stranger's text: no text leads out of the cache.
     """
-    named = _parse(origin)
+    named = parse(origin)
     folder = snapshot_in(named.cache, named.revision) if named else None
     return folder if folder and has_weights(folder) else None
 
@@ -148,28 +105,10 @@ def refuse_only_pickles(model: str, names: Iterable[str]) -> None:
         )
 
 
-def _parse(text: str) -> HubId | None:
+def parse(text: str) -> HubId | None:
     if url := _URL.fullmatch(text):
         text = f"{url['repo']}@{unquote(url['revision'] or MAIN)}"
     found = _ID.fullmatch(text)
     if found is None or ".." in text or "--" in found["repo"] or found["repo"].endswith(".git"):
         return None
     return HubId(found["repo"], found["revision"] or MAIN)
-
-
-def _model_in(folder: Path, needed: str) -> Path:
-    """The folder itself, or else the snapshot or the newest `Trainer` checkpoint in it."""
-    if has_weights(folder):
-        return folder
-    if (folder / "snapshots").is_dir():
-        snapshots = list((folder / "snapshots").iterdir())
-        found = snapshot_in(folder, MAIN) or (snapshots[0] if len(snapshots) == 1 else None)
-        if found is None:
-            raise UsageError(f"{folder} has no snapshot of the branch {MAIN}: give a folder in {folder / 'snapshots'}")
-        return found
-    by_step = {
-        int(step): path.parent
-        for path in folder.glob(f"checkpoint-*/{needed}")
-        if (step := path.parent.name.removeprefix("checkpoint-")).isdecimal()
-    }
-    return by_step[max(by_step)] if by_step else folder

@@ -16,9 +16,9 @@ from huggingface_hub import HfApi, constants, errors, hf_hub_download
 from huggingface_hub.hf_api import RepoSibling
 from huggingface_hub.utils import logging as hub_logging
 
-from peers.figures import in_bytes
 from peers.models import hub
 from peers.models.hub import CONFIG_NAME, INDEX_NAME, WEIGHTS_NAME, HubId
+from peers.terminal.figures import in_bytes
 from swarm.errors import ModelError, StateError, TapestryError, UsageError
 from swarm.state.disk import replace_file
 

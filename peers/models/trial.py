@@ -10,13 +10,13 @@ import torch
 from safetensors.torch import load
 from torch import Tensor
 
-from peers.loss import plain_loss
-from peers.model import first_line
-from peers.models.config import context_of
 from peers.models.files import BUFFERS_NAME
+from peers.models.loss import plain_loss
+from peers.models.model import first_line
+from peers.models.packing import within_documents
 from peers.models.weights import around
-from peers.shards.training import within_documents
 from swarm.charter.manifest import Charter
+from swarm.charter.model_config import context_of
 from swarm.errors import ModelError
 from swarm.vector.flatten import named_parameters, schema, schema_digest
 

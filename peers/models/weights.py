@@ -17,9 +17,9 @@ from torch import Tensor, nn
 from transformers import AutoModelForCausalLM, GenerationConfig
 from transformers.utils import logging as transformers_logging
 
-from peers.model import build, first_line
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, GENERATION_NAME, put_files
 from peers.models.hub import CONFIG_NAME
+from peers.models.model import build, first_line
 from swarm.charter.manifest import Dtype, Model
 from swarm.errors import ModelError
 from swarm.vector.flatten import check_length, gather, named_parameters, places

@@ -21,7 +21,7 @@ import torch.nn.functional as functional
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from peers.device import is_out_of_memory
+from peers.machine.device import is_out_of_memory
 from peers.privacy.keystream import Keystream
 from peers.privacy.records import PADDING
 from swarm.errors import DeviceError, ModelError

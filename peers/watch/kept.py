@@ -10,7 +10,7 @@ from pathlib import Path
 from peers.lineage.history import read_run
 from swarm.errors import LineageError, ProtocolError, UsageError
 from swarm.identity.peer_id import PeerId
-from swarm.node.observed_chain import ObservedChain
+from swarm.observer.observed_chain import ObservedChain
 from swarm.state.run import Run
 from swarm.state.trails import record_reader
 from swarm.telemetry.seen import Seen

@@ -63,8 +63,8 @@ class Source:
         """Looks at the swarm so many times, or until cancelled."""
         assert self._join is not None, "there are no logs"
         self._doing("loading")
-        await asyncio.to_thread(import_module, "swarm.node.observer")  # takes seconds; the screen is drawn
-        from swarm.node.observer import observe
+        await asyncio.to_thread(import_module, "swarm.observer.observer")  # takes seconds; the screen is drawn
+        from swarm.observer.observer import observe
 
         self._doing(f"looking for {self._join}: this takes some seconds, on a busy machine a minute")
         await observe(

@@ -3,8 +3,8 @@
 The charter names the digest of the contents. The contents name, for each file, the digest over the digests of its
 pieces. A donor shows the digests of a file's pieces before it sends any, so a wrong piece is found at once.
 
-Files are bytes here: `peers.shards` reads them. Files that every peer needs come first (manifest, tokenizer), then the
-shards, each of one or more files.
+Files are bytes here: `peers.data.shards` reads them. Files that every peer needs come first (manifest, tokenizer), then
+the shards, each of one or more files.
 """
 
 import re

@@ -22,7 +22,7 @@ from swarm.node.way_in import by_peer, connects, in_turn
 from swarm.state.electorate import few_of
 
 if TYPE_CHECKING:
-    from swarm.net.kademlia import KademliaDirectory
+    from swarm.net.dht.kademlia import KademliaDirectory
     from swarm.net.libp2p import LibP2PTransport
 
 _CONNECT_EVERY_S = 1.0

@@ -26,7 +26,7 @@ class Confined(Message, frozen=True):
     """Sent first, by the trainer's launcher, before the trainer runs: how far the kernel confines the trainer."""
 
     isolation: str
-    """A level of `swarm.isolation.levels`."""
+    """A level of `swarm.sandbox.levels`."""
     detail: str
 
 

@@ -30,7 +30,7 @@ from swarm.net.addresses import parse_join_address, parse_listen_address, peer_o
 from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.daemon import Daemon
-from swarm.net.kademlia import KademliaDirectory
+from swarm.net.dht.kademlia import KademliaDirectory
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.offered import parse_announced
 from swarm.net.relayed import Relayed

@@ -19,10 +19,10 @@ from swarm.corpora import desk, model_files
 from swarm.corpora.supply import PATIENCE_S, Around, Supply
 from swarm.errors import UnlabelledDataError
 from swarm.identity.peer_id import PeerId
-from swarm.isolation.start import SCRATCH_NAME
 from swarm.node.config import NodeConfig
 from swarm.node.engine import Engine
 from swarm.node.paths import CORPORA_NAME
+from swarm.sandbox.start import SCRATCH_NAME
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import join_all, restrictions_of

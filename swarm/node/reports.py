@@ -4,7 +4,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from swarm import events
-from swarm.isolation.levels import UNCONFINED
 from swarm.node.messages import (
     Confined,
     FromTrainer,
@@ -18,6 +17,7 @@ from swarm.node.messages import (
 )
 from swarm.node.private_training import PrivateTraining
 from swarm.node.startup import Startup
+from swarm.sandbox.levels import UNCONFINED
 from swarm.sovereignty.gate import Gate
 
 if TYPE_CHECKING:

@@ -28,7 +28,7 @@ from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
-from swarm.net.kademlia import KademliaDirectory
+from swarm.net.dht.kademlia import KademliaDirectory
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.link_trial import Carried, try_link
 from swarm.net.transport import StreamLostError

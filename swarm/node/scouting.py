@@ -20,12 +20,12 @@ import msgspec
 
 from swarm import events
 from swarm.errors import NetworkError
-from swarm.isolation import landlock
 from swarm.net.lifeline import die_with_parent, ignore_terminal_signals
-from swarm.node import walls
+from swarm.node import sandbox
 from swarm.node.config import NodeConfig
+from swarm.node.sandbox import Walls
 from swarm.node.spawn import describe_exit, make_shared_fd, read_cause
-from swarm.node.walls import Walls
+from swarm.sandbox import landlock
 
 PASSPORT_NAME = "passport"
 """File in the state folder of a peer that a member has admitted."""
@@ -75,8 +75,8 @@ class Scout:
         """`data` are folders that the scout must not be able to open; `lock_fd` is the state folder's lock."""
         # The kernel kills a child when the thread that started it has ended.
         assert threading.current_thread() is threading.main_thread()
-        temporary = walls.temporary_folder()
-        built = walls.build(NodeConfig(join=config.join, state=config.state), temporary, data)
+        temporary = sandbox.temporary_folder()
+        built = sandbox.build(NodeConfig(join=config.join, state=config.state), temporary, data)
         self.control, node_end = socket.socketpair()
         self.shared_fd = make_shared_fd()
         self.control_fd, self.lock_fd = node_end.fileno(), lock_fd

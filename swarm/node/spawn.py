@@ -20,10 +20,10 @@ import msgspec
 
 from swarm import events
 from swarm.errors import NetworkError, PolicyError, TapestryError
-from swarm.isolation import landlock, levels
-from swarm.isolation.spec import CAUSE
-from swarm.node import walls
+from swarm.node import sandbox
 from swarm.node.config import NodeConfig
+from swarm.sandbox import landlock, levels
+from swarm.sandbox.spec import CAUSE
 from swarm.sovereignty.reasons import Reason
 
 if TYPE_CHECKING:
@@ -52,10 +52,10 @@ class NodeProcess:
         Raises:
             PolicyError: the node could open the data, and the policy demands that it cannot.
         """
-        temporary = walls.temporary_folder()
+        temporary = sandbox.temporary_folder()
         with suppress(OSError):  # the node itself says what is wrong with it
             Path(settings.state).mkdir(parents=True, exist_ok=True)
-        built = walls.build(settings, temporary, data) if scout is None else scout.walls
+        built = sandbox.build(settings, temporary, data) if scout is None else scout.walls
         if required == levels.CONFINED and not built.hide_data:
             cause = levels.refusal(levels.NAMESPACES, built.sentence, required)
             raise PolicyError(cause, Reason.ISOLATION_TOO_LOW)

@@ -1,19 +1,19 @@
 """Tells which peers work on the open round, from their announcements and earlier rosters."""
 
 from collections import deque
-from collections.abc import Set
+from collections.abc import Callable, Mapping, Set
 from statistics import median
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
+from swarm.net import wire
 from swarm.round.absences import Absences
 from swarm.round.deadlines import Phase
+from swarm.round.open_round import OpenRound
 from swarm.round.still_training import StillTraining
+from swarm.state.electorate import Electorate
 from swarm.state.roster import Roster
-
-if TYPE_CHECKING:
-    from swarm.round.context import Context
 
 _LONG_CEILINGS = 10
 _LONG_ROUNDS = 3
@@ -22,10 +22,25 @@ _WORKING_PHASES = ("training", "ready")
 """Phases that peers announce while they are about to join a round."""
 
 
+class _Seen(Protocol):
+    """The part of a peer's `Context` that tells about other peers."""
+
+    open: OpenRound
+    announced: Callable[[], Mapping[PeerId, wire.Announcement]]
+
+    @property
+    def me(self) -> PeerId: ...
+    @property
+    def round(self) -> int: ...
+    @property
+    def electorate(self) -> Electorate: ...
+    def ceiling_s(self, phase: Phase) -> float: ...
+
+
 class Attendance:
     """The attendance of the open round, as one peer sees it."""
 
-    def __init__(self, ctx: "Context") -> None:
+    def __init__(self, ctx: _Seen) -> None:
         self._ctx = ctx
         self.absences = Absences()
         self._rounds_s = deque[float](maxlen=5)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from swarm import events
+from swarm.charter.epochs import GENESIS_RULES
 from swarm.charter.restart import Restart
 from swarm.clock import WallClock
 from swarm.errors import ProtocolError
@@ -25,7 +26,6 @@ from swarm.round.attendance import Attendance
 from swarm.round.deadlines import DeadlineBook, Phase, with_size
 from swarm.round.news import MAX_STEP, News
 from swarm.round.open_round import OpenRound
-from swarm.round.ruling import adopt_rules
 from swarm.round.seats import Seats
 from swarm.round.told_votes import ToldVotes
 from swarm.round.trainer import TrainerSide
@@ -35,9 +35,9 @@ from swarm.state.archive import Archive
 from swarm.state.chain import load_restarts, news_of
 from swarm.state.electorate import Electorate
 from swarm.state.head import Head
-from swarm.state.records import Value, kept_rules, round_of, rules_after, value_digest
+from swarm.state.records import Value, carried_documents, kept_rules, round_of, rules_after, value_digest
 from swarm.state.restarts import read_restarts
-from swarm.state.roster import Roster, read_roster
+from swarm.state.roster import Roster, is_still_admitted, read_roster
 from swarm.state.rulebook import Rulebook
 from swarm.state.run import Run
 from swarm.state.store import Store
@@ -97,7 +97,7 @@ class Context:
         self.judge = Judge(lambda text: self.sink(events.Note(text=text)), self.me)
         self.others = Attendance(self)
         self.has_whole_state.set()
-        adopt_rules(self)
+        self.adopt_rules()
 
     @property
     def run(self) -> Run:
@@ -153,7 +153,7 @@ class Context:
     def enter_attempt(self, attempt: int) -> None:
         """Enters an attempt. This peer will lead no earlier one: guests of those are sent away to ask again."""
         self.open.attempt = attempt
-        adopt_rules(self)
+        self.adopt_rules()
         self.seats.clear_before(self.round, attempt)
 
     def begin_round(self) -> None:
@@ -166,7 +166,34 @@ class Context:
         if ended.island.is_said:
             self.sink(events.IslandEnded(round=self.head.round, updates=ended.island.updates))
         self.seats.clear_before(self.round, 0)
-        adopt_rules(self)
+        self.adopt_rules()
+
+    def adopt_rules(self) -> None:
+        """Puts the held documents in force that govern the open round. Joins made under other rules are sent back."""
+        shelf, since = self.rulebook.shelf, self.head.rules.since
+        if since != shelf.carried_since:
+            # Documents on record are stored too: newcomers ask for documents before they can ask for records.
+            shelf.carried_since = since
+            if new := shelf.hold(carried_documents(self.store.load_record, since)):
+                self.in_background(shelf.save(new))
+        is_changed = self.rulebook.adopt(self.head.rules, self.round)
+        self.open.outlaws = self._outlaws()
+        if is_changed:
+            rules = self.run.rules
+            self.seats.send_home(rules.in_force, wire.DocumentsAre(shelf.held))
+            self.sink(events.RulesInForce(round=self.round, epoch=rules.epoch, revocations=len(rules.revoked.entries)))
+
+    def _outlaws(self) -> frozenset[PeerId]:
+        """Peers whose passport on the last record is no longer valid and that do not announce themselves."""
+        last = self.archive.committed(self.head.round)
+        if last is None:
+            return frozenset()
+        now_s = self.wall_clock()
+        refused = {seat.peer for seat in last.roster.seats if seat.expires_s <= now_s}
+        if self.run.rules.in_force != GENESIS_RULES:
+            joins = wire.decode(last.value.roster.payload, wire.Roster).joins
+            refused |= {sealed.author for sealed in joins if not is_still_admitted(sealed, self.run)}
+        return frozenset(refused - self.announced().keys())
 
     def _end_giving(self) -> None:
         """Ends the last reduction, but not that of a committed attempt: others still learn from its late parts."""

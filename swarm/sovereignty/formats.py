@@ -1,6 +1,6 @@
 """Tells data files by their names alone: all known endings are here. Reads nothing.
 
-`peers.ecosystem.rows` reads the files.
+`peers.data.formats.rows` reads the files.
 """
 
 from dataclasses import dataclass

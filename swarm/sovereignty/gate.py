@@ -32,7 +32,7 @@ import numpy as np
 
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.identity.peer_id import PeerId
-from swarm.isolation.levels import NONE, is_enough
+from swarm.sandbox.levels import NONE, is_enough
 from swarm.sovereignty import permit as permits
 from swarm.sovereignty.decisions import Decision
 from swarm.sovereignty.labels import Label

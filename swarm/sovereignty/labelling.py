@@ -8,24 +8,19 @@
 5. `.md` and `.json` files often only describe data, so they need a pattern that names their ending.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from swarm.errors import DataError, PolicyError, UnlabelledDataError
-from swarm.isolation.levels import NONE
+from swarm.sandbox.levels import NONE
 from swarm.sovereignty.data_folder import DataFile, LeftOut, list_folder
 from swarm.sovereignty.formats import DATA_SUFFIXES
 from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.patterns import Patterns, alike
+from swarm.sovereignty.policy import Dataset, Policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Use
-
-if TYPE_CHECKING:
-    from swarm.sovereignty.policy import Dataset, Policy
 
 ALWAYS_DATA = (".txt", ".jsonl", ".parquet")
 """Endings of files that are refused without a label. Others are left out, as folders for older releases have some."""

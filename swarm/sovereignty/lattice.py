@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import reduce
 from typing import Protocol
 
-from swarm.isolation.levels import LADDER, NONE
+from swarm.sandbox.levels import LADDER, NONE
 from swarm.sovereignty.labels import Label, strictest
 from swarm.sovereignty.uses import Privacy, Use
 
@@ -29,7 +29,7 @@ class Restrictions:
     licences: frozenset[str] = frozenset()
     """The terms of every one of these hold."""
     isolation: str = NONE
-    """The lowest isolation under which it may be worked on (`swarm.isolation.levels`)."""
+    """The lowest isolation under which it may be worked on (`swarm.sandbox.levels`)."""
     privacy: frozenset[Privacy] = frozenset()
     """Protections, beyond licence gates, that anything derived from it needs before it leaves."""
     votes: bool = True

@@ -21,12 +21,7 @@ import rfc8785
 from swarm import growing
 from swarm.charter.rules import is_jurisdiction
 from swarm.errors import PolicyError, UnlabelledDataError, UsageError
-from swarm.isolation.levels import LADDER, NONE
-from swarm.sovereignty.labelling import LabelledFile as LabelledFile
-from swarm.sovereignty.labelling import files_for as files_for
-from swarm.sovereignty.labelling import is_held_out as is_held_out
-from swarm.sovereignty.labelling import is_silent as is_silent
-from swarm.sovereignty.labelling import label_folder as label_folder
+from swarm.sandbox.levels import LADDER, NONE
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
@@ -84,7 +79,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     datasets: tuple[Dataset, ...]
     dp: DpRules | None = None
     isolation: str = NONE
-    """The trainer's isolation below which nothing is trained: a level of `swarm.isolation.levels`."""
+    """The trainer's isolation below which nothing is trained: a level of `swarm.sandbox.levels`."""
     figures_to: tuple[str, ...] = ()
     """Addresses of metrics services outside the run that this peer's own figures may go to."""
     origin: str = ""

@@ -12,7 +12,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 SHIPPED = sorted(path for name in ("swarm", "peers", "bootstrap", "benchmarks") for path in (ROOT / name).rglob("*.py"))
-HIVEMIND_ADAPTERS = {"swarm/net/libp2p.py", "swarm/net/keeper.py"}
+HIVEMIND_ADAPTERS = {"swarm/net/libp2p.py", "swarm/net/dht/node.py"}
 HEAVY = ("torch", "hivemind", "transformers", "matplotlib")
 WAITS_AND_CLOCKS = {
     "time",
@@ -114,7 +114,8 @@ SECRETS = sorted(
     path
     for place in (
         *("swarm/identity", "swarm/reduce/secure", "swarm/vector/masks.py", "swarm/vector/secure_codes.py"),
-        *(f"peers/privacy/{name}.py" for name in ("keystream", "records", "loop", "account")),
+        *(f"peers/privacy/{name}.py" for name in ("keystream", "records", "account")),
+        "peers/training/private_loop.py",
     )
     for path in ((ROOT / place).rglob("*.py") if (ROOT / place).is_dir() else [ROOT / place])
 )
@@ -123,7 +124,7 @@ SECRETS = sorted(
 
 @pytest.mark.parametrize("path", SECRETS, ids=name_of)
 def test_secrets_are_drawn_from_no_generator_that_a_seed_could_repeat(path: Path) -> None:
-    assert not read(path).imports & {"random", "torch"} or name_of(path) == "peers/privacy/loop.py"
+    assert not read(path).imports & {"random", "torch"} or name_of(path) == "peers/training/private_loop.py"
     for _, name, line in read(path).attributes:
         assert name not in ("random", "manual_seed", "default_rng", "randn"), f"{name_of(path)}:{line}"
 

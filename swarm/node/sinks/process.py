@@ -15,7 +15,6 @@ from typing import NoReturn
 import blake3
 import msgspec
 
-from swarm.isolation import landlock
 from swarm.net.lifeline import die_with_parent, ignore_stop_signals
 from swarm.net.web import AuditedWeb, HttpWeb, WebLostError, parse_address
 from swarm.node.config import Service
@@ -36,6 +35,7 @@ from swarm.node.sinks.messages import (
 from swarm.node.sinks.reporter import Reporter
 from swarm.node.sinks.trackio import Trackio
 from swarm.node.sinks.wandb import Wandb
+from swarm.sandbox import landlock
 
 
 class NodeLink:

@@ -8,7 +8,7 @@ from swarm.clock import unix_s
 from swarm.errors import StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.web import parse_address
-from swarm.node import walls
+from swarm.node import sandbox
 from swarm.node.config import NodeConfig, Service
 from swarm.node.sinks.base import Author
 from swarm.node.sinks.keys import take_keys
@@ -56,7 +56,7 @@ class Services:
             parent_pid=os.getpid(),
             author=author,
             services=tuple(permitted),
-            readable=walls.readable_to_sinks(self._config),
+            readable=sandbox.readable_to_sinks(self._config),
         )
         try:
             self.process = MetricsProcess(settings, self._keys, self._record, self._say)

@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from benchmarks import device as bench
 from benchmarks import device_report
 from benchmarks.machine import fingerprint
-from peers.device import Device
+from peers.machine.device import Device
 from swarm.charter.manifest import Training
 from tests.long import LONG
 

@@ -20,7 +20,7 @@ from benchmarks.curves_round import average
 from benchmarks.curves_setup import BAR_PERCENT, CODECS, NUDGED, REFERENCE, Fault, Setup, Variant, variants
 from benchmarks.curves_texts import Texts, write_texts
 from benchmarks.curves_training import train
-from peers.corpus.store import Corpus
+from peers.demo.text.store import Corpus
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Grid, Vector
 

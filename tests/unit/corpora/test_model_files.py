@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from msgspec.structs import replace
 
-from peers.model import write_state0
+from peers.models.model import write_state0
 from swarm.corpora import model_files
 from swarm.errors import ModelError
 from swarm.state.run import Run

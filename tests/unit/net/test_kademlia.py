@@ -23,9 +23,9 @@ from multiaddr import Multiaddr
 
 from swarm.clock import unix_s
 from swarm.identity.peer_id import PeerId
-from swarm.net import keeper
-from swarm.net.kademlia import KademliaDirectory
-from swarm.net.keeper import COPIES, Accept, Keeper
+from swarm.net.dht import node as keeper
+from swarm.net.dht.kademlia import KademliaDirectory
+from swarm.net.dht.node import COPIES, Accept, Keeper
 from tests.long import LONG
 
 NODES = 6

@@ -17,8 +17,8 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind, Permit
 from swarm.vector.grid import Grid
-from tests.fuzz.frames import FRAMES
 from tests.memory_network import MemoryNetwork, run_virtual
+from tests.unit.fuzz.frames import FRAMES
 
 HERE, THERE, ELSEWHERE = PeerId("here"), PeerId("there"), PeerId("elsewhere")
 GATE = Gate(region="eu", label=Label.OPEN, min_contributors=1)

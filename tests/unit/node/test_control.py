@@ -13,12 +13,12 @@ import numpy as np
 import pytest
 
 from swarm.errors import ModelError
-from swarm.isolation import levels
 from swarm.node.control import BUDGET_BYTES, BUDGET_BYTES_PER_BASE, BUDGET_BYTES_PER_S, Budget, ControlSocket
 from swarm.node.link import NodeEnd
 from swarm.node.messages import MAX_REPORT_BYTES, Begin, Confined, Progress, TrainerHello
 from swarm.node.shared import SharedVectors
 from swarm.node.spawn import make_shared_fd
+from swarm.sandbox import levels
 
 LIMIT_S = 20.0
 
@@ -163,8 +163,8 @@ def test_figures_that_are_only_shown_lose_their_last_digits() -> None:
 
 
 def test_a_process_that_no_peer_started_is_told_so(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    from swarm.diloco.given import GivenNode
     from swarm.errors import UsageError
-    from swarm.node.given import GivenNode
 
     monkeypatch.setenv("TAPESTRY_CONTROL_FD", "no number")
     with pytest.raises(UsageError, match="unset them"):

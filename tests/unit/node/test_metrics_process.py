@@ -16,19 +16,19 @@ import pytest
 from swarm import events
 from swarm.errors import StateError
 from swarm.identity.key import Identity
-from swarm.isolation import landlock
-from swarm.node import walls
+from swarm.node import sandbox
 from swarm.node.config import NodeConfig, Service
 from swarm.node.sinks import launch
 from swarm.node.sinks.services import Services
+from swarm.sandbox import landlock
 from swarm.sovereignty.gate import Gate, InForce
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
 from swarm.state.run import Run
-from tests.ecosystem.stand_in import StandIn
-from tests.integration.processes import is_alive
+from tests.lab.ecosystem.stand_in import StandIn
+from tests.processes.processes import is_alive
 from tests.unit.state.samples import small_charter
 
 LIMIT_S = 30.0
@@ -221,7 +221,7 @@ print(came_of(lambda: __import__("wave")))
 @pytest.mark.skipif(landlock.abi() < landlock.MIN_ABI, reason="this kernel has no Landlock")
 def test_the_process_opens_nothing_of_its_node(tmp_path: Path, identity: str | None) -> None:
     (tmp_path / "identity.key").write_text("key")
-    readable = walls.readable_to_sinks(NodeConfig(join=(), state=str(tmp_path), identity=identity))
+    readable = sandbox.readable_to_sinks(NodeConfig(join=(), state=str(tmp_path), identity=identity))
     assert not any(Path(identity or tmp_path).is_relative_to(place) for place in readable)
     done = subprocess.run(
         [sys.executable, "-c", _TRY, str(tmp_path), *readable], capture_output=True, text=True, check=True, cwd="/"

@@ -23,7 +23,7 @@ from swarm.node import observatory as watched
 from swarm.node.announcements import read_announcement
 from swarm.node.observatory import Observatory
 from swarm.node.portrait import Portrait
-from swarm.node.watcher import Watcher, told_by
+from swarm.observer.watcher import Watcher, told_by
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger

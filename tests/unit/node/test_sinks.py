@@ -9,7 +9,7 @@ import blake3
 import msgspec
 import pytest
 
-from peers.sinks import parse_sink
+from peers.running.sinks import parse_sink
 from swarm import events
 from swarm.errors import PolicyError, UsageError
 from swarm.net.web import (
@@ -37,7 +37,7 @@ from swarm.sovereignty.permit import Kind, Permit
 from swarm.sovereignty.privacy import Budget
 from swarm.sovereignty.uses import Privacy
 from swarm.telemetry.figures import Figures, Tally
-from tests.ecosystem.stand_in import ENTITY, Received, StandIn, right_answer
+from tests.lab.ecosystem.stand_in import ENTITY, Received, StandIn, right_answer
 from tests.memory_network import VirtualTimeLoop
 
 HERE = parse_address("https://metrics.example")

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarm.identity.peer_id import PeerId
-from swarm.isolation.levels import CONFINED
+from swarm.sandbox.levels import CONFINED
 from swarm.sovereignty.decisions import Decision, read_decision
 from swarm.sovereignty.gate import Border, Denied, Gate, InForce, largest_rms
 from swarm.sovereignty.labels import Label

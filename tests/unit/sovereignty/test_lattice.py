@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarm.isolation.levels import LADDER
+from swarm.sandbox.levels import LADDER
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
 from swarm.sovereignty.policy import Dataset

@@ -7,22 +7,23 @@ from pathlib import Path
 
 import pytest
 
-from peers.fingerprint import CACHE_NAME, data_used
+from peers.data.fingerprint import CACHE_NAME, data_used
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import trained
 from swarm.sovereignty.artefacts import Artefact, DataUsed, is_what_it_says, view
 from swarm.sovereignty.decisions import Decision
 from swarm.sovereignty.entry import Tier
+from swarm.sovereignty.labelling import label_folder
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
-from swarm.sovereignty.policy import label_folder, read_policy
+from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.trained import TRAINED_NAME, Session, read_sessions
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.sovereignty.withdrawal import Base, Round, Trail, impact
 from swarm.state.store import DiskStore
 from swarm.state.trails import read_trail, restorable
-from tests.acceptance.papers import table, write_data
+from tests.simulated.acceptance.papers import table, write_data
 
 ME, OTHER = PeerId("me"), PeerId("other")
 Begin = Callable[..., trained.Begun]

@@ -8,12 +8,12 @@ import pytest
 import torch
 from torch import nn
 
-from peers.model import build
+from peers.models.model import build
 from peers.privacy.account import ACCOUNT, Account
 from peers.privacy.gradients import PerSample, backward, noisy_mean, sum_of_losses
 from peers.privacy.keystream import Keystream
-from peers.privacy.loop import PrivateSteps, private_recipe
 from peers.privacy.records import PADDING
+from peers.training.private_loop import PrivateSteps, private_recipe
 from swarm.charter.manifest import Recipe, Training
 from swarm.errors import DataError, ModelError, PolicyError
 from swarm.sovereignty.privacy import Budget

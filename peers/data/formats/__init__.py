@@ -1,0 +1,1 @@
+"""Reads data files: text, JSON, CSV and Parquet, plain or compressed."""

@@ -1,0 +1,182 @@
+"""Reads data files of any format in `swarm.sovereignty.formats`, as documents of text or as rows.
+
+An unreadable row is an error that names its place, never its content. No row is skipped.
+
+A Sovereign Build keeps the text in its own folder, one document after another (`as_text`). The text's name depends on
+the original file's size and time of change. Plain UTF-8 text is used in place.
+"""
+
+import os
+import re
+from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import blake3
+import msgspec
+
+from peers.data.formats.json_rows import json_lines, json_values
+from peers.data.formats.lines import lines_of, text_parts
+from peers.data.formats.tables import csv_rows, parquet_rows
+from swarm.errors import DataError
+from swarm.sovereignty.formats import DATA_SUFFIXES, Format, Kind, format_of
+from swarm.written import mark_of
+
+TEXT_FIELD = "text"
+_FOLDER = "texts"
+_SEPARATOR = b"\n"
+_OURS = re.compile(r"[0-9a-f]{64}\.(txt|part)")
+_NONE: Mapping[str, str] = {}
+
+
+def documents(file: BinaryIO, name: str, *, field: str = TEXT_FIELD, encoding: str = "") -> Iterator[str]:
+    """The documents in an open file, in order. Plain text is one document, which comes in several parts.
+
+    Args:
+        file: at its beginning. It is read piece by piece, and stays open.
+        name: for messages, and for the file's format (`swarm.sovereignty.formats`).
+        field: the field or column that holds the text; ignored for plain text.
+        encoding: the code page of a file without a byte-order mark; empty for UTF-8.
+
+    Raises:
+        DataError: the file or one of its rows cannot be read, or a row has no text under its field.
+    """
+    form = _format(name)
+    if form.kind is Kind.TEXT:
+        yield from text_parts(file, name, form.packed, encoding)
+        return
+    if form.kind is Kind.TOKENS:
+        from peers.data.shards.text import shard_documents
+
+        yield from shard_documents(Path(name))
+        return
+    for where, row in rows(file, name, (field,), encoding=encoding):
+        if field not in row:
+            raise DataError(f"{where}: no field {field!r}")
+        text = row[field]
+        if not isinstance(text, str):
+            raise DataError(f"{where}: {field!r} is {_KINDS.get(type(text), 'no text')}, not text")
+        yield text
+
+
+def rows(
+    file: BinaryIO, name: str, wanted: Collection[str], *, encoding: str = ""
+) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """The rows in an open file, each with its place for messages.
+
+    Args:
+        wanted: fields. A table must have one of these columns; its other columns are left out.
+
+    Raises:
+        DataError: the file or one of its rows cannot be read, or it is plain text.
+    """
+    form = _format(name)
+    if form.kind is Kind.PARQUET:
+        return parquet_rows(file, name, form.packed, wanted)
+    parts = text_parts(file, name, form.packed, encoding)
+    match form.kind:
+        case Kind.JSON_LINES:
+            return json_lines(lines_of(parts, name), name)
+        case Kind.JSON_ARRAY:
+            return json_values(parts, name)
+        case Kind.CSV | Kind.TSV:
+            return csv_rows(lines_of(parts, name), name, wanted)
+        case Kind.TEXT | Kind.TOKENS:
+            raise DataError(f"{name}: {form.kind} has no rows")
+
+
+def _format(name: str) -> Format:
+    form = format_of(name)
+    if form is None:
+        raise DataError(f"{name}: no data file; their names end in {', '.join(DATA_SUFFIXES)}")
+    return form
+
+
+_KINDS: dict[type, str] = {type(None): "null", int: "a number", float: "a number", bool: "a truth value"}
+
+
+def as_text(
+    paths: Sequence[Path], fields: Mapping[str, str], scratch: Path, encodings: Mapping[str, str] = _NONE
+) -> list[Path]:
+    """Each file as plain text: the file itself, or a copy below `scratch`. Copies of files that are gone are removed.
+
+    Args:
+        fields: by path, the field with the text, if it is not "text".
+        encodings: by path, the code page, if it is not UTF-8.
+
+    Raises:
+        DataError: a file or a row cannot be read, or a row has no text under its field; the message names the place.
+    """
+    folder = scratch / _FOLDER
+    read = [_Source(path, fields, encodings) for path in paths]
+    made = {source.path: folder / source.text_name() for source in read if not source.is_plain()}
+    if folder.is_dir():
+        for old in set(folder.iterdir()) - set(made.values()):
+            if _OURS.fullmatch(old.name):
+                old.unlink()
+    for source in read:
+        text = made.get(source.path)
+        if text is not None and not text.exists():
+            _write(text, source)
+    return [made.get(path, path) for path in paths]
+
+
+class _Source:
+    """A data file that is needed as plain text."""
+
+    def __init__(self, path: Path, fields: Mapping[str, str], encodings: Mapping[str, str]) -> None:
+        self.path = path
+        self._field = fields.get(str(path), TEXT_FIELD)
+        self._encoding = encodings.get(str(path), "")
+
+    def is_plain(self) -> bool:
+        """Whether the file is UTF-8 text without a mark, which is used in place. Raises DataError if it is no text."""
+        if format_of(self.path.name) not in (Format(Kind.TEXT), None) or self._encoding:
+            return False
+        with self._told(), self.path.open("rb") as file:
+            if mark_of(file.read(4))[1]:
+                return False
+            file.seek(0)
+            for _ in text_parts(file, str(self.path), "", ""):
+                pass  # text that is not UTF-8 would be learnt as garbage
+        return True
+
+    def text_name(self) -> str:
+        """The name of the file's copy as text. It changes with the file, and with the way the file is read."""
+        with self._told():
+            status = self.path.stat()
+        read_as = (self._field, self._encoding) if self._encoding else (self._field,)
+        known_by = msgspec.json.encode([str(self.path), status.st_size, status.st_mtime_ns, *read_as])
+        return blake3.blake3(known_by).hexdigest() + ".txt"
+
+    def copy_to(self, text: BinaryIO) -> None:
+        """Writes the file's text, with a line end behind each document."""
+        form = format_of(self.path.name)
+        separator = b"" if form is None or form.kind is Kind.TEXT else _SEPARATOR
+        with self._told():
+            file = self.path.open("rb")
+        with file:
+            for document in documents(file, str(self.path), field=self._field, encoding=self._encoding):
+                text.write(document.encode("utf-8", "replace"))
+                text.write(separator)
+
+    @contextmanager
+    def _told(self) -> Generator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise DataError(f"{self.path} cannot be read: {error.strerror or error}") from None
+
+
+def _write(text: Path, source: _Source) -> None:
+    part = text.with_suffix(".part")
+    try:
+        text.parent.mkdir(exist_ok=True)
+        with part.open("wb") as file:
+            source.copy_to(file)
+            file.flush()
+            os.fsync(file.fileno())  # a text with this name is trusted, also after a power cut
+        part.replace(text)
+    except OSError as error:
+        raise DataError(f"{text} cannot be written: {error.strerror}") from None

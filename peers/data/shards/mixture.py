@@ -1,0 +1,75 @@
+"""Mixes a run's corpora by their shares, sequence by sequence, so that every peer trains on the same mixture."""
+
+from collections.abc import Iterator, Mapping
+from itertools import chain, islice
+from pathlib import Path
+from typing import TypeVar
+
+import numpy as np
+from numpy.typing import NDArray
+
+from peers.data.shards.provided import NO_TEXT, NoShardError, ProvidedText
+from swarm.charter.manifest import Training
+from swarm.corpora import desk
+from swarm.node.link import TrainerEnd
+
+T = TypeVar("T")
+
+
+class Mixture:
+    """The corpora that the node offers, as one endless stream of batches."""
+
+    drawn = 0
+    """Always 0: each corpus keeps its own place."""
+
+    def __init__(self, scratch: Path, training: Training, seed: int) -> None:
+        self._batch_size = training.batch_size
+        self._shares = {ProvidedText(folder, training, seed): share for folder, share in desk.mixture(scratch).items()}
+
+    def await_first(self, end: TrainerEnd) -> Path:
+        """Waits for a shard of every corpus, and returns the folder of one. Raises NetworkError or DataError."""
+        folders = [folder for text in self._shares if (folder := text.await_first(end)) is not None]
+        if not folders:
+            raise NoShardError(NO_TEXT)
+        return folders[0]
+
+    def batches(self) -> Iterator[NDArray[np.int64]]:
+        """[B, L+1] arrays of tokens. Raises as `ProvidedText.batches`."""
+        sequences = self._sequences()
+        while True:
+            yield np.stack(list(islice(sequences, self._batch_size)))
+
+    def held_out(self) -> NDArray[np.int64]:
+        """[H, L+1] tokens that no peer trains on, corpus after corpus, about in their shares. Raises DataError."""
+        parts = [(text.held_out(), share) for text, share in self._shares.items()]
+        total = min((len(part_hL) / share for part_hL, share in parts if len(part_hL)), default=0)
+        return np.concatenate([part_hL[: max(1, round(total * share))] for part_hL, share in parts])
+
+    def keep(self, sequences: int) -> None:
+        """Notes the places for a restart."""
+        for text in self._shares:
+            text.keep(sequences)
+
+    def _sequences(self) -> Iterator[NDArray[np.int64]]:
+        rows = {text: chain.from_iterable(text.batches()) for text in self._shares}
+        empty = set[ProvidedText]()
+        for text in by_shares(self._shares):
+            try:
+                yield next(rows[text])
+                empty.clear()
+            except NoShardError:  # the others fill its place, and its next turn tries again
+                rows[text] = chain.from_iterable(text.batches())
+                empty.add(text)
+                if len(empty) == len(rows):
+                    raise
+
+
+def by_shares(shares: Mapping[T, float]) -> Iterator[T]:
+    """Smooth weighted round-robin: unlike random draws, it keeps the shares within a few sequences."""
+    credit, total = dict.fromkeys(shares, 0.0), sum(shares.values())
+    while True:
+        for key, share in shares.items():
+            credit[key] += share
+        chosen = max(credit, key=credit.__getitem__)
+        credit[chosen] -= total
+        yield chosen

@@ -1,0 +1,128 @@
+"""A member's own text as token shards: packed once, outside the state folder, where the node cannot read it.
+
+The copy stays under the labels of its text, and only its owner can read it. If the text, its policy or the run's tokens
+change, the peer erases the copy and packs anew.
+"""
+
+import os
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import blake3
+
+from peers.data.handover import Given
+from peers.data.shards.encoding import Encoding
+from peers.data.shards.layout import Shard
+from peers.data.shards.manifest import MANIFEST_NAME, Corpus, read_manifest
+from peers.data.shards.writing import write_corpus
+from peers.machine.scratch import empty, hidden_beside
+from peers.terminal.figures import in_bytes
+from swarm.errors import DataError, StateError, UsageError
+
+_SUFFIX = ".packed"
+_FORM = 1
+"""Version of the copy's format. A new version makes every peer pack anew."""
+_FOLDER_NAME = "text"
+
+
+def place_for(state: Path, data: Path) -> Path:
+    """Makes the folder for the copy: beside the state folder, or in /var/tmp.
+
+    Args:
+        data: the data folder, which must not hold the copy: the trainer would train on the copy too.
+
+    Raises:
+        StateError: neither place can be written.
+    """
+    places = places_of(state)
+    for place in places:
+        if place.resolve().is_relative_to(data.resolve()):
+            continue
+        try:
+            place.mkdir(mode=0o700, parents=True, exist_ok=True)
+        except OSError:
+            continue
+        if place.stat().st_uid == os.getuid() and os.access(place, os.W_OK) and not place.is_symlink():
+            place.chmod(0o700)
+            return place
+    raise StateError(f"no folder for the packed copy of the text can be made: {places[0]} has to be writable")
+
+
+def places_of(state: Path) -> tuple[Path, Path]:
+    """The two places where a peer with this state folder may have its copy."""
+    state = state.absolute()
+    own = blake3.blake3(os.fsencode(state)).hexdigest(8)
+    return state.with_name(state.name + _SUFFIX), Path(f"/var/tmp/tapestry-{os.getuid()}-{own}{_SUFFIX}")
+
+
+def packed_text(given: Given, place: Path, encoding: Encoding, tokenizer: str, progress: Callable[[int], None]) -> Path:
+    """The folder with the packed text of some files. Packs the text if the folder is missing or outdated.
+
+    Args:
+        tokenizer: digest of the tokenizer's files; empty if tokens are bytes.
+        progress: called with the number of bytes read.
+
+    Raises:
+        DataError: a file cannot be read, there is no text, or the disk refuses.
+    """
+    folder = place / _FOLDER_NAME
+    name = _name_of(given, tokenizer if encoding.bos is None else f"{tokenizer} {encoding.bos}")
+    if _is_whole(folder, name):
+        return folder
+    try:
+        empty(place)
+        with hidden_beside(folder, "tapestry peer") as scratch:
+            write_corpus(
+                scratch, given.trained, given.rules, encoding, name=name, tokenizer=tokenizer, progress=progress
+            )
+            for path in scratch.iterdir():
+                path.chmod(0o600)
+            scratch.rename(folder)
+    except OSError as error:
+        size = in_bytes(sum(Path(file.name).stat().st_size for file in given.trained))
+        raise DataError(
+            f"the packed copy of {size} of text cannot be kept in {place}: {error.strerror}; make room there, or put "
+            "--state on a larger disk"
+        ) from None
+    return folder
+
+
+def erase(state: Path, dataset: str) -> tuple[Path, ...]:
+    """Removes copies that hold a data set. Returns their places. Raises StateError."""
+    erased: list[Path] = []
+    for place in places_of(state):
+        corpus = _corpus_in(place / _FOLDER_NAME)
+        if corpus is None or dataset not in {source.name for source in corpus.sources}:
+            continue
+        try:
+            shutil.rmtree(place)
+        except OSError as error:
+            raise StateError(f"{place} cannot be removed: {error.strerror}") from None
+        erased.append(place)
+    return tuple(erased)
+
+
+def _name_of(given: Given, tokenizer: str) -> str:
+    """A name that changes with the text, its policy and the tokens."""
+    return blake3.blake3(f"{_FORM} {given.digest} {given.rules.digest} {tokenizer}".encode()).hexdigest()
+
+
+def _is_whole(folder: Path, name: str) -> bool:
+    """Whether the folder holds a copy with this name and all its shards."""
+    corpus = _corpus_in(folder)
+    if corpus is None or corpus.name != name:
+        return False
+    try:
+        return all(len(Shard(folder / shard.name).tokens_T) == shard.tokens for shard in corpus.shards)
+    except DataError:
+        return False
+
+
+def _corpus_in(folder: Path) -> Corpus | None:
+    if not (folder / MANIFEST_NAME).exists():
+        return None
+    try:
+        return read_manifest(folder)
+    except (DataError, UsageError):
+        return None

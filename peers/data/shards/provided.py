@@ -1,0 +1,138 @@
+"""The run's own text for the built-in trainer: shards that the node has fetched, a few at a time.
+
+The trainer draws every token of these shards once, in the peer's own order. Then it takes the next shards. The trainer
+never waits for them: while there are none, it draws from the last shards again.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from threading import Event
+
+import numpy as np
+from msgspec.structs import replace
+from numpy.typing import NDArray
+
+from peers.data.shards.layout import Shard
+from peers.data.shards.place import Place
+from peers.data.shards.sampler import PackedSampler
+from peers.data.shards.text import shard_path
+from swarm.charter.manifest import Training
+from swarm.corpora import desk
+from swarm.corpora.desk import Trained, Turn
+from swarm.errors import DataError, NetworkError, StateError
+from swarm.node.link import TrainerEnd
+
+_LOOK_EVERY_S = 0.5
+_LOOK_EVERY_BATCHES = 64
+"""Batches between two looks for new shards, while the trainer draws from old ones again."""
+_AGAIN = 2**32
+_MOST_SHORT = 20
+"""Shards may be shorter than a sequence so many times in a row."""
+NO_TEXT = "the run provides no text any more: give --data, a folder of text of your own"
+
+
+class NoShardError(DataError):
+    """The node offers no shard now, and no earlier one is left."""
+
+
+class ProvidedText:
+    """The shards that the node offers in the scratch folder, as an endless stream of batches."""
+
+    def __init__(self, scratch: Path, training: Training, seed: int) -> None:
+        self._scratch = scratch
+        self._training = training
+        self._seed = seed
+        self._trained = desk.trained(scratch)
+        self._place: Place | None = None
+        self._sampler: PackedSampler | None = None
+
+    def await_first(self, end: TrainerEnd) -> Path | None:
+        """Waits for the first shard. Returns the folder of its corpus; None if the run withdraws the text.
+
+        Raises:
+            NetworkError: the node ended before there was any text.
+        """
+        while not (offered := desk.offered(self._scratch)).turns:
+            if offered.is_withdrawn:
+                return None
+            if end.has_word(_LOOK_EVERY_S):
+                raise NetworkError("the node ended before there was any text")
+        return Path(offered.turns[0].path).parent
+
+    def batches(self) -> Iterator[NDArray[np.int64]]:
+        """An endless stream of [B, L+1] arrays of tokens. Needs a shard.
+
+        Raises:
+            DataError: no shard can be read any more, or all are too short.
+        """
+        turns: Sequence[Turn] = ()
+        short = 0
+        while True:
+            coming = self._coming()
+            turns, is_again = coming or turns, not coming
+            if not turns:
+                raise NoShardError(NO_TEXT)
+            try:
+                paths = [shard_path(Path(turn.path)) for turn in turns]
+                if sum(len(Shard(path).tokens_T) for path in paths) > 2 * self._training.sequence_length:
+                    yield from self._pass(turns, paths, is_again=is_again)
+                    short = 0
+                    continue
+            except DataError:
+                if set(turns) <= set(desk.offered(self._scratch).turns):
+                    raise
+                turns = ()  # the run has withdrawn them
+                continue
+            short += 1
+            if short > _MOST_SHORT:
+                raise DataError(f"the run's shards are too short for sequences of {self._training.sequence_length:,}")
+            self._drew(turns)
+            Event().wait(_LOOK_EVERY_S)  # until the node has seen the note
+
+    def held_out(self) -> NDArray[np.int64]:
+        """[H, L+1] tokens of the first shards that no peer trains on. Raises DataError if a shard cannot be read."""
+        paths = [shard_path(Path(turn.path)) for turn in self._coming()]
+        training = self._training
+        if sum(len(Shard(path).tokens_T) for path in paths) <= training.sequence_length:
+            return np.empty((0, training.sequence_length + 1), np.int64)
+        return PackedSampler(paths, training.batch_size, training.sequence_length, self._seed).held_out()
+
+    def keep(self, sequences: int) -> None:
+        """Notes the place for a restart. The restart skips batches that were read ahead."""
+        if self._place is not None and self._sampler is not None:
+            self._place.keep(self._sampler.drawn)
+
+    def _coming(self) -> Sequence[Turn]:
+        """The next shards to draw from together. All are of one epoch."""
+        offered, trained = desk.offered(self._scratch), self._trained
+        done = {(trained.epoch, shard) for shard in trained.done}
+        new = [turn for turn in offered.turns if turn.epoch >= trained.epoch and (turn.epoch, turn.shard) not in done]
+        return [turn for turn in new if turn.epoch == new[0].epoch][: offered.at_once]
+
+    def _pass(self, turns: Sequence[Turn], paths: Sequence[Path], *, is_again: bool) -> Iterator[NDArray[np.int64]]:
+        """Yields every token of these shards once. With `is_again`, stops as soon as there are new shards."""
+        self._tell(replace(self._trained, now=tuple(turn.shard for turn in turns)))
+        training = self._training
+        seed = (self._seed + turns[0].epoch + is_again * _AGAIN) % 2**64  # another order each time
+        named = " ".join(f"{turn.epoch} {turn.shard[0]} {turn.shard[1]}" for turn in turns)
+        self._place = None if is_again else Place(self._scratch, training, seed, named)
+        drawn = 0 if self._place is None else self._place.before()
+        self._sampler = PackedSampler(paths, training.batch_size, training.sequence_length, seed, drawn)
+        for count, batch_BL in enumerate(self._sampler.batches(), 1):
+            yield batch_BL
+            if self._sampler.epoch or (is_again and count % _LOOK_EVERY_BATCHES == 0 and self._coming()):
+                break
+        if not is_again:
+            self._drew(turns)
+
+    def _drew(self, turns: Sequence[Turn]) -> None:
+        """Notes that these shards, all of one epoch, were drawn."""
+        epoch, shards = turns[0].epoch, tuple(turn.shard for turn in turns)
+        before = self._trained.done if self._trained.epoch == epoch else ()
+        self._tell(Trained(epoch=epoch, done=tuple(dict.fromkeys((*before, *shards))), now=shards))
+
+    def _tell(self, trained: Trained) -> None:
+        self._trained = trained
+        with suppress(StateError):  # if the disk is full, a restart repeats some text
+            desk.note(self._scratch, trained)

@@ -1,0 +1,137 @@
+"""Batches of packed text: every token once an epoch, in an order that differs between peers.
+
+All shards together are one row of T tokens. Each epoch cuts the row into sequences and shuffles them. Peer and epoch
+decide the place of the first cut and the order, so peers have different sequences. A restart needs only the number of
+sequences drawn before.
+
+The last sequences of each long shard are held out: no peer trains on them.
+
+Shapes: S shards; B sequences of L tokens each plus the one to predict; H sequences are held out.
+"""
+
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from hashlib import sha256
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from peers.data.shards.layout import Shard, files_of
+from peers.data.shards.order import places
+from peers.data.text import Piece, open_piece
+from swarm.errors import DataError
+
+HELD_OUT_SEQUENCES = 64
+"""Most held-out sequences of a shard, and most that `PackedSampler.held_out` returns."""
+_HELD_OUT_SHARE = 100
+"""One sequence in so many is held out."""
+_OPEN_FILES = 256
+"""Most open files. A corpus may have more shards than a process may open files."""
+
+
+class PackedSampler:
+    """Draws batches from some shards. Goes on where an earlier sampler ended."""
+
+    def __init__(
+        self, shards: Sequence[Path], batch_size: int, sequence_length: int, seed: int, drawn: int = 0
+    ) -> None:
+        """
+        Args:
+            shards: their paths, without endings.
+            batch_size: B.
+            sequence_length: L.
+            seed: this peer's seed. Another seed gives other sequences.
+            drawn: sequences that were drawn before.
+
+        Raises:
+            DataError: a shard is missing or torn, or all have too few tokens.
+        """
+        self.drawn = drawn
+        """Sequences so far. The next sampler gets this number."""
+        opened = [(path, Shard(path).tokens_T) for path in shards]
+        sizes_S = np.array([len(tokens_T) for _, tokens_T in opened], np.int64)
+        self._held_S = held_out(sizes_S, sequence_length)
+        """Held-out tokens at the end of each shard."""
+        self._shards = [
+            (files_of(path)[0], int(size), tokens_T.dtype)
+            for (path, tokens_T), size in zip(opened, sizes_S - self._held_S, strict=True)
+        ]
+        self._ends_S = np.cumsum(sizes_S - self._held_S)
+        # Files are read, not mapped: a file that was cut short then gives an error with its name instead of a signal.
+        self._piece_of = lru_cache(_OPEN_FILES)(_piece)
+        self._batch_size = batch_size
+        self._length = sequence_length
+        self._seed = seed
+        tokens = int(self._ends_S[-1]) if shards else 0
+        if tokens <= sequence_length:
+            raise DataError(
+                f"all text together has {tokens:,} tokens; a training sequence needs {sequence_length + 1:,}"
+            )
+        self._count = max(1, tokens // sequence_length - 1)
+        self._first_cuts = min(sequence_length, tokens - self._count * sequence_length)
+        """Number of places where an epoch's first sequence may begin."""
+
+    @property
+    def epoch(self) -> int:
+        """The epoch of the next sequence."""
+        return self.drawn // self._count
+
+    def batches(self) -> Iterator[NDArray[np.int64]]:
+        """An endless stream of [B, L+1] arrays of tokens. Raises DataError if a shard changes."""
+        while True:
+            numbers_B = np.arange(self.drawn, self.drawn + self._batch_size)
+            self.drawn += self._batch_size
+            yield np.stack([self._sequence(start) for start in self._starts(numbers_B)])
+
+    def held_out(self) -> NDArray[np.int64]:
+        """[H, L+1] tokens that are in no batch; H is 0 if there is little text. Raises DataError."""
+        places = [
+            (path, kind, at)
+            for (path, size, kind), held in zip(self._shards, self._held_S.tolist(), strict=True)
+            for at in range(size, size + held - 1, self._length)
+        ]
+        chosen = places[:: max(1, len(places) // HELD_OUT_SEQUENCES)][:HELD_OUT_SEQUENCES]
+        rows = [self._read(path, kind, at, self._length + 1) for path, kind, at in chosen]
+        return np.stack(rows) if rows else np.empty((0, self._length + 1), np.int64)
+
+    def _starts(self, numbers_B: NDArray[np.int64]) -> NDArray[np.int64]:
+        """The places where the sequences with these numbers begin. A batch may reach into the next epoch."""
+        epochs_B, within_B = np.divmod(numbers_B, self._count)
+        starts_B = np.empty_like(numbers_B)
+        for epoch in np.unique(epochs_B):
+            key = int.from_bytes(sha256(f"{self._seed} {epoch}".encode()).digest()[:8])
+            is_of_it_B = epochs_B == epoch
+            order = places(within_B[is_of_it_B], self._count, key)
+            starts_B[is_of_it_B] = key % self._first_cuts + order * self._length
+        return starts_B
+
+    def _sequence(self, start: int) -> NDArray[np.int64]:
+        """L+1 tokens from a place on. A sequence may go over the end of a shard."""
+        sequence_L = np.empty(self._length + 1, np.int64)
+        filled = 0
+        number = int(np.searchsorted(self._ends_S, start, side="right"))
+        while filled <= self._length:
+            path, size, kind = self._shards[number]
+            at = start + filled - (int(self._ends_S[number]) - size)
+            count = min(size - at, len(sequence_L) - filled)
+            sequence_L[filled : filled + count] = self._read(path, kind, at, count)
+            filled += count
+            number += 1
+        return sequence_L
+
+    def _read(self, path: Path, kind: np.dtype[Any], at: int, count: int) -> NDArray[np.int64]:
+        return np.frombuffer(self._piece_of(path).read(at * kind.itemsize, count * kind.itemsize), kind).astype(
+            np.int64
+        )
+
+
+def held_out(sizes_S: NDArray[np.int64], length: int) -> NDArray[np.int64]:
+    """The number of held-out tokens at each shard's end: whole sequences of `length`, and one token before them."""
+    sequences_S = np.minimum(HELD_OUT_SEQUENCES, sizes_S // (_HELD_OUT_SHARE * length))
+    return np.where(sequences_S > 0, sequences_S * length + 1, 0)
+
+
+def _piece(path: Path) -> Piece:
+    return open_piece(path, str(path))

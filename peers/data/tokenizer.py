@@ -1,0 +1,79 @@
+"""Finds, digests and copies the files of an adopted checkpoint's tokenizer.
+
+A run's charter names the tokenizer by digest. A peer gets it from the run, or keeps the one of `--adopt` in
+STATE/tokenizer. So everything made from the state folder alone (a Shared Base, a build, a bundle) has the tokenizer as
+well. Files are only bytes here, and every reader compares the digest.
+"""
+
+import shutil
+from pathlib import Path
+
+from peers.data.digests import files_digest
+from swarm.corpora.model_files import FOLDER_NAME
+from swarm.errors import ModelError
+from swarm.node.paths import CORPORA_NAME
+from swarm.state.disk import told
+from swarm.state.shared_base import exports
+
+TOKENIZER_NAME = "tokenizer.json"
+TOKENIZER_FILES = (
+    TOKENIZER_NAME,
+    *("tokenizer_config.json", "special_tokens_map.json", "added_tokens.json", "chat_template.jinja"),
+    *("tokenizer.model", "vocab.json", "merges.txt", "vocab.txt", "spiece.model"),
+)
+TOKENIZER_FOLDER = "tokenizer"
+"""In a state folder."""
+
+
+def tokenizer_files(folder: Path) -> list[str]:
+    """Names of the tokenizer's files in a folder; none if the folder does not exist."""
+    return [name for name in TOKENIZER_FILES if (folder / name).is_file()]
+
+
+def tokenizer_digest_of(folder: Path) -> str:
+    """Hex BLAKE3 over the tokenizer's files; empty if there are none. Raises ModelError."""
+    names = tokenizer_files(folder)
+    return files_digest(folder / name for name in sorted(names)) if names else ""
+
+
+def has_tokenizer(folder: Path, digest: str) -> bool:
+    """Whether a folder holds the tokenizer with this digest. True if the digest is empty. Raises ModelError."""
+    return not digest or tokenizer_digest_of(folder) == digest
+
+
+def put_tokenizer(source: Path, folder: Path) -> None:
+    """Copies the tokenizer's files into a folder that has none. Raises OSError."""
+    for name in tokenizer_files(source):
+        shutil.copyfile(source / name, folder / name)
+
+
+def keep_tokenizer(state: Path, source: Path, digest: str) -> None:
+    """Keeps the run's tokenizer in its state folder, if `source` holds it and the state folder does not yet.
+
+    Args:
+        digest: the charter's digest of the tokenizer; empty where tokens are bytes.
+
+    Raises:
+        StateError: the disk refuses.
+        ModelError: a file cannot be read.
+    """
+    kept = state / TOKENIZER_FOLDER
+    if has_tokenizer(kept, digest) or not has_tokenizer(source, digest):
+        return
+    with told(kept):
+        shutil.rmtree(kept, ignore_errors=True)  # leftovers of a crash
+        kept.mkdir()
+        put_tokenizer(source, kept)
+
+
+def tokenizer_of(state: Path, digest: str) -> Path:
+    """The folder below a state folder that holds the run's tokenizer. Raises ModelError if there is none."""
+    kept = state / TOKENIZER_FOLDER
+    provided = (state / FOLDER_NAME / TOKENIZER_FOLDER, *(state / CORPORA_NAME).glob(f"*/{TOKENIZER_FOLDER}"))
+    for folder in (*provided, state / FOLDER_NAME, kept, *exports(state)):
+        if has_tokenizer(folder, digest):
+            return folder
+    raise ModelError(
+        f"{state} does not hold the tokenizer that this run began with ({digest[:16]}...): copy its files from the "
+        f"checkpoint that the run was begun from to {kept}"
+    )

@@ -1,0 +1,191 @@
+"""Trains and scores with an adopted checkpoint's own tokens: batches, and bits per byte.
+
+The `tokenizers` library reads the tokenizer from `tokenizer.json`, so that no code of a checkpoint runs. Texts are
+tokenized as they are drawn. Nothing is kept between rounds, and a batch is the same for the same seed and round.
+
+Shapes: B sequences of L tokens each, plus the token to predict.
+"""
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from peers.data.batches import as_one
+from peers.data.text import Text
+from peers.data.tokenizer import TOKENIZER_NAME
+from swarm.errors import DataError, ModelError
+
+if TYPE_CHECKING:
+    from tokenizers import Tokenizer
+
+_PIECE_BYTES_PER_TOKEN = 8
+"""Bytes read at a time for each wanted token. If a language needs more, another piece gives the rest."""
+_MAX_EMPTY_PIECES = 100
+_MAX_LOGITS = 2**24
+"""Logits of one scored batch: 64 MiB."""
+
+
+@dataclass(frozen=True)
+class Words:
+    """A tokenizer without its special tokens."""
+
+    tokenizer: "Tokenizer"
+
+    @property
+    def size(self) -> int:
+        """The number of tokens, with special ones."""
+        return self.tokenizer.get_vocab_size(with_added_tokens=True)
+
+    @property
+    def bos(self) -> int | None:
+        """The token that the tokenizer puts before every text; None if it puts none."""
+        encoded = self.tokenizer.encode("a", add_special_tokens=True)
+        return encoded.ids[0] if len(encoded.ids) > 1 and encoded.special_tokens_mask[0] else None
+
+    def encode(self, text: str) -> list[int]:
+        """The tokens of a text, without special tokens around them."""
+        return self.tokenizer.encode(text, add_special_tokens=False).ids
+
+
+def read_tokenizer(folder: Path) -> Words:
+    """The tokenizer of a checkpoint folder. Raises ModelError."""
+    from tokenizers import Tokenizer
+
+    path = folder / TOKENIZER_NAME
+    try:
+        tokenizer = Tokenizer.from_file(str(path))
+    except Exception as error:  # noqa: BLE001
+        # the library raises a bare Exception for missing and for unreadable files
+        raise ModelError(f"{path} cannot be read: {next(iter(str(error).splitlines()), '')}") from None
+    tokenizer.no_truncation()
+    tokenizer.no_padding()
+    return Words(tokenizer)
+
+
+def config_of_tokens(vocabulary: int, boundary: int, bos: int | None = None) -> dict[str, int]:
+    """The fields about tokens in a new model's config; `boundary_of` reads them."""
+    return {"vocab_size": vocabulary, "bos_token_id": boundary if bos is None else bos, "eos_token_id": boundary}
+
+
+def boundary_of(config: Any) -> int:
+    """The token that ends a text for a model, or else the one that begins it; 0 if its config names neither."""
+    parts = (config, getattr(config, "text_config", None))
+    for named in (getattr(part, key, None) for key in ("eos_token_id", "bos_token_id") for part in parts):
+        first = named[0] if isinstance(named, list) and named else named
+        if isinstance(first, int) and first >= 0:
+            return first
+    return 0
+
+
+class TokenSampler:
+    """Draws sequences of tokens from anywhere in the texts. A file counts by its size."""
+
+    def __init__(
+        self,
+        texts: Text | Sequence[Path],
+        words: Words,
+        boundary: int,
+        batch_size: int,
+        sequence_length: int,
+        seed: int,
+    ) -> None:
+        """
+        Args:
+            texts: UTF-8 text to draw from; files are read unchanged. Damaged characters are left out.
+            boundary: the token put after the end of a document, and between pieces.
+            batch_size: B.
+            sequence_length: L, in tokens.
+            seed: any non-negative number; `own_seed` makes peers differ in it.
+
+        Raises:
+            DataError: there is no file, a file is unreadable, or all files are empty.
+        """
+        self._text = as_one(texts, 1)
+        self._words = words
+        self._boundary = boundary
+        self._batch_size = batch_size
+        self._row_tokens = sequence_length + 1
+        self._seed = seed
+
+    def batches(self, round_number: int) -> Iterator[NDArray[np.int64]]:
+        """An endless stream of [B, L+1] arrays of tokens for one round. Raises DataError if the texts have none."""
+        random = np.random.default_rng((self._seed, round_number))
+        while True:
+            batch_BL = np.empty((self._batch_size, self._row_tokens), dtype=np.int64)
+            for row_L in batch_BL:
+                row_L[:] = self._row(random)
+            yield batch_BL
+
+    def _row(self, random: np.random.Generator) -> list[int]:
+        row: list[int] = []
+        empty = 0
+        while len(row) < self._row_tokens:
+            piece = self._piece(self._row_tokens - len(row), random)
+            empty = 0 if piece else empty + 1
+            if empty > _MAX_EMPTY_PIECES:
+                raise DataError("the tokenizer finds no token in the text files")
+            row += piece
+        return row[: self._row_tokens]
+
+    def _piece(self, wanted: int, random: np.random.Generator) -> list[int]:
+        """Tokens from a random place on, with the boundary behind each document."""
+        size = wanted * _PIECE_BYTES_PER_TOKEN
+        start = int(random.integers(max(1, len(self._text) - size // 2)))
+        found: list[int] = []
+        for document, goes_on in self._text.documents(start, size):
+            ids = self._words.encode(document.decode("utf-8", "ignore"))
+            kept = ids[:-1] if goes_on else ids  # the last token of a cut document may be half a word
+            found += [*kept, self._boundary] if kept else []
+        return found
+
+
+def bits_per_byte_of_tokens(model: Any, words: Words, boundary: int, text: bytes, window: int) -> float:
+    """The bits that a model needs per byte of UTF-8 text. The figure is comparable between models with different
+    tokens.
+
+    The text's tokens are cut into consecutive windows of `window`. Each token is predicted from `boundary` and the
+    tokens before it in its window. So every token costs bits, and the sum covers the whole text. Characters that are
+    cut off at either end of `text` are left out and not counted.
+
+    Raises:
+        ValueError: the text has no token.
+    """
+    import torch
+    from torch.nn import functional
+
+    whole = text.decode("utf-8", "ignore")
+    ids = words.encode(whole)
+    if not ids:
+        raise ValueError("the text is too short: it has no token")
+    rows = max(1, _MAX_LOGITS // (window * max(1, words.size)))
+    device = next(model.parameters()).device
+    was_training = model.training
+    model.eval()
+    nats = 0.0
+    try:
+        with torch.no_grad():
+            for batch in _windows(ids, boundary, window, rows):
+                ids_BL = torch.tensor(batch, device=device)
+                logits_BLV = model(input_ids=ids_BL[:, :-1]).logits
+                losses = functional.cross_entropy(
+                    logits_BLV.float().flatten(0, 1), ids_BL[:, 1:].flatten(), reduction="none"
+                )
+                nats += float(losses.double().sum())
+    finally:
+        model.train(was_training)
+    return nats / math.log(2) / len(whole.encode())
+
+
+def _windows(ids: Sequence[int], boundary: int, window: int, rows: int) -> Iterator[list[list[int]]]:
+    """Windows with `boundary` before each, `rows` at a time. A shorter last window comes alone."""
+    cut = [[boundary, *ids[at : at + window]] for at in range(0, len(ids), window)]
+    last = [] if len(cut[-1]) == window + 1 else [cut.pop()]
+    for at in range(0, len(cut), rows):
+        yield cut[at : at + rows]
+    if last:
+        yield last

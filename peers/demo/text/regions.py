@@ -1,0 +1,81 @@
+"""The pilot's three regions, and the labelled folder on which a region's peer trains."""
+
+import shutil
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+import tomli_w
+
+from peers.demo.text.store import Corpus
+from swarm.errors import PolicyError
+from swarm.sovereignty.lattice import Restrictions
+from swarm.sovereignty.policy import POLICY_VERSION, DpRules
+from swarm.sovereignty.uses import Privacy, Use
+
+
+@dataclass(frozen=True)
+class PilotRegion:
+    """A region, with the jurisdiction of each of its languages in the pilot."""
+
+    name: str
+    jurisdictions: Mapping[str, str]
+    """Language code (ISO 639-1) to jurisdiction (ISO 3166)."""
+
+
+REGIONS = (
+    PilotRegion("eu", {"de": "DE", "fr": "FR"}),
+    PilotRegion("east-asia", {"ja": "JP", "ko": "KR"}),
+    PilotRegion("southeast-asia", {"vi": "VN", "id": "ID"}),
+)
+
+
+COMMONS = Restrictions(uses=frozenset({Use.SHARED_BASE, Use.EVALUATION}))
+"""The restrictions on the pilot's own text, besides its licence."""
+
+
+def write_region_folder(
+    corpus: Corpus, region: PilotRegion, folder: Path, bound: Restrictions = COMMONS, dp: DpRules | None = None
+) -> None:
+    """Writes `<folder>/<language>.txt` for the region's languages, and a `policy.toml` that labels them.
+
+    The folder is made when absent; files of the same names are replaced. `bound` holds the joined restrictions of the
+    original text, and every data set gets at least those. `dp` is the table that goes with `privacy = "dp"`.
+
+    Raises:
+        PolicyError: no policy file can express these restrictions.
+    """
+    home = _home(bound)
+    if len(bound.privacy) > 1:
+        both = " and ".join(sorted(bound.privacy))
+        raise PolicyError(f"the text of region {region.name} needs {both}: keep those data sets apart")
+    folder.mkdir(parents=True, exist_ok=True)
+    for language in region.jurisdictions:
+        shutil.copyfile(corpus.train[language], folder / f"{language}.txt")
+    datasets = [
+        {
+            "name": f"{corpus.source} text, {language}",
+            "files": [f"{language}.txt"],
+            "label": bound.label.value,
+            "residency": home or jurisdiction,
+            "licence": " AND ".join(sorted(bound.licences)) or corpus.licences[language],
+            "language": language,
+            "uses": sorted(bound.uses),
+            "privacy": next(iter(bound.privacy), Privacy.LICENCE).value,
+        }
+        for language, jurisdiction in region.jurisdictions.items()
+    ]
+    policy: dict[str, object] = {"version": POLICY_VERSION, "isolation": bound.isolation, "dataset": datasets}
+    if dp is not None:
+        policy["dp"] = msgspec.to_builtins(dp)
+    (folder / "policy.toml").write_text(tomli_w.dumps(policy), encoding="utf-8")
+
+
+def _home(bound: Restrictions) -> str | None:
+    """The one jurisdiction to which text is bound; None if it is free. Raises PolicyError if it may be used nowhere."""
+    if bound.residency is None:
+        return None
+    if len(bound.residency) != 1:
+        raise PolicyError(f"{bound.label} text of several jurisdictions may be used together nowhere: keep it apart")
+    return next(iter(bound.residency))

@@ -1,1 +1,0 @@
-"""Reads formats from outside Tapestry: checkpoint folders with their tokenizers, and tables of text."""

@@ -1,0 +1,138 @@
+"""Verifies the Shared Base that a build begins with, from the charter's signatures on, and writes it as a model folder.
+
+A build never begins with an unverified base. A state folder proves its base by its records and checkpoints. A folder of
+weights alone proves nothing: it is accepted only inside a state folder that proves exactly the same base.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+import numpy as np
+
+from peers.data.digests import refuse_pickles, weights_digest
+from peers.lineage.history import CHARTER_NAME, Step, last_record, read_run, walk
+from peers.lineage.replay import restore
+from peers.lineage.weights import is_base, write_model
+from swarm.charter.manifest import Dtype
+from swarm.errors import LineageError, ModelError, StateError, UsageError
+from swarm.state.chain import Mark
+from swarm.state.run import Run
+from swarm.state.shared_base import EXPORT
+from swarm.state.store import snapshot_rounds
+
+_TRIES = 20
+_LONGEST = ("max_position_embeddings", "n_positions")
+"""Names of the context length in configs of `transformers`."""
+
+
+@dataclass(frozen=True)
+class Verified:
+    """A Shared Base that the signed records of its run prove."""
+
+    run: Run
+    mark: Mark
+    base_N: np.ndarray
+    """Float32 [N]."""
+    state: Path
+    """The state folder that proves it, or the folder with the charter and the files from a visit."""
+
+
+def verify_base(source: Path, round_number: int | None) -> Verified:
+    """The base of a state folder, or of the model folder in it, after a round (None: the last round on record).
+
+    Raises:
+        UsageError: `source` does not exist.
+        StateError: `source` has no records of a run, or they do not lead to the base of that round.
+        LineageError: a charter, record or checkpoint differs from the signed one.
+        ModelError: the folder has pickle files, or weights that are not the base.
+    """
+    if not source.is_dir():
+        raise UsageError(f"{source} does not exist, or is no folder")
+    is_export = source.name == EXPORT and (source.parent / CHARTER_NAME).is_file()
+    state = source.parent if is_export else source
+    is_state = (state / CHARTER_NAME).is_file()
+    if is_export or not is_state:  # in a state folder only proven weights are read
+        refuse_pickles(source)
+    if not is_state:
+        raise StateError(
+            f"{source} is not verified: nothing there proves that a run has agreed on it. "
+            "Give the state folder of a peer, which holds the charter and the signed records"
+        )
+    run = read_run(state, None)
+    steps, base_N = proven_base(run, state, round_number)
+    mark = steps[-1].after if steps else Mark.genesis(run)
+    if is_export and not is_base(source, base_N):
+        raise ModelError(
+            f"the weights in {source} are not the Shared Base of round {mark.round}: build on {state} instead"
+        )
+    return Verified(run, mark, base_N, state)
+
+
+def proven_base(run: Run, state: Path, round_number: int | None) -> tuple[list[Step], np.ndarray]:
+    """The verified rounds up to one (None: the last), and their base, float32 [N]. Raises as `verify_base`.
+
+    A running peer removes files meanwhile. So a failure counts only if the folder has not changed.
+    """
+    steps: list[Step] = []  # held between the tries, so that `walk` verifies each record once
+    for tries_left in reversed(range(_TRIES)):
+        last, checkpoints = last_record(state), snapshot_rounds(state)
+        wanted = last if round_number is None else round_number
+        if wanted > last:
+            raise StateError(f"the records in {state} end at round {last}")
+        try:
+            steps = list(walk(run, state, wanted))
+            base_N = restore(run, state, steps)
+            if base_N is None:
+                raise StateError(f"no checkpoint in {state} leads to round {wanted}: {_others(checkpoints)}")
+            return steps, base_N
+        except (LineageError, StateError):
+            if not tries_left or (last, checkpoints) == (last_record(state), snapshot_rounds(state)):
+                raise
+    raise AssertionError("the last try returns or raises")
+
+
+def _others(checkpoints: Sequence[int]) -> str:
+    if not checkpoints:
+        return "give the folder of a peer that has the model"
+    return f"take round {' or '.join(map(str, checkpoints[:3]))}, or another peer's folder"
+
+
+def write_base(verified: Verified, folder: Path) -> str:
+    """Makes the model folder with its tokenizer, and returns its `weights_digest`.
+
+    Raises:
+        ModelError: the charter has no `transformers` config, since its members bring the model themselves; or the state
+            folder lacks the charter's tokenizer.
+        StateError, OSError: the folder cannot be written.
+    """
+    if not verified.run.charter.model.config_json:
+        raise ModelError("the run's charter has no model config, so transformers cannot load its base")
+    write_loadable(verified, folder, "float32")
+    return weights_digest(folder)
+
+
+def write_loadable(verified: Verified, folder: Path, dtype: Dtype) -> None:
+    """As `write_model`, and with a tokenizer also where tokens are bytes."""
+    from peers.models.byte_tokenizer import write_tokenizer
+
+    charter = verified.run.charter
+    write_model(verified.run, verified.base_N, verified.state, folder, dtype)
+    if charter.model.config_json and not charter.model.tokenizer_digest:
+        write_tokenizer(folder, longest_of(folder) or charter.training.sequence_length)
+
+
+def longest_of(folder: Path) -> int | None:
+    """The context length of the model in a folder, in tokens; None if its config has none. Raises ModelError."""
+    path = folder / "config.json"
+    try:
+        config = msgspec.json.decode(path.read_bytes(), type=dict[str, object])
+    except (OSError, msgspec.DecodeError) as error:
+        raise ModelError(f"{path} cannot be read: {error}") from None
+    return longest_in(config)
+
+
+def longest_in(config: Mapping[str, object]) -> int | None:
+    """The context length by the fields of a config, in tokens; None if it has none."""
+    return next((found for name in _LONGEST if isinstance(found := config.get(name), int)), None)

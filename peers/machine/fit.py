@@ -1,0 +1,108 @@
+"""Compares the needs of a run with the room on this machine, with a remedy where something is too small."""
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+from pathlib import Path
+
+from peers.machine.needs import Choices, Needs, needs_of
+from peers.machine.resources import Room
+from peers.terminal.figures import in_bytes, in_mbit_s
+from swarm.charter import files
+from swarm.errors import CharterError, DeviceError
+
+_TOO_LITTLE = 0.85
+"""Share of the need below which a peer cannot work: the needs are right within 15 %."""
+_TIGHT = 1.1
+"""Below so many times the need, other programs may take memory or disk that a peer counts on."""
+LINK = "link speed"
+REFERENCE_BPS = 100e6
+"""The speed assumed for a link whose speed is unknown."""
+
+
+class Fit(StrEnum):
+    GOOD = "good"
+    TIGHT = "tight"
+    TOO_SMALL = "too small"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Comparison:
+    """One need of a run, beside what this machine has."""
+
+    what: str
+    needed: float
+    there: float
+    """Both in bytes, or in bits a second."""
+    remedy: str
+
+    @property
+    def fit(self) -> Fit:
+        if self.there < _TOO_LITTLE * self.needed:
+            return Fit.TOO_SMALL
+        return Fit.TIGHT if self.there < _TIGHT * self.needed else Fit.GOOD
+
+    @property
+    def sentence(self) -> str:
+        needed, there = map(in_mbit_s if self.what == LINK else in_bytes, (self.needed, self.there))
+        return f"the run needs {needed} of {self.what}, and this machine has {there}"
+
+
+def compare(needs: Needs, room: Room) -> tuple[Comparison, ...]:
+    """Compares everything that this machine reports."""
+    found: list[Comparison] = []
+    if room.memory_bytes is not None:
+        remedy = (
+            "raise the limit of this container or service (--memory, MemoryMax=)"
+            if room.is_limited
+            else "end other programs, or take a machine with more memory"
+        )
+        found.append(_of("free memory", needs.memory_bytes, room.memory_bytes, remedy))
+    if needs.accelerator_bytes and room.accelerator_bytes is not None:
+        remedy = "take a larger accelerator, or `--device cpu` if the machine's own memory suffices"
+        found.append(_of("the accelerator's memory", needs.accelerator_bytes, room.accelerator_bytes, remedy))
+    if room.disk_bytes is not None:
+        remedy = "put --state on a larger disk, or keep fewer --checkpoints"
+        found.append(_of("disk", needs.disk_bytes, room.disk_bytes, remedy))
+    if room.link_bps is not None:
+        remedy = "take part where the link is faster; a charter made by this release waits for slower ones"
+        found.append(_of(LINK, needs.least_link_bps, room.link_bps, remedy))
+    return tuple(found)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Planned:
+    """A peer that is about to start, as far as it decides the run's needs of this machine."""
+
+    room: Room
+    """Measured before the peer's processes started."""
+    choices: Choices = field(default_factory=Choices)
+    anyway: bool = False
+    """Whether to start even if the run is too large."""
+
+
+def check_fit(charter: Path, planned: Planned) -> list[str]:
+    """Refuses a run that cannot work here; returns warnings for one that can.
+
+    Raises:
+        DeviceError: something is too small; the message says what would do.
+    """
+    try:
+        rules = files.read(charter).charter
+    except CharterError:
+        return []  # the node reports the error
+    found = compare(needs_of(rules, planned.choices), planned.room)
+    short = [f"{each.sentence}: {each.remedy}" for each in found if each.fit is Fit.TOO_SMALL]
+    if short and not planned.anyway:
+        raise DeviceError(f"{'; '.join(short)} (--anyway starts all the same)")
+    return short + [f"{each.sentence}, which is tight" for each in found if each.fit is Fit.TIGHT]
+
+
+def traffic(needs: Needs, link_bps: float | None) -> str:
+    rate_bps = link_bps or REFERENCE_BPS
+    return (
+        f"{needs.round_bytes / 1e6:,.0f} MB each way a round, {needs.round_s(rate_bps):,.0f} s at {in_mbit_s(rate_bps)}"
+    )
+
+
+def _of(what: str, needed: float, there: float, remedy: str) -> Comparison:
+    return Comparison(what=what, needed=needed, there=there, remedy=remedy)

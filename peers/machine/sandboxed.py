@@ -1,0 +1,79 @@
+"""Runs one short program inside a trainer's walls, and returns its outcome."""
+
+import os
+import socket
+import subprocess
+import tempfile
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from swarm.node.spawn import make_shared_fd
+from swarm.sandbox.start import Scratch, start_confined
+
+_MAX_WORD_BYTES = 65536
+
+
+class _Word(msgspec.Struct, frozen=True):
+    """The launcher's first message."""
+
+    isolation: str
+    detail: str
+
+
+@dataclass(frozen=True)
+class Came:
+    """The outcome of the program."""
+
+    code: int
+    """As in `subprocess`: negative for a signal, which also ends a program that takes too long."""
+    isolation: str
+    """The isolation level; empty if the launcher ended before it could report one."""
+    detail: str
+    output: str
+    errors: str
+
+
+def run_inside(command: Sequence[str], limit_s: float, programs: Sequence[str] = (), data: Sequence[Path] = ()) -> Came:
+    """Runs a command in walls of its own, and waits for its end.
+
+    Args:
+        programs: folders and files that the command may execute, besides Python's.
+        data: folders and files that the command may read.
+    """
+    node, end = socket.socketpair()
+    with node, end, tempfile.TemporaryDirectory(prefix="tapestry-inside-") as folder:
+        shared_fd = make_shared_fd()
+        try:
+            process = start_confined(
+                command,
+                control_fd=end.fileno(),
+                shared_fd=shared_fd,
+                programs=programs,
+                data=data,
+                scratch=Scratch(Path(folder)),
+                output=subprocess.PIPE,
+                errors=subprocess.PIPE,
+            )
+            try:
+                output, errors = process.communicate(timeout=limit_s)
+            except subprocess.TimeoutExpired:
+                process.kill()
+                output, errors = process.communicate()
+        finally:
+            os.close(shared_fd)
+        node.setblocking(False)
+        try:
+            said = node.recv(_MAX_WORD_BYTES)
+        except BlockingIOError:
+            said = b""
+    word = msgspec.json.decode(said.splitlines()[0], type=_Word) if said else _Word("", "")
+    return Came(
+        code=process.returncode,
+        isolation=word.isolation,
+        detail=word.detail,
+        output=output.decode(errors="replace"),
+        errors=errors.decode(errors="replace"),
+    )

@@ -1,0 +1,159 @@
+"""Checks and digests a folder of open weights, as `transformers` writes it, and makes a run's state 0 from it.
+
+    config.json            any causal LM that AutoModelForCausalLM knows without code of its own
+    *.safetensors          whole or in shards with their index; pickle files are never read
+    tokenizer.json ...     the tokenizer; without one the tokens are bytes, and the vocabulary has to be 256
+    LICENSE ...            other files that belong to the model (`peers.models.files`)
+
+Nothing is fetched, and no code from the folder is run.
+"""
+
+import json
+import math
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, cast
+
+import torch
+from safetensors import SafetensorError, safe_open
+from safetensors.torch import save
+
+from peers.data.digests import files_digest
+from peers.data.tokenizer import TOKENIZER_NAME, tokenizer_digest_of, tokenizer_files
+from peers.data.tokens import read_tokenizer
+from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, ORIGINAL_CARD_NAME, licence_in, read_files, require_size
+from peers.models.hub import CONFIG_NAME, INDEX_NAME, refuse_only_pickles
+from peers.models.model import BYTE_VALUES, State0, state_of
+from peers.models.trial import logits_of
+from peers.models.weights import buffers_of, generation_settings, load_model
+from swarm.charter.manifest import Dtype, Outer, Reduce
+from swarm.charter.rules import MAX_CONFIG_BYTES
+from swarm.errors import ModelError, UsageError
+from swarm.vector.flatten import named_parameters
+
+_DTYPES: dict[str, Dtype] = {"BF16": "bfloat16", "F16": "float16"}
+_OF_ITS_PLACE = ("_name_or_path", "transformers_version", "auto_map")
+"""Keys of a config that say nothing about the model, or name code to run."""
+
+
+@dataclass(frozen=True)
+class Checkpoint:
+    """The charter's data about an adopted checkpoint, with its state 0."""
+
+    config_json: str
+    digest: str
+    """Hex BLAKE3 over names and contents of config, weights and tokenizer."""
+    tokenizer_digest: str
+    """The same over the tokenizer alone; empty where tokens are bytes."""
+    state: State0
+    files: dict[str, bytes]
+    """The files that every peer gets, by name."""
+    licence: str
+    dtype: Dtype
+    logits_LV: torch.Tensor
+    """The checkpoint's own answer to the tokens of `peers.models.trial`."""
+
+
+def adopt(folder: Path, outer: Outer, reduce: Reduce) -> Checkpoint:
+    """Reads a checkpoint folder.
+
+    Raises:
+        UsageError: the folder does not exist.
+        ModelError: the folder has no safetensors, `transformers` cannot load its config or weights, or its tokenizer
+            does not fit the weights.
+    """
+    if not folder.is_dir():
+        raise UsageError(f"checkpoint {folder} does not exist")
+    fields = _read_config(folder)
+    weights = sorted(path.name for path in folder.glob("*.safetensors"))
+    if not weights:
+        refuse_only_pickles(str(folder), (path.name for path in folder.iterdir()))
+        raise ModelError(f"{folder} holds no safetensors file: give the folder with the weights, or a Hugging Face id")
+    tokenizer_digest = _check_tokenizer(folder, fields)
+    files = read_files(folder)
+    generation_settings(folder)  # transformers passes over a damaged file, and the charter would pin it
+    model = load_model(folder)
+    dtype = _dtype_of(folder / name for name in weights)
+    files |= _beside_parameters(model, dtype)
+    require_size(sum(map(len, files.values())), folder)
+    embedded = int(model.get_input_embeddings().weight.shape[0])
+    if tokenizer_digest and (count := read_tokenizer(folder).size) > embedded:
+        raise ModelError(f"{folder}: its tokenizer has {count} tokens, its model {embedded}")
+    names = [CONFIG_NAME, *weights, *tokenizer_files(folder)]
+    if (folder / INDEX_NAME).is_file():
+        names.append(INDEX_NAME)
+    return Checkpoint(
+        json.dumps(fields, separators=(",", ":")),
+        files_digest(folder / name for name in sorted(names)),
+        tokenizer_digest,
+        state_of(model, outer, reduce),
+        files,
+        licence_in(files.get(ORIGINAL_CARD_NAME, b"")),
+        dtype,
+        logits_of(model),
+    )
+
+
+def _read_config(folder: Path) -> dict[str, Any]:
+    path = folder / CONFIG_NAME
+    if (folder / "adapter_config.json").exists():
+        raise ModelError(f"{folder} holds an adapter: merge it with peft's merge_and_unload, and adopt the result")
+    try:
+        with path.open("rb") as file:
+            data = file.read(MAX_CONFIG_BYTES + 1)
+        fields: object = json.loads(data, parse_constant=lambda text: {"__float__": text})
+    except OSError as error:
+        raise ModelError(f"{path} cannot be read: {error.strerror}") from None
+    except (ValueError, RecursionError):
+        raise ModelError(f"{path} is not JSON, or longer than {MAX_CONFIG_BYTES} bytes") from None
+    if not isinstance(fields, dict) or not isinstance(fields.get("model_type"), str):  # pyright: ignore[reportUnknownMemberType]
+        raise ModelError(f"{path} names no model_type")
+    known = cast("dict[str, Any]", fields)
+    if "quantization_config" in known:
+        raise ModelError(f"{folder} holds quantised weights, which cannot be trained: adopt those they were made from")
+    return {name: value for name, value in known.items() if name not in _OF_ITS_PLACE}
+
+
+def _check_tokenizer(folder: Path, fields: dict[str, Any]) -> str:
+    digest = tokenizer_digest_of(folder)
+    if digest and not (folder / TOKENIZER_NAME).is_file():
+        raise ModelError(
+            f"{folder} has a tokenizer but no {TOKENIZER_NAME}: load it once with transformers' AutoTokenizer and "
+            "save it here with save_pretrained"
+        )
+    if not digest and fields.get("vocab_size") != BYTE_VALUES:
+        raise ModelError(
+            f"{folder} has no {TOKENIZER_NAME}, and its vocabulary of {fields.get('vocab_size')} is not that of bytes "
+            f"({BYTE_VALUES}): put its tokenizer beside the weights"
+        )
+    return digest
+
+
+def _dtype_of(paths: Iterable[Path]) -> Dtype:
+    """The dtype of most weights. A config's own word for it is often wrong."""
+    elements = Counter[Dtype]()
+    for path in paths:
+        try:
+            with safe_open(path, "pt") as opened:
+                for tensor in map(opened.get_slice, opened.keys()):
+                    if "F" in tensor.get_dtype():  # old checkpoints also hold large masks
+                        elements[_DTYPES.get(tensor.get_dtype(), "float32")] += math.prod(tensor.get_shape())
+        except (SafetensorError, OSError) as error:
+            raise ModelError(f"{path} is damaged ({error}): delete it, and get it again") from None
+    return elements.most_common(1)[0][0]
+
+
+def _beside_parameters(model: Any, dtype: Dtype) -> dict[str, bytes]:
+    """Files with the model's buffers, and with the names of the tensors that its dtype cannot hold."""
+    buffers, narrow = buffers_of(model), getattr(torch, dtype)
+    wide = [
+        name
+        for name, tensor in (named_parameters(model) | buffers).items()
+        if tensor.is_floating_point() and not tensor.to(narrow).to(tensor.dtype).equal(tensor)
+    ]
+    files = {FLOAT32_NAME: json.dumps(wide).encode()} if wide else {}
+    if buffers:
+        files[BUFFERS_NAME] = save({name: tensor.detach().clone().contiguous() for name, tensor in buffers.items()})
+    return files

@@ -1,0 +1,79 @@
+"""Packed text for the built-in trainer, and attention that stays inside documents."""
+
+import inspect
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from peers.data.gather import DataFile
+from peers.data.shards.layout import Shard
+from peers.data.shards.manifest import TOKENIZER_FOLDER, read_manifest
+from peers.data.shards.text import shard_path
+from peers.models.loss import Loss
+from swarm.sovereignty.formats import Format, Kind, format_of
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+
+class PackedText:
+    """Some shards of one corpus."""
+
+    def __init__(self, folder: Path, shards: Sequence[Path] | None = None) -> None:
+        """Takes all shards of the folder, or those with these paths. Raises UsageError or DataError for no corpus."""
+        corpus = read_manifest(folder)
+        self.shards = [folder / shard.name for shard in corpus.shards] if shards is None else list(shards)
+        self.tokenizer = folder / TOKENIZER_FOLDER
+        self.tokenizer_digest = corpus.tokenizer
+        self.boundary = corpus.boundary
+        self.digest = corpus.digest
+
+    def begins_with(self, token: int | None) -> bool:
+        """Whether this is the first token of the text. Raises DataError."""
+        return Shard(min(self.shards)).tokens_T[:1].tolist() == [token]
+
+
+def packed_among(files: Sequence[DataFile]) -> PackedText | None:
+    """The packed text, if the files are all shards of one corpus; None otherwise.
+
+    Raises:
+        UsageError: the shards lie in no corpus.
+        DataError: the manifest cannot be read.
+    """
+    folders = {Path(file.name).parent for file in files}
+    if len(folders) != 1 or any(format_of(file.name) != Format(Kind.TOKENS) for file in files):
+        return None
+    return PackedText(folders.pop(), [shard_path(Path(file.name)) for file in files])
+
+
+def within_documents(model: Any, loss: Loss, boundary: int, bos: int | None = None) -> Loss:
+    """Limits the loss's attention to documents, if the model takes `position_ids`."""
+    if "position_ids" not in inspect.signature(model.forward).parameters:
+        return loss
+
+    def within(model: Any, tokens_BL: "Tensor") -> Any:
+        return loss(model, tokens_BL, positions(tokens_BL[:, :-1], boundary, bos))
+
+    return within
+
+
+def after_bos(loss: Loss, bos: int) -> Loss:
+    """Begins every sequence with BOS, also inside a document: models that were trained with it fail without it."""
+
+    def begun(model: Any, tokens_BL: "Tensor") -> Any:
+        tokens_BL = tokens_BL.clone()
+        tokens_BL[:, 0] = bos  # no target is lost: the sequence before this one predicts that token
+        return loss(model, tokens_BL)
+
+    return begun
+
+
+def positions(tokens_BL: "Tensor", boundary: int, bos: int | None = None) -> "Tensor":
+    """The place of each token in its document. With these places, `transformers` keeps attention inside documents."""
+    import torch
+
+    places_BL = torch.arange(tokens_BL.shape[1], device=tokens_BL.device).expand_as(tokens_BL)
+    begins_BL = torch.zeros_like(places_BL)
+    # Where one token is both BOS and boundary, a document begins at it instead of after it.
+    begins_BL[:, 1:] = places_BL[:, 1:] * ((tokens_BL[:, 1:] if bos == boundary else tokens_BL[:, :-1]) == boundary)
+    return places_BL - begins_BL.cummax(1).values

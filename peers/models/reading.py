@@ -1,0 +1,99 @@
+"""Defines how the built-in trainer reads text: as bytes, or in the tokens of the adopted checkpoint.
+
+The charter decides, by the tokenizer's digest. The peer's tokenizer folder must have exactly that digest.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
+
+from peers.data.batches import ByteSampler
+from peers.data.shards.encoding import Encoding, InBytes, InWords
+from peers.data.text import Text
+from peers.data.tokenizer import tokenizer_digest_of
+from peers.data.tokens import TokenSampler, Words, bits_per_byte_of_tokens, boundary_of, read_tokenizer
+from peers.models.scoring import MAX_SCORED_BYTES, bits_per_byte, pieces_of
+from swarm.charter.manifest import Model, Training
+from swarm.errors import ModelError
+
+
+class Sampler(Protocol):
+    """Batches of tokens, the same for the same round."""
+
+    def batches(self, round_number: int) -> Iterator[NDArray[np.int64]]: ...
+
+
+@dataclass(frozen=True)
+class Reading:
+    """The tokens of a run."""
+
+    folder: Path | None
+    """The tokenizer's folder; None where tokens are bytes."""
+    words: Words | None
+    boundary: int
+    bos: int | None = None
+    """The token before every document, if the charter asks for it."""
+
+    def sampler(self, texts: Text | Sequence[Path], training: Training, seed: int) -> Sampler:
+        """Batches of these texts. Raises DataError."""
+        if self.words is None:
+            return ByteSampler(texts, training.batch_size, training.sequence_length, seed)
+        return TokenSampler(texts, self.words, self.boundary, training.batch_size, training.sequence_length, seed)
+
+    @property
+    def encoding(self) -> Encoding:
+        return InBytes() if self.words is None else InWords(self.words, self.boundary, self.bos)
+
+    def scorer(self, paths: Sequence[Path], window: int) -> Callable[[Any], float] | None:
+        """A scorer in bits per byte on the beginnings of these text files together; None without files."""
+        if not paths:
+            return None
+        return self.scorer_of(b"\n".join(_beginning(path, MAX_SCORED_BYTES // len(paths)) for path in paths), window)
+
+    def piecewise(self, text: bytes, window: int) -> Callable[[Any], Sequence[float]]:
+        """A scorer in bits per byte on each piece of a text's beginning."""
+        scorers = [self.scorer_of(piece, window) for piece in pieces_of(text, window)]
+        return lambda model: [score(model) for score in scorers]
+
+    def scorer_of(self, text: bytes, window: int) -> Callable[[Any], float]:
+        """A scorer in bits per byte on a text."""
+        words, boundary = self.words, self.boundary if self.bos is None else self.bos
+        if words is None:
+            return lambda model: bits_per_byte(model, text, window, MAX_SCORED_BYTES)
+        return lambda model: bits_per_byte_of_tokens(model, words, boundary, text, window)
+
+
+def _beginning(path: Path, size: int) -> bytes:
+    with path.open("rb") as file:
+        return file.read(size)
+
+
+def read_as(charter_model: Model, config: Any, adopted: str, *, bos: bool = False) -> Reading:
+    """The tokens that a charter names.
+
+    Args:
+        config: the model's config in `transformers`.
+        adopted: this peer's tokenizer folder; empty for none.
+        bos: the charter's `training.bos`.
+
+    Raises:
+        ModelError: the folder is missing, not needed, or holds another tokenizer.
+    """
+    wanted = charter_model.tokenizer_digest
+    if not wanted:
+        if adopted and not charter_model.checkpoint_digest:
+            raise ModelError("this run began from no checkpoint: leave --adopt out")
+        return Reading(None, None, 0)
+    if not adopted:
+        raise ModelError(
+            "this run's tokens are those of the checkpoint it began from: give --adopt the folder with its tokenizer"
+        )
+    folder = Path(adopted)
+    if tokenizer_digest_of(folder) != wanted:
+        raise ModelError(f"the tokenizer in {folder} is not the one this run began with ({wanted[:16]}...)")
+    words = read_tokenizer(folder)
+    return Reading(folder, words, boundary_of(config), words.bos if bos else None)

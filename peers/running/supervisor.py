@@ -1,0 +1,375 @@
+"""Runs one peer: starts its node and its trainer, passes their events on, and stops both cleanly.
+
+The supervisor has neither data nor network of its own. It ends when the node has ended. If the supervisor is killed,
+the node, the trainer and the daemon end too.
+"""
+
+import math
+import os
+import shlex
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Literal
+
+import msgspec
+
+from peers.data.handover import Given, ReadSoFar, clear, hand_over
+from peers.data.tokenizer import keep_tokenizer
+from peers.lineage.subjects import STATEMENT_NAME
+from peers.machine.accelerator import Choice, Split
+from peers.terminal.figures import in_bytes
+from peers.training.launcher import NODE_GONE, Crew
+from peers.training.trainer import TrainerConfig
+from peers.training.watchdog import LastWords, Movement
+from swarm import events
+from swarm.charter import files
+from swarm.clock import process_s, unix_s
+from swarm.corpora.model_files import FOLDER_NAME as MODEL_FILES
+from swarm.errors import StateError, TapestryError, UsageError
+from swarm.node.config import TRAINER_STOP_LIMIT_S, NodeConfig
+from swarm.node.paths import CORPORA_NAME
+from swarm.node.scouting import Scout
+from swarm.node.sinks.keys import HOLD_KEYS
+from swarm.node.spawn import NodeProcess, describe_exit, read_cause
+from swarm.node.state_lock import StateLock
+from swarm.sandbox.levels import NONE
+from swarm.sandbox.places import program
+from swarm.sandbox.start import Scratch, start_confined
+from swarm.sovereignty.policy import DpRules
+from swarm.state.disk import told
+from swarm.state.shared_base import EXPORT, set_aside
+
+NODE_STOP_LIMIT_S = 4.0
+"""A node that was asked to stop and waits for no working trainer is ended after so long. Its state on disk is whole."""
+STEP_LIMIT_S = TRAINER_STOP_LIMIT_S + NODE_STOP_LIMIT_S
+"""The same limit, whatever the trainer does."""
+EXPORT_QUIET_S = 60.0
+"""After the last round, a trainer that writes the Shared Base is ended if it makes no progress for so long."""
+EXPORT_QUIET_ON_STOP_S = 3.0
+"""The same after Ctrl+C: a person should not wait, and the state folder holds the Shared Base anyway."""
+EXPORT_LIMIT_S = 3600.0
+"""For the whole export, even if it makes progress."""
+AGAIN_AFTER_S = 1.0
+"""A second Ctrl+C after so long ends everything at once. An earlier one is the same signal by another way."""
+_TICK_S = 0.2
+OUTPUT = "output.log"
+"""The output of a user's own script, in its scratch folder."""
+
+
+class PeerError(TapestryError):
+    """The node or the trainer ended with a cause that a person must mend."""
+
+
+@dataclass(frozen=True)
+class Training:
+    """The trainer's settings."""
+
+    given: Given
+    data: Path | None
+    """The folder that the trainer may read and the node may not; None for the run's own corpora."""
+    packed: Path | None = None
+    """The folder in which the built-in trainer keeps the text as tokens. The node may not open it either."""
+    seed: int = 0
+    threads: int = 1
+    device: Choice = "auto"
+    devices: int = 1
+    """Devices of that kind; each gets a rank of the trainer."""
+    split: Split = "auto"
+    """Whether each device has the whole model or a part."""
+    inner_state: Literal["full", "8bit"] = "full"
+    """The precision of AdamW's states in the built-in trainer."""
+    adopted: Path | None = None
+    """The checkpoint folder that the run began from. The trainer and the state folder need its tokenizer."""
+    required: str = NONE
+    """The policy forbids training below this isolation level."""
+    dp: DpRules | None = None
+    """The rules of differential privacy for the built-in trainer, if the policy demands it."""
+    command: Sequence[str] = ()
+    """A user's own training script, which calls `swarm.join`; empty for the built-in trainer."""
+
+    @property
+    def hidden(self) -> tuple[Path, ...]:
+        """The folders that the node may not read."""
+        return tuple(filter(None, (self.data, self.packed)))
+
+    def readable(self, state: Path) -> tuple[Path, ...]:
+        """The paths that the trainer may read: its data or the run's corpora, and the model's files."""
+        data = state / CORPORA_NAME if self.data is None else self.data
+        if self.adopted is None:
+            return data, state / MODEL_FILES
+        # The files of a hub snapshot are links that lead out of its folder.
+        linked = (path.resolve() for path in self.adopted.iterdir() if path.is_symlink() and path.is_file())
+        return data, state / MODEL_FILES, self.adopted, *linked
+
+
+class Peer:
+    """A running peer. `run` blocks until the peer has ended; `stop` may be called from a signal handler."""
+
+    def __init__(
+        self,
+        settings: NodeConfig,
+        training: Training,
+        on_event: Callable[[events.Stamped], None],
+        scout: Scout | None = None,
+    ) -> None:
+        """`scout` becomes the node, if given."""
+        self._scout = scout
+        self._settings = settings
+        self._training = training
+        self._on_event = on_event
+        self._stopping = False
+        self._stopped_s = 0.0
+        self._is_hurried = False
+        """Whether the user has asked twice."""
+        self._asked_s: float | None = None
+        self._trainer_until_s = math.inf
+        self._trainer: subprocess.Popen[bytes] | None = None
+        self._scratch: Scratch | None = None
+        self._words: LastWords | None = None
+        self._movement: Movement | None = None
+        self.exported: Path | None = None
+        """The folder with the exported Shared Base, once the trainer has written it."""
+
+    def stop(self, trainer_limit_s: float | None = None) -> None:
+        """Asks for a clean end after the step in progress. A second call asks for an end at once.
+
+        With a limit, the trainer is ended after so many seconds, whatever it does: then its memory and devices are
+        free.
+        """
+        if trainer_limit_s is not None:
+            self._trainer_until_s = process_s() + trainer_limit_s
+        if not self._stopping:
+            self._stopping, self._stopped_s = True, process_s()
+        elif process_s() - self._stopped_s > AGAIN_AFTER_S:
+            self._is_hurried = True
+
+    def begin(self) -> None:
+        """Starts the trainer while the scout still examines the run: imports take seconds, then the trainer waits for a
+        charter.
+
+        Raises the errors of `run`. Call `settle` or `abandon` next.
+        """
+        assert self._scout is not None, "its sockets are the trainer's too"
+        self._trainer = self._start_trainer(self._scout.control, self._scout.shared_fd)
+
+    def settle(self, settings: NodeConfig) -> None:
+        """Replaces the node's settings, now that the run is known."""
+        self._settings = settings
+
+    def abandon(self) -> None:
+        """Ends a trainer that `begin` has started, if `run` has not taken it over."""
+        if self._trainer is not None:
+            self._trainer.kill()
+            self._trainer.wait()
+            self._trainer = None
+
+    def run(self) -> None:
+        """Takes part until the last round, until `stop`, or until something breaks.
+
+        Raises:
+            UsageError: the node refused a typed option.
+            PeerError: the node or the trainer failed; the message is its cause.
+            StateError: another peer uses the state folder.
+        """
+        # A caller that already holds the folder hands its lock on, for this one run.
+        handed_fd = -1 if self._settings.lock_fd < 0 else os.dup(self._settings.lock_fd)
+        with StateLock(Path(self._settings.state), handed_fd) as lock:
+            self._run(msgspec.structs.replace(self._settings, lock_fd=lock.descriptor))
+
+    def _run(self, settings: NodeConfig) -> None:
+        """Runs the peer. The state folder is locked before the trainer's part of it is cleared."""
+        with NodeProcess(settings, self._training.hidden, self._training.required, self._scout) as node:
+            trainer, self._trainer = self._trainer or self._start_trainer(node.control, node.shared_fd), None
+            # The trainer holds its end now. Ours must close, so that the node sees the trainer's death.
+            node.release_control()
+            try:
+                self._follow(node, trainer)
+                code, cause = node.outcome()
+            finally:
+                # A node that was asked to stop before it could listen dies of the signal. That is no failure.
+                obeyed = self._asked_s is not None and node.exit_code == -signal.SIGTERM
+                complaint = self._end_trainer(trainer, failed=node.exit_code != 0 and not obeyed)
+                if self._scratch is not None:
+                    clear(self._scratch.path)
+        if complaint:
+            raise PeerError(complaint)
+        if code == 0 or (self._stopping and code < 0):
+            return
+        raise UsageError(cause) if code == 2 else PeerError(cause)
+
+    def _follow(self, node: NodeProcess, trainer: subprocess.Popen[bytes]) -> None:
+        """Passes the node's events on until the node has ended. If the trainer fails, the node is asked to stop."""
+        read = None if self._scratch is None else ReadSoFar(self._scratch.path)
+        while not node.ended:
+            stamped = node.next_event(_TICK_S)
+            if stamped is not None:
+                if isinstance(stamped.event, events.CharterReady):
+                    self._keep_tokenizer(Path(stamped.event.path))
+                self._on_event(stamped)
+            if read is not None and (count := read.hear()) is not None:
+                note = events.Note(text=f"the trainer has packed {in_bytes(count)} of text so far")
+                self._on_event(events.Stamped(at=unix_s(), event=note))
+            if self._is_trainer_overdue and trainer.poll() is None:
+                trainer.kill()
+            if self._asked_s is None and (self._stopping or trainer.poll() not in (None, 0)):
+                self._asked_s = process_s()
+                node.ask_to_stop()
+            if self._asked_s is not None and self._is_too_long(process_s() - self._asked_s):
+                node.kill()
+
+    @property
+    def _is_trainer_overdue(self) -> bool:
+        return process_s() >= self._trainer_until_s
+
+    def _is_too_long(self, since_asked_s: float) -> bool:
+        """Whether to end a node that was asked to stop. It may still wait for its trainer's step."""
+        if self._is_hurried or since_asked_s > STEP_LIMIT_S:
+            return True
+        quiet_s = since_asked_s if self._movement is None else self._movement.quiet_s(counts_work=True)
+        return min(quiet_s, since_asked_s) > NODE_STOP_LIMIT_S
+
+    def _keep_tokenizer(self, charter: Path) -> None:
+        """Keeps an adopted checkpoint's tokenizer if it is the run's: trainers refuse others. Raises StateError."""
+        if self._training.adopted is not None:
+            digest = files.read(charter).charter.model.tokenizer_digest
+            keep_tokenizer(Path(self._settings.state), self._training.adopted, digest)
+
+    def _start_trainer(self, control: socket.socket, shared_fd: int) -> subprocess.Popen[bytes]:
+        """Starts the trainer at once: its imports take seconds. Then it waits until the node has the charter."""
+        control_fd = control.fileno()
+        try:
+            scratch = Scratch(Path(self._settings.state))
+            # A folder that is missing at the start stays hidden from the trainer.
+            (Path(self._settings.state) / MODEL_FILES).mkdir(exist_ok=True)
+            if self._training.data is None:
+                (Path(self._settings.state) / CORPORA_NAME).mkdir(exist_ok=True)
+        except OSError as error:
+            raise StateError(f"cannot use the state folder {self._settings.state}: {error.strerror}") from None
+        shutil.rmtree(scratch.path / EXPORT, ignore_errors=True)
+        ranks = self._training.devices
+        threads = max(1, self._training.threads // ranks)
+        config = TrainerConfig(
+            control_fd=control_fd,
+            shared_fd=shared_fd,
+            data="" if self._training.command else str(hand_over(self._training.given, scratch.path.absolute())),
+            packed=str(self._training.packed or ""),
+            provided=self._training.data is None,
+            adopted="" if self._training.adopted is None else str(self._training.adopted),
+            state=self._settings.state,
+            seed=self._training.seed,
+            threads=threads,
+            device=self._training.device,
+            inner_state=self._training.inner_state,
+            split=self._training.split,
+            dp=self._training.dp,
+            scratch=str(scratch.path.absolute()),
+            export=str(scratch.path.absolute() / EXPORT),
+        )
+        built_in = [sys.executable, "-P", "-m", "peers.training.trainer", msgspec.json.encode(config).decode()]
+        command = [*self._training.command] or built_in
+        if ranks > 1:
+            crew = Crew(ranks=ranks, threads=threads, control_fd=control_fd, shared_fd=shared_fd)
+            command = [
+                sys.executable,
+                "-P",
+                "-m",
+                "peers.training.launcher",
+                msgspec.json.encode(crew).decode(),
+                *command,
+            ]
+        with (scratch.path / OUTPUT).open("wb") as output:
+            trainer = start_confined(
+                command,
+                control_fd=control_fd,
+                shared_fd=shared_fd,
+                programs=(str(Path(__file__).parents[1]), *program(self._training.command)),
+                data=self._training.readable(Path(self._settings.state)),
+                scratch=scratch,
+                output=output if self._training.command else subprocess.DEVNULL,
+                errors=subprocess.PIPE,
+                required=self._training.required,
+                own=() if self._training.packed is None else (self._training.packed,),
+                withheld=() if self._training.command else HOLD_KEYS,
+            )
+        assert trainer.stderr is not None
+        self._words = LastWords(trainer.stderr)
+        self._movement = Movement(trainer.pid, scratch.path, OUTPUT)
+        self._scratch = scratch
+        return trainer
+
+    def _end_trainer(self, trainer: subprocess.Popen[bytes], *, failed: bool) -> str:
+        """Waits until the trainer has written the Shared Base. Returns its complaint if it failed by itself."""
+        if not failed:
+            self._await_export(trainer)
+        if trainer.poll() is None or self._is_trainer_overdue:
+            trainer.kill()
+            trainer.wait()
+            return ""
+        if trainer.returncode == 0:
+            assert self._scratch is not None, "there was a trainer"
+            self.exported = take_export(self._scratch.path, Path(self._settings.state))
+        if trainer.returncode in (0, NODE_GONE) or (failed and self._training.command):
+            return ""
+        cause = "" if self._words is None else read_cause(self._words.after_end(), trainer.returncode)
+        return cause or f"the trainer process {describe_exit(trainer.returncode)}"
+
+    def _await_export(self, trainer: subprocess.Popen[bytes]) -> None:
+        """Waits until the trainer has ended, or must be killed: it makes no progress, or the user is in a hurry."""
+        assert self._movement is not None, "there was a trainer"
+        began_s = process_s()
+        most_quiet_s = EXPORT_QUIET_ON_STOP_S if self._asked_s is not None else EXPORT_QUIET_S
+        # A user's own script may compute for ever. Only files show that it is about to end.
+        is_built_in = not self._training.command
+        self._movement.quiet_s(counts_work=is_built_in)  # earlier work is no export
+        while not (self._is_hurried or self._is_trainer_overdue) and process_s() - began_s < EXPORT_LIMIT_S:
+            try:
+                trainer.wait(_TICK_S)
+                return
+            except subprocess.TimeoutExpired:
+                if min(self._movement.quiet_s(counts_work=is_built_in), process_s() - began_s) > most_quiet_s:
+                    return
+
+
+def take_export(scratch: Path, state: Path) -> Path | None:
+    """Moves the Shared Base that a trainer wrote out of its scratch folder; None if it wrote nothing.
+
+    An older Shared Base is removed. A signed one is renamed instead, and keeps its statement.
+
+    Raises:
+        StateError: the disk refuses.
+    """
+    written, folder = scratch / EXPORT, state / EXPORT
+    if not written.is_dir() or written.is_symlink():
+        return None
+    with told(folder):
+        if (folder / STATEMENT_NAME).exists():
+            set_aside(folder)
+        else:
+            shutil.rmtree(folder, ignore_errors=True)
+        written.rename(folder)
+    return folder
+
+
+def script_words(text: str | None) -> tuple[str, ...]:
+    """A typed command as the path of its program, and its arguments; empty for None. Raises UsageError.
+
+    A bare `python` is the interpreter that runs Tapestry: another one on the path has no `swarm` to import.
+    """
+    if text is None:
+        return ()
+    try:
+        words = shlex.split(text)
+    except ValueError as error:
+        raise UsageError(f"--trainer {text!r} is no command: {error}") from None
+    if words and words[0] in ("python", "python3"):
+        return (sys.executable, *words[1:])
+    found = shutil.which(words[0]) if words else None
+    if found is None:
+        raise UsageError(f"--trainer {text!r}: no such program")
+    return (str(Path(found).absolute()), *words[1:])

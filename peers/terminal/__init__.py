@@ -1,0 +1,1 @@
+"""Pieces of terminal output that all commands share."""

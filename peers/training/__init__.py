@@ -1,0 +1,1 @@
+"""The built-in trainer: inner steps on one device or several. Begin with `trainer.py`."""

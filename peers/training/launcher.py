@@ -1,0 +1,200 @@
+"""Runs a trainer of several ranks: one process for each device, inside the walls of this process.
+
+    python -m peers.training.launcher CREW_JSON COMMAND...
+
+The ranks get torch's usual variables, so `init_process_group()` finds the others. They end together: when a rank dies
+or hangs, this process reports which one and why, and ends the others. Imports nothing slow.
+"""
+
+import os
+import queue
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+import msgspec
+
+from peers.training.watchdog import LastWords, ticks
+from swarm.clock import process_s
+from swarm.diloco.ranks import BOARD_VARIABLE, WAITS
+from swarm.errors import DeviceError
+from swarm.net.lifeline import ignore_stop_signals
+from swarm.node.spawn import describe_exit, make_shared_fd, read_cause, write_cause
+from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
+
+NODE_GONE = 3
+"""Exit code of a trainer whose node process ended first. The node reports the cause; the trainer has nothing to add."""
+HANGS_AFTER_S = 120.0
+"""Seconds without any work, while the rank waits neither for another rank nor for a round."""
+_LOOK_EVERY_S = 1.0
+_STOPPED_S = 5.0
+"""If a look comes so late, all processes were stopped with their terminal."""
+_SETTLE_S = 1.0
+"""Time in which other ranks may end because of the first one. They may even be seen first."""
+
+
+class Crew(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Passed as one JSON argument."""
+
+    ranks: int
+    threads: int
+    """Processor threads of each rank."""
+    control_fd: int
+    """The first rank's socket to the node."""
+    shared_fd: int
+
+
+@dataclass
+class _Rank:
+    number: int
+    process: subprocess.Popen[bytes]
+    words: LastWords
+    worked: int = 0
+    """The last value of `ticks`."""
+    worked_s: float = field(default_factory=process_s)
+
+    @property
+    def is_stopped(self) -> bool:
+        try:
+            return Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()[0] in "Tt"
+        except (OSError, IndexError):
+            return False
+
+
+def main() -> None:
+    ignore_stop_signals()
+    crew = msgspec.json.decode(sys.argv[1], type=Crew)
+    try:
+        code = lead(crew, sys.argv[2:])
+    except DeviceError as error:
+        write_cause(error)
+        code = 1
+    sys.exit(code)
+
+
+def lead(crew: Crew, command: Sequence[str]) -> int:
+    """Runs the ranks to their end, and returns the trainer's exit code.
+
+    Raises:
+        DeviceError: a rank died or hangs.
+    """
+    board_fd = make_shared_fd()
+    os.ftruncate(board_fd, crew.ranks)
+    ended: queue.Queue[_Rank] = queue.Queue()
+    port = _free_port()
+    ranks = [_start(crew, number, command, port, board_fd) for number in range(crew.ranks)]
+    for rank in ranks:
+        threading.Thread(target=_see_end, args=(rank, ended), daemon=True).start()
+    try:
+        left = len(ranks)
+        looked_s = process_s()
+        while left:
+            with suppress(queue.Empty):
+                rank = ended.get(timeout=_LOOK_EVERY_S)
+                left -= 1
+                if rank.process.returncode != 0:
+                    return _failed([rank, *_soon(ended)], crew.ranks)
+                if rank.number == 0:
+                    return 0  # rank 0 writes the model for all ranks: the others are not needed any more
+            now_s = process_s()
+            if now_s - looked_s > _STOPPED_S:
+                for rank in ranks:
+                    rank.worked_s = now_s
+            looked_s = now_s
+            if hanging := _hanging(ranks, os.pread(board_fd, crew.ranks, 0)):
+                names = " and ".join(str(rank.number) for rank in hanging)
+                raise DeviceError(
+                    f"rank {names} of the trainer's {crew.ranks} hangs: it has done nothing for {HANGS_AFTER_S:.0f} s; "
+                    "look at that device, and type the same command"
+                )
+        return 0
+    finally:
+        for rank in ranks:
+            rank.process.kill()
+
+
+def _see_end(rank: _Rank, ended: "queue.Queue[_Rank]") -> None:
+    rank.process.wait()
+    ended.put(rank)
+
+
+def _start(crew: Crew, number: int, command: Sequence[str], port: int, board_fd: int) -> _Rank:
+    is_first = number == 0
+    environment = {
+        **os.environ,
+        SHARED_VARIABLE: str(crew.shared_fd),
+        BOARD_VARIABLE: str(board_fd),
+        "RANK": str(number),
+        "LOCAL_RANK": str(number),
+        "WORLD_SIZE": str(crew.ranks),
+        "LOCAL_WORLD_SIZE": str(crew.ranks),
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(port),
+        "OMP_NUM_THREADS": str(crew.threads),
+        # Without it gloo looks up this machine's name, which fails inside the walls.
+        "GLOO_SOCKET_IFNAME": "lo" if sys.platform == "linux" else "lo0",
+        "NCCL_SOCKET_IFNAME": "lo",
+    }
+    environment.pop(CONTROL_VARIABLE, None)
+    if is_first:
+        environment[CONTROL_VARIABLE] = str(crew.control_fd)
+    process = subprocess.Popen(
+        command,
+        env=environment,
+        stdin=subprocess.DEVNULL,
+        stderr=subprocess.PIPE,
+        pass_fds=(crew.shared_fd, board_fd, *((crew.control_fd,) if is_first else ())),
+    )
+    assert process.stderr is not None
+    return _Rank(number, process, LastWords(process.stderr))
+
+
+def _soon(ended: "queue.Queue[_Rank]") -> list[_Rank]:
+    found: list[_Rank] = []
+    until_s = process_s() + _SETTLE_S
+    with suppress(queue.Empty):
+        while (left_s := until_s - process_s()) > 0:
+            found.append(ended.get(timeout=left_s))
+    return found
+
+
+def _failed(ended: Sequence[_Rank], count: int) -> int:
+    """The exit code for ranks that failed: NODE_GONE if the node has ended. Raises DeviceError otherwise."""
+    causes = {rank.number: read_cause(rank.words.after_end(), rank.process.returncode) for rank in ended}
+    # A rank that was killed, or knows its cause, comes before ranks that only miss another rank.
+    rank = min(ended, key=lambda rank: (rank.process.returncode > 0, rank.process.returncode == 1, rank.number))
+    if rank.process.returncode == NODE_GONE:
+        return NODE_GONE
+    what = f"rank {rank.number} of the trainer's {count}"
+    cause = causes[rank.number]
+    raise DeviceError(f"{what}: {cause}" if cause else f"{what} {describe_exit(rank.process.returncode)}")
+
+
+def _hanging(ranks: Sequence[_Rank], board: bytes) -> list[_Rank]:
+    """Ranks that do nothing and wait for nobody. If some of them are stopped, only those."""
+    now_s, idle = process_s(), list[_Rank]()
+    for rank in ranks:
+        worked = ticks(rank.process.pid)
+        if worked != rank.worked or board[rank.number] == WAITS or rank.process.returncode is not None:
+            rank.worked, rank.worked_s = worked, now_s
+        elif now_s - rank.worked_s > HANGS_AFTER_S:
+            idle.append(rank)
+    return [rank for rank in idle if rank.is_stopped] or idle
+
+
+def _free_port() -> int:
+    with socket.socket() as probe:
+        try:
+            probe.bind(("127.0.0.1", 0))
+        except OSError as error:
+            raise DeviceError(f"several devices need a loopback network, which this trainer has not: {error}") from None
+        return probe.getsockname()[1]
+
+
+if __name__ == "__main__":
+    main()

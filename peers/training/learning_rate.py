@@ -1,0 +1,49 @@
+"""Computes the learning rate of an inner step, as a share of the charter's `inner_lr`.
+
+The rate is a pure function of the commit records and inner steps. So a newcomer has the same rate as all other peers.
+
+    share = warm-up x decay      each rises or falls in a straight line, and is 1 where the charter has none
+"""
+
+from swarm.charter.manifest import DECAY_SHARE, WARM_UP_SHARE, RateDecay, Training
+from swarm.diloco.optimizer import SwarmOptimizer
+
+LEAST = 0.01
+"""The share after a decay: peers that go on still learn."""
+
+
+def set_rate(optimizer: SwarmOptimizer, training: Training) -> None:
+    """Gives the optimizer the rate of its next inner step."""
+    share = share_at(training, optimizer.lr_decay, optimizer.round, optimizer.steps, optimizer.tokens_on_record)
+    for group in optimizer.param_groups:
+        group["lr"] = training.inner_lr * share
+
+
+def share_at(training: Training, decay: RateDecay, round_number: int, step: int, tokens: int = 0) -> float:
+    """The share of `inner_lr` in a step: above 0, and at most 1.
+
+    Args:
+        round_number: the round that is being trained for, 1 for the first.
+        step: inner steps made for that round so far.
+        tokens: of all peers, in the rounds before it.
+    """
+    # A round by tokens may have more steps than the charter says. They count as its last step.
+    step = min(step, training.round_steps - 1)
+    risen, left = _risen(training, round_number, step), _left(decay, round_number + step / training.round_steps)
+    if not decay.tokens:
+        return risen * left
+    done = (tokens + step * training.batch_size * training.sequence_length) / decay.tokens
+    return min(1.0, max(risen, done / WARM_UP_SHARE)) * max(LEAST, min(left, (1 - done) / DECAY_SHARE))
+
+
+def _risen(training: Training, round_number: int, step: int) -> float:
+    made = (round_number - 1) * training.round_steps + step + 1
+    warmup_steps = training.recipe.warmup_steps
+    return made / warmup_steps if made < warmup_steps else 1.0
+
+
+def _left(decay: RateDecay, now: float) -> float:
+    """`now` is in rounds: 7.5 is half way through the seventh."""
+    if not decay.from_round or now <= decay.from_round:
+        return 1.0
+    return max(LEAST, 1 - (now - decay.from_round) / decay.rounds)

@@ -1,0 +1,460 @@
+"""The optimizer that a training loop steps: it makes inner steps, and takes part in a round whenever one is due.
+
+`diloco`    the inner optimizer steps; the update is base - weights (the pseudo-gradient)
+`gradient`  gradients are accumulated; the update is their mean, and the outer rule is the optimizer
+
+A round has a planned length, in which the swarm meets the charter's token target. It is due when that time is over,
+however many steps this machine has made. Without a token target it is due after H steps.
+
+Both modes then wait for the new Shared Base and go on from it. Where the charter says that nobody waits, the loop goes
+on at once, and takes the new base under its steps later. Only floating-point parameters are shared; buffers are not.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from statistics import mean
+from types import MethodType
+from typing import Any, SupportsFloat, TypeVar, cast
+
+import numpy as np
+import torch
+from torch import nn
+
+from swarm.charter.manifest import RateDecay, Reduce, Training
+from swarm.clock import process_s
+from swarm.diloco.inner_steps import InnerSteps
+from swarm.diloco.ranks import ALONE, Ranks
+from swarm.errors import ModelError
+from swarm.node.link import TrainerEnd
+from swarm.node.messages import (
+    Base,
+    Finish,
+    FromNode,
+    GoOn,
+    Progress,
+    Release,
+    Released,
+    Score,
+    Scored,
+    Stop,
+    TrainerHello,
+    UpdateMade,
+)
+from swarm.node.round_length import another_fits
+from swarm.node.shared import SharedVectors
+from swarm.sovereignty.privacy import Receipt
+from swarm.vector.flatten import check_length, gather, named_parameters, places, put, schema, schema_digest
+from swarm.vector.fragments import Fragments
+from swarm.vector.grid import Grid, Vector
+
+_REPORT_EVERY_S = 0.5
+_COMPILED = "_orig_mod"
+"""Where `torch.compile` keeps the module that it was given."""
+T = TypeVar("T")
+_LATEST = 0.3
+"""Weight of the latest step in the average pace."""
+
+
+def is_kept_together(model: nn.Module) -> bool:
+    """Whether several ranks that step this model keep the same weights, or each a part of them."""
+    while isinstance(compiled := getattr(model, _COMPILED, None), nn.Module):
+        model = compiled
+    is_cut = any(hasattr(parameter, "to_local") for parameter in model.parameters())
+    return is_cut or isinstance(model, nn.parallel.DistributedDataParallel)
+
+
+def forget_gathered(model: nn.Module) -> None:
+    """Makes FSDP drop the weights that it has gathered for a forward pass: it would use them again."""
+    for module in model.modules():
+        if isinstance(reshard := getattr(module, "reshard", None), MethodType):
+            reshard()
+
+
+def shared_parameters(model: nn.Module) -> dict[str, torch.Tensor]:
+    """A model's parameters, sorted by the names that they have before it is compiled or made parallel."""
+    while True:
+        if isinstance(model, nn.parallel.DistributedDataParallel | nn.DataParallel):
+            model = cast("nn.Module", model.module)
+        elif isinstance(compiled := getattr(model, _COMPILED, None), nn.Module):
+            model = compiled
+        else:
+            break
+    # Compiled parts of the model have the prefix in the names of their parameters.
+    named = {name.replace(f"{_COMPILED}.", ""): parameter for name, parameter in named_parameters(model).items()}
+    return dict(sorted(named.items()))
+
+
+class SwarmOptimizer(torch.optim.Optimizer):
+    """Wraps an inner optimizer; works with `torch.optim.lr_scheduler`, `GradScaler` and HF `Trainer`."""
+
+    def __init__(
+        self,
+        model: nn.Module,
+        inner: torch.optim.Optimizer,
+        end: TrainerEnd,
+        shared: SharedVectors,
+        training: Training,
+        chunk_elements: int = Reduce().chunk_elements,
+        ranks: Ranks = ALONE,
+    ) -> None:
+        """Shakes hands with the node and loads the Shared Base into `model`: blocks until the base is there.
+
+        Each of several ranks makes an optimizer, and `end` is then a `RankedEnd`.
+
+        Raises:
+            NetworkError: the node process has ended.
+            ModelError: several ranks cannot train like this.
+        """
+        super().__init__(inner.param_groups, inner.defaults)
+        # The very groups and state of the inner optimizer, so that a scheduler's changes reach it.
+        self.inner = inner
+        self.param_groups = inner.param_groups
+        self.state = inner.state
+        self._model = model
+        self._ranks = ranks
+        self._named = named = shared_parameters(model)
+        self._weights = places(named)
+        self._copied = [place for place in self._weights if not place.is_shard]
+        """Parameters that every rank has whole: the first rank makes the update of them."""
+        ours = self._weights if ranks.is_first else [place for place in self._weights if place.is_shard]
+        if ranks.count > 1 and training.mode == "gradient":
+            raise ModelError("runs of mode `gradient` are for one device: start one rank, or --devices 1")
+        self._end = end
+        self._shared = shared
+        self._training = training
+        self._gradient_N = np.zeros_like(shared.update_N) if training.mode == "gradient" else None
+        self._fragments = Fragments(Grid(shared.base_N.size, chunk_elements), training.fragments)
+        self._base_N = shared.base_N
+        """The newest base that the node has given."""
+        self._inner_steps = InnerSteps(ours, self._base_N, self._fragments)
+        self._round = 0
+        self._is_awaited = False
+        """Whether the node waits for this round's update."""
+        self._is_called = False
+        """Whether the node wants the update after the current step."""
+        self._steps = 0
+        self._tokens = 0
+        self._loss: SupportsFloat | None = None
+        self._began_s = self._based_s = self._reported_s = self._stepped_s = process_s()
+        self._seconds: float | None = None
+        """Seconds from the base until this round's update is due; None if the round is counted in steps."""
+        self._counted = 0
+        self._full_step_tokens = 0
+        self._token_s: float | None = None
+        """Seconds per token, lately."""
+        self.least_tokens: int | None = None
+        """Tokens of the smallest step the loop can make, if it fits its last one into `tokens_left`."""
+        self.receipt: Callable[[int], Receipt] | None = None
+        """Makes the receipt for an update of so many steps, in a loop under differential privacy."""
+        self.score_with: Callable[[nn.Module], float] | None = None
+        """The model's loss on held-out data, for runs in which members vote on new bases; None to give no verdict."""
+        self.score_pieces_with: Callable[[nn.Module], Sequence[float]] | None = None
+        """Used instead of `score_with`: losses of pieces of that data, which tell how sure a difference is."""
+        self.handed_over: Callable[[], None] | None = None
+        """Called when an update is handed over, before the wait for the next base: the inner optimizer rests then."""
+        self.is_finished = False
+        """True once the node has stopped: the model then holds the final Shared Base."""
+        self.final_round = 0
+        self.tokens_on_record = 0
+        """Of all peers before this round, if the decay follows them."""
+        self.lr_decay = RateDecay()
+        """How the built-in trainer's learning rate falls, by the rules in force."""
+        self.is_interrupted = False
+        """Whether a person has asked the loop to end."""
+        # An inner optimizer without any setting is a stand-in: the real one has stepped before `step` is called.
+        self._is_unstepped = bool(inner.defaults)
+        """Whether the weights must still be those that this constructor loads."""
+        end.send(TrainerHello(schema_digest(schema(named.items()))))
+        self._wait()
+
+    @property
+    def round(self) -> int:
+        """The round being trained for."""
+        return self._round
+
+    @property
+    def base_N(self) -> Vector:
+        """The newest Shared Base, in memory that the next rounds write to."""
+        return self._base_N
+
+    @property
+    def steps(self) -> int:
+        """Inner steps since the last update."""
+        return self._steps
+
+    @property
+    def tokens_left(self) -> int | None:
+        """Tokens that fit into the rest of this round at the latest pace; None if nothing limits the next step."""
+        if self._seconds is None or not self._token_s:
+            return None
+        return self._ranks.agree(max(0, int((self._seconds - (process_s() - self._based_s)) / self._token_s)))
+
+    @property
+    def sums_gradients(self) -> bool:
+        """Whether gradients are added up until a round, and the inner optimizer makes no step."""
+        return self._gradient_N is not None
+
+    def of_base(self, look: Callable[[nn.Module], T]) -> T | None:
+        """Calls `look` with the newest Shared Base in the model, without the steps on top of it.
+
+        Returns None while a next round may write to the base. In a run with fragments, it also does so until all of
+        them have changed.
+        """
+        if self._steps == 0 and self._fragments.count == 1:
+            try:
+                return look(self._model)
+            finally:
+                forget_gathered(self._model)
+        if not self._is_awaited or self._fragments.of_round(self._round):
+            return None  # the next round may write to the base by now, or it has changed in part
+        return self._with_base(self._base_N, look)
+
+    def report(self, *, tokens: int, loss: float | SupportsFloat) -> None:
+        """Counts the tokens of the coming step and shows its loss; without this call a step counts as one token.
+
+        Every rank reports its own tokens, and the first one's loss is shown.
+
+        Args:
+            loss: a number, or a tensor with one: a device is waited for only when the loss is shown.
+        """
+        self._tokens += tokens
+        self._loss = loss
+
+    def step(self, closure: Callable[[], float] | None = None) -> Any:
+        """Makes one inner step, and takes part in a round if one is due; once `is_finished`, makes inner steps only.
+
+        Raises:
+            ModelError: something else has changed the weights since the optimizer was made.
+            NetworkError: the node process has ended.
+            KeyboardInterrupt: a person has ended the run with Ctrl+C, and the loop goes on all the same.
+        """
+        if self.is_finished and self.is_interrupted:
+            raise KeyboardInterrupt
+        if self.is_finished:
+            return self.inner.step(closure)
+        self._require_the_base()
+        if self._gradient_N is None:
+            loss = self.inner.step(closure)
+        else:
+            with torch.enable_grad():
+                loss = None if closure is None else closure()
+            self._accumulate(self._gradient_N)
+        self._count_step()
+        self._show_progress()
+        while not self.is_finished and (message := self._end.poll()) is not None:
+            self._hear(message)
+        if not self.is_finished and self._is_awaited and (self._is_called or self._is_due()):
+            self._hand_over()
+        return loss
+
+    def sit_out(self) -> None:
+        """Ends this peer's steps in this round: hands the update over when other peers do, and follows the next base.
+
+        Raises:
+            ModelError: something else has changed the weights since the optimizer was made.
+            NetworkError: the node process has ended.
+        """
+        self._require_the_base()
+        usual_s = self._training.round_steps * self._full_step_tokens * (self._token_s or 0.0)
+        planned_s = usual_s if self._seconds is None else self._seconds
+        left_s = max(0.0, planned_s - (process_s() - self._based_s)) if self._is_awaited else None
+        message = self._end.wait(left_s)
+        if message is not None:
+            self._hear(message)
+        if not self.is_finished and self._is_awaited and (message is None or self._is_called):
+            self._hand_over()
+
+    def zero_grad(self, set_to_none: bool = True) -> None:
+        self.inner.zero_grad(set_to_none)
+
+    def state_dict(self) -> dict[str, Any]:
+        return self.inner.state_dict()
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self.inner.load_state_dict(state_dict)
+        self.param_groups, self.state = self.inner.param_groups, self.inner.state
+
+    def _require_the_base(self) -> None:
+        """Checks before the first step that the model holds the base: no old checkpoint may become an update.
+
+        Raises:
+            ModelError: something else has changed the weights.
+        """
+        if not self._is_unstepped:
+            return
+        changed = self._inner_steps.first_changed()
+        if self._ranks.any(is_so=changed is not None):
+            first = changed or "on another rank"
+            raise ModelError(
+                f"the model's weights ({first} first) were changed after run.wrap, which had loaded the Shared Base "
+                "into them. Nothing was handed in: the change would have gone to everybody as this peer's update. "
+                "Load no weights after run.wrap, only the optimizer's state. A run begins from weights of your own "
+                "with `tapestry charter new --adopt`"
+            )
+        self._is_unstepped = False
+
+    def _count_step(self) -> None:
+        """Counts a step and updates the pace; a step without `report` counts as one token."""
+        self._steps += 1
+        if self._tokens == self._counted:
+            self._tokens += 1
+        self._tokens = self._counted + self._ranks.total(self._tokens - self._counted)
+        tokens, self._counted = self._tokens - self._counted, self._tokens
+        self._full_step_tokens = max(self._full_step_tokens, tokens)
+        now_s = process_s()
+        token_s, self._stepped_s = (now_s - self._stepped_s) / tokens, now_s
+        before_s = token_s if self._token_s is None else self._token_s
+        self._token_s = (1 - _LATEST) * before_s + _LATEST * token_s
+
+    def _is_due(self) -> bool:
+        if self._seconds is None:
+            return self._steps >= self._training.round_steps
+        elapsed_s = process_s() - self._based_s
+        fits = another_fits(elapsed_s=elapsed_s, step_s=self._shortest_step_s, planned_s=self._seconds)
+        return not self._ranks.agree(fits)
+
+    @property
+    def _shortest_step_s(self) -> float:
+        return (self.least_tokens or self._full_step_tokens) * (self._token_s or 0.0)
+
+    def _accumulate(self, gradient_N: np.ndarray) -> None:
+        gradients = {
+            place.name: torch.zeros_like(place.whole) if place.whole.grad is None else place.whole.grad
+            for place in self._weights
+        }
+        now_N = np.empty_like(gradient_N)
+        gather(gradients, now_N)
+        gradient_N += now_N
+
+    def _hand_over(self) -> None:
+        """Hands the update over; then waits for the next base, if the charter says so."""
+        update_N, goes_on = self._shared.update_N, not self._training.waits
+        if self._gradient_N is None:
+            self._inner_steps.take_update(self._fragments.of_round(self._round), update_N, goes_on=goes_on)
+        else:
+            np.divide(self._gradient_N, np.float32(max(1, self._steps)), out=update_N)
+        per_s = self._tokens / max(process_s() - self._began_s, 1e-6)
+        made = UpdateMade(
+            self._round,
+            self._tokens,
+            self._shown_loss(),
+            self._steps,
+            per_s,
+            step_s=self._shortest_step_s,
+            receipt=None if self.receipt is None else self.receipt(self._steps),
+        )
+        self._is_awaited = False
+        self._ranks.wait()  # until every rank has written its part
+        self._end.send(made)
+        if self.handed_over is not None:
+            self.handed_over()
+        self._start_counting()
+        if not goes_on:
+            self._wait()
+
+    def _wait(self) -> None:
+        """Waits until there is a reason to make steps, or the run ends."""
+        while True:
+            message = self._end.receive()
+            if isinstance(message, GoOn):
+                self._inner_steps.go_on()
+                self._start_counting()
+                return
+            self._obey(message)
+            if isinstance(message, Base | Stop):
+                return
+
+    def _hear(self, message: FromNode) -> None:
+        """Acts on what the node says between two steps."""
+        self._obey(message)
+        if isinstance(message, Release):
+            self._wait()  # another base comes at once, or the end: a step may be long
+
+    def _obey(self, message: FromNode) -> None:
+        match message:
+            case Base():
+                self._follow(message)
+            case Release():
+                self._is_awaited = False
+                self._end.send(Released())
+            case Finish(round_number):
+                self._is_called = round_number == self._round
+            case Score(number, place):
+                self._end.send(self._scored(number, self._shared.base(place)))
+            case Stop():
+                self._base_N = self._shared.base(message.place)
+                forget_gathered(self._model)
+                put(self._base_N, self._weights)
+                self.is_finished = True
+                self.final_round = message.round
+            case _:
+                pass  # the message crossed one of ours on its way
+
+    def _scored(self, number: int, base_N: Vector) -> Scored:
+        """The loss of a base."""
+        pieces: tuple[float, ...] = ()
+        if self.score_pieces_with is not None:
+            pieces = tuple(self._with_base(base_N, self.score_pieces_with))
+            loss = mean(pieces)
+        elif self.score_with is not None:
+            loss = float(self._with_base(base_N, self.score_with))
+        else:
+            return Scored(number, None)
+        if not math.isfinite(loss):
+            return Scored(number, None, has_diverged=True)
+        return Scored(number, loss, pieces=pieces)
+
+    def _with_base(self, base_N: Vector, look: Callable[[nn.Module], T]) -> T:
+        """Calls `look` with the weights of a base in the model, and then restores the model's own."""
+        # Kept on the CPU: an accelerator may have no room for the model twice.
+        local = [place.tensor.to("cpu", copy=True) for place in self._weights]
+        put(base_N, self._weights)
+        forget_gathered(self._model)
+        try:
+            return look(self._model)
+        finally:
+            forget_gathered(self._model)
+            for place, before in zip(self._weights, local, strict=True):
+                place.tensor.copy_(before)
+
+    def _follow(self, base: Base) -> None:
+        """Takes a new base. Hands the update over at once if the steps that stay on top of it are enough."""
+        if base.is_fresh:
+            self.state.clear()
+        self._base_N = self._shared.base(base.place)
+        check_length(self._named, self._base_N)
+        forget_gathered(self._model)
+        has_begun = self._steps > 0 or (self._round > 0 and self._fragments.count > 1)
+        if base.keeps and has_begun and self._gradient_N is None:
+            changed = self._fragments.changed(self._round, base.round - 1)
+            self._inner_steps.follow(self._base_N, changed, self._shared.update_N)
+            self._ranks.copy(place.tensor for place in self._copied)
+        else:
+            self._inner_steps.begin(self._base_N)
+            put(self._base_N, () if self._ranks.is_first else self._copied)
+        if not (base.keeps and self._steps):
+            self._start_counting()
+        self._round, self._seconds, self.lr_decay = base.round, base.seconds, base.lr_decay
+        self.tokens_on_record = base.tokens
+        self._based_s = process_s()
+        self._is_awaited, self._is_called = True, False
+        if base.seconds == 0.0 or (self._steps and self._is_due()):
+            self._hand_over()
+
+    def _start_counting(self) -> None:
+        self._began_s = self._stepped_s = process_s()
+        self._steps = self._tokens = self._counted = 0
+        if self._gradient_N is not None:
+            self._gradient_N[:] = 0
+
+    def _show_progress(self) -> None:
+        now_s = process_s()
+        if self._ranks.is_first and now_s - self._reported_s >= _REPORT_EVERY_S:
+            self._reported_s = now_s
+            per_s = self._tokens / max(now_s - self._began_s, 1e-6)
+            self._end.send(Progress(self._round, self._steps, self._shown_loss(), self._tokens, per_s))
+
+    def _shown_loss(self) -> float | None:
+        """The last loss that was reported; None if there is none, or it is no finite number."""
+        loss = None if self._loss is None else float(self._loss)
+        return None if loss is None or not math.isfinite(loss) else loss

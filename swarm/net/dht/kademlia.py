@@ -1,0 +1,159 @@
+"""The directory of a run on a Kademlia DHT: which nodes to ask, and known entries. `keeper.py` stores for others."""
+
+import asyncio
+from collections.abc import Mapping, Sequence, Set
+from contextlib import suppress
+from itertools import count
+
+from swarm.clock import monotonic_s, unix_s
+from swarm.identity.peer_id import PeerId
+from swarm.net.dht.nearest import Nearest
+from swarm.net.dht.node import COPIES, Accept, Daemon, Keeper
+
+_LOOKUP_LIMIT_S = 5.0
+_PATIENCE_S = 1.5
+"""How long one node may take to answer before the next one is asked."""
+_ASKED_IN_TURN = 3
+"""Nodes that a look-up asks in turn until one answers."""
+_CLOSE_LIMIT_S = 0.5
+
+
+class KademliaDirectory:
+    """Announcements of one run.
+
+    The nodes nearest to the run's key keep all announcements. hivemind's `DHTNode` would search for these nodes at each
+    look-up, and fetch every copy. Here each look-up asks one of them, in turn, and adds new entries.
+    """
+
+    def __init__(self, keeper: Keeper) -> None:
+        self._keeper = keeper
+        self._nearest = Nearest[PeerId](keeper.key, COPIES, monotonic_s)
+        self._entries: dict[PeerId, tuple[bytes, float]] = {}
+        """By peer, its newest entry and when that expires."""
+        self._turns = count()
+        self._questions: set[asyncio.Task[bool]] = set()
+
+    @classmethod
+    async def create(
+        cls,
+        p2p: Daemon,
+        run_id: str,
+        accept: Accept,
+        entry_points: Sequence[PeerId],
+        *,
+        is_dialable: bool = True,
+    ) -> "KademliaDirectory":
+        """Joins the run's DHT through peers the daemon is already connected to.
+
+        A peer that cannot be dialled reads and announces, but keeps no records: others could not ask for them.
+        """
+        directory = cls(await Keeper.start(p2p, run_id, accept, is_dialable=is_dialable))
+        await directory.enter(entry_points)
+        return directory
+
+    async def enter(self, entry_points: Sequence[PeerId]) -> None:
+        """Makes this node and the entry points know each other. Skips entry points that do not answer."""
+        known = {node for node, _ in self._holders()}
+        nodes = await asyncio.gather(*map(self._keeper.ping, entry_points))
+        found = [(node, peer) for node, peer in zip(nodes, entry_points, strict=True) if node is not None]
+        for node, _ in found:
+            self._nearest.answered(node)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_LOOKUP_LIMIT_S):
+                await self._ask_all(found, known, for_nodes=True)
+
+    async def announce(self, sealed: bytes, lifetime_s: float) -> None:
+        """Stores this peer's entry at the nearest nodes. Raises TimeoutError if they take too long."""
+        expires_s = unix_s() + lifetime_s
+        async with asyncio.timeout(_LOOKUP_LIMIT_S):
+            if not self._knows_others:
+                await self._ask_everybody()
+            tried: set[int] = set()
+            while untried := [found for found in self._holders() if found[0] not in tried]:
+                await asyncio.gather(*(self._store(*holder, sealed, expires_s) for holder in untried))
+                tried |= {node for node, _ in untried}
+
+    async def announcements(self) -> Sequence[bytes]:
+        """All known entries that have not expired."""
+        self._take(self._keeper.kept)
+        others = self._others()
+        turn = next(self._turns)
+        with suppress(TimeoutError):  # known entries stay
+            async with asyncio.timeout(_LOOKUP_LIMIT_S):
+                for step in range(min(_ASKED_IN_TURN, len(others)) if self._knows_others else 0):
+                    if await self._ask(*others[(turn + step) % len(others)]):
+                        break
+                if not self._knows_others:
+                    await self._ask_everybody()
+        now_s = unix_s()
+        self._entries = {peer: entry for peer, entry in self._entries.items() if entry[1] > now_s}
+        return tuple(sealed for sealed, _ in self._entries.values())
+
+    @property
+    def records(self) -> int:
+        """Number of records that this node keeps, its own included."""
+        return len(self._keeper.kept)
+
+    async def close(self) -> None:
+        for question in self._questions:
+            question.cancel()
+        try:
+            async with asyncio.timeout(_CLOSE_LIMIT_S):
+                await self._keeper.close()
+        except TimeoutError:
+            return  # the daemon is gone
+
+    @property
+    def _knows_others(self) -> bool:
+        now_s = unix_s()
+        return any(expires_s > now_s for peer, (_, expires_s) in self._entries.items() if peer != self._keeper.me)
+
+    def _holders(self) -> list[tuple[int, PeerId]]:
+        """The nodes nearest to the key, which may include this one if it keeps records."""
+        self._nearest.hear(self._keeper.near)
+        if self._keeper.keeps:
+            self._nearest.hear([(self._keeper.node, self._keeper.me)])
+        return self._nearest.nodes()
+
+    def _others(self) -> list[tuple[int, PeerId]]:
+        return [holder for holder in self._holders() if holder[1] != self._keeper.me]
+
+    async def _store(self, node: int, peer: PeerId, sealed: bytes, expires_s: float) -> None:
+        if await self._keeper.store(peer, sealed, expires_s):
+            self._nearest.answered(node)
+        else:
+            self._nearest.lose(node)
+
+    async def _ask_everybody(self) -> None:
+        """Asks all of the nearest nodes for their entries."""
+        await self._ask_all(self._others(), set())
+
+    async def _ask_all(self, nodes: Sequence[tuple[int, PeerId]], asked: Set[int], *, for_nodes: bool = False) -> None:
+        """Asks nodes, then the nearer nodes that they name, until all are in `asked`."""
+        while nodes:
+            await asyncio.gather(*(self._ask(*node, for_nodes=for_nodes) for node in nodes))
+            asked = {*asked, *(node for node, _ in nodes)}
+            nodes = [holder for holder in self._others() if holder[0] not in asked]
+
+    async def _ask(self, node: int, peer: PeerId, *, for_nodes: bool = False) -> bool:
+        """Whether a node answers soon. A later answer is used too: the first contact with a far node takes long."""
+        question = asyncio.create_task(self._question(node, peer, for_nodes=for_nodes))
+        self._questions.add(question)
+        question.add_done_callback(self._questions.discard)
+        done, _ = await asyncio.wait([question], timeout=_PATIENCE_S)
+        return bool(done) and question.result()
+
+    async def _question(self, node: int, peer: PeerId, *, for_nodes: bool) -> bool:
+        found = await self._keeper.ask(peer, for_nodes=for_nodes)
+        if found is None:
+            self._nearest.lose(node)
+            return False
+        self._take(found.entries)
+        self._nearest.hear(found.neighbours)
+        self._nearest.answered(node)
+        return True
+
+    def _take(self, entries: Mapping[PeerId, tuple[bytes, float]]) -> None:
+        for peer, entry in entries.items():
+            if entry[1] > self._entries.get(peer, (b"", 0.0))[1]:
+                self._entries[peer] = entry

@@ -1,0 +1,110 @@
+"""Runs an observer on the real network: an identity and daemon of its own, the charter, the directory, a `Watcher`.
+
+An observer makes a fresh identity unless it is given a key; a passport needs the key that it was issued to. It enters
+the directory as a client: other peers do not find it there, and it keeps no records for them.
+"""
+
+import contextlib
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+from multiaddr import Multiaddr
+
+from swarm.charter import passport as passports
+from swarm.charter.documents import read_document
+from swarm.clock import unix_s
+from swarm.errors import NetworkError, PassportError, UsageError
+from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.addresses import parse_join_address, peer_of
+from swarm.net.calls import Caller
+from swarm.net.dht.kademlia import KademliaDirectory
+from swarm.net.libp2p import LibP2PTransport
+from swarm.net.relayed import Relayed
+from swarm.node.announcements import kept_until_s
+from swarm.node.charters import ask_charter
+from swarm.node.outside import fresh_identity, from_outside, strangers_door
+from swarm.node.way_in import reach
+from swarm.observer.watcher import Watcher
+from swarm.sovereignty.ledger import Ledger
+from swarm.state.run import Run
+from swarm.telemetry.seen import Remark, Seen
+
+
+async def observe(
+    join: Multiaddr,
+    take: Callable[[Seen], None],
+    *,
+    run_id: str | None = None,
+    passport: Path | None = None,
+    identity: Path | None = None,
+    looks: int | None = None,
+) -> None:
+    """Watches the run behind `join` and hands everything seen to `take`: for so many looks, or until cancelled.
+
+    Raises:
+        NetworkError: no peer answers there, or p2pd does not start.
+        CharterError: the charter does not hold, or is not that of `run_id`.
+        PassportError, IdentityError, UsageError: the papers cannot be used.
+    """
+    if passport is not None and identity is None:
+        raise UsageError("--passport needs the --identity it was issued to")
+    shown = b"" if passport is None else read_document(passport, passports.MAX_PASSPORT_BYTES, PassportError)
+    if shown and identity is not None and passports.decode(shown).payload.peer_id != Identity.load(identity).peer_id:
+        raise PassportError(f"{passport} was issued to another key than {identity}")
+    with contextlib.nullcontext(identity) if identity is not None else fresh_identity() as key:
+        await from_outside(key, partial(_watch, join, take, run_id, shown, Identity.load(key), looks))
+
+
+async def _watch(
+    join: Multiaddr,
+    take: Callable[[Seen], None],
+    run_id: str | None,
+    shown: bytes,
+    identity: Identity,
+    looks: int | None,
+    transport: LibP2PTransport,
+) -> None:
+    """Watches over a daemon that is up; `shown` is the passport, if there is one."""
+    if not await reach(transport, {peer_of(join): [join]}):
+        raise NetworkError(f"cannot reach {join}: is it running, and is the address the one it printed?")
+    async with contextlib.AsyncExitStack() as stack:
+        ledger = stack.enter_context(Ledger(None, unix_s))
+        direct = strangers_door(transport, ledger)
+        _, charter = await ask_charter(Caller(direct), [join], run_id)
+        run = Run(charter)
+        hello = wire.Hello(run.id, shown)
+        relayed = Relayed(transport, Caller(direct, hello), identity, run.id)
+        stack.push_async_callback(relayed.close)
+
+        watcher: Watcher | None = None
+
+        def accept(peer: PeerId, data: bytes) -> float | None:
+            return kept_until_s(data, peer, run if watcher is None else watcher.run_now, unix_s())
+
+        async def connect(peer: PeerId, addresses: Sequence[str]) -> None:
+            try:
+                parsed = [parse_join_address(text) for text in addresses]
+            except UsageError:
+                return  # a peer's own mistake; others reach it, or do not
+            if all(peer_of(address) == peer for address in parsed):
+                await transport.connect(parsed)
+
+        directory = await KademliaDirectory.create(transport.p2p, run.id, accept, [peer_of(join)], is_dialable=False)
+        stack.push_async_callback(directory.close)
+        trust = "as --run-id asked" if run_id is not None else "trusted because it was found there: --run-id pins it"
+        take(Remark(subject="charter", at=unix_s(), text=f"run {run.id[:16]}, {trust}"))
+        watcher = Watcher(
+            run=run,
+            caller=Caller(strangers_door(relayed, ledger, run.charter.needs), hello),
+            directory=directory,
+            entries=[peer_of(join)],
+            take=take,
+            wall_clock=unix_s,
+            connect=connect,
+            may_relay=bool(shown),
+        )
+        relayed.announced = lambda: watcher.announced
+        await watcher.keep_watching(looks)

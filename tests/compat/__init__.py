@@ -1,0 +1,1 @@
+"""Promises to users of earlier releases: their programs, their stored files and their runs."""

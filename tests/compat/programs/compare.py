@@ -1,0 +1,185 @@
+"""Compares a release's promises with today's code: more is fine, less or different is a break.
+
+names        stay, with their bases and members; a new parameter has a default
+events       stay, with types that today's readers of old logs and yesterday's readers of new ones understand
+files        say what they could say, and it means the same
+commands     take what they took, under every spelling, with the same defaults
+exit codes   are the same for the same mistakes
+printed      has the same fields of the same kinds
+"""
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from tests.compat.programs.type_text import gives, takes
+
+ALIAS = "keep the old name as a thin alias that warns"
+BESIDE = "keep it beside what took its place; using it may warn"
+AS_BEFORE = "give it a default that means what was done before"
+WIDEN = "take all that was taken, and more if need be"
+SPELLING = "keep it as one more spelling, or as a hidden option that warns"
+SAME = "give what was given; what is new gets a name of its own"
+
+Agrees = Callable[[str, str], bool]
+"""Whether a promised type and today's go together."""
+
+
+@dataclass(frozen=True)
+class Break:
+    """One promise that is not kept."""
+
+    place: str
+    promised: str
+    now: str
+    remedy: str
+
+    def __str__(self) -> str:
+        return f"{self.place}: {f'promised {self.promised}'.strip()}, now {self.now}; {self.remedy}"
+
+
+def breaks(promised: dict[str, Any], now: dict[str, Any]) -> Iterator[Break]:
+    """Every promise of a pinned file that today's code does not keep."""
+    yield from _members("swarm.", promised["names"], now["names"])
+    for title, subject in (("event", "events"), ("file", "files")):
+        for name, fields in promised[subject].items():
+            if (today := now[subject].get(name)) is None:
+                yield Break(f"{title} {name}", "", "gone", ALIAS)
+            else:
+                yield from _slots(f"{title} {name}: ", fields, today, _reads_both if subject == "events" else _accepts)
+    for name, command in promised["commands"].items():
+        yield from _command(f"tapestry {name}", command, now["commands"].get(name))
+    for words, code in promised["exit_codes"].items():
+        if (today := now["exit_codes"].get(words)) != code:
+            yield Break(f"tapestry {words}", f"exit code {code}", str(today), "exit as before")
+    yield from _printed(promised["printed"], now["printed"], now.get("failed", {}))
+
+
+def _accepts(promised: str, now: str) -> bool:
+    return takes(now, promised)
+
+
+def _reads_both(promised: str, now: str) -> bool:
+    return takes(now, promised) and gives(promised, now)
+
+
+def _members(owner: str, promised: dict[str, Any], now: dict[str, Any]) -> Iterator[Break]:
+    """Functions, classes, attributes and properties of the library or of one class."""
+    for name, old in promised.items():
+        place, new = f"{owner}{name}", now.get(name)
+        if new is None or new["kind"] != old["kind"]:
+            yield Break(place, f"a {old['kind']}", "gone" if new is None else f"a {new['kind']}", ALIAS)
+        elif old["kind"] == "function":
+            yield from _slots(f"{place}: ", old["parameters"], new["parameters"], _accepts)
+            yield from _result(place, old["returns"], new["returns"])
+        elif old["kind"] == "value":
+            yield from _result(place, old["type"], new["type"])
+        else:
+            for base in (each for each in old["bases"] if each not in new["bases"]):
+                yield Break(place, f"a {base}", "none", "derive it from that as before")
+            yield from _members(f"{place}.", old["members"], new["members"])
+
+
+def _result(place: str, promised: str, now: str) -> Iterator[Break]:
+    if not gives(promised, now):
+        yield Break(place, promised, now, SAME)
+
+
+def _slots(owner: str, promised: dict[str, Any], now: dict[str, Any], agrees: Agrees) -> Iterator[Break]:
+    """Parameters, fields or options."""
+    for name, old in promised.items():
+        if name in now:
+            yield from _slot(f"{owner}{name}", old, now[name], agrees)
+        else:
+            yield Break(f"{owner}{name}", "", "gone", BESIDE)
+    for name in sorted(now.keys() - promised.keys()):
+        table = name.rpartition(".")[0].removesuffix("[]")
+        is_needed = "default" not in now[name] and (not table or table in promised)  # a new table's fields are its own
+        if is_needed:
+            yield Break(f"{owner}{name}", "to work without it", "required", AS_BEFORE)
+
+
+def _slot(place: str, old: dict[str, Any], new: dict[str, Any], agrees: Agrees) -> Iterator[Break]:
+    if not agrees(old["type"], new["type"]):
+        yield Break(place, old["type"], new["type"], WIDEN if agrees is _accepts else SAME)
+    if "default" in old and "default" not in new:
+        yield Break(place, "to work without it", "required", AS_BEFORE)
+    elif "default" in old and old["default"] != new["default"] and not _is_alias(new):
+        yield Break(place, f"the default {old['default']!r}", repr(new["default"]), "give it the old default back")
+    if old.get("position") != new.get("position") and "position" in old:
+        yield Break(place, f"place {old['position']}", f"place {new.get('position')}", "put new parameters last")
+    if old.get("repeats") and not new.get("repeats"):
+        yield Break(place, "to be repeated", "taken only once", WIDEN)
+    for limit, is_tighter in (("min", float.__gt__), ("max", float.__lt__)):
+        if limit in new and (limit not in old or is_tighter(float(new[limit]), float(old[limit]))):
+            yield Break(place, f"{limit} {old.get(limit, 'without limit')}", str(new[limit]), WIDEN)
+    for variable in (each for each in old.get("variables", ()) if each not in new.get("variables", ())):
+        yield Break(place, f"the variable {variable}", "gone", ALIAS)
+
+
+def _is_alias(option: dict[str, Any]) -> bool:
+    """An old option that stays, hidden, beside the one that has the default."""
+    return option.get("hidden", False) and option["default"] is None
+
+
+def _command(place: str, promised: dict[str, Any], now: dict[str, Any] | None) -> Iterator[Break]:
+    if now is None:
+        yield Break(place, "", "gone", "keep the old command, hidden, and let it warn and call the new one")
+        return
+    for position, old in enumerate(promised["arguments"]):
+        if position < len(now["arguments"]):
+            yield from _slot(f"{place} {old['name'].upper()}", old, now["arguments"][position], _accepts)
+        else:
+            yield Break(f"{place} {old['name'].upper()}", "", "gone", WIDEN)
+    for new in now["arguments"][len(promised["arguments"]) :]:
+        if "default" not in new:
+            yield Break(f"{place} {new['name'].upper()}", "to work without it", "required", AS_BEFORE)
+    yield from _options(place, promised["options"], now["options"])
+
+
+def _options(place: str, promised: dict[str, Any], now: dict[str, Any]) -> Iterator[Break]:
+    """Compares options under every spelling that a user may type, whichever of them they are pinned by."""
+    spelled = {spelling: name for name, slot in now.items() for spelling in _spellings(name, slot)}
+    off = {spelling for slot in now.values() for spelling in slot.get("off", ())}
+    known: set[str] = set()
+    for name, old in promised.items():
+        for spelling in _spellings(name, old):
+            if spelling in spelled:
+                known.add(spelled[spelling])
+                yield from _slot(f"{place} {spelling}", old, now[spelled[spelling]], _accepts)
+            else:
+                yield Break(f"{place} {spelling}", "", "gone", SPELLING)
+        for spelling in (each for each in old.get("off", ()) if each not in off):
+            yield Break(f"{place} {spelling}", "", "gone", SPELLING)
+    for name in sorted(now.keys() - known):
+        if "default" not in now[name]:
+            yield Break(f"{place} {name}", "to work without it", "required", AS_BEFORE)
+
+
+def _spellings(name: str, option: dict[str, Any]) -> tuple[str, ...]:
+    return (name, *option.get("also", ()))
+
+
+def _printed(promised: dict[str, Any], now: dict[str, Any], failed: dict[str, str]) -> Iterator[Break]:
+    old, new = _by_command(promised), _by_command(now)
+    for command, fields in old.items():
+        place = f"tapestry {command} --json"
+        if command not in new:
+            yield Break(place, "a document", failed.get(command, "none"), "print it as before")
+            continue
+        for path, kinds in fields.items():
+            if (today := new[command].get(path)) is None:
+                yield Break(f"{place}: {path}", kinds, "gone", BESIDE)
+            elif not _is_read(set(kinds.split(" | ")), set(today.split(" | "))):
+                yield Break(f"{place}: {path}", kinds, today, SAME)
+
+
+def _is_read(promised: set[str], now: set[str]) -> bool:
+    """Whether readers of the promised kinds can read today's. A field that was always null only has to exist."""
+    also = {"integer"} if "number" in promised else set[str]()
+    return now <= promised | also or (promised == {"null"} and "absent" not in now)
+
+
+def _by_command(printed: dict[str, Any]) -> dict[str, Any]:
+    """Commands that print the same share an entry."""
+    return {command: fields for commands, fields in printed.items() for command in commands.split("; ")}

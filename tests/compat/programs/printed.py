@@ -1,0 +1,212 @@
+"""Records what commands print with `--json`, and how they exit, in a folder with the first release's stored files.
+
+Nothing here takes longer than a moment. For that some commands do not do all of their work: `HOW` names them.
+"""
+
+import io
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
+from typing import Any
+from unittest import mock
+
+from swarm import events
+from swarm.charter import files, signing
+from swarm.identity.key import Identity
+from tests.compat.programs.json_fields import json_fields, of_type
+from tests.compat.programs.typed import Typed, run
+
+_TYPE = "not run: the fields of the type whose value it prints"
+HOW = {
+    "audit extraction": _TYPE,
+    "bench": f"{_TYPE}; --list is run",
+    "build cpt, sft, dpo": "run on a released build whose stage counts as done",
+    "build evaluate, rebase": "run with the scores on the record of a released build",
+    "build new": "run with the record of a released build",
+    "charter new": "run with the size and the digests of the released model",
+    "demo": _TYPE,
+    "peer": "run with the events that a peer of the release had written, without a network",
+}
+"""Commands whose fields do not come from a whole run, and where the fields come from."""
+
+_CHARTER = ("--charter", "charter.toml")
+_LISTEN = ("--listen", "/ip4/127.0.0.1/tcp/0")
+_NOBODY = "/ip4/127.0.0.1/tcp/1/p2p/"
+_MISTAKES = (
+    ("--help",),
+    ("charter", "verify", "charter.toml"),
+    ("nonsense",),
+    ("keys", "show"),
+    ("keys", "show", "charter.toml"),
+    ("charter", "verify", "charter.toml", "--nonsense"),
+    ("charter", "verify", "nowhere.toml"),
+    ("charter", "verify", "unsigned.toml"),
+    ("passport", "verify", "keys/node1.pass", "--charter", "nowhere.toml"),
+    ("audit", "verify", "nowhere"),
+    ("audit", "verify", "damaged.jsonl"),
+    ("build", "show", "nowhere"),
+    ("build", "show", "data1"),
+    ("exit", "verify", "bundle.tapestry", "--run-id", "nonsense"),
+    ("peer", "--join", "nonsense"),
+    ("doctor", "--join", "nonsense"),
+)
+
+
+def printed() -> tuple[dict[str, dict[str, str]], dict[str, str]]:
+    """Fields by command, in the working folder; and the commands that printed no document, with their messages."""
+    typed = Typed()
+    keys = {file.stem: Identity.load(file).peer_id for file in Path("keys").glob("*.key")}
+    _charters(typed, keys)
+    _governance(typed, keys)
+    _evidence(typed)
+    _builds(typed)
+    _lineage(typed)
+    _exits(typed)
+    _machines(typed, keys)
+    found = {title: json_fields(documents) for title, documents in typed.documents.items()}
+    return found | {title: of_type(annotation) for title, annotation in _results().items()}, typed.failed
+
+
+def exit_codes() -> dict[str, int]:
+    """Exit codes of right and of wrong command lines, by their words."""
+    return {" ".join(words): run(*words, out=io.StringIO())[0] for words in _MISTAKES}
+
+
+def _charters(typed: Typed, keys: dict[str, str]) -> None:
+    typed("keys new", "keys", "new", "new.key")
+    typed("keys show", "keys", "show", "new.key")
+    people = ("--member", f"ada={keys['ada']}", "--founder", keys["ada"], "--genesis", keys["node1"])
+    rules = ("--region", "eu=DE", "--min-contributors", 1, "--config", "model.json")
+    with mock.patch.dict(sys.modules, {"peers.models.model": _ReleasedModel()}):
+        typed("charter new", "charter", "new", "unsigned.toml", "--name", "new", *people, *rules)
+    typed("charter sign", "charter", "sign", "charter.toml", "--identity", "keys/founder.key")
+    typed("charter show", "charter", "show", "unsigned.toml")
+    typed("charter show", "charter", "show", "charter.toml")
+    typed("charter show --documents", "charter", "show", "charter.toml", "--documents", "state1/governance")
+    typed("charter verify", "charter", "verify", "charter.toml")
+
+
+def _governance(typed: Typed, keys: dict[str, str]) -> None:
+    change = ("--to", "charter.toml", "--reason", "none")
+    member = ("--identity", "keys/bo.key")
+    typed("charter amend new", "charter", "amend", "new", "new-amendment.json", *_CHARTER, *change)
+    typed("charter amend sign", "charter", "amend", "sign", "new-amendment.json", *_CHARTER, *member)
+    typed("charter amend verify", "charter", "amend", "verify", "amendment.json", *_CHARTER)
+    voters = ("--peer", keys["node1"], "--witness", keys["boot"])
+    typed("charter restart new", "charter", "restart", "new", "restart.json", *_CHARTER, "--state", "state1", *voters)
+    for founder in ("keys/ada.key", "keys/bo.key"):
+        typed("charter restart sign", "charter", "restart", "sign", "restart.json", *_CHARTER, "--identity", founder)
+    typed("charter restart verify", "charter", "restart", "verify", "restart.json", *_CHARTER)
+    admitted = ("--peer", keys["spare"], "--jurisdiction", "JP")
+    typed("passport issue", "passport", "issue", "new.pass", *_CHARTER, *member, *admitted)
+    typed("passport verify", "passport", "verify", "new.pass", *_CHARTER)
+    withdrawn = ("--peer", keys["spare"], "--reason", "none")
+    typed("passport revoke", "passport", "revoke", "new-revocation.json", *_CHARTER, *member, *withdrawn)
+
+
+def _evidence(typed: Typed) -> None:
+    lines = Path("state1/ledger.jsonl").read_text().splitlines(keepends=True)
+    Path("damaged.jsonl").write_text("".join(lines[:2] + lines[3:]))
+    typed("audit verify", "audit", "verify", "state1", "--witness", "state2")
+    typed("audit verify", "audit", "verify", "damaged.jsonl")
+    typed("audit reconcile", "audit", "reconcile", "state1", "state2")
+    typed("audit export", "audit", "export", "state1", "--out", "export.json", "--artefacts", "artefacts.json")
+    typed("audit verify, of an export", "audit", "verify", "export.json")
+    typed("audit withdraw", "audit", "withdraw", "lines", "--state", "state1")
+    typed("audit canaries", "audit", "canaries", "--out", "canaries.json")
+
+
+def _builds(typed: Typed) -> None:
+    from peers.build.rebase import Judged
+    from peers.build.record import read_record
+
+    record = read_record(Path("build"))
+    with mock.patch("peers.build.begin.begin", lambda *_: record):
+        typed("build new", "build", "new", "new-build", "--base", "state1", "--data", "data1")
+    typed("build run", "build", "run", "build", "--recipe", "recipe.toml", "--identity", "keys/node1.key")
+    typed("build show", "build", "show", "build")
+    with mock.patch("peers.build.stages.run_stage", lambda *_: SimpleNamespace(record=record, was_done=True)):
+        for stage in ("cpt", "sft", "dpo"):
+            typed(f"build {stage}", "build", stage, "build", "--data", "lines")
+    judged = Judged(record, record.stages[-1].evaluation, ("a reason",), "none")
+    with mock.patch("peers.build.rebase.evaluate_build", lambda *_: judged):
+        typed("build evaluate", "build", "evaluate", "build")
+    with mock.patch("peers.build.rebase.rebase", lambda *_: judged):
+        typed("build rebase", "build", "rebase", "build", "--base", "state2", "--out", "rebased")
+
+
+def _lineage(typed: Typed) -> None:
+    for model in ("state1", "build"):
+        typed("lineage verify", "lineage", "verify", model, "--state", "state1")
+        typed("lineage show", "lineage", "show", model)
+    typed("lineage export", "lineage", "export", "build", "--out", "new.md", "--format", "eu-summary")
+    typed("lineage sign", "lineage", "sign", "build", "--identity", "keys/node1.key")
+
+
+def _exits(typed: Typed) -> None:
+    run_id = signing.run_id(files.read(Path("charter.toml")).charter)
+    typed("exit write", "exit", "state1", "--out", "new.tapestry", "--identity", "keys/node1.key", "--build", "build")
+    typed("exit verify", "exit", "verify", "bundle.tapestry", "--run-id", run_id)
+    typed("exit restore", "exit", "restore", "bundle.tapestry", "--run-id", run_id, "--out", "restored")
+
+
+def _machines(typed: Typed, keys: dict[str, str]) -> None:
+    """Doors are opened on loopback only, and closed when the command has printed."""
+    typed("doctor", "doctor", "--state", "state1", *_LISTEN)
+    typed("bench wan --list", "bench", "wan", "--list")
+    own = ("--identity", "keys/boot.key", "--state", "boot")
+    typed("bootstrap", "bootstrap", *_CHARTER, *own, *_LISTEN, serves=True)
+    typed("dashboard", "dashboard", "--events", "state1/events.jsonl", "--port", 0, serves=True)
+    own = ("--identity", "keys/node1.key", "--passport", "keys/node1.pass", "--state", "state1")
+    with mock.patch("peers.running.supervisor.Peer", _RecordedPeer):
+        typed("peer", "peer", "--join", _NOBODY + keys["boot"], "--data", "data1", *own)
+
+
+class _ReleasedModel(ModuleType):
+    """In place of `peers.models.model`: state 0 as the released charter has it."""
+
+    def __init__(self) -> None:
+        super().__init__("peers.models.model")
+        model = files.read(Path("charter.toml")).charter.model
+        sizes = {name: getattr(model, name) for name in ("parameters", "schema_digest", "state_digest")}
+        self.initial_state = lambda *_: SimpleNamespace(**sizes, base=None)
+        self.write_state0 = lambda *_: None
+
+
+class _RecordedPeer:
+    """In place of a peer that takes part: hands on the recorded events of a peer of the release."""
+
+    exported = Path("state1/shared-base")
+
+    def __init__(
+        self, settings: object, training: object, on_event: Callable[[events.Stamped], None], scout: object = None
+    ) -> None:
+        self._on_event = on_event
+
+    def run(self) -> None:
+        for line in Path("state1/events.jsonl").read_bytes().splitlines():
+            self._on_event(events.decode_line(line))
+
+
+def _results() -> dict[str, Any]:
+    """Types of the documents that take long to make."""
+    from benchmarks import blocks, curves_report, device, quantise_report, report
+    from benchmarks.overlap import report as overlap_report
+    from benchmarks.wan import link_report
+    from benchmarks.wan import report as wan_report
+    from peers.demo.result import Result
+    from peers.privacy.extraction import Verdict
+
+    return {
+        "audit extraction": Verdict,
+        "bench allreduce": report.Document,
+        "bench blocks": blocks.Blocks,
+        "bench curves": curves_report.Document,
+        "bench device": device.Document,
+        "bench overlap": overlap_report.Document,
+        "bench quantise": quantise_report.Document,
+        "bench wan": wan_report.Document,
+        "bench wan --links": dict[str, tuple[link_report.Links, ...]],
+        "demo": Result,
+    }

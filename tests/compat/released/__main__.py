@@ -1,0 +1,226 @@
+"""Writes the files that users of this release store, as COMMIT.tar.xz: `make released` (two minutes).
+
+The archive is made at the commit of a release, and every later release must open it. The commands of that commit found
+a small run, train, amend it, build on it and leave it. `stored.py` lists its files.
+"""
+
+import contextlib
+import os
+import shutil
+import signal
+import subprocess
+import tarfile
+import tempfile
+from pathlib import Path
+
+import msgspec
+
+from swarm import events
+from swarm.round.acceptor import Acceptor
+from swarm.state.run import KEPT_ROUNDS
+from swarm.state.store import DiskStore
+from tests.compat.released.stored import RELEASES, SUFFIX, WITNESS, Stored
+from tests.processes.conftest import Bootstrap, Crew
+from tests.processes.processes import Peer, tapestry
+
+LIMIT_S = 600.0
+MODEL = {
+    "model_type": "llama",
+    "vocab_size": 256,
+    "hidden_size": 16,
+    "intermediate_size": 32,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 2,
+    "max_position_embeddings": 128,
+    "tie_word_embeddings": True,
+    "bos_token_id": None,
+    "eos_token_id": None,
+    "pad_token_id": None,
+}
+MEMBERS = ("ada", "bo")
+PEERS = {"node1": ("ada", "DE"), "node2": ("ada", "FR"), "node3": ("bo", "JP"), "spare": ("bo", "JP")}
+"""Member and jurisdiction of each peer. The last peer's passport is withdrawn."""
+TEXTS = {
+    "data1": ("DE", "de", "Zeile {}: der Fluss ist breit und die Stadt ist alt {}."),
+    "data2": ("FR", "fr", "ligne {}: la riviere est large et la ville est ancienne {}."),
+    "data3": ("JP", "ja", "gyou {}: kawa wa hiroku machi wa furui {}."),
+}
+TRAINED, HELD_OUT = range(400), range(5000, 5060)
+"""Lines of a text."""
+DATASET = """
+[[dataset]]
+name = "{0}"
+files = ["{0}.txt"]
+label = "open"
+residency = "{1}"
+licence = "CC0-1.0"
+language = "{2}"
+uses = {3}
+"""
+RECIPE = """version = 1
+[[stage]]
+stage = "cpt"
+data = ["lines"]
+steps = 4
+batch_size = 2
+sequence_length = 96
+learning_rate = 1e-4
+
+[gate]
+retention_factor = 3.0
+"""
+
+
+def main() -> None:
+    archive = RELEASES / f"{commit_at_work()}{SUFFIX}"
+    # Peers write the names of their folders into files. This name says nothing about this machine.
+    with tempfile.TemporaryDirectory(dir="/tmp", prefix="release-") as name:
+        folder = Path(name, "fixture")
+        folder.mkdir()
+        with contextlib.chdir(folder):
+            write_papers()
+            train(Stored(folder))
+            take_home()
+        pack(folder, Path(name, archive.name))
+        shutil.copyfile(Path(name, archive.name), archive)
+    print(f"{archive} has {archive.stat().st_size:,} bytes; `make test` and `make processes` open it from now on")
+
+
+def commit_at_work() -> str:
+    """The release's name: the commit whose commands write everything."""
+    if subprocess.run(["git", "diff", "--quiet", "HEAD"], cwd=RELEASES, check=False).returncode:
+        raise SystemExit("the working tree differs from its commit: commit first, for the archive is named by it")
+    found = subprocess.run(
+        ["git", "rev-parse", "--short=7", "HEAD"], cwd=RELEASES, check=True, capture_output=True, text=True
+    )
+    return found.stdout.strip()
+
+
+def run(*words: object) -> str:
+    """The output of a command that must succeed."""
+    done = tapestry(*words, limit_s=LIMIT_S)
+    if done.returncode:
+        raise SystemExit(f"tapestry {' '.join(map(str, words[:2]))}: {done.stderr}")
+    return done.stdout
+
+
+def write_papers() -> None:
+    """Keys, charter, passports, labelled text, and two documents that come into force later."""
+    Path("keys").mkdir()
+    ids = {name: run("keys", "new", f"keys/{name}.key").strip() for name in (*MEMBERS, "founder", *PEERS, WITNESS)}
+    Path("model.json").write_bytes(msgspec.json.encode(MODEL))
+    words = ["--name", "release", "--config", "model.json", "--region", "eu=DE,FR", "--region", "asia=JP"]
+    words += [word for name in MEMBERS for word in ("--member", f"{name}={ids[name]}")]
+    words += [word for name in (*MEMBERS, "founder") for word in ("--founder", ids[name])]
+    words += [word for name in ("node1", "node2", "node3") for word in ("--genesis", f"{PEERS[name][0]}={ids[name]}")]
+    words += ["--threshold", "2", "--witness", ids[WITNESS], "--min-contributors", "1", "--single-update-may-cross"]
+    words += ["--inner-steps", "6", "--batch-size", "4", "--sequence-length", "64", "--chunk-elements", "1024"]
+    run("charter", "new", "charter.toml", *words, "--valid-days", 36_000)
+    under = ("--charter", "charter.toml")
+
+    for name in MEMBERS:
+        run("charter", "sign", "charter.toml", "--identity", f"keys/{name}.key")
+    for name, (member, place) in PEERS.items():
+        whose = ("--identity", f"keys/{member}.key", "--peer", ids[name], "--jurisdiction", place)
+        run("passport", "issue", f"keys/{name}.pass", *under, *whose)
+    for name in TEXTS:
+        write_data(Path(name))
+
+    charter = Path("charter.toml").read_text()
+    Path("edited.toml").write_text(charter.replace("max_rms = 10.0", "max_rms = 9.0"))
+    run("charter", "amend", "new", "amendment.json", *under, "--to", "edited.toml", "--reason", "a tighter bound")
+    Path("edited.toml").unlink()
+    for name in MEMBERS:
+        run("charter", "amend", "sign", "amendment.json", *under, "--identity", f"keys/{name}.key")
+    withdrawn = ("--identity", "keys/bo.key", "--peer", ids["spare"], "--reason", "never used")
+    run("passport", "revoke", "revocation.json", *under, *withdrawn)
+
+
+def write_data(folder: Path) -> None:
+    """A text to train on, and others to score on: a build's gate needs one in its language and one in another."""
+    folder.mkdir()
+    place, language, line = TEXTS[folder.name]
+    policy = "version = 2\n" + DATASET.format("lines", place, language, '["shared-base", "sovereign-build"]')
+    held_out = {"held": (place, language, line)}
+    if folder.name == "data1":
+        held_out["other"] = TEXTS["data2"]
+    write_lines(folder / "lines.txt", line, TRAINED)
+    for name, (place, language, line) in held_out.items():
+        write_lines(folder / f"{name}.txt", line, HELD_OUT)
+        policy += DATASET.format(name, place, language, '["evaluation"]')
+    (folder / "policy.toml").write_text(policy)
+
+
+def write_lines(path: Path, line: str, numbers: range) -> None:
+    path.write_text("".join(f"{line.format(number, number * 7 % 101)}\n" for number in numbers))
+
+
+def train(run_of: Stored) -> None:
+    """A few rounds of three peers, one of which is killed; under the amendment since the middle."""
+    bootstrap = Bootstrap(run_of, run_of.folder / WITNESS)
+    crew = Crew(run_of, bootstrap, run_of.folder)
+    try:
+        crew.start("state1", "--archive")
+        crew.muster()
+        archive, killed = crew["state1"], crew["state3"]
+        for name in ("amendment.json", "revocation.json"):
+            shutil.copy(name, archive.state / "governance")
+        killed.wait_for(events.RulesInForce)
+        killed.wait_for_round(KEPT_ROUNDS + 2)  # peers that are no archives have forgotten means by then
+        kill_in_a_round(killed)
+        archive.wait_for_round(archive.round + 3)
+        # In this order nobody commits a round that the archive lacks: it votes with the witness alone, then not at all.
+        for process in (crew["state2"], bootstrap.running, archive):
+            assert process is not None and process.end(signal.SIGINT) == 0
+    finally:
+        crew.end()
+        bootstrap.kill()
+
+
+def kill_in_a_round(peer: Peer) -> None:
+    """Ends a peer that has made a promise in a round which it does not see committed."""
+    node = peer.child("swarm.node")
+    while True:
+        last = peer.round
+        peer.wait_for(events.AttemptStarted, lambda event, last=last: event.round > last)
+        os.kill(node, signal.SIGSTOP)
+        if is_in_a_round(peer.state):
+            break
+        os.kill(node, signal.SIGCONT)
+    peer.kill()
+
+
+def is_in_a_round(state: Path) -> bool:
+    """Whether its newest promise is of a round after its last record, and no file is half written."""
+    last = max(int(path.name) for path in (state / "records").glob("?????????"))
+    is_whole = not any(state.rglob("*.new"))
+    return is_whole and Acceptor(DiskStore(state, read_only=True)).state.round > last
+
+
+def take_home() -> None:
+    """Makes a signed Shared Base, a build on it and a bundle of both, and keeps the commands' reports on them."""
+    key = ("--identity", "keys/node1.key")
+    run("lineage", "sign", "--state", "state1", "--data", "data1", *key)
+    Path("recipe.toml").write_text(RECIPE)
+    run("build", "new", "build", "--base", "state1", "--data", "data1", "--member", "ada", "--jurisdiction", "DE")
+    run("build", "run", "build", "--recipe", "recipe.toml", *key)
+    words = ("--out", "bundle.tapestry", *key, "--passport", "keys/node1.pass", "--build", "build")
+    run("exit", "write", "state1", *words)
+    Path("expected-charter.json").write_text(run("charter", "verify", "charter.toml", "--json"))
+    audited = run("audit", "verify", "state1/ledger.jsonl", "--witness", "state2", "--json")
+    Path("expected-audit.json").write_text(audited)
+
+
+def pack(folder: Path, archive: Path) -> None:
+    """Puts a folder into one file, which names no user of this machine."""
+
+    def without_owner(info: tarfile.TarInfo) -> tarfile.TarInfo:
+        return info.replace(uid=0, gid=0, uname="", gname="", deep=False)
+
+    with tarfile.open(archive, "w:xz", preset=9) as file:
+        file.add(folder, folder.name, filter=without_owner)
+
+
+if __name__ == "__main__":
+    main()

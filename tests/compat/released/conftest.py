@@ -1,0 +1,26 @@
+"""Every test here runs once for each release: on its unpacked files, or on a copy of one of its state folders."""
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.compat.released.stored import PEERS, WITNESS, Stored, releases, unpack
+
+
+@pytest.fixture(scope="session", params=releases())
+def stored(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Stored:
+    """A release's files, to be read only."""
+    return Stored(unpack(request.param, tmp_path_factory.mktemp(request.param)))
+
+
+@pytest.fixture(params=[*PEERS, WITNESS])
+def state(request: pytest.FixtureRequest, stored: Stored, tmp_path: Path) -> Path:
+    """A state folder, under the name that it has in the release."""
+    return Path(shutil.copytree(stored.folder / request.param, tmp_path / request.param))
+
+
+@pytest.fixture(params=PEERS)
+def peer(request: pytest.FixtureRequest, stored: Stored, tmp_path: Path) -> Path:
+    """The same for peers that train."""
+    return Path(shutil.copytree(stored.folder / request.param, tmp_path / request.param))

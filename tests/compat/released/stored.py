@@ -1,0 +1,82 @@
+"""The stored files of a release: those of one small run, written by that release's own commands.
+
+There is a COMMIT.tar.xz for each release; `make released` writes the next one (__main__.py). In it:
+
+    charter.toml, amendment.json, revocation.json    signed by members; the last two are in force in the run
+    keys/                                            keys and passports, made for this run alone
+    data1, data2, data3                              labelled text of three peers
+    state1, state2                                   state folders of peers that ended cleanly; state1 is an archive
+    state3                                           state folder of a peer that was killed in the middle of a round
+    boot                                             state folder of the bootstrap node, which is a witness
+    build, bundle.tapestry                           a Sovereign Build on state1, and the bundle of the peer of state1
+    expected-charter.json, expected-audit.json       that release's reports on the charter and on the ledger in state1
+"""
+
+import json
+import tarfile
+from pathlib import Path
+from typing import Any
+
+from swarm.charter import files
+from swarm.identity.key import Identity
+from swarm.state.run import Run
+from tests.processes.papers import PeerPapers
+
+RELEASES = Path(__file__).parent
+FIRST = "145fccb"
+"""Commit of the first release."""
+PEERS = {"state1": "node1", "state2": "node2", "state3": "node3"}
+"""Each peer's state folder, and its name in `keys`."""
+WITNESS = "boot"
+"""State folder of the bootstrap node."""
+SUFFIX = ".tar.xz"
+
+
+def releases() -> list[str]:
+    """Commits of all releases whose files are here."""
+    return sorted(path.name.removesuffix(SUFFIX) for path in RELEASES.glob(f"*{SUFFIX}"))
+
+
+def unpack(commit: str, into: Path) -> Path:
+    """Unpacks the files of a release below `into`; gives the folder that holds them."""
+    with tarfile.open(RELEASES / f"{commit}{SUFFIX}") as archive:
+        archive.extractall(into, filter="data")
+    return into / "fixture"
+
+
+class Stored:
+    """The unpacked files of a release. They serve `tests.processes.conftest.Crew` as the papers of its peers."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.charter_path = folder / "charter.toml"
+        self.bootstrap_key = folder / "keys" / f"{WITNESS}.key"
+        self.run = Run(files.read(self.charter_path).charter)
+        self.peers = {state: Identity.load(folder / "keys" / f"{name}.key") for state, name in PEERS.items()}
+        self.members = list(self.peers)
+        """Peers that a crew starts."""
+
+    def of(self, state: str) -> PeerPapers:
+        """The files with which the peer of a state folder is started."""
+        keys, name = self.folder / "keys", PEERS[state]
+        data = self.folder / state.replace("state", "data")
+        return PeerPapers(self.peers[state].peer_id, keys / f"{name}.key", keys / f"{name}.pass", data)
+
+    def expected(self, what: str) -> dict[str, Any]:
+        """The document that a command of the release printed."""
+        return json.loads((self.folder / f"expected-{what}.json").read_text())
+
+    def told(self, state: str, kind: str) -> list[dict[str, Any]]:
+        """Events of a kind that a peer of the release has written, in order. Today's types have no part in it."""
+        lines = (self.folder / state / "events.jsonl").read_text().splitlines()
+        return [event for event in (json.loads(line)["event"] for line in lines) if event["event"] == kind]
+
+    def committed(self, state: str) -> dict[int, str]:
+        """State digests by round, as a peer of the release has told them.
+
+        The witness writes no events. For the rounds of its records, the digests come from the peer of state1.
+        """
+        if state == WITNESS:
+            heard = len(list((self.folder / WITNESS / "records").iterdir()))
+            return {number: digest for number, digest in self.committed("state1").items() if number <= heard}
+        return {event["round"]: event["state_digest"] for event in self.told(state, "RoundCommitted")}

@@ -1,0 +1,87 @@
+"""A member's evidence of a release's run: the ledger, the origin of models, and the bundle that a peer left with."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from typer.testing import CliRunner
+
+from peers.build.record import read_record
+from peers.cli.app import app
+from peers.data.digests import require_digest
+from peers.lineage.mark import BASE_FOLDER, RECORD_NAME
+from tests.compat.released.stored import Stored
+
+STAYS = {
+    *("addresses", "download", "events.jsonl", "fingerprints.json", "ledger.tree", "lock", "residual"),
+    *("trainer", "trainer.root"),
+}
+"""Files of a state folder that are in no bundle: they are of use on that machine only, or are made again."""
+
+
+def said(*words: object) -> dict[str, Any]:
+    """The JSON document of a command that has succeeded."""
+    result = CliRunner().invoke(app, [*map(str, words), "--json"])
+    assert result.exit_code == 0, result.output
+    return json.loads(result.stdout)
+
+
+def test_the_audit_finds_what_it_found(stored: Stored, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(stored.folder)  # the output has paths in it
+    found, expected = said("audit", "verify", "state1/ledger.jsonl", "--witness", "state2"), stored.expected("audit")
+    assert expected["verdict"] == "witnessed"
+    assert {key: found.get(key) for key in expected} == expected
+
+
+@pytest.mark.parametrize(("model", "kind"), [("state1", "shared-base"), ("build", "build")])
+def test_a_model_comes_from_where_it_came_from(stored: Stored, model: str, kind: str) -> None:
+    """The lineage is checked down to the charter, with every mean replayed."""
+    found = said("lineage", "verify", stored.folder / model, "--state", stored.folder / "state1")
+    committed = stored.committed("state1")
+    rounds = max(committed)
+    coverage = {"records": rounds, "rounds": rounds, "means": rounds, "weights": True}
+    assert found["coverage"].items() >= coverage.items() and found["coverage"]["files"] > 0
+    assert (found["kind"], found["run_id"]) == (kind, stored.run.id)
+    assert (found["round"], found["state_digest"]) == (rounds, committed[rounds])
+    assert found["signer"] == stored.peers["state1"].peer_id
+
+
+def test_the_record_of_a_build_says_what_it_said(stored: Stored) -> None:
+    build = stored.folder / "build"
+    then = json.loads((build / RECORD_NAME).read_text())
+    record = read_record(build)
+    assert contains(json.loads(msgspec.json.encode(record)), then)
+    assert record.result is not None
+    for folder, digest in ((BASE_FOLDER, record.base.weights), ("model", record.result.digest)):
+        require_digest(build / folder, digest)
+
+
+def contains(now: Any, then: Any) -> bool:
+    """Whether a document has all that an earlier one had; it may have more fields."""
+    match then:
+        case dict():
+            return isinstance(now, dict) and all(key in now and contains(now[key], then[key]) for key in then)
+        case list():
+            return isinstance(now, list) and len(now) == len(then) and all(map(contains, now, then))
+        case _:
+            return now == then
+
+
+def test_a_bundle_is_believed_by_its_run_id_and_restores_all_that_was_left_with(stored: Stored, tmp_path: Path) -> None:
+    back, committed = tmp_path / "back", stored.committed("state1")
+    found = said("exit", "restore", stored.folder / "bundle.tapestry", "--run-id", stored.run.id, "--out", back)
+    rounds = max(committed)
+    assert (found["peer"], found["round"]) == (stored.peers["state1"].peer_id, rounds)
+    assert found["records"] == found["means"] == rounds and found["state_digest"] == committed[rounds]
+    assert found["ledger_entries"] == stored.expected("audit")["entries"] and found["countersigned_frames"] > 0
+    assert found["models"] == ["state/shared-base", "builds/build/model"] and found["policies_missing"] == 0
+
+    left = {path: data for path, data in contents(stored.folder / "state1").items() if path.parts[0] not in STAYS}
+    assert contents(back / "state") == left
+
+
+def contents(folder: Path) -> dict[Path, bytes]:
+    """Every file below a folder."""
+    return {path.relative_to(folder): path.read_bytes() for path in folder.rglob("*") if path.is_file()}

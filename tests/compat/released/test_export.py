@@ -1,0 +1,16 @@
+"""Today's `tapestry export` takes the model from a release's state folder."""
+
+from pathlib import Path
+
+import numpy as np
+
+from peers.models.weights import flat, load_model
+from swarm.state.shared_base import EXPORT
+from tests.compat.released.stored import PEERS, Stored
+from tests.unit.peers.leaving.test_bundle import tapestry
+
+
+def test_an_export_has_the_weights_that_the_release_wrote(stored: Stored, tmp_path: Path) -> None:
+    state = stored.folder / min(PEERS)
+    tapestry("export", state, "--out", tmp_path / "model")
+    assert np.array_equal(flat(load_model(tmp_path / "model")), flat(load_model(state / EXPORT)))

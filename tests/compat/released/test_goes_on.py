@@ -1,0 +1,113 @@
+"""A run that began under a release goes on under today's code: real processes in the folders that it left.
+
+The bootstrap node and three peers are started as their owners would: with the same keys, data and state folders. One of
+the peers was killed in the middle of a round. Then a build is put on the newer Shared Base, and in another copy of the
+run a peer goes on from the bundle that it had left with.
+"""
+
+import json
+import shutil
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from swarm import events
+from swarm.state.run import KEPT_ROUNDS
+from tests.compat.released.stored import PEERS, WITNESS, Stored
+from tests.processes.conftest import Bootstrap, Crew
+from tests.processes.processes import tapestry
+
+BUILD_LIMIT_S = 300.0
+
+
+@contextmanager
+def crew_of(left: Stored, states: Path) -> Iterator[Crew]:
+    """The bootstrap node of a release's run, and its peers on the state folders in `states`; none runs yet."""
+    bootstrap = Bootstrap(left, left.folder / WITNESS)
+    crew = Crew(left, bootstrap, states)
+    try:
+        yield crew
+    finally:
+        crew.end()
+        bootstrap.kill()
+
+
+def copied(stored: Stored, into: Path) -> Stored:
+    """The files of a release, to go on with."""
+    return Stored(Path(shutil.copytree(stored.folder, into / stored.folder.name)))
+
+
+@pytest.fixture(scope="module")
+def crew(stored: Stored, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Crew]:
+    """The peers of a release's run, which have just committed a round together."""
+    left = copied(stored, tmp_path_factory.mktemp("goes-on"))
+    with crew_of(left, left.folder) as crew:
+        crew.start("state1", "--archive")
+        yield crew.muster()
+
+
+def test_peers_go_on_at_their_rounds_and_on_one_base(crew: Crew, stored: Stored) -> None:
+    """A peer that had ended some rounds before the others follows them first: at its start, or as soon as they are up.
+
+    It replays their rounds, as many as peers keep results of, or downloads the state. If it first finds a peer that is
+    behind as well, it replays twice, and so more rounds.
+    """
+    committed = stored.committed("state1")
+    last = max(committed)
+    digests = {number: {digest} for number, digest in committed.items()}
+    for name in PEERS:
+        peer = crew[name]
+        peer.wait_for_round(last + 2)
+        (ready,) = peer.happened(events.StateReady)
+        stored_round = max(stored.committed(name))
+        missed = ready.round - stored_round
+        allowed = {"disk": (0, 1), "replay": range(1, last), "download": range(KEPT_ROUNDS + 1, last)}
+        assert missed in allowed[ready.source], "a killed peer may have one record more than it has told"
+        followed = [event.to_round for event in peer.happened(events.CaughtUp)]
+        assert max([ready.round, *followed]) >= last
+        digests.setdefault(ready.round, set()).add(ready.digest)
+        for event in peer.happened(events.RoundCommitted):
+            assert event.round > last
+            digests.setdefault(event.round, set()).add(event.state_digest)
+        assert not peer.happened(events.FrameRefused) and not peer.happened(events.LedgerForked)
+    assert all(len(each) == 1 for each in digests.values()), digests
+
+
+def test_the_ledger_goes_on_under_the_heads_of_then(crew: Crew, stored: Stored) -> None:
+    assert all(crew[name].end(signal.SIGINT) == 0 for name in PEERS)
+    state, witness = crew.folder / "state1", crew.folder / "state2"
+    done = tapestry("audit", "verify", state, "--witness", witness, "--json")
+    found, before = json.loads(done.stdout), stored.expected("audit")
+    assert done.returncode == 0 and found["verdict"] == "witnessed", done.stderr
+    assert found["peer"] == before["peer"] and found["witnessed_entries"] > before["entries"]
+
+
+def test_a_build_is_put_on_the_newer_shared_base(crew: Crew, stored: Stored, tmp_path: Path) -> None:
+    """The record of a build names its owner's data by absolute paths. Here the data lies elsewhere."""
+    crew["state1"].end(signal.SIGINT)
+    record = crew.folder / "build" / "build.json"
+    then = str(Path(json.loads(record.read_text())["data_folder"]).parent)
+    record.write_text(record.read_text().replace(then, str(crew.folder)))
+    words = ("--base", crew.folder / "state1", "--out", tmp_path / "newer", "--json")
+    done = tapestry("build", "rebase", crew.folder / "build", *words, limit_s=BUILD_LIMIT_S)
+    assert done.returncode == 0, done.stderr
+    made = json.loads(done.stdout)
+    assert made["base"]["round"] > made["rebased"]["base"]["round"] == max(stored.committed("state1"))
+    assert made["result"] is not None and not made["refused"]
+
+
+def test_a_peer_goes_on_from_the_bundle_that_it_had_left_with(stored: Stored, tmp_path: Path) -> None:
+    """The peer and the witness alone are a quorum."""
+    back = tmp_path / "back"
+    words = (stored.folder / "bundle.tapestry", "--run-id", stored.run.id, "--out", back)
+    assert tapestry("exit", "restore", *words).returncode == 0
+    (back / "state").rename(back / "state1")
+    last = max(stored.committed("state1"))
+    with crew_of(copied(stored, tmp_path), back) as crew:
+        peer = crew.start("state1")
+        assert peer.wait_for(events.StateReady).round == last
+        assert peer.wait_for(events.RoundCommitted).round == last + 1
+        assert peer.end(signal.SIGINT) == 0

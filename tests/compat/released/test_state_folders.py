@@ -1,0 +1,225 @@
+"""State folders of a release: today's code reads each file, and finds in it what the release wrote.
+
+The right content is known from the release itself: its peers' events, the digests in file names, the other peers.
+"""
+
+import asyncio
+import json
+import os
+from itertools import combinations, permutations
+from pathlib import Path
+
+import blake3
+import msgspec
+import pytest
+
+from peers.data.fingerprint import CACHE_NAME, data_used
+from peers.lineage.weights import is_base
+from swarm import events
+from swarm.clock import unix_s
+from swarm.identity.key import Identity
+from swarm.net import wire
+from swarm.node.address_book import AddressBook
+from swarm.node.papers import run_before
+from swarm.round.acceptor import Acceptor
+from swarm.sovereignty import statements
+from swarm.sovereignty.artefacts import DataUsed
+from swarm.sovereignty.heads import HEADS_NAME, OwnHeads
+from swarm.sovereignty.labelling import files_for, label_folder
+from swarm.sovereignty.ledger import LEDGER_NAME, Ledger, read_totals
+from swarm.sovereignty.policy import read_policy
+from swarm.sovereignty.reconcile import reconcile
+from swarm.sovereignty.signed import TreeHead
+from swarm.sovereignty.uses import Use
+from swarm.sovereignty.witness import Witnesses
+from swarm.state.archive import Archive
+from swarm.state.chain import kept_chain
+from swarm.state.checkpoints import Checkpoints
+from swarm.state.head import Head
+from swarm.state.policies import kept_policies, policies_of
+from swarm.state.records import Record, Value
+from swarm.state.resume import resume
+from swarm.state.shared_base import EXPORT
+from swarm.state.shelf import Shelf
+from swarm.state.store import KEPT_SNAPSHOTS, DiskStore
+from swarm.state.trails import read_trail
+from tests.compat.released.stored import PEERS, WITNESS, Stored
+
+READ_HERE = {
+    *("acceptor", "addresses", "charter.toml", "events.jsonl", "fingerprints.json", "governance", "heads.jsonl"),
+    *("ledger.jsonl", "ledger.tree", "policies", "receipts", "records", "residual", "results", "shared-base"),
+    *("snapshots", "trained.jsonl", "witness"),
+}
+OF_PROCESSES = {"download", "lock", "trainer", "trainer.root"}
+"""Files that only a running peer uses."""
+
+
+def fail(said: object) -> None:
+    pytest.fail(f"not as it should be: {said}")
+
+
+def head_of(stored: Stored, state: Path, until: int = wire.MAX_ROUND) -> Head:
+    """The head that a state folder leads to."""
+    head = asyncio.run(resume(stored.run, DiskStore(state), fail, until=until))
+    assert head is not None
+    return head
+
+
+def test_every_file_is_read_here(state: Path) -> None:
+    assert {path.name for path in state.iterdir()} <= READ_HERE | OF_PROCESSES
+
+
+def test_records_lead_from_the_charter_to_every_round_that_was_committed(stored: Stored, state: Path) -> None:
+    store = DiskStore(state)
+    chain = list(kept_chain(stored.run, store.load_record))
+    assert {mark.round: mark.state_digest.hex() for mark, _ in chain} == stored.committed(state.name)
+    assert len(chain) == len(list((state / "records").iterdir()))
+    assert chain[-1][0].rules.epoch == 1
+    archive, chunks = Archive(stored.run, store), range(stored.run.grid.chunks)
+    names = {f"{mark.round:09d}-{decided.digest.hex()[:32]}": decided for mark, decided in chain}
+    for path in (state / "results").iterdir():
+        if int(path.name.partition("-")[0]) > chain[-1][0].round:
+            continue  # of the open round, for which the peer has voted
+        decided = names[path.name]
+        assert all(archive.result(decided.value, decided.digest, chunk) is not None for chunk in chunks), path
+
+
+def test_what_is_written_today_is_what_the_release_reads(state: Path) -> None:
+    """The same statements, encoded again, have the same bytes: no frame has a field more."""
+    for path in (state / "records").iterdir():
+        record = wire.decode(data := path.read_bytes(), Record)
+        value = wire.decode(record.value, Value)
+        roster = wire.unseal(value.roster, wire.Roster)
+        joins = [wire.unseal(sealed, wire.Join) for sealed in roster.joins]
+        votes = [wire.unseal(sealed, wire.Vote) for sealed in record.votes]
+        assert joins and votes
+        signed = [value.roster.payload, *(sealed.payload for sealed in (*roster.joins, *record.votes))]
+        assert [wire.encode(frame) for frame in (roster, *joins, *votes)] == signed
+        assert (wire.encode(value), wire.encode(record)) == (record.value, data)
+
+
+def test_each_checkpoint_is_the_base_of_its_round(stored: Stored, peer: Path) -> None:
+    """An archive has state 0 as well, and replays all means from there to a round before its other checkpoints.
+
+    State 0 is also there in a peer that was killed before it had as many others as it keeps.
+    """
+    committed = {0: stored.run.charter.model.state_digest} | stored.committed(peer.name)
+    snapshots = DiskStore(peer).snapshots()
+    assert len(snapshots) >= KEPT_SNAPSHOTS
+    assert (0 in snapshots) == (peer.name == "state1" or (len(snapshots) == KEPT_SNAPSHOTS and snapshots[-1] == 0))
+    replayed = {min(filter(None, snapshots)) - 1} if peer.name == "state1" else set[int]()
+    for number in {*snapshots, max(committed), *replayed}:
+        head = head_of(stored, peer, until=number)
+        assert (head.round, head.state_digest.hex()) == (number, committed[number])
+
+
+def test_votes_and_promises_hold(stored: Stored, state: Path) -> None:
+    store = DiskStore(state)
+    acceptor = Acceptor(store)
+    decided = {mark.round: mark.digest for mark, _ in kept_chain(stored.run, store.load_record)}
+    last, newest = max(decided), acceptor.state.round
+    votes = {number: vote for number in decided if (vote := acceptor.accepted_in(number)) is not None}
+    assert votes and all(blake3.blake3(vote.value).digest() == decided[number] for number, vote in votes.items())
+    assert newest in (last, last + 1)
+    assert newest > last or state.name != "state3", "its peer was killed in the middle of a round"
+    promised = acceptor.promised_in(newest)
+    assert promised is not None and promised.attempt > 0
+    lower = msgspec.structs.replace(promised, attempt=promised.attempt - 1)
+    assert not asyncio.run(acceptor.promise(newest, lower))
+    assert asyncio.run(acceptor.promise(newest, promised))
+
+
+def test_what_was_left_over_of_updates_is_taken_up(stored: Stored, peer: Path) -> None:
+    head, store = head_of(stored, peer), DiskStore(peer)
+    left = asyncio.run(Checkpoints(stored.run, stored.peers[peer.name].peer_id, store, fail).left_over_at(head))
+    assert left.round == head.round and not left.residual.is_empty
+
+
+def test_the_shared_base_is_that_of_the_last_round(stored: Stored, peer: Path) -> None:
+    is_there = (peer / EXPORT).exists()
+    assert is_there == bool(stored.told(peer.name, "NodeStopped")), "whoever is killed writes none"
+    assert not is_there or is_base(peer / EXPORT, head_of(stored, peer).base_N)
+
+
+def test_documents_are_good_and_bear_the_names_they_had(stored: Stored, state: Path) -> None:
+    shelf = Shelf(DiskStore(state), lambda event: None if isinstance(event, events.DocumentTaken) else fail(event))
+    taken = shelf.look(stored.run.rules)
+    asyncio.run(shelf.save(taken))
+    assert len(taken) == 2
+    assert {path.name for path in (state / "governance").iterdir()} == {
+        path.name for path in (stored.folder / state.name / "governance").iterdir()
+    }
+
+
+def test_the_ledger_goes_on_where_its_last_head_was_signed(stored: Stored, state: Path) -> None:
+    tree = (state / "ledger.tree").read_bytes()
+    with Ledger(state / LEDGER_NAME, unix_s) as ledger:
+        assert ledger.size == len((state / LEDGER_NAME).read_bytes().splitlines())
+        if state.name != WITNESS:
+            heads = OwnHeads(state, stored.peers[state.name], stored.run.id, ledger)
+            assert 0 < heads.size <= ledger.size
+    assert (state / "ledger.tree").read_bytes().startswith(tree), "the log was made anew"
+    if state.name == "state1":
+        assert read_totals(state / LEDGER_NAME) == stored.expected("audit")["bytes"]
+
+
+def test_peers_hold_each_others_heads_and_receipts(stored: Stored, tmp_path: Path) -> None:
+    for one, other in permutations(PEERS, 2):
+        signed = {TreeHead.read(each) for each in statements.read(stored.folder / one / HEADS_NAME)}
+        assert Witnesses(stored.folder / other).known(stored.peers[one].peer_id) in signed
+    witness = tmp_path / Identity.load(stored.bootstrap_key).peer_id  # it signs no heads: its folder's name is its own
+    witness.symlink_to(stored.folder / WITNESS)
+    for one, other in combinations((*(stored.folder / name for name in PEERS), witness), 2):
+        found = reconcile(one / LEDGER_NAME, other / LEDGER_NAME)
+        assert not found.faults and all(each.agreed_frames for each in found.directions)
+
+
+def test_others_are_found_where_they_were(stored: Stored, peer: Path) -> None:
+    book = AddressBook(peer / "addresses", stored.peers[peer.name].peer_id, fail)
+    book.open(stored.run)
+    own, others = stored.told(peer.name, "NodeStarted"), [*PEERS.keys() - {peer.name}]
+    assert f"/tcp/{book.port}/" in own[-1]["address"]
+    known = {str(address) for addresses in book.ways().values() for address in addresses}
+    assert known == {stored.told(other, "NodeStarted")[-1]["address"] for other in others}
+
+
+def test_events_say_what_they_said(peer: Path) -> None:
+    for line in (peer / "events.jsonl").read_bytes().splitlines():
+        then, now = json.loads(line)["event"], json.loads(msgspec.json.encode(events.decode_line(line).event))
+        assert {key: now.get(key) for key in then} == then
+
+
+def test_the_folder_belongs_to_its_run(stored: Stored, peer: Path) -> None:
+    before = run_before(peer)
+    assert before is not None and before.id == stored.run.id
+    assert (peer / "charter.toml").read_bytes() == stored.charter_path.read_bytes()
+
+
+def test_what_was_trained_on_is_on_record(stored: Stored, peer: Path) -> None:
+    trail = read_trail(peer)
+    assert not trail.faults
+    assert stored.committed(peer.name).keys() <= {decision.round for _, decision in trail.updates}
+    (session,) = trail.sessions
+    assert policies_of([session]) == kept_policies(peer).keys()
+    (artefact,) = session.data
+    (used,) = data_used_in(stored, peer)
+    assert (used.name, used.digest) == (artefact.source, artefact.version)
+
+
+def test_fingerprints_spare_hashing_the_same_files_again(stored: Stored, peer: Path) -> None:
+    cache = peer / CACHE_NAME
+    ((then, (_, changed_ns, digest)),) = json.loads(cache.read_text()).items()
+    now = stored.of(peer.name).data / Path(then).name
+    assert blake3.blake3(now.read_bytes()).hexdigest() == digest
+    os.utime(now, ns=(changed_ns, changed_ns))
+    cache.write_text(cache.read_text().replace(then, str(now)))
+    inode = cache.stat().st_ino
+    assert data_used_in(stored, peer)
+    assert cache.stat().st_ino == inode, "what was known of the file was not good enough"
+
+
+def data_used_in(stored: Stored, peer: Path) -> tuple[DataUsed, ...]:
+    """The data sets that a peer trains the Shared Base on."""
+    data = stored.of(peer.name).data
+    labelled = label_folder(data, read_policy(data / "policy.toml"))
+    return data_used(data, files_for(labelled, Use.SHARED_BASE), peer)

@@ -1,0 +1,1 @@
+"""Long suites that run on demand: `make lab NAME=`."""

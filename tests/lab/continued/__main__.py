@@ -1,0 +1,108 @@
+"""`python -m tests.lab.continued`: packs, founds, trains and exports; then holds the export against its bars.
+
+Only batch and context differ from the defaults, for the sake of a CPU. Exit code 1 if a bar is missed.
+"""
+
+import argparse
+import json
+import os
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import chdir
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import torch
+from transformers import AutoTokenizer
+
+from benchmarks.machine import fingerprint
+from tests import llama_cpp
+from tests.lab.continued.peers import typed
+from tests.lab.continued.scores import QUESTIONS, judged
+from tests.lab.continued.texts import LICENCES, write_texts
+
+ROOT = Path(__file__).parents[3]
+SMALL = ("--batch-size", 2, "--sequence-length", 128)
+PROMPT = "Über 12.000 Menschen wissen: Das Leben ist"
+
+
+def play(model: str, rounds: int, *, replays: bool) -> dict[str, Any]:
+    """Does the whole job in the current folder."""
+    unseen = write_texts(Path.cwd())
+    for name, licence in LICENCES.items():
+        typed("corpus", "pack", name, "--out", f"packed-{name}", "--tokenizer", model, "--licence", licence)
+    corpora = ("--corpus", "packed-german", *(("--replay", "packed-english") if replays else ()))
+    found = typed("found", "run", "--name", "Deutsch", "--adopt", model, *corpora, "--open", *SMALL)
+    began_s = time.monotonic()
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "XDG_STATE_HOME": str(Path("states").absolute())}
+    alone = ("unshare", "--net", *(("--map-root-user",) if os.geteuid() else ()))
+    command = (*alone, sys.executable, "-m", "tests.lab.continued.peers", str(rounds))
+    run = json.loads(subprocess.check_output(command, env=environment)) | {"seconds": round(time.monotonic() - began_s)}
+    print("scoring the original and the export with transformers", file=sys.stderr)
+    torch.set_num_threads(os.cpu_count() or 1)
+    before, after = judged(model, unseen), judged("model", unseen)
+    (gguf,) = Path("gguf").absolute().glob("*.gguf")
+    return {key: found[key] for key in ("origin", "recipe", "warnings")} | {
+        "run": run,
+        "before": before,
+        "after": after,
+        "change_percent": {
+            kind: round(100 * (after["loss"][kind] / loss - 1), 2) for kind, loss in before["loss"].items()
+        },
+        "llama_cpp": {
+            "prompt": PROMPT,
+            "has_same_tokens": llama_cpp.tokens(gguf, PROMPT) == AutoTokenizer.from_pretrained("model").encode(PROMPT),
+            "text": llama_cpp.complete(gguf, PROMPT, 24),
+        },
+    }
+
+
+def bars(result: dict[str, Any]) -> dict[str, bool]:
+    change, run, answers = result["change_percent"], result["run"], result["after"]["answers"]
+    met = {
+        "German loss falls by at least 5 %": change["german"] <= -5,
+        "English loss rises by at most 2 %": change["english"] <= 2,
+        "both peers train one model": not run["forks"] and all(peer["tokens"] for peer in run["peers"].values()),
+        "llama.cpp has the same tokens": result["llama_cpp"]["has_same_tokens"],
+        "llama.cpp writes text": bool(result["llama_cpp"]["text"].strip()),
+    }
+    if answers:
+        met["five right answers stay right"] = all(
+            word in re.findall(r"\w+", result[when]["answers"][question].lower())
+            for question, word in QUESTIONS.items()
+            for when in ("before", "after")
+        )
+    return met
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
+    parser.add_argument("--rounds", type=int, default=16)
+    parser.add_argument("--no-replay", action="store_true", help="train on German alone")
+    parser.add_argument("--folder", type=Path, help="an empty folder that keeps the run")
+    parser.add_argument("--out", type=Path, help="a file for the result")
+    options = parser.parse_args()
+    commit = subprocess.run(["git", "describe", "--always"], cwd=ROOT, capture_output=True, text=True, check=False)
+    words = f"--model {options.model} --rounds {options.rounds}{' --no-replay' * options.no_replay}"
+    result = {
+        "command": f"python -m tests.lab.continued {words}",
+        "commit": commit.stdout.strip(),
+        "machine": fingerprint(),
+    }
+    with tempfile.TemporaryDirectory() as scratch, chdir(options.folder or scratch):
+        result |= play(options.model, options.rounds, replays=not options.no_replay)
+    met = bars(result)
+    text = msgspec.json.format(msgspec.json.encode(result | {"bars": met})).decode()
+    print(text)
+    if options.out:
+        options.out.write_text(text + "\n")
+    return 0 if all(met.values()) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

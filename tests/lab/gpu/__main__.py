@@ -1,0 +1,82 @@
+"""Runs the checks that need an accelerator, in ten minutes at most, and writes one JSON file: `make gpu`.
+
+Each check is a process of its own with a time limit, so that one that hangs or is killed leaves the others whole. The
+file is written again after each. Exits with 1 without an accelerator, and if a check fails. `--device cpu` runs the
+same list on the CPU with tiny sizes.
+"""
+
+import argparse
+import json
+import subprocess
+import sys
+from importlib import metadata
+from pathlib import Path
+from typing import Any
+
+from benchmarks.machine import fingerprint
+from swarm.clock import process_s
+from tests.lab.gpu.checks import CHECKS, Check
+
+TOTAL_S = 600.0
+_MOST_TEXT = 2000
+
+
+def main() -> None:
+    typed = _arguments()
+    document: dict[str, Any] = {
+        "machine": json.loads(_encoded(fingerprint())),
+        "tapestry": metadata.version("tapestry-swarm"),
+        "checks": {},
+    }
+    began_s = process_s()
+    for check in CHECKS:
+        left_s = TOTAL_S - (process_s() - began_s)
+        found = _run(check, typed.device, min(check.limit_s, left_s))
+        document["checks"][check.name] = found
+        document["passed"] = all(each["passed"] for each in document["checks"].values())
+        document["seconds"] = round(process_s() - began_s, 1)
+        typed.out.parent.mkdir(parents=True, exist_ok=True)
+        typed.out.write_text(json.dumps(document, indent=2) + "\n")
+        print(f"{'ok    ' if found['passed'] else 'failed'} {check.name}: {_line(found)}", flush=True)
+        if check.is_needed and not found["passed"]:
+            break  # without a device there is nothing to look at
+    print(f"{typed.out} has all of it", flush=True)
+    sys.exit(0 if document["passed"] else 1)
+
+
+def _run(check: Check, device: str, limit_s: float) -> dict[str, Any]:
+    """The figures of a check, or the reason why it has none."""
+    began_s = process_s()
+    if limit_s <= 0:
+        return {"passed": False, "cause": "no time was left for it", "seconds": 0.0}
+    command = [sys.executable, "-m", "tests.lab.gpu.checks", check.name, device]
+    try:
+        done = subprocess.run(command, capture_output=True, text=True, timeout=limit_s, check=False)
+    except subprocess.TimeoutExpired:
+        return {"passed": False, "cause": f"it took longer than {limit_s:.0f} s", "seconds": round(limit_s, 1)}
+    seconds = round(process_s() - began_s, 1)
+    if done.returncode != 0:
+        said = done.stderr.strip().splitlines() or [f"ended with {done.returncode}"]
+        return {"passed": False, "cause": said[-1][:_MOST_TEXT], "seconds": seconds}
+    return {"passed": True, "seconds": seconds, **json.loads(done.stdout.splitlines()[-1])}
+
+
+def _line(found: dict[str, Any]) -> str:
+    return ", ".join(f"{key} {value}" for key, value in found.items() if key != "passed")
+
+
+def _encoded(value: object) -> bytes:
+    import msgspec
+
+    return msgspec.json.encode(value)
+
+
+def _arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m tests.lab.gpu", description=__doc__)
+    parser.add_argument("--device", default="auto", help="auto: the accelerator; cpu: tiny sizes on the CPU")
+    parser.add_argument("--out", type=Path, default=Path("out/gpu.json"))
+    return parser.parse_args()
+
+
+if __name__ == "__main__":
+    main()

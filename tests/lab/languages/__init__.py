@@ -1,0 +1,1 @@
+"""Guards on real updates of peers with different languages: `python -m tests.lab.languages`."""

@@ -1,0 +1,89 @@
+"""The papers of a run with a large model, made by the commands that a founder types."""
+
+import json
+from collections.abc import Sequence
+from pathlib import Path
+
+from tests.processes.papers import write_data
+from tests.processes.processes import Peer, Running, tapestry, wait_for
+
+LOOPBACK = "/ip4/127.0.0.1/tcp/0"
+LIMIT_S = 900.0
+"""Seconds for one command on a large model."""
+_PER_WIDTH = 12.25
+"""A layer's parameters, in squares of its width: attention has 4, and the inner layer 3 times 2.75."""
+
+
+def config_of(millions: int) -> dict[str, object]:
+    """A decoder with about so many million parameters."""
+    width = next(
+        width for width in (1024, 768, 512, 256) if millions * 1e6 >= 5 * _PER_WIDTH * width**2 or width == 256
+    )
+    return {
+        "model_type": "llama",
+        "vocab_size": 256,
+        "hidden_size": width,
+        "intermediate_size": 11 * width // 4,
+        "num_hidden_layers": max(1, round(millions * 1e6 / (_PER_WIDTH * width**2))),
+        "num_attention_heads": width // 64,
+        "num_key_value_heads": width // 64,
+        "max_position_embeddings": 64,
+        "tie_word_embeddings": True,
+    }
+
+
+class LargeRun:
+    """One member with one peer for each name, all in one region."""
+
+    def __init__(self, folder: Path, names: Sequence[str], *, millions: int, more: Sequence[str] = ()) -> None:
+        self._folder = folder
+        self.charter = folder / "charter.toml"
+        self._bootstrap: Running | None = None
+        config = folder / "model.json"
+        config.write_text(json.dumps(config_of(millions)))
+        members = {name: _said("keys", "new", folder / f"{name}.member") for name in names}
+        peers = {name: _said("keys", "new", folder / f"{name}.key") for name in names}
+        _said(
+            *("charter", "new", self.charter, "--name", "large", "--config", config, "--region", "eu=DE"),
+            *(word for name, key in members.items() for word in ("--member", f"{name}={key}")),
+            *(word for name, key in peers.items() for word in ("--genesis", f"{name}={key}")),
+            *("--founder", members[names[0]], "--inner-steps", 1, "--batch-size", 1, "--sequence-length", 32, *more),
+        )
+        _said("charter", "sign", self.charter, "--identity", folder / f"{names[0]}.member")
+        for name, key in peers.items():
+            words = ("--charter", self.charter, "--identity", folder / f"{name}.member", "--peer", key)
+            _said("passport", "issue", folder / f"{name}.pass", *words, "--jurisdiction", "DE")
+            write_data(folder / f"{name}-data", name)
+
+    def start_bootstrap(self) -> str:
+        """Starts the bootstrap node; returns the address to join."""
+        running = self._bootstrap = Running(
+            *("bootstrap", "--json", "--charter", self.charter, "--listen", LOOPBACK),
+            *("--state", self._folder / "bootstrap"),
+        )
+
+        def is_up() -> bool:
+            assert running.is_running, running.stderr
+            return "\n" in running.stdout
+
+        wait_for("the bootstrap node", is_up, LIMIT_S)
+        return json.loads(running.stdout)["join"]
+
+    def start(self, name: str, join: str, *more: object) -> Peer:
+        folder = self._folder
+        return Peer(
+            folder / f"state-{name}",
+            *("--join", join, "--listen", LOOPBACK, "--identity", folder / f"{name}.key"),
+            *("--passport", folder / f"{name}.pass", "--data", folder / f"{name}-data", *more),
+        )
+
+    def end(self) -> None:
+        if self._bootstrap is not None:
+            self._bootstrap.kill()
+
+
+def _said(*words: object) -> str:
+    """The output of a command that has succeeded."""
+    done = tapestry(*words, limit_s=LIMIT_S)
+    assert done.returncode == 0, done.stderr
+    return done.stdout.strip()

@@ -1,0 +1,1 @@
+"""A real swarm on two sides of a cable that is cut."""

@@ -1,1 +1,0 @@
-"""Guards on real updates of peers with different languages: `python -m tests.languages`."""

@@ -1,1 +1,0 @@
-"""Two real peers with a large model, beside what `peers/needs.py` predicts: `make large`."""

@@ -1,0 +1,39 @@
+"""`tapestry admit`: a member lets in a peer that waits at the door, and no file is sent."""
+
+import re
+from pathlib import Path
+
+from swarm import events
+from swarm.identity.key import Identity
+from swarm.net.invite import Invite, encode
+from tests.processes.conftest import Crew
+from tests.processes.papers import write_data
+from tests.processes.processes import Peer, tapestry, wait_for
+
+
+def test_a_member_lets_a_waiting_peer_in(crew: Crew, tmp_path: Path) -> None:
+    papers = crew.papers
+    invite = encode(Invite(papers.run_id, (crew.bootstrap.start(),)))
+    key, other = tmp_path / "ada.key", tmp_path / "other.key"
+    papers.members["ada"].save(key)
+    Identity.generate().save(other)
+    data = write_data(tmp_path / "data", "newcomer")
+    newcomer = Peer(tmp_path / "state", invite, "--data", data, by="join")
+    try:
+        wait_for("the line for a member", lambda: "waiting until a member" in newcomer.stdout)
+        (line,) = re.findall(r"tapestry (admit .*)", newcomer.stdout)
+        words = line.replace("CC", "DE").split()
+        for_nobody = [Identity.generate().peer_id if word.startswith("12D3") else word for word in words]
+        for typed, cause in (
+            ([str(key) if word == "KEY" else word for word in for_nobody], "waits for this run"),
+            ([str(other) if word == "KEY" else word for word in words], "is not the key of a member"),
+        ):
+            refused = tapestry(*typed)
+            assert refused.returncode == 1 and cause in refused.stderr and refused.stderr.count("\n") == 1
+        assert newcomer.happened(events.NodeStarted) == []
+        admitted = tapestry(*(key if word == "KEY" else word for word in words))
+        assert admitted.returncode == 0, admitted.stderr
+        counted = newcomer.wait_for(events.RoundCommitted, lambda event: newcomer.id in event.contributors)
+        assert counted and newcomer.happened(events.NodeStarted)[0].member == "ada"
+    finally:
+        newcomer.kill()

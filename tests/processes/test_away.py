@@ -1,0 +1,145 @@
+"""Three real peers: an observer beside them, and peers that were away and come back."""
+
+import os
+import re
+import signal
+import time
+from pathlib import Path
+
+import msgspec
+
+from swarm import events
+from swarm.net import wire
+from swarm.state.store import KEPT_SNAPSHOTS
+from tests.lab.screens.swarm import Dashboard, observer_papers
+from tests.processes.conftest import Crew
+from tests.processes.processes import PARTS, Peer, Terminal, command_line, descendants, digests_of, is_alive, wait_for
+
+
+def test_an_observer_watches_verified_rounds_and_is_nobodys_peer(crew: Crew, tmp_path: Path) -> None:
+    papers = observer_papers(crew.papers, tmp_path)
+    shown = Dashboard(crew.bootstrap.start(), *papers.words())
+    try:
+
+        def has_everything() -> bool:
+            seen = shown.view()
+            told = [row for row in seen.peers if row.isolation and row.loss is not None and row.sent_bytes]
+            verified = [
+                row for row in seen.rounds if row.verified and row.votes is not None and row.seconds is not None
+            ]
+            return len(told) == 3 and bool(verified) and bool(seen.links.names) and seen.totals.across_bytes > 0
+
+        wait_for("figures of all three and a verified round", has_everything)
+        seen = shown.view()
+        assert not any(row.apart for row in seen.rounds)
+        assert {row.region for row in seen.peers} == {"eu", "asia"} and len(seen.peers) == 3
+        assert any(line["kind"] == "observed" for line in crew["ada"].ledger())
+        assert not any(peer.happened(events.FrameRefused) for peer in (crew["ada"], crew["bo"], crew["cy"]))
+    finally:
+        shown.close()
+
+
+def test_a_stopped_node_catches_up_and_the_others_go_on(crew: Crew) -> None:
+    node = crew["cy"].child("swarm.node")
+    os.kill(node, signal.SIGSTOP)
+    try:
+        stopped_at = crew["cy"].round
+        for name in ("ada", "bo"):
+            crew[name].wait_for_round(stopped_at + 3)
+    finally:
+        os.kill(node, signal.SIGCONT)
+    crew["cy"].wait_for(events.CaughtUp, lambda event: event.to_round > stopped_at)
+    crew["cy"].wait_for(
+        events.RoundCommitted,
+        lambda event: event.round > stopped_at + 1 and crew["cy"].id in event.contributors,
+    )
+    digests = digests_of(*(crew[name] for name in ("ada", "bo", "cy")))
+    assert all(len(each) == 1 for each in digests.values()), digests
+
+
+def test_killed_beside_a_dead_bootstrap_node_a_peer_comes_back_through_those_it_met(crew: Crew) -> None:
+    """One checkpoint is torn, too. The one before it, and the results since, lead to the same round."""
+    dead = crew.bootstrap.start()
+    peer, identity = crew["cy"], crew["cy"].id
+    peer.wait_for(events.CheckpointSaved, lambda event: event.round > 1)
+    wait_for("the addresses of two others", lambda: _remembered(peer) >= {crew["ada"].id, crew["bo"].id})
+    sockets = _socket_folder(peer)
+    crew.bootstrap.kill()
+    family = descendants(peer.pid)
+    peer.process.kill()
+    assert peer.end() == -signal.SIGKILL
+    wait_for("the end of node, trainer and daemon", lambda: not any(is_alive(pid) for pid in family), 10.0)
+    snapshots = _numbered(peer.state / "snapshots")
+    assert KEPT_SNAPSHOTS <= len(snapshots) <= KEPT_SNAPSHOTS + 1, "one more while the oldest is being removed"
+    last = int(_numbered(peer.state / "records")[-1].name)
+    snapshots[-1].write_bytes(snapshots[-1].read_bytes()[:-1000])
+
+    peer = crew.start("cy", join=dead)
+    ready = peer.wait_for(events.StateReady)
+    assert peer.id == identity
+    assert last <= ready.round <= last + 1, "what it had committed, and what the others did with its last vote"
+    told = " | ".join(event.text for event in peer.happened(events.Note))
+    assert f"cannot reach {dead}: entering through" in told
+    assert f"snapshot of round {int(snapshots[-1].name)} is damaged" in told
+    assert not sockets.exists(), "what the killed daemon left behind"
+    # Two of four voters are away until this peer is back. It is in the next rounds at once: no peer waits until the
+    # announcement of its former life expires.
+    counted = peer.wait_for(events.RoundCommitted, lambda event: identity in event.contributors)
+    assert counted.round <= ready.round + 2
+
+
+def test_killing_the_supervisor_takes_everything_with_it_and_the_same_command_resumes(crew: Crew) -> None:
+    peer = crew["cy"]
+    family = descendants(peer.pid)
+    assert all(any(part in command_line(pid) for pid in family) for part in PARTS)
+    before, identity = peer.round, peer.id
+    first_record = peer.state / "records" / f"{1:09d}"
+    written_ns = first_record.stat().st_mtime_ns
+    peer.process.kill()
+    assert peer.end() == -signal.SIGKILL
+    wait_for("the end of node, trainer and daemon", lambda: not any(is_alive(pid) for pid in family), 10.0)
+    crew.others_go_on()
+
+    terminal = Terminal()
+    peer = crew.start("cy", terminal_fd=terminal.fd)
+    peer.wait_for(events.RoundCommitted, lambda event: peer.id in event.contributors)
+    assert peer.id == identity
+    assert peer.happened(events.StateReady)[0].round >= before
+    live = r"round \d+ · [a-z ]+ · 3 peers · loss \d\.\d+ · [\d,]+ tokens/s · \d+\.\d+ MB out"
+    wait_for("the live line", lambda: re.search(live, terminal.text) is not None)
+
+    began_s = time.monotonic()
+    terminal.type("\x03")  # Ctrl+C reaches every process of the terminal
+    assert peer.end() == 0, terminal.text
+    assert time.monotonic() - began_s < 5.0
+    terminal.close()
+    saved = peer.happened(events.NodeStopped)[-1]
+    assert saved.round == peer.round and str(peer.state) in saved.saved
+    assert f"saved {saved.saved}" in terminal.text
+    assert f"Shared Base of round {saved.round}" in terminal.text
+    assert "Traceback" not in terminal.text
+
+    resumed = crew.muster()["cy"]
+    (ready,) = resumed.happened(events.StateReady)
+    assert ready.round >= saved.round
+    assert first_record.stat().st_mtime_ns == written_ns, "it began anew instead of with its own state folder"
+
+
+def _numbered(folder: Path) -> list[Path]:
+    """The files named by a round, without those that the kill left half written."""
+    return sorted(path for path in folder.iterdir() if path.name.isdecimal())
+
+
+def _remembered(peer: Peer) -> set[str]:
+    path = peer.state / "addresses"
+    page = msgspec.msgpack.decode(path.read_bytes()) if path.exists() else {"announcements": []}
+    return {wire.decode(data, wire.Sealed).author for data in page["announcements"]}
+
+
+def _socket_folder(peer: Peer) -> Path:
+    """Where the daemon of a running peer has its control socket."""
+    lines = "\n".join(map(command_line, descendants(peer.pid)))
+    (found,) = set(re.findall(r"-listen=/unix(\S+)/control\.sock", lines))
+    folder = Path(found)
+    assert folder.exists()
+    return folder

@@ -1,0 +1,65 @@
+"""Trainers that never wait for rounds, and a model in fragments: real processes, as `charter new` begins such a run."""
+
+import json
+import signal
+from pathlib import Path
+
+from swarm import events
+from tests.processes.conftest import LOOPBACK
+from tests.processes.papers import MODEL, write_data
+from tests.processes.processes import Peer, Running, digests_of, tapestry, wait_for
+
+FRAGMENTS = 4
+
+
+def done(*words: object) -> dict:
+    result = tapestry(*words, "--json")
+    assert result.returncode == 0, result.stderr
+    return json.loads(result.stdout)
+
+
+def test_peers_commit_parts_of_the_model_beside_their_steps_and_one_comes_back(tmp_path: Path) -> None:
+    for name in ("ada", "bo"):
+        write_data(tmp_path / name, name)
+    keys = {name: done("keys", "new", tmp_path / f"{name}.key")["peer_id"] for name in ("ada", "bo", "boot")}
+    (tmp_path / "model.json").write_text(json.dumps(MODEL))
+    charter = tmp_path / "charter.toml"
+    made = done(
+        *("charter", "new", charter, "--name", "beside", "--region", "eu=DE", "--founder", keys["ada"], "--open"),
+        *("--genesis", keys["ada"], "--genesis", keys["bo"], "--witness", keys["boot"]),
+        *("--config", tmp_path / "model.json", "--inner-steps", 40, "--batch-size", 2, "--sequence-length", 32),
+        *("--min-contributors", 1, "--single-update-may-cross", "--chunk-elements", 256),
+        *("--no-wait", "--fragments", FRAGMENTS),
+    )
+    assert (made["waits"], made["fragments"]) == (False, FRAGMENTS) and "trainers go on meanwhile" in made["pacing"]
+    done("charter", "sign", charter, "--identity", tmp_path / "ada.key")
+    node = Running(
+        *("bootstrap", "--json", "--charter", charter, "--identity", tmp_path / "boot.key"),
+        *("--state", tmp_path / "boot", "--listen", LOOPBACK),
+    )
+    running: list[Running] = [node]
+    try:
+        wait_for("the bootstrap node", lambda: "\n" in node.stdout)
+        join = json.loads(node.stdout)["join"]
+
+        def start(name: str) -> Peer:
+            peer = Peer(
+                *(tmp_path / f"{name}-state", "--join", join, "--data", tmp_path / name, "--jurisdiction", "DE"),
+                *("--identity", tmp_path / f"{name}.key", "--listen", LOOPBACK),
+            )
+            running.append(peer)
+            return peer
+
+        ada, bo = start("ada"), start("bo")
+        ada.wait_for_round(2 * FRAGMENTS)
+        bo.kill()
+        ada.wait_for_round(ada.round + 1)  # ada and the witness are a quorum
+        bo = start("bo")
+        bo.wait_for(events.RoundCommitted, lambda event: bo.id in event.contributors)
+        ada.wait_for_round(bo.round + FRAGMENTS)
+        assert all(len(each) == 1 for each in digests_of(ada, bo).values())
+        assert not ada.happened(events.UpdateLate), "nothing that was made beside a round is late"
+        assert ada.end(signal.SIGINT) == 0 and bo.end(signal.SIGINT) == 0
+    finally:
+        for each in running:
+            each.kill()

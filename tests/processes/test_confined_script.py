@@ -1,0 +1,209 @@
+"""`tapestry peer --trainer`: a user's own script is confined like the built-in trainer, and trains all the same."""
+
+import json
+import signal
+from pathlib import Path
+
+import pytest
+
+from swarm import events
+from swarm.identity.key import Identity
+from swarm.sandbox import levels
+from tests.long import LONG
+from tests.processes.conftest import LOOPBACK
+from tests.processes.processes import Peer, Running, tapestry, wait_for
+
+ROUNDS = 2
+SCRIPT = """
+import json, os, socket
+import torch
+import swarm
+
+def came_of(action):
+    try:
+        action()
+    except OSError as error:
+        return type(error).__name__
+    return "done"
+
+{before}
+torch.manual_seed(0)
+model = torch.nn.Linear(4, 2)
+run = swarm.join()
+optimizer = run.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1))
+text = open({data!r}).read()
+while not optimizer.is_finished:
+    model(torch.ones(1, 4)).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+run.close()
+print("trained on", len(text), "characters")
+report = dict(
+    connection=came_of(lambda: socket.create_connection(("127.0.0.1", {port}), timeout=5)),
+    key=came_of(lambda: open({key!r})),
+    state=came_of(lambda: open({state!r} + "/ledger.jsonl")),
+    scratch=came_of(lambda: open(os.environ["TAPESTRY_SCRATCH"] + "/mine", "w").close()),
+)
+json.dump(report, open(os.environ["TAPESTRY_SCRATCH"] + "/report.json", "w"))
+"""
+COMPILED = """
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+import swarm
+
+if __name__ == "__main__":
+    torch.manual_seed(0)
+    model = torch.compile(torch.nn.Linear(4, 2))
+    run = swarm.join()
+    optimizer = run.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1))
+    loader = DataLoader(TensorDataset(torch.randn(64, 4)), batch_size=8, num_workers=2)
+    while not optimizer.is_finished:
+        for (points_B4,) in loader:
+            model(points_B4).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    run.close()
+    print("batches from", loader.num_workers, "workers")
+"""
+POLICY = """
+version = 2
+isolation = "{isolation}"
+[[dataset]]
+name = "texts"
+files = ["*.txt"]
+label = "open"
+residency = "DE"
+licence = "CC0-1.0"
+language = "de"
+uses = ["shared-base"]
+"""
+
+
+class Place:
+    """An open run of one peer, its data and its script."""
+
+    def __init__(self, folder: Path) -> None:
+        import torch
+        from safetensors.torch import save_file
+
+        self.folder = folder
+        torch.manual_seed(0)
+        save_file(dict(torch.nn.Linear(4, 2).named_parameters()), str(folder / "model.safetensors"))
+        for name in ("founder", "peer"):
+            Identity.generate().save(folder / f"{name}.key")
+        founder, peer = (Identity.load(folder / f"{name}.key").peer_id for name in ("founder", "peer"))
+        self.charter = folder / "run.toml"
+        words = ["--adopt", folder / "model.safetensors", "--open", "--name", "script", "--region", "eu=DE"]
+        words += ["--min-contributors", 1, "--founder", founder, "--inner-steps", 3, "--genesis", peer]
+        assert tapestry("charter", "new", self.charter, *words).returncode == 0
+        assert tapestry("charter", "sign", self.charter, "--identity", folder / "founder.key").returncode == 0
+        (folder / "data").mkdir()
+        (folder / "data" / "a.txt").write_text("something to learn from")
+        (folder / "own").mkdir()
+
+    def peer(
+        self,
+        name: str,
+        join: str,
+        isolation: str,
+        before: str = "",
+        script: str = SCRIPT,
+        more: tuple[str, ...] = (),
+    ) -> Peer:
+        """Starts a peer, with a script that runs `before` first, and `more` options."""
+        state, key = self.folder / name, self.folder / "peer.key"
+        (self.folder / "data" / "policy.toml").write_text(POLICY.format(isolation=isolation))
+        data = self.folder / "data" / "a.txt"
+        text = script.format(before=before, data=str(data), key=str(key), state=str(state), port=join.split("/")[4])
+        (self.folder / "own" / f"{name}.py").write_text(text)
+        return Peer(
+            *(state, "--join", join, "--identity", key, "--data", self.folder / "data", "--listen", LOOPBACK),
+            *("--jurisdiction", "DE", "--max-rounds", ROUNDS),
+            *("--trainer", f"python {self.folder / 'own' / name}.py", *more),
+        )
+
+
+@pytest.fixture(scope="module")
+def place(tmp_path_factory: pytest.TempPathFactory) -> Place:
+    return Place(tmp_path_factory.mktemp("script"))
+
+
+@pytest.fixture(scope="module")
+def join(place: Place):
+    bootstrap = Running("bootstrap", "--charter", place.charter, "--state", place.folder / "b", "--listen", LOOPBACK)
+    wait_for("the bootstrap node", lambda: "\n" in bootstrap.stdout)
+    yield bootstrap.stdout.splitlines()[0]
+    bootstrap.process.kill()
+    bootstrap.end()
+
+
+def test_a_script_trains_in_confinement(place: Place, join: str) -> None:
+    peer = place.peer("good", join, levels.NONE)
+    assert peer.end() == 0, peer.stderr
+    (ready,) = peer.happened(events.TrainerReady)
+    assert peer.round == ROUNDS
+    scratch = peer.state / "trainer"
+    assert "trained on 23 characters" in (scratch / "output.log").read_text()
+    report = json.loads((scratch / "report.json").read_text())
+    assert report.pop("scratch") == "done" and (scratch / "mine").exists()
+    assert report.pop("connection") in ("PermissionError", "ConnectionRefusedError"), "its own network holds nobody"
+    if ready.isolation == levels.CONFINED:
+        assert set(report.values()) <= {"PermissionError", "FileNotFoundError"}, report
+
+
+def test_a_script_that_sends_its_node_more_than_reports_ends_the_peer(place: Place, join: str) -> None:
+    flood = "os.write(int(os.environ['TAPESTRY_CONTROL_FD']), b'x' * 100_000)"
+    peer = place.peer("flood", join, levels.NONE, before=flood)
+    assert peer.end() == 1
+    (cause,) = [line for line in peer.stderr.splitlines() if line.startswith("tapestry: ")]
+    assert "the trainer" in cause and ("more to its node" in cause or "longer than any" in cause)
+    assert not peer.happened(events.RoundCommitted)
+
+
+def test_a_script_may_log_as_much_as_it_likes(place: Place, join: str) -> None:
+    talk = "import sys; [file.write('line of a log\\n' * 300_000) for file in (sys.stderr, sys.stdout)]"
+    peer = place.peer("loud", join, levels.NONE, before=talk)
+    assert peer.end() == 0, peer.stderr
+    assert peer.round == ROUNDS
+    assert (peer.state / "trainer" / "output.log").read_text().count("line of a log") == 300_000
+
+
+def test_ctrl_c_lets_a_long_step_end(place: Place, join: str) -> None:
+    """The script then goes on behind its loop, with the Shared Base in its model."""
+    long_step = """
+import time
+step = torch.optim.SGD.step
+def slowly(self, closure=None):
+    open(os.environ["TAPESTRY_SCRATCH"] + "/stepping", "w").close()
+    began_s = time.process_time()
+    while time.process_time() - began_s < 4.0:
+        pass
+    return step(self, closure)
+torch.optim.SGD.step = slowly
+"""
+    peer = place.peer("slow", join, levels.NONE, before=long_step)
+    wait_for("a step", lambda: (peer.state / "trainer" / "stepping").exists() or not peer.is_running)
+    assert peer.end(signal.SIGINT) == 0, peer.stderr
+    assert "trained on 23 characters" in (peer.state / "trainer" / "output.log").read_text()
+
+
+@LONG
+def test_a_compiled_model_learns_from_what_workers_load(place: Place, join: str) -> None:
+    """The run's model has the same names as without compiling."""
+    peer = place.peer("compiled", join, levels.NONE, script=COMPILED)
+    assert peer.end(limit_s=400) == 0, peer.stderr
+    assert peer.round == ROUNDS
+    assert "batches from 2 workers" in (peer.state / "trainer" / "output.log").read_text()
+
+
+def test_an_accelerator_that_is_not_there_ends_the_start(place: Place, join: str) -> None:
+    peer = place.peer("no-device", join, levels.NONE, more=("--device", "xpu"))
+    assert peer.end() == 1
+    assert "shows no device for --device xpu" in peer.stderr and "say cpu" in peer.stderr
+    assert not (peer.state / "events.jsonl").exists(), "no node was started"
+
+
+def test_a_script_that_fails_is_quoted(place: Place, join: str) -> None:
+    peer = place.peer("bad", join, levels.NONE, before="raise SystemExit('no such optimizer')")
+    assert peer.end() == 1
+    assert "tapestry: no such optimizer" in peer.stderr.splitlines()

@@ -1,0 +1,21 @@
+"""The main job with a real model of 14 million parameters (tests/lab/continued)."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from tests.processes.processes import ENVIRONMENT
+
+
+@pytest.mark.timeout(1800)
+def test_two_volunteers_teach_an_open_model_german_and_anybody_takes_it_home() -> None:
+    command = [sys.executable, "-m", "tests.lab.continued", "--model", "EleutherAI/pythia-14m", "--rounds", "4"]
+    done = subprocess.run(command, capture_output=True, text=True, env=ENVIRONMENT, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    result = json.loads(done.stdout)
+    assert all(result["bars"].values()) and not result["warnings"]
+    peers = result["run"]["peers"]
+    assert peers["has-the-model"]["state_from"] != "download" and peers["has-nothing"]["state_from"] == "download"
+    assert all(peer["corpora"] == ["english", "german"] for peer in peers.values())

@@ -1,0 +1,98 @@
+"""`tapestry export`, `sample` and `eval` beside the real processes of runs that `tapestry found` made."""
+
+import json
+import signal
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from peers.running.place import place_of
+from swarm import events
+from swarm.identity.key import Identity
+from swarm.net.invite import decode
+from swarm.node.scouting import PASSPORT_NAME
+from tests.processes.conftest import LOOPBACK
+from tests.processes.papers import write_data
+from tests.processes.processes import Peer, Running, digests_of, wait_for
+from tests.unit.peers.export.ground import make_chat_model, told
+from tests.unit.peers.leaving.test_bundle import tapestry
+
+
+@pytest.fixture
+def stack(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ExitStack]:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
+    with ExitStack() as ending:
+        yield ending
+
+
+def begin(stack: ExitStack, *more: str) -> str:
+    """Founds a run and starts its bootstrap node; returns the invite."""
+    model = make_chat_model(Path("loom"))
+    tapestry("found", "run", "--name", "x", "--adopt", model, "--sequence-length", 32, "--batch-size", 1, *more)
+    node = Running("bootstrap", "--charter", "run/charter.toml", "--state", "node", "--listen", LOOPBACK, "--json")
+    stack.callback(node.kill)
+    wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
+    assert node.is_running, node.stderr
+    return json.loads(node.stdout)["invite"]
+
+
+def train(stack: ExitStack, invite: str, state: Path, *more: object) -> Peer:
+    data = write_data(Path("data").absolute(), "ada")
+    peer = Peer(state, "--join", decode(invite).addresses[0], "--listen", LOOPBACK, "--data", data, *more)
+    stack.callback(peer.kill)
+    return peer
+
+
+def test_anybody_takes_the_model_of_an_open_run_home(stack: ExitStack, tmp_path: Path) -> None:
+    invite = begin(stack, "--open")
+    before = told("export", invite, "--out", "before")
+    assert before["round"] == 0 and "no peer is online" in before["warnings"][0]
+    for name in ("model.safetensors", "LICENSE", "tokenizer.json"):
+        assert Path("before", name).read_bytes() == Path("loom", name).read_bytes()
+
+    peer = train(stack, invite, tmp_path / "ada", "--jurisdiction", "DE")
+    peer.wait_for_round(3)
+    for name, source in (("by-invite", invite), ("by-folder", peer.state)):
+        reached = peer.round
+        made = told("export", source, "--out", name)
+        peer.wait_for_round(made["round"] + 1)
+        assert made["round"] >= reached and digests_of(peer)[made["round"]] == {made["state_digest"]}
+    assert told("sample", invite, "The river", "--max-tokens", 4)["tokens"]
+    Path("held.txt").write_text(Path("data/text.txt").read_text()[:500])
+    scores = told("eval", invite, "--text", "held.txt")
+    assert scores["loss"] < scores["round0"]["loss"]
+    assert not peer.happened(events.FrameRefused) and not peer.happened(events.PeerLost)
+
+    assert peer.end(signal.SIGTERM) == 0, peer.stderr
+    assert told("eval", peer.state, "--text", "held.txt")["round0"] == scores["round0"]
+    assert "no peer with its rounds answers" in tapestry("export", invite, "--out", "late", code=1)
+    assert told("export", invite, "--out", "late", "--round", 0)["state_digest"] == before["state_digest"]
+    stack.close()
+    assert "nobody answers" in tapestry("export", invite, "--out", "never", code=1)
+    assert not list(tmp_path.glob("*never*"))
+
+
+def test_a_members_run_needs_a_members_key_or_a_kept_passport(stack: ExitStack) -> None:
+    invite = begin(stack)
+    assert "give --identity" in tapestry("export", invite, "--out", "m", code=1)
+    state = place_of(decode(invite).run_id)
+    state.mkdir(parents=True)
+    me = Identity.load_or_make(state / "identity.key").peer_id
+    assert f"{me} is none" in tapestry("export", invite, "--out", "m", "--identity", state / "identity.key", code=1)
+    tapestry(
+        *("passport", "issue", "--peer", me, "--charter", "run/charter.toml", "--identity", "run-founder.key"),
+        *("--jurisdiction", "DE", state / PASSPORT_NAME),
+    )
+    peer = train(stack, invite, state, "--passport", state / PASSPORT_NAME)
+    peer.wait_for_round(1)
+    assert told("export", invite, "--out", "by-key", "--identity", "run-founder.key")["round"] >= 1
+    assert "is using its passport" in told("export", invite, "--out", "beside")["warnings"][0]
+
+    assert peer.end(signal.SIGTERM) == 0, peer.stderr
+    entries = len(peer.ledger())
+    assert not told("export", invite, "--out", "by-passport", "--round", 0)["warnings"]
+    assert len(peer.ledger()) > entries
+    tapestry("audit", "verify", state)

@@ -1,0 +1,57 @@
+"""The invite of a real bootstrap node, and names of machines in the place of addresses."""
+
+import json
+from pathlib import Path
+
+from swarm import events
+from swarm.net.invite import Invite, decode
+from tests.processes.conftest import LOOPBACK
+from tests.processes.papers import Papers
+from tests.processes.processes import Peer, Running, wait_for
+
+
+def _bootstrap(papers: Papers, folder: Path, *words: str) -> Running:
+    node = Running("bootstrap", "--charter", papers.charter_path, "--state", folder, *words, "--json")
+    wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
+    return node
+
+
+def test_on_loopback_the_invite_leads_there_and_says_that_nobody_else_gets_there(
+    papers: Papers, tmp_path: Path
+) -> None:
+    node = _bootstrap(papers, tmp_path / "b", "--listen", LOOPBACK)
+    try:
+        printed = json.loads(node.stdout)
+        assert decode(printed["invite"]) == Invite(papers.run_id, (printed["join"],))
+        assert "only this machine can join with this invite" in node.stderr
+    finally:
+        node.kill()
+
+
+def test_chosen_names_take_the_place_of_the_addresses_that_the_machine_knows(papers: Papers, tmp_path: Path) -> None:
+    node = _bootstrap(papers, tmp_path / "b", "--listen", LOOPBACK, "--announce", "example.org:443")
+    try:
+        printed = json.loads(node.stdout)
+        assert printed["join"].startswith("/dns/example.org/tcp/443/p2p/")
+        assert decode(printed["invite"]).addresses == (printed["join"],)
+        assert node.stderr == ""
+    finally:
+        node.kill()
+
+
+def test_a_peer_joins_through_the_name_that_another_one_announces(papers: Papers, tmp_path: Path) -> None:
+    started = [_bootstrap(papers, tmp_path / "b", "--listen", LOOPBACK)]
+
+    def peer(name: str, join: str, *words: str) -> Peer:
+        one = Peer(tmp_path / name, "--join", join, "--listen", LOOPBACK, *words, *papers.of(name).words())
+        started.append(one)
+        one.wait_for(events.NodeStarted)
+        return one
+
+    try:
+        ada = peer("ada", json.loads(started[0].stdout)["join"], "--announce", "localhost")
+        assert ada.address.startswith("/dns/localhost/tcp/") and ada.address.endswith(ada.id)
+        assert peer("bo", ada.address).wait_for(events.Reachable).how == "direct"
+    finally:
+        for each in started:
+            each.kill()

@@ -1,0 +1,69 @@
+"""A run that begins with a packed corpus: its tokens, its peers, and a model that `transformers` loads with them."""
+
+import json
+from pathlib import Path
+
+from transformers import AutoTokenizer
+
+from peers.data.shards.manifest import read_manifest
+from swarm import events
+from tests.processes.conftest import LOOPBACK
+from tests.processes.papers import MODEL, write_data
+from tests.processes.processes import Peer, Running, digests_of, tapestry, wait_for
+
+
+def done(*words: object) -> dict:
+    result = tapestry(*words, "--json")
+    assert result.returncode == 0, result.stderr
+    return json.loads(result.stdout)
+
+
+def test_two_peers_train_on_packed_text_and_go_on(tmp_path: Path) -> None:
+    for name in ("ada", "bo"):
+        write_data(tmp_path / name, name)
+    done("corpus", "pack", tmp_path / "ada", "--out", tmp_path / "packed")
+    keys = {name: done("keys", "new", tmp_path / f"{name}.key")["peer_id"] for name in ("ada", "bo", "boot")}
+    (tmp_path / "model.json").write_text(json.dumps(MODEL))
+    charter = tmp_path / "charter.toml"
+    done(
+        *("charter", "new", charter, "--name", "packed", "--region", "eu=DE", "--founder", keys["ada"], "--open"),
+        *("--genesis", keys["ada"], "--genesis", keys["bo"], "--config", tmp_path / "model.json"),
+        *("--corpus", tmp_path / "packed", "--inner-steps", 2, "--batch-size", 2, "--sequence-length", 32),
+        *("--min-contributors", 1, "--single-update-may-cross", "--chunk-elements", 4096),
+    )
+    done("charter", "sign", charter, "--identity", tmp_path / "ada.key")
+    node = Running(
+        *("bootstrap", "--json", "--charter", charter, "--identity", tmp_path / "boot.key"),
+        *("--state", tmp_path / "boot", "--listen", LOOPBACK),
+    )
+    peers: list[Peer] = []
+    try:
+        wait_for("the bootstrap node", lambda: "\n" in node.stdout)
+        join = json.loads(node.stdout)["join"]
+
+        def start(name: str, rounds: int) -> Peer:
+            """Ada has the corpus. Bo has text of his own, which his peer packs."""
+            text = ("packed",) if name == "ada" else ("bo", "--adopt", tmp_path / "packed" / "tokenizer")
+            return Peer(
+                *(tmp_path / f"{name}-state", "--join", join, "--data", tmp_path / text[0], *text[1:]),
+                *("--identity", tmp_path / f"{name}.key", "--jurisdiction", "DE", "--listen", LOOPBACK),
+                *("--max-rounds", rounds),
+            )
+
+        for rounds in (2, 4):
+            peers = [start("ada", rounds), start("bo", rounds)]
+            for peer in peers:
+                assert peer.end() == 0, peer.stderr
+            assert all(len(each) == 1 for each in digests_of(*peers).values())
+        assert peers[0].happened(events.RoundCommitted)[-1].round == 4
+        for name in ("ada", "bo"):
+            drawn = json.loads((tmp_path / f"{name}-state" / "trainer" / "drawn.json").read_text())
+            assert drawn["sequences"] >= 4 * 2 * 2  # the second start went on where the first had ended
+        told = peers[1].happened(events.HeldOutLoss)
+        assert {each.round for each in told} >= {2, 3} and all(0 < each.loss < 20 for each in told)
+        tokenizer = AutoTokenizer.from_pretrained(tmp_path / "ada-state" / "shared-base")
+        own = read_manifest(tmp_path / "bo-state.packed" / "text")
+        assert len(tokenizer) == own.vocabulary and own.sources[0].name == "made-up"
+    finally:
+        for running in (*peers, node):
+            running.kill()

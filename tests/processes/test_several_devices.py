@@ -1,0 +1,52 @@
+"""Peers whose trainers have several ranks, inside their walls, in a run with an ordinary one."""
+
+import os
+import signal
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from swarm import events
+from tests.processes.conftest import Crew
+from tests.processes.papers import TRAINING, Papers
+from tests.processes.processes import Peer, descendants, digests_of
+
+TWO = ("--device", "cpu", "--devices", 2)
+
+
+@pytest.fixture(scope="module")
+def papers(tmp_path_factory: pytest.TempPathFactory) -> Papers:
+    """Papers of a run whose batches two devices can share."""
+    training = msgspec.structs.replace(TRAINING, batch_size=2)
+    return Papers(tmp_path_factory.mktemp("papers"), training=training)
+
+
+def rank_of(peer: Peer, number: int) -> int:
+    """The process id of a rank of the trainer."""
+    wanted = f"RANK={number}".encode()
+    return next(
+        pid for pid in descendants(peer.pid) if wanted in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+    )
+
+
+def test_several_ranks_are_one_peer_that_survives_each_of_them(shared_crew: Crew) -> None:
+    crew = shared_crew
+    crew.start("ada", *TWO, "--split", "parts")
+    crew.start("bo", *TWO, "--split", "whole")
+    crew.start("cy")
+    three = [crew[name] for name in ("ada", "bo", "cy")]
+    everybody = {crew.papers.peers[name].peer_id for name in ("ada", "bo", "cy")}
+    for peer in three:
+        peer.wait_for(events.RoundCommitted, lambda event: event.round > 1 and everybody <= set(event.contributors))
+    assert all(len(each) == 1 for each in digests_of(*three).values())
+    for name, has in (("ada", "a part"), ("bo", "all")):
+        (told, *_) = crew[name].happened(events.TrainerSetUp)
+        assert f"each of 2 ranks with {has} of the model" in told.reason and told.name.startswith("2 x ")
+
+    os.kill(rank_of(crew["ada"], 1), signal.SIGKILL)
+    assert crew["ada"].end() == 1
+    assert "rank 1 of the trainer's 2 was killed (SIGKILL)" in crew["ada"].stderr
+    again = crew.start("ada", *TWO, "--split", "parts")
+    again.wait_for(events.RoundCommitted, lambda event: crew.papers.peers["ada"].peer_id in event.contributors)
+    assert again.end(signal.SIGINT) == 0, again.stderr

@@ -1,0 +1,118 @@
+"""Three real peers, their node, trainer and daemon processes: rounds, deaths, late joiners, and leaving."""
+
+import json
+import os
+import signal
+import socket
+import urllib.request
+from collections import Counter
+from pathlib import Path
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from swarm import events
+from swarm.sandbox.levels import LADDER
+from swarm.sovereignty.audit import audit
+from swarm.sovereignty.ledger import read_totals
+from swarm.sovereignty.reconcile import reconcile
+from tests.processes.conftest import Crew
+from tests.processes.processes import PARTS, digests_of, is_alive, wait_for
+
+
+def free_port() -> int:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        return probe.getsockname()[1]
+
+
+def scraped(port: int) -> dict[str, float]:
+    """One peer's samples as Prometheus reads them, summed up by name."""
+    with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=20) as answer:
+        families = list(text_string_to_metric_families(answer.read().decode()))
+    found: Counter[str] = Counter()
+    for sample in (sample for family in families for sample in family.samples):
+        found[sample.name] += sample.value
+    return found
+
+
+def test_three_peers_hold_the_same_base_and_every_byte_has_a_permit(crew: Crew) -> None:
+    three = [crew[name] for name in ("ada", "bo", "cy")]
+    together = max(peer.round for peer in three) + 1
+    for peer in three:
+        peer.wait_for_round(together)
+    digests = digests_of(*three)
+    assert together in digests
+    assert all(len(each) == 1 for each in digests.values()), digests
+    for peer in three:
+        (ready,) = peer.happened(events.TrainerReady)
+        assert ready.isolation in LADDER and ready.detail
+        assert any("the node process" in note.text and "the data" in note.text for note in peer.happened(events.Note))
+        reported = peer.happened(events.BytesOut)[-1].by_kind
+        lines = peer.ledger()
+        assert all(line["permit"] and line["peer"] for line in lines)
+        assert all((line["bytes"] > 0) == (line["kind"] != "decision") for line in lines)
+        # A peer alone in its region has no owner there to send its update to: a sum crosses the border.
+        gives = "sum" if peer is crew["cy"] else "update"
+        assert {gives, "result", "announce"} <= {line["kind"] for line in lines}, reported
+        totals = read_totals(peer.state / "ledger.jsonl")
+        assert all(totals[kind] >= count for kind, count in reported.items())
+        assert not peer.happened(events.FrameRefused)
+
+
+def test_peers_hold_each_others_ledgers_to_what_was_signed(crew: Crew) -> None:
+    three = [crew[name] for name in ("ada", "bo", "cy")]
+    for peer in three:
+        others = [other.state for other in three if other is not peer]
+        ledger = peer.state / "ledger.jsonl"
+
+        def is_witnessed_by_both(ledger: Path = ledger, others: list[Path] = others) -> bool:
+            return len(audit(ledger, others, None).witnesses) == 2
+
+        wait_for("a head that both others hold", is_witnessed_by_both)
+        found = audit(ledger, others, None)
+        assert found.verdict == "witnessed" and found.peer == peer.id and found.witnessed_entries > 0
+        assert not peer.happened(events.LedgerForked)
+    for one, other in ((three[0], three[1]), (three[2], three[0])):
+        found = reconcile(one.state / "ledger.jsonl", other.state / "ledger.jsonl")
+        assert not found.faults and all(each.agreed_frames > 0 for each in found.directions)
+
+
+def test_without_the_bootstrap_node_a_fresh_peer_joins_through_another(crew: Crew) -> None:
+    dead = crew.bootstrap.start()
+    crew.bootstrap.kill()
+    crew.others_go_on()
+    front = crew["ada"].round
+    port = free_port()
+    words = ("--json", "--metrics", port, "--join", crew["ada"].address)  # any one of several addresses suffices
+    dee = crew.start("dee", *words, join=dead)
+    ready = dee.wait_for(events.StateReady)
+    assert isinstance(ready, events.StateReady)
+    assert (ready.source, ready.round >= front, ready.bytes_received > 0) == ("download", True, True)
+    dee.wait_for(events.RoundCommitted, lambda event: dee.id in event.contributors)
+    # A trainer tells its pace every half second, and rounds here are shorter than that.
+    shown = ("tapestry_border_bytes_total", "tapestry_tokens_per_second")
+    wait_for("its figures", lambda: all(scraped(port).get(name, 0.0) > 0 for name in shown))
+    figures = scraped(port)
+    assert figures["tapestry_round"] >= front
+    assert figures["tapestry_round_seconds"] > 0 and figures["tapestry_frames_refused_total"] == 0
+    assert dee.end(signal.SIGTERM) == 0, dee.stderr
+    document = json.loads(dee.stdout)
+    last = document["rounds_committed"]
+    assert last >= front
+    crew["ada"].wait_for_round(last)
+    assert digests_of(crew["ada"], crew["bo"])[last] == {document["base_digest"]}
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_a_peer_that_loses_a_part_says_so_and_the_others_go_on(crew: Crew, part: str) -> None:
+    peer = crew["cy"]
+    parts = [peer.child(name) for name in PARTS]
+    os.kill(peer.child(part), signal.SIGKILL)
+    assert peer.end() == 1
+    last = peer.stderr.splitlines()
+    assert len(last) == 1, last
+    named = {"swarm.node": "node process", "peers.training.trainer": "trainer process", "p2pd": "p2pd"}[part]
+    assert last[0].startswith("tapestry: ") and named in last[0]
+    assert not any(is_alive(pid) for pid in parts)
+    crew.others_go_on()

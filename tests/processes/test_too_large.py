@@ -1,0 +1,33 @@
+"""A newcomer learns from the network that a run is too large for its machine, before it downloads anything."""
+
+from copy import copy
+from pathlib import Path
+
+import msgspec
+
+from swarm import events
+from tests.processes.conftest import LOOPBACK, Bootstrap
+from tests.processes.papers import Papers
+from tests.processes.processes import Peer
+
+PARAMETERS = 10**11
+"""More than any machine here has memory for."""
+
+
+def test_a_newcomer_is_refused_right_after_the_charter(papers: Papers, tmp_path: Path) -> None:
+    model = msgspec.structs.replace(papers.charter.model, parameters=PARAMETERS)
+    charter = msgspec.structs.replace(papers.charter, model=model)
+    large = copy(papers)
+    large.folder, large.charter = tmp_path, charter
+    large.charter_path = papers.sign(charter, tmp_path / "large.toml")
+    bootstrap = Bootstrap(large, tmp_path / "bootstrap")
+    words = [*large.of("ada").words(), "--listen", LOOPBACK]
+    peer = Peer(tmp_path / "ada", "--join", bootstrap.start(), *words)
+    try:
+        assert peer.end() == 1
+    finally:
+        peer.kill()
+        bootstrap.kill()
+    assert "TB of free memory, and this machine has" in peer.stderr.splitlines()[-1]
+    assert peer.happened(events.CharterReady) and not peer.happened(events.StateReady)
+    assert not list((tmp_path / "ada" / "download").glob("*"))

@@ -1,0 +1,1 @@
+"""Whole swarms of real engines on the in-memory network, in virtual time."""

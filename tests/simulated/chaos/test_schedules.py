@@ -1,0 +1,118 @@
+"""Random fault schedules, a fixed set of seeds on every run; `make lab NAME=chaos` runs more."""
+
+import asyncio
+import json
+import os
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+import pytest
+
+from swarm.charter.manifest import Charter, Mean
+from tests.long import LONG, long_after
+from tests.memory_network import VirtualDeadlockError, run_virtual
+from tests.simulated.chaos import schedules
+from tests.simulated.chaos.schedules import Schedule, play
+from tests.simulated.chaos.seeds import Outcome, OverdueError, at_most, play_all
+from tests.summary import Spread
+
+SEEDS = 130
+PER_TEST = 10
+FOUND = (2664, 20004, 6000205, 1000072)
+"""Further seeds, each of which has found a fault: an owner that failed when its heir had just made its result; a value
+that was proposed again and had the votes of more electors than it has seats; a newcomer that stayed one round behind a
+quick elector that was alone; the last peer of a region, which cannot be dialled and whose sum no owner would take.
+"""
+
+
+@pytest.mark.parametrize("first", long_after(1, range(0, SEEDS, PER_TEST)))
+def test_every_schedule_keeps_one_state_and_recovers(first: int) -> None:
+    outcomes = [play(seed) for seed in range(first, first + PER_TEST)]
+    assert all(outcome.rounds > 3 or outcome.faults for outcome in outcomes)
+
+
+@pytest.mark.parametrize("seed", FOUND)
+def test_a_schedule_that_once_failed_does_not_fail_again(seed: int) -> None:
+    assert play(seed).faults
+
+
+def test_the_quick_seeds_draw_what_found_writes_and_its_parts() -> None:
+    async def charters() -> list[Charter]:
+        return [Schedule(seed, print).sim.charter for seed in range(PER_TEST)]
+
+    drawn = {
+        (each.training.fragments, each.training.waits, each.reduce.codec, each.reduce.result_codec, each.aggregation)
+        for each in run_virtual(charters())
+    }
+    assert (4, False, "int2", "int3", Mean(guarded=True)) in drawn
+    assert len({each[:2] for each in drawn}) >= 3
+
+
+@LONG
+def test_a_seed_means_the_same_run_in_every_process() -> None:
+    texts = {
+        subprocess.run(
+            [sys.executable, "-m", "tests.simulated.chaos.schedules", "--seed", "12", "-v"],
+            capture_output=True,
+            check=True,
+            text=True,
+        ).stdout.rpartition("1 seeds")[0]
+        for _ in range(2)
+    }
+    assert len(texts) == 1
+
+
+def test_what_fails_is_printed_with_the_command_that_replays_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(schedules, "RECOVERY_LIMIT_S", 0.0)
+    with pytest.raises(AssertionError, match="no progress") as failure:
+        play(12)
+    hash_seed = os.environ["PYTHONHASHSEED"]
+    assert f"PYTHONHASHSEED={hash_seed} python -m tests.simulated.chaos.schedules --seed 12 -v" in str(failure.value)
+
+
+def test_a_schedule_without_an_end_fails_with_its_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def loop(_schedule: Schedule) -> Outcome:
+        while True:  # noqa: ASYNC110 - it must not end
+            await asyncio.sleep(0)
+
+    monkeypatch.setattr(schedules, "TIME_LIMIT_S", 0.1)
+    monkeypatch.setattr(Schedule, "run", loop)
+    with pytest.raises(AssertionError, match=r"(?s)no end after 0\.1 s.*--seed 12 -v"):
+        play(12)
+
+
+def test_no_end_is_what_is_said_when_its_alarm_breaks_something_else() -> None:
+    with pytest.raises(OverdueError, match=r"no end after 0\.1 s"), at_most(0.1):
+        try:
+            while True:
+                pass
+        except OverdueError:
+            raise VirtualDeadlockError("a task was interrupted and never resumed") from None
+
+
+def test_a_failed_seed_is_in_the_summary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(schedules, "RECOVERY_LIMIT_S", 0.0)
+    monkeypatch.setattr(sys, "argv", ["schedules", "--seed", "12", "--summary", str(tmp_path / "found.json")])
+    assert schedules.main() == 1
+    found = json.loads((tmp_path / "found.json").read_text())
+    assert (found["first_seed"], found["seeds"], found["failed"]) == (12, 1, [12])
+
+
+def test_processes_share_the_seeds_and_one_output(capsys: pytest.CaptureFixture[str]) -> None:
+    tally = play_all(_fail_at_three, range(2, 6), processes=2)
+    assert tally.failed == [3]
+    assert tally.figures() == {
+        "seeds": 4,
+        "failed": [3],
+        "rounds": 2 + 4 + 5,
+        "faults": {"kill": 3},
+        "recovery_s": Spread(2.0, 2.0, 4.0, 5.0, 5.0),
+    }
+    assert capsys.readouterr().out.startswith("\nseed 3\n4 seeds, 1 failed")
+
+
+def _fail_at_three(seed: int) -> Outcome:
+    assert seed != 3, "seed 3"
+    return Outcome((), Counter(kill=1), rounds=seed, recovery_s=float(seed))

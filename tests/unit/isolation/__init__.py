@@ -1,1 +1,0 @@
-"""Tests of `swarm.isolation`: programs inside their walls."""

@@ -1,0 +1,36 @@
+"""The checks of `make gpu` that need no other process, on the CPU with tiny sizes."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from peers.machine.accelerator import cpu
+from tests.lab.gpu import checks
+
+
+def test_each_precision_computes_the_same_product() -> None:
+    found = checks.precisions(cpu())["precisions"]
+    assert set(found) == set(cpu().precisions) and all(each["tflops"] > 0 for each in found.values())
+
+
+def test_an_update_and_a_base_pass_unchanged() -> None:
+    found = checks.hand_over(cpu())
+    assert found["parameters"] > 500_000 and found["update_s"] > 0 and found["base_s"] > 0
+
+
+def test_a_batch_that_does_not_fit_is_cut() -> None:
+    assert checks.out_of_memory(cpu()) == {"asked_for": 8, "micro_batch": 2}
+
+
+@pytest.mark.skipif(any(Path("/dev").glob("nvidia[0-9]*")), reason="this machine may have an accelerator")
+def test_without_an_accelerator_the_remedy_is_said(tmp_path: Path) -> None:
+    out = tmp_path / "gpu.json"
+    done = subprocess.run(
+        [sys.executable, "-m", "tests.lab.gpu", "--out", out], capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 1 and "--device cpu" in done.stdout
+    document = json.loads(out.read_text())
+    assert not document["passed"] and list(document["checks"]) == ["device"]

@@ -1,0 +1,55 @@
+"""Command lines are understood as people mean them, whatever shell or daemon starts the command."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from peers.cli import arguments
+from peers.cli.output import _with_home
+from peers.models.model import build
+from swarm.errors import ModelError, UsageError
+
+
+def test_a_home_folder_is_found_behind_an_equals_sign(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", "/home/somebody")
+    assert _with_home("--state=~/x") == "--state=/home/somebody/x"
+    assert _with_home("~/x") == "/home/somebody/x"
+    for word in ("--state=x~/y", "~x", "--name=a=~/b", "--json", "a=~/b"):
+        assert _with_home(word) == word
+
+
+def test_codes_of_jurisdictions_may_be_typed_in_small_letters() -> None:
+    assert arguments.jurisdiction("de", "--jurisdiction") == "DE"
+    assert arguments.new_jurisdiction("gb", "--region") == "GB"
+    with pytest.raises(UsageError, match="not a two-letter"):
+        arguments.jurisdiction("Ä1", "--jurisdiction")
+
+
+def test_a_new_charter_names_countries_by_their_code() -> None:
+    with pytest.raises(UsageError, match="write GB"):
+        arguments.new_jurisdiction("UK", "--region")
+    assert arguments.jurisdiction("UK", "--jurisdiction") == "UK", "charters that have it go on"
+
+
+def test_closed_standard_streams_are_replaced_before_a_file_takes_their_numbers(tmp_path: Path) -> None:
+    script = (
+        "from peers.cli import open_standard_streams as start; start(); import sys; "
+        f"file = open({str(tmp_path / 'file')!r}, 'w'); print('lost'); print('lost', file=sys.stderr); "
+        "file.write(str(file.fileno()))"
+    )
+    closed = 'exec "$0" -c "$1" <&- >&- 2>&-'
+    done = subprocess.run(["/bin/sh", "-c", closed, sys.executable, script], check=False)
+    assert done.returncode == 0
+    assert int((tmp_path / "file").read_text()) > 2
+
+
+def test_python_without_docstrings_is_named_as_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Flags:
+        optimize = 2
+
+    monkeypatch.setattr("peers.models.model.sys.flags", Flags)
+    monkeypatch.setattr("peers.models.model.AutoConfig.for_model", lambda *words, **fields: 1 / 0)
+    with pytest.raises(ModelError, match="-OO removes"):
+        build('{"model_type": "llama"}')

@@ -1,0 +1,62 @@
+"""Every peer draws from the run's corpora by their shares, whatever their sizes."""
+
+import socket
+from itertools import islice
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from peers.data.shards.mixture import Mixture
+from swarm.charter.manifest import Corpus, Training
+from swarm.corpora import desk
+from swarm.corpora.desk import Offered
+from swarm.errors import DataError
+from swarm.node.link import TrainerEnd
+from tests.unit.peers.data.test_shards_provided import turn
+
+TRAINING = Training(batch_size=4, sequence_length=16)
+
+
+@pytest.fixture
+def scratch(tmp_path: Path) -> Path:
+    """With a small corpus of ones and a share of 75 %, and a large one of twos."""
+    shares = {"1": 0.75, "2": 0.25}
+    desk.mix(tmp_path, [Corpus(name=n, digest=n, bytes=1, tokens=1, licences=(), share=s) for n, s in shares.items()])
+    for number, tokens in ((1, 10_000), (2, 50_000)):
+        desk.offer(desk.folder_of(tmp_path, str(number)), Offered(turns=(turn(tmp_path, number, tokens=tokens),)))
+    return tmp_path
+
+
+def test_every_batch_and_the_held_out_text_have_the_shares(scratch: Path) -> None:
+    mixture = Mixture(scratch, TRAINING, seed=1)
+    assert mixture.held_out()[:, 0].tolist() == [1] * 6 + [2] * 2
+    assert all(sorted(batch_BL[:, 0]) == [1, 1, 1, 2] for batch_BL in islice(mixture.batches(), 500))
+
+
+def test_a_withdrawn_corpus_leaves_its_share_to_the_others(scratch: Path) -> None:
+    desk.offer(desk.folder_of(scratch, "1"), Offered())
+    assert np.all(next(Mixture(scratch, TRAINING, seed=1).batches()) == 2)
+    desk.offer(desk.folder_of(scratch, "2"), Offered())
+    with pytest.raises(DataError, match="no text any more"):
+        next(Mixture(scratch, TRAINING, seed=1).batches())
+
+
+def test_a_charter_without_shares_keeps_its_one_place_in_the_text(tmp_path: Path) -> None:
+    desk.mix(tmp_path, [Corpus(name=name, digest=name, bytes=1, tokens=1, licences=()) for name in "ab"])
+    assert desk.mixture(tmp_path) == {tmp_path: 1.0}
+
+
+def test_a_corpus_whose_shard_comes_late_gets_its_share_back(scratch: Path) -> None:
+    folder = desk.folder_of(scratch, "2")
+    late, batches = desk.offered(folder), Mixture(scratch, TRAINING, seed=1).batches()
+    desk.offer(folder, Offered())
+    assert np.all(next(batches) == 1)
+    desk.offer(folder, late)
+    assert sorted(next(batches)[:, 0]) == [1, 1, 1, 2]
+
+
+def test_nobody_waits_for_a_withdrawn_corpus(scratch: Path) -> None:
+    desk.offer(desk.folder_of(scratch, "1"), Offered(is_withdrawn=True))
+    with socket.socket() as unused:
+        assert Mixture(scratch, TRAINING, seed=1).await_first(TrainerEnd(unused)) == scratch

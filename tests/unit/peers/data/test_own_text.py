@@ -1,0 +1,155 @@
+"""A member's own text as tokens: packed once, for its owner alone, and gone with the text."""
+
+import errno
+import os
+import subprocess
+import sys
+from functools import partial
+from pathlib import Path
+from typing import NoReturn
+
+import pytest
+
+from peers.data.choice import choose
+from peers.data.fingerprint import data_used, digest_of
+from peers.data.gather import DataFile
+from peers.data.handover import Given
+from peers.data.shards import own
+from peers.data.shards.encoding import InBytes
+from peers.data.shards.layout import Shard, ShardWriter
+from peers.data.shards.manifest import read_manifest
+from peers.data.shards.pack import pack
+from swarm.errors import DataError
+from swarm.node import sandbox
+from swarm.node.config import NodeConfig
+from swarm.sandbox import landlock
+from swarm.sovereignty.labels import Label
+
+_TRY = """
+import sys
+for path in sys.argv[1:]:
+    try:
+        open(path).close()
+        print("open")
+    except OSError as error:
+        print(error.errno)
+"""
+POLICY = """version = 2
+[[dataset]]
+name = "letters"
+files = ["*.txt"]
+label = "private"
+residency = "DE"
+licence = "unknown"
+language = "de"
+uses = ["shared-base"]
+"""
+
+
+@pytest.fixture
+def data(tmp_path: Path) -> Path:
+    folder = tmp_path / "data"
+    folder.mkdir()
+    (folder / "policy.toml").write_text(POLICY)
+    (folder / "a.txt").write_text("Liebe Ada, größte Mühe\n")
+    (folder / "b.txt").write_text("Lieber Bo")
+    return folder
+
+
+def given(data: Path, state: Path) -> Given:
+    choice = choose(data, None)
+    used = data_used(data, choice.trained, state)
+    return Given(trained=tuple(map(DataFile.of, choice.trained)), rules=choice.rules, digest=digest_of(used))
+
+
+def packed(data: Path, state: Path, tokenizer: str = "") -> tuple[Path, int]:
+    """The copy, and how many bytes of text were read for it."""
+    read: list[int] = []
+    folder = own.packed_text(given(data, state), own.place_for(state, data), InBytes(), tokenizer, read.append)
+    return folder, sum(read)
+
+
+def test_text_is_packed_once_under_its_label_and_for_its_owner(data: Path, tmp_path: Path) -> None:
+    state = tmp_path / "state"
+    folder, read = packed(data, state)
+    assert read == sum(path.stat().st_size for path in data.glob("*.txt"))
+    assert packed(data, state) == (folder, 0)
+    (source,) = read_manifest(folder).sources
+    assert (source.name, source.label) == ("letters", Label.PRIVATE)
+    assert choose(folder, None).trained[0].dataset.label is Label.PRIVATE
+    (shard,) = read_manifest(folder).shards
+    assert Shard(folder / shard.name).tokens_T.tobytes().decode() == "Liebe Ada, größte Mühe\nLieber Bo\n"
+    assert not folder.is_relative_to(state)
+    assert all(path.stat().st_mode & 0o077 == 0 for path in (folder.parent, *folder.iterdir()))
+
+
+def test_what_is_withdrawn_or_changed_is_in_no_copy(data: Path, tmp_path: Path) -> None:
+    state = tmp_path / "state"
+    packed(data, state)
+    (data / "b.txt").unlink()
+    folder, read = packed(data, state)
+    assert read > 0
+    assert b"Lieber Bo" not in b"".join(path.read_bytes() for path in folder.parent.rglob("*.bin"))
+    assert packed(data, state, tokenizer="another")[1] > 0
+    assert own.erase(state, "others") == ()
+    assert own.erase(state, "letters") == (folder.parent,)
+    assert not folder.parent.exists()
+
+
+def test_a_torn_copy_is_made_anew(data: Path, tmp_path: Path) -> None:
+    state = tmp_path / "state"
+    folder, _ = packed(data, state)
+    (shard,) = folder.glob("*.bin")
+    shard.write_bytes(shard.read_bytes()[:-1])
+    assert packed(data, state)[1] > 0
+
+
+def test_a_full_disk_is_a_sentence_and_leaves_nothing(
+    data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(*_: object, **__: object) -> NoReturn:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(ShardWriter, "add", full)
+    with pytest.raises(DataError, match=r"the packed copy of 35 bytes of text cannot be kept in .*: No space left"):
+        packed(data, tmp_path / "state")
+    assert not list((tmp_path / "state.packed").iterdir())
+
+
+def test_the_copy_lies_neither_among_the_data_nor_where_it_cannot_be_written(
+    data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    beside, elsewhere = own.places_of(data / "state")
+    monkeypatch.setattr(own, "places_of", lambda _: (beside, tmp_path / "elsewhere"))
+    assert elsewhere.parent == Path("/var/tmp")
+    assert own.place_for(data / "state", data) == tmp_path / "elsewhere"
+    monkeypatch.setattr(own, "places_of", lambda _: (Path("/proc/none"), tmp_path / "elsewhere"))
+    assert own.place_for(tmp_path / "state", data) == tmp_path / "elsewhere"
+
+
+@pytest.mark.skipif(landlock.abi() < landlock.MIN_ABI, reason="this kernel has no Landlock")
+def test_a_node_cannot_open_the_copy(data: Path, tmp_path: Path) -> None:
+    state = tmp_path / "state"
+    folder, _ = packed(data, state)
+    (tmp_path / "temporary").mkdir()
+    built = sandbox.build(NodeConfig(join=(), state=str(state)), tmp_path / "temporary", [data, folder.parent])
+    assert built.hide_data and built.ruleset is not None
+    words = [str(next(folder.glob("*.bin"))), str(folder / "corpus.json"), str(state / "fingerprints.json")]
+    for ruleset, found in ((built.ruleset, [errno.EACCES, errno.EACCES, "open"]), (None, ["open"] * 3)):
+        done = subprocess.run(
+            [sys.executable, "-c", _TRY, *words],
+            capture_output=True,
+            text=True,
+            check=True,
+            cwd="/",
+            preexec_fn=None if ruleset is None else partial(landlock.restrict_self, ruleset),
+        )
+        assert done.stdout.split() == list(map(str, found))
+    os.close(built.ruleset)
+
+
+def test_text_that_was_packed_for_other_tokens_is_packed_anew_as_text(data: Path, tmp_path: Path) -> None:
+    pack(choose(data, None), tmp_path / "corpus", name="letters", vocabulary=257)
+    folder, _ = packed(tmp_path / "corpus", tmp_path / "state")
+    (shard,) = read_manifest(folder).shards
+    assert Shard(folder / shard.name).tokens_T.tobytes().decode() == "Liebe Ada, größte Mühe\nLieber Bo\n"

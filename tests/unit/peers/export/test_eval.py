@@ -1,0 +1,124 @@
+"""`tapestry eval`: the loss of plain transformers, the ways to round 0, and the text with and without a policy."""
+
+import asyncio
+import json
+import math
+import shutil
+from pathlib import Path
+from typing import Any, NoReturn
+
+import msgspec
+import numpy as np
+import pytest
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from peers.models import hub
+from swarm.errors import ModelError
+from swarm.state.checkpoints import Checkpoints
+from swarm.state.run import Run
+from swarm.state.store import DiskStore
+from tests.simulation import make_charter
+from tests.unit.peers.build.ground import OTHER, Member
+from tests.unit.peers.export.ground import ORIGIN, told
+from tests.unit.peers.leaving.test_bundle import tapestry
+from tests.unit.peers.lineage.folders import ME
+
+DOCUMENTS = ("The river holds\na naïve 山 stone.", "Old thread weaves über the loom.")
+
+
+@pytest.fixture
+def text(tmp_path: Path) -> Path:
+    (tmp_path / "text").mkdir()
+    (tmp_path / "text" / "a.txt").write_text(DOCUMENTS[0], encoding="utf-16", newline="\r\n")
+    (tmp_path / "text" / "b.jsonl").write_text(json.dumps({"text": DOCUMENTS[1]}))
+    (tmp_path / "text" / "README.md").write_text("About this text.")
+    return tmp_path / "text"
+
+
+def plain_loss(folder: Path) -> float:
+    tokenizer: Any = AutoTokenizer.from_pretrained(folder)
+    model: Any = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+    rows = [torch.tensor([tokenizer.encode(each)]) for each in DOCUMENTS]
+    losses = [model(ids, labels=ids).loss.item() for ids in rows]
+    return float(np.average(losses, weights=[ids.numel() - 1 for ids in rows]))
+
+
+def test_an_export_is_scored_beside_its_origin(
+    exported: Path, checkpoint: Path, text: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(hub, "cached", {ORIGIN: checkpoint}.get)
+    found = told("eval", exported, "--text", text)
+    assert found["loss"] == pytest.approx(plain_loss(exported), abs=1e-5)
+    assert found["round0"]["loss"] == pytest.approx(plain_loss(checkpoint), abs=1e-5)
+    bits = found["loss"] * found["tokens"] / math.log(2)
+    assert found["bits_per_byte"] == pytest.approx(bits / len("".join(DOCUMENTS).encode()))
+    short = told("eval", exported, "--text", text, "--sequence-length", 3)
+    assert (short["tokens"], short["bytes"]) == (found["tokens"], found["bytes"])
+
+
+def test_byte_tokens_find_round_0_by_checkpoint_or_seed(of_bytes: Path, text: Path, tmp_path: Path) -> None:
+    tapestry("export", of_bytes, "--out", tmp_path / "m")
+    found = told("eval", of_bytes, "--text", text)
+    assert found == told("eval", tmp_path / "m", "--text", text)
+    assert found["loss"] == pytest.approx(plain_loss(tmp_path / "m"), abs=1e-5)
+    assert found["round0"]["loss"] == told("eval", of_bytes, "--text", text, "--round", 0)["loss"] != found["loss"]
+
+
+def test_a_missing_round_0_is_explained_and_can_be_given(
+    exported: Path, checkpoint: Path, adopted: Path, text: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def offline(model: str) -> NoReturn:
+        raise ModelError("the hub is out of reach")
+
+    words = ("eval", exported, "--text", text)
+    for place in (checkpoint, adopted, adopted.with_name("charter.state0.safetensors")):
+        assert told(*words, "--round0", place)["round0"]["loss"] == pytest.approx(plain_loss(checkpoint), abs=1e-5)
+    assert "gives other weights" in tapestry(*words, "--round0", exported, code=1)
+    monkeypatch.setattr(hub, "resolve", offline)
+    found = told(*words)
+    assert found["round0"] is None and "out of reach): give --round0" in found["warnings"][0]
+
+
+@pytest.mark.parametrize(("origin", "kept"), [("folder", [3, 2, 0]), (ORIGIN, [3, 2]), ("", [3, 2])])
+def test_peers_keep_a_round_0_that_nothing_else_gives(origin: str, kept: list[int], tmp_path: Path) -> None:
+    charter, store = make_charter(3), DiskStore(tmp_path)
+    run = Run(msgspec.structs.replace(charter, model=msgspec.structs.replace(charter.model, origin=origin)))
+    Checkpoints(run, ME.peer_id, store, lambda event: None)
+    for number in range(4):
+        asyncio.run(store.save_snapshot(number, [np.zeros(1, np.float32)]))
+    assert store.snapshots() == kept
+
+
+def test_the_limit_is_stated_and_shared_between_files(of_bytes: Path, text: Path) -> None:
+    (text / "a.txt").write_text("a" * 10_000)
+    (text / "c.txt").write_text("c" * 10_000)
+    said = tapestry("eval", of_bytes, "--text", text, "--max-tokens", 500)
+    assert said.startswith("500 tokens from 3 of 3 files") and "the limit is --max-tokens 500" in said
+
+
+def test_a_policy_decides_wherever_it_lies(of_bytes: Path, tmp_path: Path) -> None:
+    member = Member(tmp_path / "data")
+    words = ("eval", of_bytes, "--max-tokens", 500, "--text")
+    for folder in (member.folder, tmp_path):
+        found = told(*words, folder)
+        assert found["files"] == 2 and "leaves out 1 of 3" in found["warnings"][0]
+    assert "[purpose_mismatch]" in tapestry(*words, member.folder / "notes.txt", code=1)
+    french = member.add(OTHER, "held/fr.txt", "la rivière", uses=["evaluation"], label="sovereign")
+    assert "give --jurisdiction DE" in tapestry(*words, french, code=1)
+    assert told(*words, french, "--jurisdiction", "DE")["files"] == 1
+    member.isolation = "confined"
+    member.write_policy()
+    assert "[isolation_too_low]" in tapestry(*words, french, "--jurisdiction", "DE", code=1)
+
+
+def test_bad_text_is_named(of_bytes: Path, text: Path) -> None:
+    words = ("eval", of_bytes, "--text", text)
+    assert "no field 'body' (--field" in tapestry(*words, "--field", "body", code=1)
+    assert "at most 128" in tapestry(*words, "--sequence-length", 129, code=2)
+    shutil.rmtree(text)
+    assert "does not exist" in tapestry(*words, code=2)
+    text.mkdir()
+    assert "holds no text" in tapestry(*words, code=1)
+    (text / "a.txt").touch()
+    assert "too short" in tapestry(*words, code=1)

@@ -1,0 +1,156 @@
+"""`tapestry export` from state folders: the model, its card, its lineage, and failures that leave nothing."""
+
+import asyncio
+import resource
+import shutil
+import signal
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+import pytest
+import torch
+from huggingface_hub.repocard import metadata_load
+from safetensors.torch import load_file, save_file
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from peers.build.begin import put_base
+from peers.build.card import model_card as build_card
+from peers.cli.long_work import ended_by_signals
+from peers.export.source import run_until_signal
+from peers.lineage import base
+from peers.lineage.base import verify_base
+from peers.models.card import model_card
+from peers.models.weights import flat, load_model
+from swarm.state.chain import Mark
+from swarm.state.run import Run
+from tests.simulation import make_charter
+from tests.unit.peers.build.ground import ROUNDS
+from tests.unit.peers.build.records import record, stage
+from tests.unit.peers.export.ground import ORIGIN, told
+from tests.unit.peers.leaving.test_bundle import tapestry
+from tests.unit.peers.lineage.folders import ME
+
+
+def test_an_export_is_the_base_in_its_original_dtype(adopted: Path, exported: Path, checkpoint: Path) -> None:
+    assert AutoModelForCausalLM.from_pretrained(exported).dtype == torch.bfloat16
+    verified = verify_base(adopted, None)
+    assert np.array_equal(flat(load_model(exported)), torch.tensor(verified.base_N).bfloat16().float())
+    for name in ("LICENSE", "chat_template.jinja", "generation_config.json", "tokenizer.json"):
+        assert (exported / name).read_bytes() == (checkpoint / name).read_bytes()
+    matter: Any = metadata_load(exported / "README.md")
+    assert (matter["base_model"], matter["license"]) == ("acme/loom", "apache-2.0")
+    assert matter["tapestry"]["state_digest"] == verified.mark.state_digest.hex()
+    assert len({path.stat().st_mode for path in exported.iterdir()}) == 1
+
+
+def test_an_earlier_round_in_float32_leaves_the_state_folder_alone(adopted: Path, tmp_path: Path) -> None:
+    before = {path: path.stat().st_mtime_ns for path in (adopted, *adopted.rglob("*"))}
+    assert told("export", adopted, "--out", tmp_path / "m", "--round", 1, "--dtype", "float32")["round"] == 1
+    assert np.array_equal(flat(load_model(tmp_path / "m")), verify_base(adopted, 1).base_N)
+    assert before == {path: path.stat().st_mtime_ns for path in (adopted, *adopted.rglob("*"))}
+
+
+def test_byte_tokens_get_a_tokenizer(of_bytes: Path, tmp_path: Path) -> None:
+    tapestry("export", of_bytes, "--out", tmp_path / "m")
+    tokenizer: Any = AutoTokenizer.from_pretrained(tmp_path / "m")
+    assert tokenizer.encode("über") == list("über".encode())
+
+
+def test_a_gguf_comes_with_card_and_licence(adopted: Path, tmp_path: Path) -> None:
+    names = told("export", adopted, "--out", tmp_path / "m", "--format", "gguf")["files"]
+    assert names == ["LICENSE", "ORIGINAL_README.md", "README.md", f"simulation-round-{ROUNDS}.gguf"]
+    assert "llama.cpp reads" in tapestry("sample", tmp_path / "m", "a", code=2)
+
+
+def test_a_peer_that_moves_on_meanwhile_is_followed(
+    of_bytes: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    state = Path(shutil.copytree(of_bytes, tmp_path / "state"))
+    newest = state / "records" / f"{ROUNDS:09d}"
+    aside = newest.rename(tmp_path / "record")
+
+    def overtaken(*_: object) -> None:
+        aside.rename(newest)
+        monkeypatch.undo()
+
+    monkeypatch.setattr(base, "restore", overtaken)
+    assert verify_base(state, None).mark.round == ROUNDS
+
+
+@pytest.mark.parametrize(
+    ("source", "more", "code", "cause"),
+    [
+        ("nowhere", (), 2, "neither a peer's state folder nor an invite"),
+        ("x" * 300, (), 2, "the invite is cut"),
+        ("", ("--round", 9), 1, f"end at round {ROUNDS}"),
+        ("", ("--format", "onnx"), 2, "--format"),
+        ("", ("--dtype", "int8"), 2, "--dtype"),
+    ],
+)
+def test_bad_input_leaves_nothing(
+    source: str, more: tuple[object, ...], code: int, cause: str, adopted: Path, tmp_path: Path
+) -> None:
+    assert cause in tapestry("export", source or adopted, "--out", tmp_path / "m", *more, code=code)
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("room_bytes", [100, 20_000])
+def test_a_disk_that_fills_leaves_nothing(room_bytes: int, adopted: Path, exported: Path, tmp_path: Path) -> None:
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (room_bytes, before[1]))
+    try:
+        said = tapestry("export", adopted, "--out", tmp_path / "m", code=1)
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, before)
+    assert said.endswith("make room, or give an --out on another disk\n") and not list(tmp_path.iterdir())
+
+
+def test_a_signal_leaves_nothing(adopted: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peers.export.write.sync_folder", lambda folder: signal.raise_signal(signal.SIGTERM))
+    assert "was not written" in tapestry("export", adopted, "--out", tmp_path / "m", code=1)
+    assert not list(tmp_path.iterdir())
+
+
+def test_a_signal_ends_a_download_whose_transport_swallows_exceptions() -> None:
+    async def download() -> None:
+        with suppress(KeyboardInterrupt):
+            signal.raise_signal(signal.SIGTERM)
+        await asyncio.sleep(5)
+
+    with pytest.raises(KeyboardInterrupt), ended_by_signals():
+        run_until_signal(download())
+
+
+def test_strangers_text_stays_text(tmp_path: Path) -> None:
+    text, charter = 'x"`\n---\ngated: true\n<script>\x1b[2J', make_charter(3)
+    model = msgspec.structs.replace(charter.model, origin=text, licence=text)
+    run = Run(msgspec.structs.replace(charter, model=model, run=msgspec.structs.replace(charter.run, name=text)))
+    card = model_card(run, Mark.genesis(run), "float32")
+    (tmp_path / "README.md").write_text(card)
+    assert set(metadata_load(tmp_path / "README.md") or ()) == {"license", "tags", "tapestry"}
+    assert "script" not in "".join(card.split("`")[::2]) and "\x1b" not in card
+
+
+def test_the_lineage_of_an_export_verifies_and_names_the_origin(adopted: Path, tmp_path: Path) -> None:
+    model, key = tmp_path / "m", tmp_path / "key"
+    ME.save(key)
+    tapestry("export", adopted, "--out", model, "--round", 1)
+    sign = ("lineage", "sign", model, "--identity", key)
+    assert "give --state" in tapestry(*sign, code=2)
+    tapestry(*sign, "--state", adopted)
+    verdict = told("lineage", "verify", model, "--state", adopted)
+    assert verdict["coverage"]["weights"] and (verdict["round"], verdict["origin"]) == (1, ORIGIN)
+    assert f"{ORIGIN}, licence apache-2.0" in tapestry("lineage", "show", model)
+    tapestry("lineage", "export", model, "--format", "eu-summary", "--out", tmp_path / "eu.md")
+    assert ORIGIN in (tmp_path / "eu.md").read_text()
+    weights = model / "model.safetensors"
+    save_file({name: 2 * tensor for name, tensor in load_file(weights).items()}, weights)
+    assert "is not the base of round 1" in tapestry(*sign, "--state", adopted, code=1)
+
+
+def test_the_card_of_a_build_names_the_origin(adopted: Path, tmp_path: Path) -> None:
+    built = msgspec.structs.replace(record(stage()), base=put_base(verify_base(adopted, None), tmp_path))
+    assert f"`{ORIGIN}`, whose licence is `apache-2.0`" in build_card(built, "acme-1")

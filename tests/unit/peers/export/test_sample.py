@@ -1,0 +1,48 @@
+"""`tapestry sample` writes what plain transformers writes."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from tests.unit.peers.export.ground import told
+from tests.unit.peers.leaving.test_bundle import tapestry
+
+
+def test_greedy_text_is_that_of_transformers(exported: Path) -> None:
+    tokenizer: Any = AutoTokenizer.from_pretrained(exported)
+    model: Any = AutoModelForCausalLM.from_pretrained(exported, dtype=torch.float32)
+    wanted = model.generate(torch.tensor([tokenizer.encode("The river")]), do_sample=False, max_new_tokens=8)[0]
+    words = ("sample", exported, "The river", "--plain", "--greedy", "--max-tokens", 8)
+    made = told(*words)
+    assert made["prompt_tokens"] + made["tokens"] == wanted.tolist()
+    assert tapestry(*words).startswith("The river")
+
+
+def test_a_state_folder_chats_with_the_settings_of_its_model(adopted: Path, checkpoint: Path) -> None:
+    one, again, other = (told("sample", adopted, "Why?", "--max-tokens", 8, "--seed", seed) for seed in (1, 1, 2))
+    assert one == again and one["tokens"] != other["tokens"] and not one["greedy"]
+    tokenizer: Any = AutoTokenizer.from_pretrained(checkpoint)
+    assert tokenizer.decode(one["prompt_tokens"]) == "Q: Why? A:"
+
+
+def test_byte_tokens_continue_up_to_the_context(of_bytes: Path) -> None:
+    made = told("sample", of_bytes, "ü" * 60)
+    assert made["prompt_tokens"] == list("ü".encode()) * 60 and len(made["tokens"]) == 8 and not made["chat"]
+    assert "\x1b" not in tapestry("sample", of_bytes, "\x1b", "--max-tokens", 2)
+
+
+@pytest.mark.parametrize(
+    ("words", "cause"),
+    [
+        ([""], "the prompt is empty"),
+        (["a" * 128], "shorten it"),
+        (["\udcfc"], "not UTF-8"),
+        (["a", "--greedy", "--temperature", "1"], "leave it or --temperature out"),
+        (["a", "--temperature", "nan"], "--temperature"),
+    ],
+)
+def test_bad_input_names_the_remedy(words: list[str], cause: str, of_bytes: Path) -> None:
+    assert cause in tapestry("sample", of_bytes, *words, code=2)

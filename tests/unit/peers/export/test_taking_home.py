@@ -1,0 +1,98 @@
+"""A visitor takes the base from a simulated swarm: the newest round, earlier ones, and after forks and restarts."""
+
+import asyncio
+
+import msgspec
+import numpy as np
+import pytest
+
+from swarm.charter import passport as passports
+from swarm.charter import restart as restarts
+from swarm.charter.manifest import Charter, Quorum
+from swarm.errors import NetworkError
+from swarm.net import wire
+from swarm.net.calls import Caller
+from swarm.node.outside import strangers_door
+from swarm.observer.taking_home import Taken, TakingHome
+from swarm.sovereignty.ledger import Ledger
+from swarm.state.chain import encode_restarts
+from swarm.state.resume import resume
+from tests.memory_network import run_virtual
+from tests.simulation import CREATED_S, MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
+
+VISITOR = peer_identity(50).peer_id
+
+
+async def played(charter: Charter, rounds: int, until: int | None = None) -> Simulation:
+    sim = Simulation(charter, rounds=rounds)
+    await asyncio.gather(*map(sim.start, range(3)))
+    await sim.until_round(until or rounds)
+    return sim
+
+
+def visitor(sim: Simulation) -> TakingHome:
+    passport = passports.issue(MEMBER_KEYS[0], sim.charter, VISITOR, "DE", CREATED_S + 10**7, CREATED_S)
+    door = strangers_door(sim.network.transport(VISITOR), Ledger(None, lambda: 0.0))
+    caller = Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport)))
+    return TakingHome(sim.run_info, caller, lambda text: None)
+
+
+async def take(sim: Simulation, taking: TakingHome, wanted: int | None, announced: int = 0) -> Taken:
+    await taking.look([peer.id for peer in sim.peers.values()], announced)
+    return await taking.take(wanted)
+
+
+def test_recent_rounds_come_bit_for_bit_and_lost_ones_are_named() -> None:
+    async def main() -> None:
+        sim = await played(make_charter(3, regions=REGIONS[:1]), 21)
+        taking = visitor(sim)
+        for wanted in (None, 20, 19, 18):
+            taken = await take(sim, taking, wanted)
+            head = await resume(sim.run_info, sim.peers[0].store, print, until=wanted or 21)
+            assert head is not None and head.round == taken.mark.round and not taken.doubt
+            assert np.array_equal(taken.base_N, head.base_N)
+        assert "speaks of round 30" in (await take(sim, taking, None, 30)).doubt
+        for wanted, cause in ((2, "--archive"), (22, "are at round 21")):
+            with pytest.raises(NetworkError, match=cause):
+                await take(sim, taking, wanted)
+        await sim.finish()
+
+    run_virtual(main())
+
+
+def test_no_mean_is_asked_for_across_regions() -> None:
+    async def main() -> None:
+        sim = await played(make_charter(3), 2)
+        with pytest.raises(NetworkError, match="round 1"):
+            await take(sim, visitor(sim), 1)
+        await sim.finish()
+
+    run_virtual(main())
+
+
+def test_rounds_that_founders_took_back_do_not_count() -> None:
+    async def main() -> None:
+        sim = await played(make_charter(3, regions=REGIONS[:1]), 3)
+        record, peers = sim.decided(0, 1).digest.hex(), (sim.peers[0].id,)
+        restart = restarts.Restart(run_id=sim.run_info.id, term=1, round=1, record=record, peers=peers)
+        signed = restarts.sign_restart(restarts.SignedRestart(restart=restart), sim.charter, MEMBER_KEYS[0])
+        await sim.peers[2].store.save_restarts(encode_restarts([restarts.encode(signed)]))
+        assert (await take(sim, visitor(sim), None)).mark.round == 1
+        await sim.finish()
+
+    run_virtual(main())
+
+
+def test_the_better_of_two_chains_counts() -> None:
+    async def main() -> None:
+        sim = await played(msgspec.structs.replace(make_charter(3), quorum=Quorum(kind="available")), 5, until=1)
+        taking = visitor(sim)
+        ids = [sim.peers[number].id for number in range(3)]
+        sim.network.partition([ids[0], VISITOR], ids[1:])
+        await sim.until_round(5)
+        alone = await take(sim, taking, None)
+        sim.network.heal()
+        assert alone.mark.digest != (await take(sim, taking, None)).mark.digest == sim.decided(1, 5).digest
+        await sim.finish()
+
+    run_virtual(main())

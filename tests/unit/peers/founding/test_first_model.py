@@ -1,0 +1,44 @@
+"""The model of a run whose founder names none."""
+
+import json
+
+import msgspec
+import pytest
+
+from peers.founding import world
+from peers.founding.first_model import SHAPES, config_of, needs, with_first_model
+from peers.models import model
+from swarm.charter.manifest import MEASURED_DEADLINES, Charter
+from swarm.charter.rules import UNNAMED_JURISDICTION, is_jurisdiction
+from tests.unit.charter import samples
+
+
+def _draft(words: int) -> Charter:
+    charter = samples.charter()
+    config = config_of(SHAPES[-1], 1) | {"vocab_size": words, "bos_token_id": 3, "eos_token_id": 3}
+    draft = msgspec.structs.replace(charter.model, config_json=json.dumps(config))
+    return msgspec.structs.replace(charter, model=draft, deadlines=MEASURED_DEADLINES)
+
+
+@pytest.mark.parametrize("words", [256, 8_192, 32_000])
+def test_it_suits_a_gaming_pc_at_home_and_the_next_larger_one_does_not(words: int) -> None:
+    chosen = with_first_model(_draft(words))
+    config = json.loads(chosen.model.config_json)
+    assert (config["vocab_size"], config["bos_token_id"]) == (words, 3)
+    needed = needs(chosen)
+    assert needed.accelerator_bytes < 8e9 and needed.memory_bytes < 8e9 and needed.round_s(20e6) <= 15
+    (place,) = (at for at, shape in enumerate(SHAPES) if shape.width == config["hidden_size"])
+    assert 0 < place < len(SHAPES) - 1
+    larger = msgspec.structs.replace(chosen.model, parameters=SHAPES[place - 1].parameters(words))
+    assert needs(msgspec.structs.replace(chosen, model=larger)).round_s(20e6) > 15
+
+
+def test_parameters_are_counted_as_transformers_makes_them() -> None:
+    charter, shape = samples.charter(), SHAPES[-1]
+    state = model.initial_state(json.dumps(config_of(shape, 64)), 0, charter.outer, charter.reduce)
+    assert state.parameters == shape.parameters(256)
+
+
+def test_the_world_has_249_countries() -> None:
+    assert len({*world.CODES}) == 249 and all(map(is_jurisdiction, (*world.CODES, UNNAMED_JURISDICTION)))
+    assert UNNAMED_JURISDICTION not in world.CODES

@@ -1,0 +1,128 @@
+"""Accelerators found by a machine's device files, and the message about one that does not start."""
+
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from peers.machine import accelerator
+from peers.machine.accelerator import AcceleratorError, Choice, Device, builds, find, present
+from peers.machine.sandboxed import Came
+from swarm.sandbox import levels
+
+CUDA, ROCM = frozenset({"CUDA"}), frozenset({"ROCm"})
+GPU = Device("cuda", "Accelerator 9", 2**34, ("fp32", "bf16"))
+STARTED = Came(0, levels.CONFINED, "all walls", msgspec.json.encode(GPU).decode() + "\n", "")
+
+
+def refused(detail: str = "all walls", level: str = levels.CONFINED) -> Came:
+    return Came(1, level, detail, "", "a warning\ntapestry-cause: no device: OS call failed\n")
+
+
+def machine(root: Path, *names: str) -> Path:
+    """A file system with these files."""
+    for name in names:
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).touch()
+    return root
+
+
+def never(choice: Choice) -> Came:
+    pytest.fail("an accelerator was tried")
+
+
+@pytest.fixture(autouse=True)
+def on_linux(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sys.platform", "linux")
+
+
+@pytest.mark.parametrize(
+    ("files", "built_for", "name"),
+    [
+        (("dev/nvidia0", "dev/nvidiactl"), CUDA, "/dev/nvidia0"),
+        (("dev/nvidia0",), frozenset(), "/dev/nvidia0"),
+        (("dev/nvidiactl", "dev/nvidia-uvm"), CUDA, ""),  # a driver without a card
+        (("dev/nvhost-gpu", "dev/nvmap"), CUDA, "/dev/nvhost-gpu"),  # Jetson
+        (("dev/dxg", "usr/lib/wsl/lib/libcuda.so.1"), CUDA, "/dev/dxg"),
+        (("dev/dxg", "usr/lib/wsl/lib/libd3d12.so"), CUDA, ""),  # Windows has no NVIDIA driver
+        (("dev/kfd", "dev/dri/renderD128"), ROCM, "/dev/kfd"),
+        (("dev/kfd", "dev/dri/renderD128"), CUDA, ""),  # a processor's graphics
+        (("dev/dri/renderD128",), frozenset({"XPU"}), "/dev/dri"),
+        (("dev/dri/renderD128",), CUDA, ""),
+        (("dev/null",), CUDA, ""),
+    ],
+)
+def test_what_device_files_say(tmp_path: Path, files: tuple[str, ...], built_for: frozenset[str], name: str) -> None:
+    found = present(machine(tmp_path, *files), built_for)
+    assert (name in found.name) if found is not None and name else found is None and not name
+
+
+def test_an_amd_card_counts_though_torch_is_built_for_others(tmp_path: Path) -> None:
+    memory = "sys/class/drm/card0/device/mem_info_vram_total"
+    machine(tmp_path, "dev/kfd", memory)
+    (tmp_path / memory).write_text(f"{2**29}\n")
+    assert present(tmp_path, CUDA) is None
+    (tmp_path / memory).write_text(f"{2**34}\n")
+    with pytest.raises(AcceleratorError, match="install the ROCm build"):
+        find(root=tmp_path, built_for=CUDA, attempt=lambda choice: refused())
+
+
+def test_without_an_accelerator_it_is_the_cpu_and_nothing_is_started(tmp_path: Path) -> None:
+    assert find(root=tmp_path, built_for=CUDA, attempt=never).kind == "cpu"
+
+
+def test_the_cpu_is_taken_where_it_is_asked_for(tmp_path: Path) -> None:
+    assert find("cpu", root=machine(tmp_path, "dev/nvidia0"), built_for=CUDA, attempt=never).kind == "cpu"
+
+
+def test_what_starts_is_taken(tmp_path: Path) -> None:
+    assert find(root=machine(tmp_path, "dev/nvidia0"), built_for=CUDA, attempt=lambda choice: STARTED) == GPU
+
+
+@pytest.mark.parametrize(
+    ("built_for", "came", "files", "remedy"),
+    [
+        (CUDA, refused(), ("dev/nvidia0",), "nvidia-smi"),
+        (frozenset(), refused(), ("dev/nvidia0",), "install the CUDA build"),
+        (CUDA, refused("allow them", levels.NETWORK_NAMESPACE), ("dev/nvidia0",), '"namespaces".*allow them'),
+        (CUDA, refused(f"{levels.NO_UNIX_SOCKETS} because"), ("dev/nvidia0",), "needs unix sockets"),
+        (CUDA, refused(), ("dev/nvidia0", "dev/nvidiactl"), "nvidia-modprobe -u"),
+        (CUDA, refused(), ("dev/nvidia0", "dev/nvidiactl", "dev/nvidia-uvm"), "nvidia-smi"),
+    ],
+)
+def test_what_does_not_start_is_an_error_with_cause_and_remedy(
+    tmp_path: Path, built_for: frozenset[str], came: Came, files: tuple[str, ...], remedy: str
+) -> None:
+    for choice in ("auto", "cuda"):
+        with pytest.raises(AcceleratorError, match=rf"no device: OS call failed.*{remedy}.*--device cpu"):
+            find(choice, root=machine(tmp_path, *files), built_for=built_for, attempt=lambda choice: came)
+
+
+def test_one_that_is_hidden_is_an_error_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    with pytest.raises(AcceleratorError, match="unset CUDA_VISIBLE_DEVICES"):
+        find(root=machine(tmp_path, "dev/nvidia0"), built_for=CUDA, attempt=lambda choice: refused())
+
+
+def test_one_that_is_asked_for_and_not_there_is_an_error(tmp_path: Path) -> None:
+    with pytest.raises(AcceleratorError, match="shows no device for --device cuda"):
+        find("cuda", root=tmp_path, built_for=CUDA, attempt=lambda choice: refused())
+
+
+def test_the_attempt_is_made_inside_the_walls(tmp_path: Path) -> None:
+    """The test uses this machine's own torch, as `tapestry peer` does."""
+    asked: list[Came] = []
+    attempt: Callable[[Choice], Came] = partial(accelerator._start_inside, (tmp_path,))
+
+    def noted(choice: Choice) -> Came:
+        asked.append(attempt(choice))
+        return asked[-1]
+
+    if sys.platform != "linux" or present(Path("/"), builds()) is not None:
+        pytest.skip("a machine without an accelerator shows what a refusal looks like")
+    with pytest.raises(AcceleratorError, match=r"torch is built for the CPU only|NVIDIA|CUDA"):
+        find("cuda", attempt=noted)
+    assert asked[0].isolation in levels.LADDER and asked[0].code == 1

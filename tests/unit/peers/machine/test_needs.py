@@ -1,0 +1,158 @@
+"""A run's needs of a machine, and the message where the machine is too small for them."""
+
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+from typer.testing import CliRunner
+
+from peers.cli.app import app
+from peers.doctor.finding import Verdict
+from peers.doctor.needs import needs as doctor_needs
+from peers.machine.accelerator import cpu
+from peers.machine.fit import Fit, Planned, check_fit, compare
+from peers.machine.needs import Choices, needs_of, part_bytes
+from peers.machine.resources import Room, room_here
+from swarm.charter import files
+from swarm.charter.manifest import (
+    MEASURED_DEADLINES,
+    AdamW,
+    Charter,
+    Model,
+    Nesterov,
+    QualityVotes,
+    Reduce,
+    Training,
+)
+from swarm.errors import DeviceError
+from swarm.vector.codec import make_codec
+from tests.unit.charter import samples
+from tests.unit.peers.cli.test_before_peer import JOIN
+
+BILLION = 10**9
+
+
+def large(parameters: int = BILLION, config_json: str = "") -> Charter:
+    model = Model(config_json=config_json, parameters=parameters, schema_digest="a" * 64, state_digest="b" * 64)
+    return msgspec.structs.replace(samples.charter(), model=model)
+
+
+def written(folder: Path, charter: Charter) -> Path:
+    path = folder / "charter.toml"
+    files.write(path, samples.signed_charter(charter, *samples.FOUNDERS[:2]))
+    return path
+
+
+@pytest.mark.parametrize(
+    ("codec", "block"),
+    [("float32", 128), ("bfloat16", 128), ("int8", 128), ("int4", 64), ("int3", 256), ("int2", 128)],
+)
+def test_bytes_of_a_codec_are_those_it_makes(codec: str, block: int) -> None:
+    elements = 262_144
+    reduce = Reduce(codec=codec, block_elements=block)
+    assert part_bytes(reduce) * elements == make_codec(codec, block).encoded_bytes(elements)
+
+
+def test_outer_vectors_cost_memory_and_disk() -> None:
+    plain, momentum, adamw = (
+        needs_of(msgspec.structs.replace(large(), outer=outer))
+        for outer in (Nesterov(lr=1.0, momentum=0.0), Nesterov(), AdamW())
+    )
+    assert momentum.node_bytes - plain.node_bytes == adamw.node_bytes - momentum.node_bytes == 4 * BILLION
+    assert momentum.disk_bytes - plain.disk_bytes == 3 * 4 * BILLION
+    assert plain.trainer_bytes == momentum.trainer_bytes
+
+
+def test_activations_grow_with_the_batch_and_an_accelerator_can_do_with_one_sequence() -> None:
+    config = '{"model_type": "llama", "hidden_size": 2048, "num_hidden_layers": 16, "vocab_size": 32000}'
+    one, eight = (
+        needs_of(msgspec.structs.replace(large(config_json=config), training=Training(batch_size=rows)))
+        for rows in (1, 8)
+    )
+    none = needs_of(large())
+    assert eight.trainer_bytes - none.trainer_bytes == 8 * (one.trainer_bytes - none.trainer_bytes) > 0
+    beside = needs_of(large(config_json=config), Choices(on_accelerator=True))
+    assert beside.accelerator_bytes > 16 * BILLION and beside.trainer_bytes < one.trainer_bytes
+
+
+def test_a_machine_is_too_small_tight_or_large_enough() -> None:
+    needs = needs_of(large())
+
+    def fit(part: float) -> Fit:
+        (found,) = compare(needs, Room(memory_bytes=round(part * needs.memory_bytes)))
+        return found.fit
+
+    assert (fit(0.8), fit(1.0), fit(1.2)) == (Fit.TOO_SMALL, Fit.TIGHT, Fit.GOOD)
+
+
+def test_a_link_that_no_round_waits_for_is_too_slow() -> None:
+    fixed = large()
+    waits = msgspec.structs.replace(fixed, deadlines=MEASURED_DEADLINES)
+
+    def fit(charter: Charter, link_bps: float) -> Fit:
+        (found,) = compare(needs_of(charter), Room(memory_bytes=None, link_bps=link_bps))
+        return found.fit
+
+    assert fit(fixed, 100e6) is Fit.TOO_SMALL and fit(fixed, 1e9) is Fit.GOOD
+    assert fit(waits, 100e6) is Fit.GOOD and fit(waits, 1e6) is Fit.TOO_SMALL
+
+
+def test_votes_on_quality_and_eight_bits_count() -> None:
+    charter = large()
+    voting = msgspec.structs.replace(charter, quality=QualityVotes())
+    assert needs_of(voting).trainer_bytes - needs_of(charter).trainer_bytes == 4 * BILLION
+    small = needs_of(charter, Choices(inner_state="8bit"))
+    assert needs_of(charter).trainer_bytes - small.trainer_bytes == 6 * BILLION
+
+
+def test_the_doctor_says_what_a_run_needs(tmp_path: Path) -> None:
+    found, findings = doctor_needs(written(tmp_path, large()), tmp_path, link_mbit_s=100)
+    verdicts = {finding.check: finding.verdict for finding in findings}
+    assert verdicts["free memory for the run"] is Verdict.WRONG, "32 GB"
+    assert verdicts["link speed for the run"] is Verdict.WRONG
+    assert findings[-1].found.startswith("1,354 MB each way a round, 108 s at 100 Mbit/s")
+    assert found.parameters == BILLION
+
+
+def test_a_run_that_cannot_work_is_refused_with_what_would(tmp_path: Path) -> None:
+    charter = written(tmp_path, large())
+    small = Room(memory_bytes=8 * 10**9, disk_bytes=10**12)
+    with pytest.raises(
+        DeviceError, match=r"needs 3\d\.\d GB of free memory, and this machine has 8\.0 GB: .*more memo"
+    ):
+        check_fit(charter, Planned(room=small))
+    (told,) = check_fit(charter, Planned(room=small, anyway=True))
+    assert "8.0 GB" in told
+    assert check_fit(charter, Planned(room=Room(memory_bytes=10**11, disk_bytes=10**12))) == []
+
+
+def test_a_peer_that_knows_its_run_is_refused_before_torch_is_imported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data, state = tmp_path / "data", tmp_path / "state"
+    data.mkdir()
+    state.mkdir()
+    (data / "a.txt").write_text("Guten Tag")
+    label = ("--data", str(data), "--jurisdiction", "DE")
+    suggested = CliRunner().invoke(app, ["peer", "--join", JOIN, "--state", str(state), *label]).stderr
+    (data / "policy.toml").write_text(suggested.rpartition("\ntapestry:")[0])
+    written(state, large(parameters=10**12))
+    monkeypatch.setattr("peers.running.supervisor.Peer.run", lambda self: pytest.fail("the peer was started"))
+    result = CliRunner().invoke(app, ["peer", "--join", JOIN, "--state", str(state), *label])
+    assert result.exit_code == 1 and "of free memory" in result.stderr and "--anyway" in result.stderr
+
+
+def test_what_a_peer_has_on_its_disk_already_counts_as_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=10**9))
+    (tmp_path / "snapshots").mkdir()
+    (tmp_path / "snapshots" / "000000001").write_bytes(bytes(10**6))
+    assert room_here(tmp_path, cpu()).disk_bytes == 10**9 + 10**6
+    assert room_here(tmp_path / "not yet" / "made", cpu()).disk_bytes == 10**9
+
+
+def test_only_an_accelerators_own_memory_counts_beside_the_machines(tmp_path: Path) -> None:
+    card = replace(cpu(), kind="cuda", memory_bytes=10**10)
+    assert room_here(tmp_path, cpu()).accelerator_bytes is None
+    assert room_here(tmp_path, card).accelerator_bytes == 10**10

@@ -1,0 +1,271 @@
+"""`tapestry join`: its decisions before and beside the peer that it runs."""
+
+import io
+from dataclasses import replace
+from datetime import datetime
+from pathlib import Path
+
+import msgspec
+import pytest
+from rich.console import Console
+from typer.testing import CliRunner
+
+from peers.cli.app import app
+from peers.machine.accelerator import Device
+from peers.machine.needs import needs_of
+from peers.machine.resources import Room
+from peers.running import control, jurisdiction, outlook, place
+from peers.running.given import Given, Tally
+from peers.running.outlook import Outlook
+from peers.running.screen import Screen
+from peers.running.taking_part import Summary
+from swarm import events
+from swarm.charter.manifest import Region
+from swarm.charter.rules import UNNAMED_JURISDICTION
+from swarm.errors import CharterError, DeviceError, StateError, UsageError
+from swarm.net.invite import Invite, encode
+from swarm.node.scout import check_goes_on
+from swarm.node.scouting import Found
+from swarm.state.run import Run
+from tests.unit.charter import samples
+
+ME, OTHER = samples.PEERS[0].peer_id, samples.PEERS[1].peer_id
+CHARTER = msgspec.structs.replace(
+    samples.charter(),
+    regions=(Region(name="eu", jurisdictions=("DE", "FR")), Region(name="asia", jurisdictions=("JP",))),
+)
+
+
+@pytest.mark.parametrize(
+    ("span", "allowed", "refused"),
+    [
+        ("22-7", ["22:00", "23:59", "00:00", "06:59"], ["07:00", "12:00", "21:59"]),
+        ("9:30-17", ["09:30", "16:59"], ["09:29", "17:00", "00:00"]),
+        ("20-24", ["20:00", "23:59"], ["00:00", "19:59"]),
+    ],
+)
+def test_hours_are_local_and_may_pass_midnight(span: str, allowed: list[str], refused: list[str]) -> None:
+    hours = control.parse_hours(span)
+    assert all(hours.allow(datetime.fromisoformat(f"2026-01-01T{clock}")) for clock in allowed)
+    assert not any(hours.allow(datetime.fromisoformat(f"2026-01-01T{clock}")) for clock in refused)
+
+
+@pytest.mark.parametrize("text", ["", "22", "22-", "7-7", "25-3", "22-31", "12:60-13", "22 to 7", "night"])
+def test_what_is_no_span_of_the_day_is_refused(text: str) -> None:
+    with pytest.raises(UsageError, match="--hours"):
+        control.parse_hours(text)
+
+
+def system(root: Path, zone: str) -> Path:
+    zones = root / "usr/share/zoneinfo"
+    (zones / "Asia").mkdir(parents=True)
+    (zones / "Asia/Tokyo").touch()
+    (zones / "UTC").touch()
+    (zones / "zone.tab").write_text("# comment\nJP\t+353916+1394441\tAsia/Tokyo\n")
+    (root / "etc").mkdir()
+    (root / "etc/localtime").symlink_to(zones / zone)
+    return root
+
+
+@pytest.mark.parametrize(
+    ("residency", "zone", "language", "code"),
+    [
+        (("FR", "FR"), "Asia/Tokyo", "de_DE.UTF-8", "FR"),
+        (("FR", "DE"), "Asia/Tokyo", "de_DE.UTF-8", "JP"),
+        ((), "UTC", "de_DE.UTF-8", "DE"),
+        (("US",), "UTC", "en_US.UTF-8", None),
+        ((), "UTC", "C.UTF-8", None),
+    ],
+)
+def test_a_guess_of_the_law_rests_on_a_sign_and_on_the_charter(
+    residency: tuple[str, ...], zone: str, language: str, code: str | None, tmp_path: Path
+) -> None:
+    found = jurisdiction.guess(CHARTER, residency, system(tmp_path, zone), {"LANG": language})
+    assert (found and found.code) == code
+
+
+def test_a_run_for_the_whole_world_takes_a_machine_that_tells_no_country(tmp_path: Path) -> None:
+    world = (*CHARTER.regions, Region(name="elsewhere", jurisdictions=(UNNAMED_JURISDICTION,)))
+    charter = msgspec.structs.replace(CHARTER, regions=world)
+    found = jurisdiction.guess(charter, (), system(tmp_path, "UTC"), {"LANG": "C.UTF-8"})
+    assert found is not None and found.code == UNNAMED_JURISDICTION
+
+
+def prospect(room: Room, **found: float) -> Outlook:
+    return Outlook(
+        charter=CHARTER,
+        needs=needs_of(CHARTER),
+        room=room,
+        device=Device("cpu", "AVX2, 2 cores", 10**10, ("fp32",)),
+        found=Found(peer_id=ME, **found),  # pyright: ignore[reportArgumentType]
+        state=Path("/state"),
+        brings_data=False,
+    )
+
+
+def test_a_machine_that_is_too_small_is_told_what_would_do() -> None:
+    plenty = Room(memory_bytes=10**11, disk_bytes=10**11, link_bps=1e9)
+    outlook.check(prospect(plenty))
+    for small, cause in (
+        (replace(plenty, memory_bytes=10**8), "end other programs"),
+        (replace(plenty, disk_bytes=1000), "--state on a larger disk"),
+        (replace(plenty, link_bps=10.0), "link"),
+    ):
+        with pytest.raises(DeviceError, match=cause):
+            outlook.check(prospect(small))
+
+
+def test_a_person_reads_what_it_takes() -> None:
+    text = "\n".join(outlook.lines(prospect(Room(memory_bytes=10**11), peers=3, round=8, tokens_per_s=1e4, up_bps=2e7)))
+    for word in ("3 peers train it, at round 8", "of memory", "of disk in /state", "an hour", "20 Mbit/s up", "Ctrl+C"):
+        assert word in text
+
+
+def test_a_wrong_clock_is_told_before_the_question() -> None:
+    """The scout tells its launcher as JSON."""
+    wrong = Found(peer_id=ME, clock=events.ClockWrong(ahead_s=600.0, peers=1))
+    told = replace(
+        prospect(Room(memory_bytes=10**11)), found=msgspec.json.decode(msgspec.json.encode(wrong), type=Found)
+    )
+    assert any("clock is 10.0 minutes ahead" in line for line in outlook.lines(told))
+
+
+def committed(number: int, *peers: str) -> events.RoundCommitted:
+    return events.RoundCommitted(
+        round=number, attempt=1, peers=peers, contributors=peers, voters=2, state_digest="", seconds=1.0
+    )
+
+
+def test_what_was_given_is_counted_once_and_kept(tmp_path: Path) -> None:
+    def node_life(tally: Tally, first: int) -> None:
+        tally.see(samples_started())
+        tally.see(events.UpdateReady(round=first, tokens=100, steps=1))
+        tally.see(committed(first, OTHER))  # the update is late, and carried into the next round
+        tally.see(events.UpdateReady(round=first + 1, tokens=10, steps=1))
+        tally.see(committed(first + 1, ME, OTHER))
+        for total in (500, 700):
+            tally.see(events.BytesOut(round=first, by_kind={"update": total}, peers=2))
+
+    node_life(Tally(tmp_path), 1)
+    again = Tally(tmp_path)
+    node_life(again, 5)
+    assert again.given == Tally(tmp_path).given == Given(rounds=2, tokens=220, bytes=1400)
+    (tmp_path / "given.json").write_text("torn")
+    assert Tally(tmp_path).given == Given()
+
+
+def samples_started() -> events.NodeStarted:
+    return events.NodeStarted(
+        peer=ME,
+        run_id="",
+        region="eu",
+        member="open",
+        address="",
+        min_contributors=1,
+        electors=1,
+        witnesses=0,
+        admission="open",
+    )
+
+
+def shown(tmp_path: Path, *story: tuple[float, events.AnyEvent], is_terminal: bool = False) -> list[str]:
+    """The lines that the screen prints of events at these seconds, and of two equal pauses."""
+    written = io.StringIO()
+    screen = Screen(Console(file=written, width=200, force_terminal=is_terminal), Tally(tmp_path), Summary())
+    for at, event in story:
+        screen.see(events.Stamped(at=1e9 + at, event=event))
+    screen.do("paused")
+    screen.do("paused")
+    return written.getvalue().splitlines()
+
+
+def test_where_the_screen_cannot_change_rounds_failures_and_peers_are_lines(tmp_path: Path) -> None:
+    story = (
+        (0, samples_started()),
+        (1, events.TrainingProgress(round=1, step=1, loss=2.0, tokens=10, tokens_per_s=1.0)),
+        (2, events.UpdateReady(round=1, tokens=10, steps=1, loss=2.5)),
+        (3, events.RoundAborted(round=1, attempt=1, reason="the leader is gone")),
+        (4, events.RoundAborted(round=1, attempt=2, reason="the leader is gone")),
+        (5, committed(1, ME, OTHER)),
+        (5, events.BytesOut(round=1, by_kind={}, peers=2)),
+        (6, events.Note(text="something for an expert")),
+        (7, events.CheckpointFailed(round=1, reason="no \x1b[2Jspace", newest=0)),
+        (8, events.UpdateReady(round=2, tokens=10, steps=1)),
+        (9, committed(2, ME, OTHER)),
+        (9, events.BytesOut(round=2, by_kind={}, peers=3)),
+    )
+    assert shown(tmp_path, *story) == [
+        "round 1, attempt 1: the leader is gone; trying again",
+        "round 1 committed by 2 peers, 2 contributed, 1.0 s, base , loss 2.500",
+        "the checkpoint of round 1 was not saved, that of round 0 stays: no ?[2Jspace",
+        "round 2 committed by 2 peers, 2 contributed, 1.0 s, base ",
+        "peers in the run: 3, before 2",
+        "paused",
+    ]
+    assert len(shown(tmp_path, *story, is_terminal=True)) == 1, "the checkpoint's warning"
+
+
+def test_where_the_screen_cannot_change_the_work_is_a_line_each_minute(tmp_path: Path) -> None:
+    def trained(tokens: int) -> events.TrainingProgress:
+        return events.TrainingProgress(round=1, step=1, tokens=tokens, tokens_per_s=1.0)
+
+    assert shown(tmp_path, *((at, trained(at)) for at in range(0, 130, 5))) == [
+        "round 1: training, 60 tokens so far; given so far: 0 rounds counted, 0 tokens, 0.0 MB sent",
+        "round 1: training, 120 tokens so far; given so far: 0 rounds counted, 0 tokens, 0.0 MB sent",
+        "paused",
+    ]
+
+
+def test_a_machine_takes_part_in_a_run_once(tmp_path: Path) -> None:
+    with place.lock(tmp_path):
+        assert place.is_held(tmp_path)
+        with pytest.raises(StateError, match="takes part in this run already"):
+            place.lock(tmp_path)
+    assert not place.is_held(tmp_path)
+
+
+def test_typing_the_line_again_ends_a_pause(tmp_path: Path) -> None:
+    control.pause(tmp_path)
+    assert control.is_paused(tmp_path)
+    control.begin(tmp_path)
+    assert not control.is_paused(tmp_path) and control.rests(tmp_path)
+    assert not control.resume(tmp_path)
+
+
+INVITE = encode(Invite("ab" * 32, (f"/ip4/127.0.0.1/tcp/1/p2p/{OTHER}",)))
+
+
+@pytest.mark.parametrize(
+    ("words", "cause"),
+    [
+        ((INVITE[:-4],), "cut or has a wrong letter"),
+        ((INVITE.replace(INVITE[20], "0", 1),), "wrong letter: '0'"),
+        ((INVITE, "--hours", "night"), "--hours"),
+        ((INVITE, "--jurisdiction", "Germany"), "--jurisdiction"),
+    ],
+)
+def test_what_is_mistyped_is_said_before_anything_is_made(words: tuple[str, ...], cause: str, tmp_path: Path) -> None:
+    result = CliRunner().invoke(app, ["join", *words, "--state", str(tmp_path / "state")])
+    assert result.exit_code == 2 and cause in result.stderr and result.stderr.count("\n") == 1
+    assert not (tmp_path / "state").exists()
+
+
+def test_text_without_a_policy_is_refused_with_one_to_save(tmp_path: Path) -> None:
+    (tmp_path / "mine").mkdir()
+    (tmp_path / "mine/a.txt").write_text("Guten Tag")
+    result = CliRunner().invoke(app, ["join", INVITE, "--data", str(tmp_path / "mine"), "--state", str(tmp_path / "s")])
+    assert result.exit_code == 1 and 'files = ["**/*.txt"]' in result.stderr and "save the text above" in result.stderr
+
+
+def test_a_run_that_has_ended_is_no_run_to_join() -> None:
+    over = msgspec.structs.replace(CHARTER.run, expires=CHARTER.run.created + 1)
+    with pytest.raises(CharterError, match="ended on 20"):
+        check_goes_on(Run(msgspec.structs.replace(CHARTER, run=over)))
+
+
+def test_nothing_to_pause_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    for word, cause in (("pause", "nothing to pause"), ("resume", "nothing is paused")):
+        result = CliRunner().invoke(app, [word])
+        assert result.exit_code == 1 and cause in result.stderr
+        assert CliRunner().invoke(app, [word, "--state", str(tmp_path / "none")]).exit_code == 2

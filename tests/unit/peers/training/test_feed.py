@@ -1,0 +1,47 @@
+"""Tokens ahead of the step: in order, in the sizes that steps want, and with the reader's own errors."""
+
+import threading
+from collections.abc import Iterator
+
+import numpy as np
+import pytest
+import torch
+
+from peers.machine.accelerator import Device
+from peers.training.feed import Feed
+from swarm.errors import DataError
+
+CPU = Device("cpu", "a small machine", 2**30, ("fp32",))
+
+
+def counting(batch: int, last: int | None = None) -> Iterator[np.ndarray]:
+    """Batches of numbered sequences; the text is gone behind the last."""
+    number = 0
+    while last is None or number < last:
+        yield np.arange(number, number + batch)[:, None].repeat(3, 1)
+        number += batch
+    raise DataError("the text was cut short")
+
+
+def test_steps_of_any_size_get_every_sequence_once_and_in_order() -> None:
+    sizes = np.random.default_rng(1).integers(1, 9, 200).tolist()
+    with Feed(counting(4), CPU, taken=7) as feed:
+        taken = [feed.take(size) for size in sizes]
+    assert [len(each) for each in taken] == sizes
+    assert torch.cat(taken)[:, 0].tolist() == list(range(sum(sizes)))
+    assert feed.taken == 7 + sum(sizes)
+
+
+def test_what_the_reader_finds_is_raised_in_the_step_that_wants_it() -> None:
+    with Feed(counting(4, last=8), CPU) as feed:
+        assert len(feed.take(4)) == 4
+        for _ in range(2):
+            with pytest.raises(DataError, match="cut short"):
+                feed.take(8)
+
+
+def test_no_thread_is_left() -> None:
+    before = threading.active_count()
+    with Feed(counting(4), CPU):
+        assert threading.active_count() == before + 1
+    assert threading.active_count() == before

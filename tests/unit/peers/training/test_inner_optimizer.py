@@ -1,0 +1,185 @@
+"""Which parameters the inner optimizer treats how, and that its state survives a restart."""
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from peers.models.model import build
+from peers.training import inner_state
+from peers.training.inner_optimizer import States, inner_optimizer
+from peers.training.inner_state import InnerState, made_with
+from peers.training.state_files import NAME, forget
+from swarm.charter.manifest import Recipe, Training
+from swarm.errors import DeviceError, StateError
+from tests.unit.charter.samples import charter
+
+CONFIG = {
+    "vocab_size": 300,  # enough for states of 8 bits
+    "hidden_size": 16,
+    "intermediate_size": 24,
+    "num_hidden_layers": 1,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 2,
+}
+PLAIN = Training()
+ADAMW = Training(recipe=Recipe(beta2=0.95, decays_vectors=False))
+MUON = Training(recipe=Recipe(optimizer="muon", beta2=0.95, decays_vectors=False))
+
+
+def llama(*, tied: bool = True) -> nn.Module:
+    return build(json.dumps({"model_type": "llama", **CONFIG, "tie_word_embeddings": tied}), seed=1)
+
+
+def names(model: nn.Module, parameters: list[Tensor]) -> set[str]:
+    wanted = set(map(id, parameters))
+    return {name for name, parameter in model.named_parameters() if id(parameter) in wanted}
+
+
+def step(model: nn.Module, optimizer: torch.optim.Optimizer, number: int) -> None:
+    random = torch.Generator().manual_seed(number)
+    for parameter in model.parameters():
+        parameter.grad = torch.randn(parameter.shape, generator=random)
+    optimizer.step()
+
+
+def test_a_charter_without_a_recipe_has_the_first_releases_optimizer() -> None:
+    model = llama()
+    inner = inner_optimizer(model, PLAIN)
+    old = torch.optim.AdamW(model.parameters(), lr=PLAIN.inner_lr, weight_decay=PLAIN.inner_weight_decay)
+    assert type(inner) is torch.optim.AdamW and inner.defaults == old.defaults
+    assert [len(group["params"]) for group in inner.param_groups] == [len(list(model.parameters()))]
+
+
+def test_vectors_are_spared_from_weight_decay() -> None:
+    model = llama()
+    decayed, spared = inner_optimizer(model, ADAMW).param_groups
+    assert (decayed["weight_decay"], spared["weight_decay"]) == (0.1, 0.0)
+    assert names(model, spared["params"]) == {name for name, _ in model.named_parameters() if "norm" in name}
+    assert decayed["betas"] == (0.9, 0.95)
+
+
+@pytest.mark.parametrize("tied", [True, False])
+def test_muon_gets_the_matrices_between_embeddings_and_head(tied: bool) -> None:
+    model = llama(tied=tied)
+    matrices, decayed, _ = inner_optimizer(model, MUON).param_groups
+    assert "momentum" in matrices and "betas" in decayed
+    layers = {name for name, _ in model.named_parameters() if "_proj" in name}
+    assert names(model, matrices["params"]) == layers
+    assert names(model, decayed["params"]) == {"model.embed_tokens.weight"} | (set() if tied else {"lm_head.weight"})
+
+
+def test_muons_steps_are_as_long_as_adamws() -> None:
+    """One learning rate therefore fits both."""
+    moved: list[float] = []
+    for training in (ADAMW, MUON):
+        model = llama()
+        matrix = model.get_parameter("model.layers.0.mlp.up_proj.weight")
+        inner = inner_optimizer(model, training)
+        for number in range(20):
+            before = matrix.detach().clone()
+            step(model, inner, number)
+        moved.append(float((matrix.detach() - before).square().mean().sqrt()))
+    assert 0.5 < moved[1] / moved[0] < 2
+
+
+@pytest.mark.parametrize(
+    ("training", "states"), [(PLAIN, "full"), (ADAMW, "full"), (MUON, "full"), (PLAIN, "8bit"), (MUON, "8bit")]
+)
+def test_a_restart_goes_on_with_the_state(training: Training, states: States, tmp_path: Path) -> None:
+    whole = llama()
+    inner = inner_optimizer(whole, training, states)
+    kept = InnerState(tmp_path, whole, inner, "these")
+    assert not kept.begins
+    for number in range(3):
+        step(whole, inner, number)
+    assert not kept.keep(7, 3)
+    restarted = llama()
+    restarted.load_state_dict(whole.state_dict())
+    again = inner_optimizer(restarted, training, states)
+    assert InnerState(tmp_path, restarted, again, "these").begins == "the inner optimizer goes on from round 7"
+    for number in range(3, 6):
+        step(whole, inner, number)
+        step(restarted, again, number)
+    for one, other in zip(whole.parameters(), restarted.parameters(), strict=True):
+        assert torch.equal(one, other)
+
+
+def test_a_state_that_does_not_fit_is_dropped_and_said(tmp_path: Path) -> None:
+    model = llama()
+    path = tmp_path / NAME
+
+    def left() -> None:
+        inner = inner_optimizer(model, ADAMW)
+        step(model, inner, 1)
+        assert not InnerState(tmp_path, model, inner, "these").keep(1, 1)
+
+    def found(made: str = "these") -> str:
+        inner = inner_optimizer(model, ADAMW)
+        begins = InnerState(tmp_path, model, inner, made).begins
+        assert not inner.state and not path.exists()
+        return begins
+
+    left()
+    assert "another model, recipe or data" in found("others")
+    left()
+    path.write_bytes(path.read_bytes()[:-100])
+    assert "is damaged" in found()
+    path.write_bytes(b"\x80\x04pickled")
+    assert "is damaged" in found()
+    left()
+    data = bytearray(path.read_bytes())
+    data[-4:] = b"\xff\xff\xff\x7f"
+    path.write_bytes(data)
+    assert "a NaN or an infinity" in found()
+    left()
+    forget(tmp_path)
+    assert not found()
+
+
+def test_a_state_belongs_to_its_model_recipe_and_data() -> None:
+    run = charter()
+    known = made_with(run, [b"a", b"b"], "full")
+    assert known == made_with(run, [b"b", b"a"], "full")
+    others = {made_with(run, [b"a"], "full"), made_with(run, [b"a", b"b"], "8bit")}
+    assert known not in others and len(others) == 2
+
+
+def test_keeping_takes_a_fiftieth_of_the_time_and_a_full_disk_is_said(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now_s, written = 100.0, 0
+
+    def replace_file(path: Path, parts: object, *, mode: int) -> None:
+        nonlocal now_s, written
+        now_s, written = now_s + 3.0, written + 1
+        if written == 2:
+            raise StateError("No space left on device")
+
+    monkeypatch.setattr(inner_state, "process_s", lambda: now_s)
+    monkeypatch.setattr(inner_state, "replace_file", replace_file)
+    model = llama()
+    inner = inner_optimizer(model, ADAMW)
+    step(model, inner, 1)
+    kept = InnerState(tmp_path, model, inner, "these")
+    assert not kept.keep(1, 1) and not kept.keep(2, 1) and written == 1
+    now_s += 149.0
+    kept.keep(3, 1)
+    assert written == 1
+    now_s += 2.0
+    assert "No space left" in kept.keep(4, 1) and written == 2
+    now_s += 500.0
+    assert not kept.keep(5, 1) and written == 2, "a trainer may not complain all the time"
+
+
+def test_states_of_8_bits_work_or_say_why_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    from bitsandbytes.optim import adamw
+
+    def refuse(*_: object, **__: object) -> None:
+        raise RuntimeError("no kernel for this device\nand more")
+
+    monkeypatch.setattr(adamw, "AdamW8bit", refuse)
+    with pytest.raises(DeviceError, match=r"--inner-state 8bit does not work .*\(no kernel for this device\)"):
+        inner_optimizer(llama(), ADAMW, "8bit")

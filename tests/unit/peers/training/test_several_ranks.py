@@ -1,0 +1,159 @@
+"""The built-in trainer on several devices: as one process would do it, and gone on with on fewer or more of them."""
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+
+from peers.data.handover import hand_over
+from peers.machine.accelerator import Device, Split, devices_for, devices_to_use
+from peers.models.model import build, initial_state
+from peers.training.launcher import Crew
+from peers.training.trainer import TrainerConfig
+from swarm.charter import files
+from swarm.charter.manifest import Model, Recipe, Training
+from swarm.charter.needs import stated
+from swarm.errors import DeviceError
+from swarm.node.messages import Begin, FromTrainer, HeldOut, Imported, SetUp, UpdateMade
+from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
+from tests.simulation import make_charter
+from tests.unit.charter import samples
+from tests.unit.diloco.fake_node import FakeNode, rounds, vector_of
+from tests.unit.peers.data.test_own_text import POLICY, given
+from tests.unit.peers.training.test_trainer_steps import CONFIG as UNTIED
+
+CONFIG = json.dumps(json.loads(UNTIED) | {"tie_word_embeddings": True})
+TRAINING = Training(inner_steps=3, batch_size=4, sequence_length=24, recipe=Recipe(max_grad_norm=0.5))
+
+
+class Node(FakeNode):
+    """Keeps the trainer's reports about itself apart from its other messages."""
+
+    said: list[str]
+
+    def hear(self) -> FromTrainer:
+        while isinstance(message := super().hear(), SetUp | Imported | HeldOut):
+            if isinstance(message, SetUp):
+                self.said.append(message.event.reason)
+        return message
+
+
+@dataclass
+class Trained:
+    updates: list[np.ndarray]
+    tokens: list[int]
+    said: list[str]
+
+
+def charter_text() -> str:
+    charter = make_charter(2, elements=100, chunk_elements=1024)
+    made = initial_state(CONFIG, 0, charter.outer, charter.reduce)
+    model = Model(
+        parameters=made.parameters,
+        schema_digest=made.schema_digest,
+        state_digest=made.state_digest,
+        config_json=CONFIG,
+    )
+    return files.encode_toml(
+        samples.signed_charter(stated(msgspec.structs.replace(charter, model=model, training=TRAINING)))
+    )
+
+
+def train(folder: Path, ranks: int, split: Split = "auto", count: int = 1) -> Trained:
+    """Trains for so many rounds, with a node played by this process. The trainer keeps `folder` over restarts."""
+    data, scratch = folder / "data", folder / "scratch"
+    for each in (data, scratch, folder / "packed"):
+        each.mkdir(exist_ok=True)
+    (data / "policy.toml").write_text(POLICY)
+    (data / "a.txt").write_bytes(bytes(np.random.default_rng(1).integers(97, 123, 9_000, dtype=np.uint8)))
+    base_N = vector_of(build(CONFIG, 3))
+    node = Node(base_N.size)
+    node.said = []
+    node.send(Begin(charter_text()))
+    control_fd, shared_fd = node._trainer_socket.fileno(), node._shared_fd
+    config = TrainerConfig(
+        control_fd=control_fd,
+        shared_fd=shared_fd,
+        data=str(hand_over(given(data, scratch), scratch)),
+        packed=str(folder / "packed"),
+        seed=1,
+        threads=1,
+        device="cpu",
+        split=split,
+        scratch=str(scratch),
+        export=str(folder / f"export-{ranks}-{split}"),
+    )
+    command = [sys.executable, "-m", "peers.training.trainer", msgspec.json.encode(config).decode()]
+    if ranks > 1:
+        crew = Crew(ranks=ranks, threads=1, control_fd=control_fd, shared_fd=shared_fd)
+        command = [sys.executable, "-m", "peers.training.launcher", msgspec.json.encode(crew).decode(), *command]
+    environment = {**os.environ, CONTROL_VARIABLE: str(control_fd), SHARED_VARIABLE: str(shared_fd)}
+    process = subprocess.Popen(command, env=environment, pass_fds=(control_fd, shared_fd))
+    node._trainer_socket.close()  # otherwise the trainer's end would go unnoticed
+    try:
+        updates = rounds(node, base_N, count, lambda base_N, update_N, number: base_N - update_N)
+        assert process.wait(60) == 0
+    finally:
+        process.kill()
+        node.close()
+    assert (Path(config.export) / "model.safetensors").stat().st_size > 4 * base_N.size
+    return Trained(updates, [said.tokens for said in node.heard if isinstance(said, UpdateMade)], node.said)
+
+
+def alike(ours: Sequence[np.ndarray], theirs: Sequence[np.ndarray]) -> bool:
+    """The difference is within 1e-5 of the update's length."""
+    return all(
+        float(np.linalg.norm(a_N - b_N)) <= 1e-5 * float(np.linalg.norm(b_N))
+        for a_N, b_N in zip(ours, theirs, strict=True)
+    )
+
+
+@pytest.fixture(scope="module")
+def alone(tmp_path_factory: pytest.TempPathFactory) -> list[Trained]:
+    """The updates of one process, and of its restart."""
+    folder = tmp_path_factory.mktemp("alone")
+    return [train(folder, 1), train(folder, 1)]
+
+
+@pytest.mark.parametrize("split", ["whole", "parts"])
+def test_two_ranks_train_as_one_process(tmp_path: Path, split: Split) -> None:
+    """This holds in the second round as well: no device keeps any of the last base."""
+    (tmp_path / "alone").mkdir()
+    alone, together = train(tmp_path / "alone", 1, count=2), train(tmp_path, 2, split, count=2)
+    assert together.tokens == alone.tokens and alike(together.updates, alone.updates)
+
+
+@pytest.mark.parametrize("split", ["whole", "parts"])
+def test_what_two_ranks_leave_goes_on_on_one_device(tmp_path: Path, split: Split, alone: list[Trained]) -> None:
+    first = train(tmp_path, 2, split)
+    assert first.tokens == alone[0].tokens and alike(first.updates, alone[0].updates)
+    assert any(f"2 ranks with {'all' if split == 'whole' else 'a part'} of the model" in said for said in first.said)
+    then = train(tmp_path, 1)
+    assert any("goes on from round 1" in said for said in then.said)
+    assert alike(then.updates, alone[1].updates)
+
+
+def test_a_restart_goes_on_on_more_devices(tmp_path: Path, alone: list[Trained]) -> None:
+    train(tmp_path, 1)
+    then = train(tmp_path, 2, "parts")
+    assert any("goes on from round 1" in said for said in then.said)
+    assert alike(then.updates, alone[1].updates)
+
+
+def test_all_accelerators_train_unless_somebody_says_otherwise() -> None:
+    eight = Device("cuda", "Accelerator 9", 2**34, ("fp32", "bf16"), 8)
+    assert [devices_to_use(eight, wanted) for wanted in (None, 1, 8)] == [8, 1, 8]
+    assert devices_to_use(eight, None, is_own_script=True) == 1, "a script of an earlier release knows of no other"
+    with pytest.raises(DeviceError, match="--devices 9: this machine has 8 of Accelerator 9"):
+        devices_to_use(eight, 9)
+
+
+def test_devices_share_a_batch_evenly() -> None:
+    assert [devices_for(batch, 8) for batch in (1, 4, 6, 7, 12, 64)] == [1, 4, 6, 7, 6, 8]

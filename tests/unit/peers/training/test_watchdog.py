@@ -1,0 +1,117 @@
+"""A supervisor's watch over its trainer: no process hangs on a full pipe, and a trainer that makes progress goes on."""
+
+import subprocess
+import sys
+from pathlib import Path
+from typing import cast
+
+import pytest
+
+from peers.data.handover import Given
+from peers.running import supervisor
+from peers.running.supervisor import EXPORT_LIMIT_S, EXPORT_QUIET_S, OUTPUT, Peer, Training
+from peers.training import watchdog
+from peers.training.watchdog import MOST_WORDS_BYTES, LastWords, Movement
+from swarm.node.config import NodeConfig
+
+
+def test_a_process_that_says_much_ends_and_its_last_words_are_kept() -> None:
+    talk = "import sys; sys.stderr.write('x' * 1_000_000 + '\\nno such optimizer\\n')"
+    process = subprocess.Popen([sys.executable, "-c", talk], stderr=subprocess.PIPE)
+    assert process.stderr is not None
+    words = LastWords(process.stderr)
+    assert process.wait(60) == 0
+    said = words.after_end(60)
+    assert said.endswith(b"x\nno such optimizer\n") and len(said) == MOST_WORDS_BYTES
+
+
+def peer_in(folder: Path, *command: str) -> Peer:
+    training = Training(given=Given(trained=()), data=folder, command=command)
+    return Peer(NodeConfig(join=(), state=str(folder)), training, lambda _: None)
+
+
+class Clock:
+    """Time that passes only while a caller waits for the trainer."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.now_s = 1000.0
+        for module in (supervisor, watchdog):
+            monkeypatch.setattr(module, "process_s", lambda: self.now_s)
+
+
+class Exporting:
+    """A trainer that writes so many pieces of its Shared Base, one in 20 seconds, and then hangs."""
+
+    def __init__(self, clock: Clock, file: Path, pieces: int) -> None:
+        self._clock, self._file, self._left = clock, file, pieces
+        self.waited_s = 0.0
+
+    def wait(self, timeout: float) -> int:
+        self._clock.now_s += 20.0
+        self.waited_s += 20.0
+        if self._left:
+            self._left -= 1
+            with self._file.open("ab") as file:
+                file.write(b"piece")
+        raise subprocess.TimeoutExpired("trainer", timeout)
+
+
+@pytest.mark.parametrize(
+    ("name", "pieces", "waited_s"),
+    [
+        ("shared-base/model.safetensors", 30, 600.0 + EXPORT_QUIET_S + 20.0),
+        ("shared-base/model.safetensors", 10**6, EXPORT_LIMIT_S),
+        (OUTPUT, 30, EXPORT_QUIET_S + 20.0),
+    ],
+    ids=["hangs in the end", "never ends", "only prints"],
+)
+def test_an_export_is_ended_when_it_does_not_get_on(
+    name: str, pieces: int, waited_s: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = Clock(monkeypatch)
+    (tmp_path / name).parent.mkdir(exist_ok=True)
+    peer = Peer(
+        NodeConfig(join=(), state=str(tmp_path)),
+        Training(given=Given(trained=()), data=tmp_path, command=["script"]),
+        lambda _: None,
+    )
+    peer._movement = Movement(0, tmp_path, OUTPUT)
+    trainer = Exporting(clock, tmp_path / name, pieces)
+    peer._await_export(cast("subprocess.Popen[bytes]", trainer))
+    assert trainer.waited_s == waited_s
+
+
+def test_a_second_ctrl_c_ends_at_once_and_the_same_one_twice_does_not(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = Clock(monkeypatch)
+    peer = Peer(
+        NodeConfig(join=(), state=str(tmp_path)), Training(given=Given(trained=()), data=tmp_path), lambda _: None
+    )
+    peer.stop()
+    peer.stop()  # as `timeout` signals a process and then its group
+    assert not peer._is_too_long(0.1)
+    clock.now_s += 2.0
+    peer.stop()
+    assert peer._is_too_long(2.1)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_work_on_a_processor_counts_where_it_is_asked_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Clock(monkeypatch)
+    busy = subprocess.Popen(["sh", "-c", f"{sys.executable} -c 'while True: pass' & wait"])
+    try:
+        movement = Movement(busy.pid, tmp_path, OUTPUT)
+        movement.quiet_s(counts_work=True)
+        seen = watchdog.ticks(busy.pid)
+        while watchdog.ticks(busy.pid) == seen:
+            pass
+        clock.now_s += 5.0
+        assert movement.quiet_s(counts_work=True) == 0.0
+        movement.quiet_s(counts_work=False)
+        clock.now_s += 5.0
+        assert movement.quiet_s(counts_work=False) == 5.0
+    finally:
+        for pid in watchdog._below(busy.pid):
+            subprocess.run(["kill", "-9", str(pid)], check=True)
+        busy.wait()

@@ -1,0 +1,1 @@
+"""Tests of `swarm.sandbox`: programs inside their walls."""

@@ -1,0 +1,97 @@
+"""Confined programs: the calls among their own processes that work in each kind of confinement."""
+
+import errno
+import json
+import shutil
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from swarm.sandbox import levels, view
+from tests.unit.sandbox.test_ways_out import HERE, start_one
+
+BY_NETWORK = {"tcp", "tcp6", "udp", "interfaces"}
+BY_FILES = {
+    *("name another thread", "name as a child", "abstract unix socket", "unix socket in the scratch folder"),
+    *("unix socket in the temporary folder", "unix socket in /tmp"),
+}
+ALWAYS = {"name this thread", "localhost"}
+
+
+@pytest.fixture
+def folder() -> Iterator[Path]:
+    """A folder with a short path, since sockets in it need one."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:
+        (Path(name) / "data").mkdir()
+        yield Path(name)
+
+
+def attempt(
+    folder: Path, absent: dict[str, int] | None = None, within: tuple[str, ...] = ()
+) -> tuple[dict[str, str], set[str], dict[str, str]]:
+    """The launcher's words to the node, the names of the calls that worked, and the outcome of each call."""
+    scratch = folder / "it" / "trainer"
+    words = [sys.executable, str(HERE / "inside.py"), str(scratch), str(scratch / "report.json")]
+    told, code, errors = start_one(folder, "it", words, absent, within=within)
+    assert (code, errors) == (0, "")
+    came_of = json.loads((scratch / "report.json").read_text())
+    if not Path("/proc/net/if_inet6").exists():
+        came_of["tcp6"] = came_of["tcp"]  # this machine has no IPv6
+    return told, {what for what, came in came_of.items() if came == "done"}, came_of
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ("nvidia0", "nvidia-uvm", "nvidiactl"),
+        ("dri", "kfd"),
+        ("dxg",),
+        ("host1x-fence", "nvgpu", "nvhost-ctrl", "nvmap"),
+    ],
+    ids=["NVIDIA", "AMD", "WSL2", "Jetson"],
+)
+def test_the_devices_of_an_accelerator_are_shown(tmp_path: Path, names: tuple[str, ...]) -> None:
+    for name in (*names, "sda", "video0"):
+        (tmp_path / name).touch()
+    shown = {Path(path).name for path in view.devices(tmp_path) if path not in view.DEVICES}
+    assert shown == set(names)
+
+
+def test_libraries_find_what_they_need(folder: Path) -> None:
+    told, done, came_of = attempt(folder)
+    if levels.is_enough(told["isolation"], levels.NAMESPACES):
+        assert done == set(came_of), came_of
+    else:
+        assert done >= ALWAYS
+
+
+def test_without_landlock_it_is_the_same(folder: Path) -> None:
+    told, done, came_of = attempt(folder, {"landlock_create_ruleset": errno.ENOSYS})
+    assert told["isolation"] != levels.NAMESPACES or done == set(came_of), came_of
+
+
+def test_with_others_sockets_in_sight_only_the_network_is_open(folder: Path) -> None:
+    told, done, came_of = attempt(folder, {"mount": errno.EPERM})
+    if told["isolation"] == levels.NETWORK_NAMESPACE:
+        assert done >= ALWAYS | BY_NETWORK and not done & BY_FILES, came_of
+
+
+def test_without_a_network_of_its_own_no_socket_is_made(folder: Path) -> None:
+    told, done, came_of = attempt(folder, {"unshare": errno.EPERM})
+    assert told["isolation"] in (levels.NONE, levels.FILTERED)
+    assert not done & (BY_NETWORK | BY_FILES), came_of
+
+
+@pytest.mark.skipif(shutil.which("unshare") is None, reason="mounts something in a namespace of its own")
+def test_a_folder_with_others_mounted_in_it_costs_the_unix_sockets(folder: Path) -> None:
+    """No overlay can cover such a folder, and other programs may have sockets there."""
+    inner = folder / "data" / "inner"
+    inner.mkdir()
+    mount = f'mount -t tmpfs none {inner} && exec "$@"'
+    told, done, came_of = attempt(folder, within=("unshare", "--map-root-user", "--mount", "sh", "-c", mount, "sh"))
+    if levels.is_enough(told["isolation"], levels.NAMESPACES):
+        assert f"no overlay can be put over {folder / 'data'}" in told["detail"]
+        assert done >= BY_NETWORK | {"name another thread"} and "abstract unix socket" not in done, came_of

@@ -1,0 +1,22 @@
+"""Workers, compiled models and ranks of torch inside the walls."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from swarm.sandbox import levels
+from tests.long import long_after
+from tests.unit.sandbox.test_ways_out import HERE, start_one
+
+
+@pytest.mark.parametrize(
+    "what",
+    long_after(1, ("fork", "spawn", "gloo", "compile")),
+)
+def test_torch_has_what_it_needs(tmp_path: Path, what: str) -> None:
+    (tmp_path / "data").mkdir()
+    told, code, errors = start_one(tmp_path, "it", [sys.executable, str(HERE / "libraries.py"), what])
+    if not levels.is_enough(told["isolation"], levels.NAMESPACES):
+        pytest.skip(f"this machine reaches only {told['isolation']}: {told['detail']}")
+    assert code == 0, errors
