@@ -16,19 +16,20 @@ import msgspec
 import torch
 
 from benchmarks import curves_pacing, curves_plot, curves_report
-from benchmarks.curves_crews import CREWS, LIGHT, PLAIN, compared
+from benchmarks.curves_faults import FAULTS, LIGHT, PLAIN, compared
 from benchmarks.curves_pacing import PHASE_STEPS, WAYS, Paced, Way
 from benchmarks.curves_report import Curve, Document
 from benchmarks.curves_setup import CODECS, MILLION, REFERENCE, CodecName, Setup, Variant, variants
 from benchmarks.curves_texts import Texts, write_texts
 from benchmarks.curves_training import initial_base, train
+from benchmarks.document import commit, to_json
 from benchmarks.machine import fingerprint
 from peers.demo.text.corpus import default_cache, prepare
 from swarm.charter.manifest import Nesterov
 
 Say = Callable[[str], None]
-Part = Literal["codecs", "pacing", "crews", "million"]
-PARTS: tuple[Part, ...] = ("codecs", "pacing", "crews", "million")
+Part = Literal["codecs", "pacing", "faults", "million"]
+PARTS: tuple[Part, ...] = ("codecs", "pacing", "faults", "million")
 
 JSON_NAME, PLOT_NAME = "curves.json", "curves.png"
 
@@ -62,14 +63,15 @@ def run(
             phases = max(1, rounds * setup.inner_steps // PHASE_STEPS)
             ways = _all_trained(setup, texts, WAYS, numbers, phases, say)
             rows += curves_pacing.compared(len(texts.train), _final(ways))
-        if "crews" in parts:
-            crews = _all_trained(setup, texts, CREWS, numbers, rounds, say)
-            rows += compared(CREWS, _final(crews), len(texts.train))
+        if "faults" in parts:
+            faults = _all_trained(setup, texts, FAULTS, numbers, rounds, say)
+            rows += compared(FAULTS, _final(faults), len(texts.train))
         if "million" in parts:
             pair = PLAIN, LIGHT
             rows += compared(pair, _final(_all_trained(MILLION, texts, pair, numbers, rounds, say)), len(texts.train))
     results = tuple(curves_report.result(variant, curves, _bytes_per_element(setup, variant)) for variant in chosen)
     return Document(
+        commit=commit(),
         machine=machine,
         command=command(codecs, seeds=seeds, rounds=rounds, parts=parts, is_full=is_full, setup=setup),
         rounds=rounds,
@@ -112,7 +114,7 @@ def save(document: Document, folder: Path) -> None:
     before = folder / JSON_NAME
     if before.exists():
         document = curves_report.joined(msgspec.json.decode(before.read_bytes(), type=Document), document)
-    (folder / JSON_NAME).write_text(curves_report.to_json(document) + "\n", encoding="utf-8")
+    (folder / JSON_NAME).write_text(to_json(document) + "\n", encoding="utf-8")
     (folder / PLOT_NAME).write_bytes(curves_plot.draw(document))
 
 
@@ -124,7 +126,7 @@ def _all_trained(
     if not wanted:
         return []
     found: dict[tuple[str, int], Curve] = {}
-    processes = min(len(wanted), os.cpu_count() or 1)
+    processes = min(len(wanted), len(os.sched_getaffinity(0)))
     with ProcessPoolExecutor(processes, multiprocessing.get_context("spawn")) as pool:
         for done in as_completed([pool.submit(_curve, setup, texts, way, seed, rounds) for way, seed in wanted]):
             curve = done.result()

@@ -12,6 +12,7 @@ from rich.table import Table
 
 from benchmarks.curves_pacing import Paced
 from benchmarks.curves_setup import BAR_PERCENT, NUDGED, REFERENCE, Point, Setup, Variant
+from benchmarks.document import UNKNOWN
 from benchmarks.machine import Machine
 
 _ALIKE = 1e-5
@@ -44,6 +45,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Document(msgspec.Struct, frozen=True, kw_only=True):
+    commit: str = UNKNOWN
+    """Several commits, with commas between, in a file that joins several runs."""
     machine: Machine
     command: str
     rounds: int
@@ -65,16 +68,20 @@ def joined(before: Document, now: Document) -> Document:
     """Adds results of an earlier document: rows with other names, and codecs if float32 has the same losses in both."""
     named = {one.name for one in now.variants}
     variants = (*(one for one in before.variants if one.name not in named), *now.variants)
+    commit = ", ".join(dict.fromkeys([*before.commit.split(", "), now.commit]))
     if not now.results:
-        return msgspec.structs.replace(before, variants=variants)
+        return msgspec.structs.replace(before, commit=commit, variants=variants)
     old, new = final_losses(before.curves, REFERENCE), final_losses(now.curves, REFERENCE)
     if old.keys() != new.keys() or not all(math.isclose(old[seed], new[seed], rel_tol=_ALIKE) for seed in new):
-        return msgspec.structs.replace(now, variants=variants)
+        return msgspec.structs.replace(
+            now, commit=now.commit if variants == now.variants else commit, variants=variants
+        )
     named = {one.variant.name for one in now.results}
     curves = (*now.curves, *(one for one in before.curves if one.variant not in named))
     results = (*now.results, *(one for one in before.results if one.variant.name not in named))
     return msgspec.structs.replace(
         before,
+        commit=now.commit if (curves, variants) == (now.curves, now.variants) else commit,
         machine=now.machine,
         results=tuple(result(one.variant, curves, one.bytes_per_element) for one in results),
         curves=curves,
@@ -113,8 +120,9 @@ def nudge_percent(results: Sequence[Result]) -> float:
     return next((abs(one.worst_difference_percent) for one in results if one.variant.name == NUDGED), 0.0)
 
 
-def to_json(document: Document) -> str:
-    return msgspec.json.format(msgspec.json.encode(document), indent=2).decode()
+def tables(document: Document) -> list[Table]:
+    """The tables that have rows."""
+    return [one for one in (table(document), pacing_table(document)) if one.row_count]
 
 
 def table(document: Document) -> Table:
@@ -142,8 +150,8 @@ def table(document: Document) -> Table:
 
 
 def pacing_table(document: Document) -> Table:
-    """One row per way to time rounds, and per crew."""
-    grid = Table(title="held-out bits per byte at equal inner steps, beside the first of each kind")
+    """One row per way to time rounds, and per fault."""
+    grid = Table(title="held-out bits per byte at equal inner steps, beside the baseline (+0.00) of each kind")
     for title in ("way", "bits per byte", "change %", "between seeds %"):
         grid.add_column(title, justify="left" if title == "way" else "right")
     for one in document.variants:

@@ -1,15 +1,9 @@
-"""A device measurement as JSON, and as lines for people."""
-
-import msgspec
+"""A device measurement as lines for people."""
 
 from benchmarks.device import Document, OptimiserFacts, Throughput
 
 _GIB = 2**30
 _MB = 1e6
-
-
-def to_json(document: Document) -> str:
-    return msgspec.json.format(msgspec.json.encode(document)).decode()
 
 
 def lines(document: Document) -> list[str]:

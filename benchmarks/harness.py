@@ -22,7 +22,7 @@ Two warm-up rounds are run and dropped. A round is incomplete, and not counted, 
 or if the result is not the mean. Every wait has a limit. A worker that dies ends the bench with a one-line cause. No
 process outlives the bench.
 
-Linux only (/proc, netlink). `crew.py` runs the processes, `report.py` makes the table.
+Linux only (/proc, netlink). `workers.py` runs the processes, `report.py` makes the table.
 """
 
 import os
@@ -30,9 +30,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from benchmarks import process_group
-from benchmarks.crew import BenchError, Peer, ask, started
 from benchmarks.worker import RoundFigures
 from benchmarks.worker_process import Checked, Command
+from benchmarks.workers import BenchError, Peer, ask, started
 
 Say = Callable[[str], None]
 

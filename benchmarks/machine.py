@@ -7,6 +7,7 @@ from pathlib import Path
 
 import msgspec
 
+from benchmarks.document import commit
 from peers.machine import cgroup
 
 _KIB = 1024
@@ -25,8 +26,12 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
     load_1m: float
     """Load average over the last minute before the bench; above a few tenths, other programs were at work."""
 
+    def __str__(self) -> str:
+        return f"{self.cpu}, {self.cores} cores, load {self.load_1m:.2f} before the start"
+
 
 def fingerprint() -> Machine:
+    commit()  # read before the measurement, during which the checkout may move on
     return Machine(
         cpu=_cpu_model(Path("/proc/cpuinfo").read_text()),
         cores=os.cpu_count() or 1,

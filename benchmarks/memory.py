@@ -14,9 +14,9 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from benchmarks import process_group
-from benchmarks.crew import Peer, ask, started
 from benchmarks.harness import Plan, Say
 from benchmarks.worker_process import Command
+from benchmarks.workers import Peer, ask, started
 
 IDLE_ELEMENTS = 1_000
 _ROUNDS = 8

@@ -41,10 +41,6 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     absent: tuple[Absent, ...]
 
 
-def to_json(document: msgspec.Struct) -> str:
-    return msgspec.json.format(msgspec.json.encode(document), indent=2).decode()
-
-
 def table(document: Document) -> Table:
     """One row per codec: medians with their spread, error and size. Fits 80 characters."""
     grid = Table(

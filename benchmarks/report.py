@@ -130,10 +130,6 @@ def result(
     )
 
 
-def to_json(document: Document) -> str:
-    return msgspec.json.format(msgspec.json.encode(document), indent=2).decode()
-
-
 def table(results: Sequence[Result]) -> Table:
     """One column per engine, one row per figure: median, spread, and the ratio to ours. Fits 80 characters."""
     first = results[0]

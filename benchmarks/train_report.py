@@ -1,14 +1,8 @@
-"""A comparison of training loops as JSON, and as lines for people."""
-
-import msgspec
+"""A comparison of training loops as lines for people."""
 
 from benchmarks.train import Document, TrainFigures
 
 _NAMES = {"tapestry": "built-in trainer", "plain": "bare loop"}
-
-
-def to_json(document: Document) -> str:
-    return msgspec.json.format(msgspec.json.encode(document)).decode()
 
 
 def lines(document: Document) -> list[str]:

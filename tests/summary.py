@@ -5,16 +5,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
-import msgspec
-
+from benchmarks.document import to_json
 from benchmarks.machine import Machine
 
 
 def write_summary(path: Path | None, machine: Machine, command: str, figures: Mapping[str, object]) -> None:
-    """Writes the figures with the command that gives them; nothing without a path."""
+    """Writes the figures with the commit and the command that give them; nothing without a path."""
     if path is not None:
-        document = {"machine": machine, "command": command, **figures}
-        path.write_bytes(msgspec.json.format(msgspec.json.encode(document), indent=2) + b"\n")
+        path.write_text(to_json({"machine": machine, "command": command, **figures}) + "\n", encoding="utf-8")
 
 
 @dataclass(frozen=True)

@@ -20,8 +20,6 @@ from statistics import mean
 
 import msgspec
 
-from benchmarks.crew import ask
-from benchmarks.crew import started as crew_started
 from benchmarks.harness import Say
 from benchmarks.overlap.rows import Played
 from benchmarks.process_group import cpu_s, members
@@ -30,6 +28,8 @@ from benchmarks.wan import machine_load
 from benchmarks.wan.topology import Host, Topology, host_inner
 from benchmarks.worker import CommitFigures, Site
 from benchmarks.worker_process import Command, Place
+from benchmarks.workers import ask
+from benchmarks.workers import started as workers_started
 from swarm.clock import process_s
 
 PEERS = 4
@@ -79,7 +79,7 @@ def measure(name: str, played: Played, *, phases: int, say: Say, count: int = PE
     limit_s = max(_ROUND_FLOOR_S, _ROUND_TIMES_STEPS * played.inner_steps * played.step_s)
     with (
         wan_lab.started(topology) as lab,
-        crew_started(
+        workers_started(
             module=_WORKER,
             codec="",
             world=count,

@@ -52,10 +52,6 @@ def result(row: Row, played: Played, measured: Measured) -> Result:
     )
 
 
-def to_json(document: Document) -> str:
-    return msgspec.json.format(msgspec.json.encode(document), indent=2).decode()
-
-
 def table(results: Sequence[Result]) -> Table:
     """One column per row of the bench. Fits 80 characters."""
     grid = Table(title=f"{PEERS} peers with stand-in trainers, all times a tenth")

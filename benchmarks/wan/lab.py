@@ -15,10 +15,10 @@ from pathlib import Path
 import msgspec
 
 from benchmarks import process_group
-from benchmarks.crew import BenchError, deaf_to_ctrl_c
 from benchmarks.wan import counters, link_process, namespace, plan
 from benchmarks.wan.counters import Counters
 from benchmarks.wan.topology import Topology
+from benchmarks.workers import BenchError, deaf_to_ctrl_c
 
 _PACKAGES = {"ip": "iproute2", "tc": "iproute2", "nft": "nftables"}
 TOOL_FOLDERS = ("/usr/sbin", "/sbin")

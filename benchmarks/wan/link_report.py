@@ -49,10 +49,6 @@ def measure(scenarios: Sequence[Scenario | StateScenario], say: Say) -> tuple[Li
     return tuple(found)
 
 
-def to_json(found: Sequence[Links]) -> str:
-    return msgspec.json.format(msgspec.json.encode({"links": found}), indent=2).decode()
-
-
 def to_text(found: Sequence[Links]) -> str:
     """A line for each."""
     return "\n".join(

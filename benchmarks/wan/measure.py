@@ -13,8 +13,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from benchmarks import process_group
-from benchmarks.crew import BenchError, Peer, ask
-from benchmarks.crew import started as crew_started
 from benchmarks.harness import Say, most_rms_error
 from benchmarks.wan import lab as wan_lab
 from benchmarks.wan import machine_load
@@ -24,6 +22,8 @@ from benchmarks.wan.scenarios import Scenario
 from benchmarks.wan.topology import host_inner
 from benchmarks.worker import RoundFigures, Site
 from benchmarks.worker_process import Checked, Command, Place
+from benchmarks.workers import BenchError, Peer, ask
+from benchmarks.workers import started as workers_started
 from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS
 from swarm.clock import pause_s, process_s
 from swarm.vector.codec import make_codec
@@ -82,7 +82,7 @@ def measure(scenario: Scenario, *, mb: int, rounds: int, rest_s: float, codec: s
     say(f"{scenario.name}: {scenario.about}; {mb} MB per peer, ideal {ideal_s:.2f} s")
     with (
         wan_lab.started(scenario.topology) as lab,
-        crew_started(
+        workers_started(
             module=ENGINE,
             codec=codec,
             world=scenario.peers,

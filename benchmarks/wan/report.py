@@ -98,16 +98,6 @@ def result(scenario: Scenario, measured: Measured, *, mb: int, rest_s: float) ->
     )
 
 
-def to_json(document: Document) -> str:
-    return msgspec.json.format(msgspec.json.encode(document), indent=2).decode()
-
-
-def heading(document: Document) -> str:
-    """A line for facts that the table has no room for: the machine, and how its TCP finds the rate."""
-    one = document.machine
-    return f"{one.cpu}, {one.cores} cores, load {one.load_1m:.2f} before the start, TCP {document.congestion_control}"
-
-
 def tables(results: Sequence[AnyResult]) -> list[Table]:
     """One table for averaging and one for states, each only if it has rows."""
     averages = [one for one in results if isinstance(one, Result)]

@@ -4,8 +4,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
-import msgspec
-
 from benchmarks.wan import ideal
 from benchmarks.wan.state_scenarios import STATE_SCENARIOS, StateScenario
 from benchmarks.wan.topology import Border, Host, Topology
@@ -130,7 +128,6 @@ def to_text(scenarios: Sequence[Scenario | StateScenario]) -> str:
     return "\n".join(f"{scenario.name:<16} {scenario.about}" for scenario in scenarios)
 
 
-def to_json(scenarios: Sequence[Scenario | StateScenario]) -> str:
+def listed(scenarios: Sequence[Scenario | StateScenario]) -> list[dict[str, object]]:
     """The names and descriptions, with the links."""
-    listed = [{"name": one.name, "about": one.about, "topology": one.topology} for one in scenarios]
-    return msgspec.json.format(msgspec.json.encode({"scenarios": listed}), indent=2).decode()
+    return [{"name": one.name, "about": one.about, "topology": one.topology} for one in scenarios]

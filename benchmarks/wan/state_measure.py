@@ -9,8 +9,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from benchmarks import process_group
-from benchmarks.crew import BenchError, Peer, ask, tell
-from benchmarks.crew import started as crew_started
 from benchmarks.harness import Say
 from benchmarks.wan import lab as wan_lab
 from benchmarks.wan import machine_load
@@ -19,6 +17,8 @@ from benchmarks.wan.state_scenarios import StateScenario
 from benchmarks.wan.topology import host_inner
 from benchmarks.worker import JoinFigures, RoundFigures, Site
 from benchmarks.worker_process import Command, Place
+from benchmarks.workers import BenchError, Peer, ask, tell
+from benchmarks.workers import started as workers_started
 from swarm.clock import process_s
 
 WORKER = "benchmarks.state_worker"
@@ -98,7 +98,7 @@ def _standing(scenario: StateScenario) -> Generator[tuple[Lab, Sequence[Peer]]]:
     """A lab with donors that hold the state, and a newcomer that knows them."""
     with (
         wan_lab.started(scenario.topology) as lab,
-        crew_started(
+        workers_started(
             module=WORKER,
             codec="int8",
             world=scenario.peers,

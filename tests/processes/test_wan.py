@@ -15,12 +15,12 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.crew import BenchError
 from benchmarks.wan import lab, measure, plan, probe, tun
 from benchmarks.wan.lab import Lab
 from benchmarks.wan.probe import Transfer
 from benchmarks.wan.scenarios import Scenario
 from benchmarks.wan.topology import Border, Host, Topology
+from benchmarks.workers import BenchError
 from swarm.errors import NetworkError
 
 _MBIT = 1_000_000

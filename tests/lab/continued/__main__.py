@@ -15,10 +15,10 @@ from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import torch
 from transformers import AutoTokenizer
 
+from benchmarks.document import to_json
 from benchmarks.machine import fingerprint
 from tests import llama_cpp
 from tests.lab.continued.peers import typed
@@ -87,17 +87,15 @@ def main() -> int:
     parser.add_argument("--folder", type=Path, help="an empty folder that keeps the run")
     parser.add_argument("--out", type=Path, help="a file for the result")
     options = parser.parse_args()
-    commit = subprocess.run(["git", "describe", "--always"], cwd=ROOT, capture_output=True, text=True, check=False)
     words = f"--model {options.model} --rounds {options.rounds}{' --no-replay' * options.no_replay}"
     result = {
         "command": f"python -m tests.lab.continued {words}",
-        "commit": commit.stdout.strip(),
         "machine": fingerprint(),
     }
     with tempfile.TemporaryDirectory() as scratch, chdir(options.folder or scratch):
         result |= play(options.model, options.rounds, replays=not options.no_replay)
     met = bars(result)
-    text = msgspec.json.format(msgspec.json.encode(result | {"bars": met})).decode()
+    text = to_json(result | {"bars": met})
     print(text)
     if options.out:
         options.out.write_text(text + "\n")

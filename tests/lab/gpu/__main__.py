@@ -13,6 +13,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any
 
+from benchmarks.document import to_json
 from benchmarks.machine import fingerprint
 from swarm.clock import process_s
 from tests.lab.gpu.checks import CHECKS, Check
@@ -24,7 +25,7 @@ _MOST_TEXT = 2000
 def main() -> None:
     typed = _arguments()
     document: dict[str, Any] = {
-        "machine": json.loads(_encoded(fingerprint())),
+        "machine": fingerprint(),
         "tapestry": metadata.version("tapestry-swarm"),
         "checks": {},
     }
@@ -36,7 +37,7 @@ def main() -> None:
         document["passed"] = all(each["passed"] for each in document["checks"].values())
         document["seconds"] = round(process_s() - began_s, 1)
         typed.out.parent.mkdir(parents=True, exist_ok=True)
-        typed.out.write_text(json.dumps(document, indent=2) + "\n")
+        typed.out.write_text(to_json(document) + "\n")
         print(f"{'ok    ' if found['passed'] else 'failed'} {check.name}: {_line(found)}", flush=True)
         if check.is_needed and not found["passed"]:
             break  # without a device there is nothing to look at
@@ -63,12 +64,6 @@ def _run(check: Check, device: str, limit_s: float) -> dict[str, Any]:
 
 def _line(found: dict[str, Any]) -> str:
     return ", ".join(f"{key} {value}" for key, value in found.items() if key != "passed")
-
-
-def _encoded(value: object) -> bytes:
-    import msgspec
-
-    return msgspec.json.encode(value)
 
 
 def _arguments() -> argparse.Namespace:

@@ -14,9 +14,9 @@ from dataclasses import dataclass, field
 from itertools import product
 from pathlib import Path
 
-import msgspec
 import numpy as np
 
+from benchmarks.document import to_json
 from benchmarks.machine import fingerprint
 from swarm.charter.manifest import BLOCK_ELEMENTS, Reduce
 from swarm.identity.peer_id import PeerId
@@ -116,7 +116,7 @@ def main() -> int:
         found.append(row)
     if given.out:
         document = {"machine": machine, "command": "python -m tests.lab.languages", "model": MODEL, "rows": found}
-        given.out.write_bytes(msgspec.json.format(msgspec.json.encode(document)) + b"\n")
+        given.out.write_text(to_json(document) + "\n")
     return 0 if all(row.holds for row in found) else 1
 
 

@@ -8,6 +8,7 @@ from torch import Tensor, nn
 
 from benchmarks import device as bench
 from benchmarks import device_report
+from benchmarks.document import to_json
 from benchmarks.machine import fingerprint
 from peers.machine.device import Device
 from swarm.charter.manifest import Training
@@ -97,7 +98,7 @@ def test_an_optimiser_that_does_not_run_says_why() -> None:
         results=(bench.measure(model, lambda m, t: m(t.float()).mean(), CPU, "fp32", TRAINING, 2),),
         optimisers=(found,),
     )
-    read = json.loads(device_report.to_json(document))
+    read = json.loads(to_json(document))
     assert read["optimisers"][0]["cause"] == "no kernel for this device"
     assert read["results"][0]["micro_batch"] == 2 and read["device"]["kind"] == "cpu"
     text = "\n".join(device_report.lines(document))

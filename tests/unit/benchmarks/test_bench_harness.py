@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.crew import BenchError
 from benchmarks.harness import WARM_UP_ROUNDS, Plan, measure
+from benchmarks.workers import BenchError
 from tests.long import LONG, long_after
 
 _TOY = "bench_toy_worker"

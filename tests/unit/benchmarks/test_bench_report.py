@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 from benchmarks import machine, report
 from benchmarks.allreduce import ENGINES, check_memory
 from benchmarks.cli import app
+from benchmarks.document import to_json
 from benchmarks.harness import Measured, RoundSample
 from swarm.errors import UsageError
 
@@ -54,7 +55,7 @@ def test_medians_and_spread() -> None:
 
 def test_json_has_the_names_of_the_contract() -> None:
     document = report.Document(machine=machine.fingerprint(), results=(_result("tapestry", 1.0),))
-    parsed = json.loads(report.to_json(document))
+    parsed = json.loads(to_json(document))
     setup = {"engine", "codec", "peers", "mb", "rounds"}
     figures = {"form_s", "data_s", "cpu_s_per_peer", "wire_bytes_per_peer", "rss_extra_bytes"}
     assert setup | figures | {"spread", "peak_bytes_per_parameter"} <= parsed["results"][0].keys()
@@ -70,7 +71,7 @@ def test_table_shows_ratios_against_ours() -> None:
 
 
 def test_fingerprint_names_no_host_and_no_path() -> None:
-    text = report.to_json(report.Document(machine=machine.fingerprint(), results=()))
+    text = to_json(report.Document(machine=machine.fingerprint(), results=()))
     assert platform.node() == "" or f'"{platform.node()}"' not in text
     assert os.getcwd() not in text
     assert machine.fingerprint().packages.keys() >= {"torch", "hivemind"}

@@ -207,9 +207,9 @@ def test_the_table_judges_the_worst_seed() -> None:
 def test_guards_hold_back_one_broken_peer(tmp_path: Path, fault: Fault) -> None:
     """In the first rounds of a tiny model, training makes progress whatever the last of six peers gives."""
     texts = _texts(tmp_path)
-    crew = Variant(name="crew", codec="float32", peers=6, is_guarded=True, fault=fault)
+    broken = Variant(name="broken", codec="float32", peers=6, is_guarded=True, fault=fault)
     longer = replace(TINY, inner_steps=3, sequence_length=32)
-    first, *_, last = train(longer, texts, crew, seed=1, rounds=20, on_point=lambda point: None)
+    first, *_, last = train(longer, texts, broken, seed=1, rounds=20, on_point=lambda point: None)
     assert last[1] < first[1] - 0.5
 
 

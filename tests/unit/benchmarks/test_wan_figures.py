@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from benchmarks.document import to_json
 from benchmarks.machine import Machine
 from benchmarks.wan import counters, machine_load, report
 from benchmarks.wan.counters import Counters, Traffic
@@ -78,7 +79,7 @@ def test_a_saturated_machine_is_said_so_in_both_forms() -> None:
     found = report.result(chosen(["regions"])[0], _measured(_sample(10.0, 0.95)), mb=1, rest_s=0.0)
     machine = Machine(cpu="c", cores=2, memory_bytes=1, kernel="k", python="3", packages={}, load_1m=0.0)
     document = report.Document(machine=machine, congestion_control="cubic", scenarios=(found,))
-    listed = msgspec.json.decode(report.to_json(document))["scenarios"][0]
+    listed = msgspec.json.decode(to_json(document))["scenarios"][0]
     assert listed["saturated"] is True
     assert {"name", "peers", "seconds", "ideal_s", "efficiency", "border_bytes"} <= set(listed)
     cells = [cell for column in report.table([found]).columns for cell in column.cells]

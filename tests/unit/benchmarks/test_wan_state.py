@@ -1,6 +1,5 @@
 """State scenarios: what their links allow, how joins become figures, and a liar that lies about pieces only."""
 
-import msgspec
 import pytest
 
 from benchmarks.lying_transport import bend
@@ -40,7 +39,7 @@ def test_what_links_allow_is_the_lesser_of_all_honest_donors_and_the_newcomer() 
 
 
 def test_they_are_among_the_scenarios_and_each_is_what_the_bars_ask_for() -> None:
-    names = [one["name"] for one in msgspec.json.decode(scenarios.to_json(scenarios.chosen([])))["scenarios"]]
+    names = [one["name"] for one in scenarios.listed(scenarios.chosen([]))]
     assert names[-3:] == ["state-3", "state-liar", "state-rounds"]
     assert scenarios.chosen(["state-liar"]) == (BY_NAME["state-liar"],)
     for scenario in STATE_SCENARIOS:

@@ -12,7 +12,7 @@ from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Reduce
 
 _PEERS = 8
 _WITH = Variant(name="8 peers", codec="int8", block_elements=128, peers=_PEERS, is_guarded=True)
-CREWS = (
+FAULTS = (
     msgspec.structs.replace(_WITH, name="8 peers without the last", fault="absent"),
     _WITH,
     msgspec.structs.replace(_WITH, name="8, one a hundred times too loud", fault="loud"),
