@@ -38,6 +38,10 @@ _SILENCE_PAUSE_S = 4.0
 """Pause before the failure if no donor answers: as long as it takes to lose a donor's streams."""
 _MOST_LOOKS = 5
 """Most tries to catch up with rounds that are quicker than a try. The leader hands over the last records."""
+_ROUNDS_AT_ONCE = 8
+_BYTES_AT_ONCE = 2**22
+"""Small results of several rounds are fetched side by side. Where trainers do not wait, rounds follow each other
+without a pause, and a peer that pays a round trip for each would never catch up."""
 
 
 @dataclass(frozen=True)
@@ -95,17 +99,18 @@ class CatchUp:
                 break
             head = caught.head
             try:
-                caught = await self._once(head)
+                caught = await self._once(head, is_close=caught.replayed)
             except NetworkError:
                 break  # newer records cannot be had now: the last head counts
             replayed &= caught.replayed
         return CaughtUp(caught.head, replayed, self._received)
 
-    async def _once(self, head: Head | None) -> CaughtUp:
+    async def _once(self, head: Head | None, *, is_close: bool = False) -> CaughtUp:
+        """One look at the donors. A peer that `is_close` asks only the best one for records: silent ones cost time."""
         mark = self._start if head is None else head.mark
         decided: list[Decided] = []
-        furthest = await self._rank_donors()
-        for donor in self._donors:
+        furthest = None if is_close else await self._rank_donors()
+        for donor in self._donors[: 1 if is_close else None]:
             last = self._mark_after(mark, decided[-1] if decided else None)
             if furthest is not None and last.round >= furthest:
                 break
@@ -197,12 +202,15 @@ class CatchUp:
     async def _replay(self, head: Head, decided: Sequence[Decided]) -> Head | None:
         """Applies the results of missed rounds in order; None if some cannot be had, or lead to another state."""
         given = head.vectors  # left unchanged: the caller goes on from there if the replay fails
-        for item in decided:
+        at_once = max(1, min(_ROUNDS_AT_ONCE, _BYTES_AT_ONCE // self._run.of_round(1).encoded_bytes_total))
+        fetched: list[list[Buffer] | None] = []
+        for at, item in enumerate(decided):
+            fetched = fetched or await asyncio.gather(*map(self._results, decided[at : at + at_once]))
+            results = fetched.pop(0)
             if item.value.is_rejected:
                 await keep(self._store, item)
                 head, _ = await take_step(self._run, head, unchanged(head), item)
                 continue
-            results = await self._results(item)
             if results is None:
                 return None
             successor = await foresee(self._run, head, results)
@@ -220,6 +228,8 @@ class CatchUp:
 
     async def _results(self, item: Decided) -> list[Buffer] | None:
         """The encoded results of a round; None if some are missing. Each donor is asked only for the missing ones."""
+        if item.value.is_rejected:
+            return []
         run, found = self._run.of_round(item.value.round), dict[int, bytes]()
         chunks = range(run.grid.chunks)
         slowest = _SHARE * run.charter.deadlines.slowest_bps / 8 or _SLOWEST_BYTES_PER_S

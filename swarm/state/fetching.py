@@ -14,6 +14,7 @@ from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.state.chain import Mark
+from swarm.state.donor import MAX_RECORDS_PER_REQUEST
 from swarm.state.records import Decided, Value
 from swarm.state.roster import result_digest
 from swarm.state.run import Run
@@ -53,7 +54,7 @@ async def fetch_records(run: Run, caller: Caller, donor: PeerId, mark: Mark) -> 
             return found, str(error)
         finally:
             stream.close()
-        if len(found) == before:
+        if len(found) - before < MAX_RECORDS_PER_REQUEST:
             return found, ""
 
 
