@@ -1,7 +1,7 @@
 """Keeps account of one peer's inner steps from round to round: offers updates, and keeps the rest that no round counts.
 
     hand-over   x = update + residual               it stays as it is until the record of its round is known
-    commit      the trainer takes the new base under the steps that it has made since (inner_steps.py)
+    commit      the trainer takes the new base under the steps that it has made since (diloco/inner_steps.py)
     settle      residual = x - the counted values   settle.py
 
 So every inner step is in one place: the trainer's weights, x, the residual, a committed mean, or an event that says it
@@ -18,6 +18,8 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
+from dataclasses import dataclass
+from enum import Enum, auto
 
 from swarm import events
 from swarm.clock import monotonic_s
@@ -52,6 +54,31 @@ MOST_MISSED = 3
 def most_missed(run: Run) -> int:
     """Rounds in a row that may be committed before a peer's uncounted steps are dropped: three for each fragment."""
     return MOST_MISSED * run.fragments.count
+
+
+@dataclass(frozen=True)
+class Asked:
+    """The trainer was asked for the update of a round. The update may come when that round is over."""
+
+    round: int
+    update: asyncio.Future[Update]
+
+
+class Unasked(Enum):
+    """The trainer owes no update. It goes from `HANDED_OVER` to `Asked` and back, or to `ISLAND` until a round ends."""
+
+    HANDED_OVER = auto()
+    ISLAND = auto()
+    """It was sent on to make more steps, because no quorum could be reached."""
+
+
+class Steps(Enum):
+    """The fate of the trainer's steps since its last update, when it gets the next base."""
+
+    KEPT = auto()
+    DROPPED = auto()
+    DIVERGED = auto()
+    """They are dropped, and the inner optimizer forgets its state."""
 
 
 class Work:
@@ -93,16 +120,8 @@ class Work:
         self._seconds: float | None = None
         self._step_s = 0.0
         """Seconds that the trainer's shortest step takes."""
-        self._coming: asyncio.Future[Update] | None = None
-        """The update that the trainer was asked for, until it is taken."""
-        self._coming_round = 0
-        """The round that this update was asked for."""
-        self._keeps = True
-        """Whether steps since the last update stay on top of the next base."""
-        self._is_fresh = False
-        """Whether the inner optimizer must forget its state."""
-        self._is_islanded = False
-        """Whether the trainer was told to go on because no quorum could be reached."""
+        self._state: Asked | Unasked = Unasked.HANDED_OVER
+        self._steps = Steps.KEPT
         self._at_rest = asyncio.Event()
         """Cleared while vectors are added up: a task that is cancelled in the middle would leave half a sum."""
         self._at_rest.set()
@@ -123,20 +142,20 @@ class Work:
     async def bring(self, head: Head) -> Offer:
         """Returns this peer's offer for the round after `head`, once the trainer has made its update."""
         await self._trainer.release()
-        await self._take_late(self._coming_round)
-        is_late = self._missed > 0 and self._keeps
+        await self._take_late()
+        keeps = self._steps is Steps.KEPT
+        is_late = self._missed > 0 and keeps
         left_s = self._left_s()
         # A late update would stay late for ever if it were given as many steps again.
         seconds = 0.0 if is_late and (left_s is None or left_s < self._step_s) else left_s
-        self._coming = self._trainer.begin(head, seconds, keeps=self._keeps, is_fresh=self._is_fresh)
-        self._coming_round, self._keeps, self._is_fresh = head.round + 1, True, False
-        update = await asyncio.shield(self._coming)
+        round_number = head.round + 1
+        coming = self._trainer.begin(head, seconds, keeps=keeps, is_fresh=self._steps is Steps.DIVERGED)
+        self._state, self._steps = Asked(round_number, coming), Steps.KEPT
+        update = await asyncio.shield(coming)
         if is_late and left_s is not None:
             # An early join starts the leader's clock, and would make the other peers late.
             await asyncio.sleep(self._left_s() or 0.0)
-        self._coming, self._began_s, self._step_s = None, monotonic_s(), update.step_s
-        self._is_islanded = False
-        round_number = head.round + 1
+        self._state, self._began_s, self._step_s = Unasked.HANDED_OVER, monotonic_s(), update.step_s
         fragment, x_F = self._fragment(round_number), self._part(update, round_number)
         tokens = update.tokens + self._carried[fragment]
         with self._adding():
@@ -144,12 +163,12 @@ class Work:
         is_spent = round_number <= self.spent_round
         return Offer(x_F, tokens, update.tokens_per_s, update.receipt, is_spent=is_spent)
 
-    async def _take_late(self, round_number: int) -> None:
+    async def _take_late(self) -> None:
         """Adds an update to the residual if it came when its round was over."""
-        if self._coming is None or not self._coming.done():
+        if not (isinstance(self._state, Asked) and self._state.update.done()):
             return
-        update, self._coming = self._coming.result(), None
-        if not self._keeps:
+        round_number, update, self._state = self._state.round, self._state.update.result(), Unasked.HANDED_OVER
+        if self._steps is not Steps.KEPT:
             return
         fragment, x_F = self._fragment(round_number), self._part(update, round_number)
         with self._adding():
@@ -159,13 +178,13 @@ class Work:
                 await self._residual.keep(fragment, x_F)
             else:
                 self._drop(round_number, self._carried[fragment], TOO_LARGE)
-                self._keeps, self._is_fresh = False, True
+                self._steps = Steps.DIVERGED
 
     def train_on(self) -> bool:
         """Lets a trainer make more steps while no round can come. Returns False if the trainer is at work already."""
-        if self._is_islanded or self._coming is not None:
+        if self._state is not Unasked.HANDED_OVER:
             return False
-        self._is_islanded = True
+        self._state = Unasked.ISLAND
         self._trainer.go_on()
         return True
 
@@ -186,7 +205,7 @@ class Work:
 
     def hurry(self) -> None:
         """Asks the trainer for its update now, because the other peers are ready."""
-        if self._coming is not None and not self._coming.done():
+        if isinstance(self._state, Asked) and not self._state.update.done():
             self._trainer.finish()
 
     async def end(
@@ -212,7 +231,6 @@ class Work:
         else:
             await self._keep_offer(round_number, offer, is_known=decided is not None)
             self._end_island(round_number, tokens)
-        self._is_islanded = False
         if self._is_too_old:
             self._missed = 0
 
@@ -258,20 +276,24 @@ class Work:
             self._left_out = 0
             self._forget_all()
             self._say(decided.value.round, offer.tokens, TOO_OLD, kept=False)
-        self._is_fresh = not is_fit
-        if not is_fit or decided.value.is_rejected:
-            self._keeps = False  # later steps began from weights that led nowhere
+        if not is_fit:
+            self._steps = Steps.DIVERGED
+        elif decided.value.is_rejected:
+            self._steps = Steps.DROPPED  # later steps began from weights that led nowhere
 
     def _keep_steps(self, round_number: int, tokens: int, *, is_known: bool) -> None:
         """Handles a round for which no update was ready: the trainer's steps stay with it, or are dropped."""
         if self._rounds == 1 and not is_known:
             self._forget(round_number)
-        self._keeps = self._carries and not self._is_too_old
-        is_old = self._carries and not self._keeps
+        if self._state is Unasked.ISLAND:
+            self._state = Unasked.HANDED_OVER
+        is_old = self._carries and self._is_too_old
+        if self._steps is not Steps.DIVERGED:
+            self._steps = Steps.KEPT if self._carries and not is_old else Steps.DROPPED
         if is_old and self.carried_tokens:
             tokens += self.carried_tokens
             self._forget_all()
-        self._say(round_number, tokens, TOO_OLD if is_old else NOT_READY, kept=self._keeps)
+        self._say(round_number, tokens, TOO_OLD if is_old else NOT_READY, kept=self._steps is Steps.KEPT)
 
     async def _keep_offer(self, round_number: int, offer: Offer, *, is_known: bool) -> None:
         """Handles an offer that the round has not counted: all of it goes into the residual, or is dropped."""
@@ -281,7 +303,7 @@ class Work:
             self._drop(round_number, offer.tokens, UNKNOWN)  # another peer may have counted it
         elif not await self._is_within(offer.x_N, round_number):
             self._drop(round_number, offer.tokens, TOO_LARGE)
-            self._keeps, self._is_fresh = False, True
+            self._steps = Steps.DIVERGED
         elif not self._carries:
             self._say(round_number, offer.tokens, NOT_IN_ROSTER, kept=False)
         elif self._is_too_old:
@@ -289,18 +311,19 @@ class Work:
         else:
             await self._residual.keep(self._fragment(round_number), offer.x_N)
             self._carried[self._fragment(round_number)] = offer.tokens
-            self._say(round_number, offer.tokens, ISLAND if self._is_islanded else NOT_IN_ROSTER, kept=True)
+            self._say(round_number, offer.tokens, ISLAND if self._state is Unasked.ISLAND else NOT_IN_ROSTER, kept=True)
 
     def _end_island(self, round_number: int, tokens: int) -> None:
         """Reports what becomes of steps that were made beside an offer while no round could come."""
-        if self._is_islanded:
-            self._keeps = self._keeps and self._carries
-            self._say(round_number, tokens, ISLAND, kept=self._keeps)
-        self._is_islanded = False
+        if self._state is Unasked.ISLAND:
+            self._state = Unasked.HANDED_OVER
+            if self._steps is Steps.KEPT and not self._carries:
+                self._steps = Steps.DROPPED
+            self._say(round_number, tokens, ISLAND, kept=self._steps is Steps.KEPT)
 
     def leave(self, round_number: int, tokens: int) -> None:
         """Reports late steps that are lost because this peer stops."""
-        if tokens and (self._is_islanded or self._missed):
+        if tokens and (self._state is Unasked.ISLAND or self._missed):
             self._say(round_number, tokens, LEFT, kept=False)
 
     @property
