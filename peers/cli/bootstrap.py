@@ -50,7 +50,6 @@ def bootstrap(
     """
     import asyncio
 
-    import torch
     import uvloop
 
     from bootstrap.node import BootstrapNode, Entrance
@@ -63,7 +62,6 @@ def bootstrap(
     from swarm.net.offered import parse_announced
     from swarm.node.heap import keep_freed_chunks, leave_imports_out_of_collections
 
-    torch.set_num_threads(1)
     keep_freed_chunks()
     leave_imports_out_of_collections()
     address = parse_listen_address(listen)

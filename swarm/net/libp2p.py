@@ -8,10 +8,6 @@ import struct
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from hivemind.p2p import P2P, PeerID
-from hivemind.p2p.p2p_daemon_bindings.datastructures import StreamInfo
-from hivemind.p2p.p2p_daemon_bindings.utils import P2PDaemonError
-from hivemind.utils.multiaddr import Multiaddr as HivemindMultiaddr
 from multiaddr import Multiaddr
 
 from swarm import growing
@@ -23,9 +19,17 @@ from swarm.net.addresses import host_of, peer_of, without_peer
 from swarm.net.circuit import Circuit
 from swarm.net.dialback import DIAL_LIMIT_S, MAX_PORTS, MAX_QUESTION_BYTES, AskDialBack, DialledBack, answers_libp2p
 from swarm.net.lanes import MAX_TICKET_BYTES, Lanes, Ticket
+from swarm.net.lean_hivemind import without_torch
 from swarm.net.pipe import take_over
 from swarm.net.punch import give_lane, open_lane
 from swarm.net.transport import Stream, StreamHandler, StreamLostError
+
+with without_torch():
+    from hivemind.p2p import P2P, PeerID
+    from hivemind.p2p.p2p_daemon_bindings.datastructures import StreamInfo
+    from hivemind.p2p.p2p_daemon_bindings.utils import P2PDaemonError
+    from hivemind.utils.multiaddr import Multiaddr as HivemindMultiaddr
+
 
 _FIRST_PROTOCOL = "/tapestry/1"
 _RELEASES = {

@@ -13,7 +13,6 @@ from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
-import torch
 from multiaddr import Multiaddr
 
 from swarm import events
@@ -395,7 +394,6 @@ def run_node(config: NodeConfig) -> int:
     """Runs a node to its end on uvloop. Prints the cause of a failure, and returns the exit code."""
     import uvloop
 
-    torch.set_num_threads(1)
     keep_freed_chunks()
     leave_imports_out_of_collections()
     try:

@@ -87,7 +87,7 @@ class Scout:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            env={**os.environ, "TMPDIR": str(temporary)},
+            env={**os.environ, "TMPDIR": str(temporary), "OMP_NUM_THREADS": "1"},
             pass_fds=(self.control_fd, self.shared_fd, lock_fd),
             preexec_fn=None if built.ruleset is None else partial(landlock.restrict_self, built.ruleset),
         )

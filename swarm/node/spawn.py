@@ -82,7 +82,7 @@ class NodeProcess:
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            env={**os.environ, "TMPDIR": str(temporary)},
+            env={**os.environ, "TMPDIR": str(temporary), "OMP_NUM_THREADS": "1"},
             pass_fds=(control_fd, self.shared_fd, *((lock_fd,) if lock_fd >= 0 else ())),
             preexec_fn=None if built.ruleset is None else partial(landlock.restrict_self, built.ruleset),
         )

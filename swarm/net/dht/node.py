@@ -4,7 +4,7 @@ hivemind's protocol trusts the id that a node names, lets the newest entry win, 
 bad entry. Each of these would let a stranger hide peers from each other.
 
 A node checks every record that it keeps or receives: a known key, a bounded size, a statement signed by the peer in the
-sub-key, and content that `accept` allows. It refuses all others, and more than fits into one answer (`room.py`).
+sub-key, and content that `accept` allows. It refuses all others, and more than fits into one answer (`capacity.py`).
 """
 
 import asyncio
@@ -14,24 +14,28 @@ from dataclasses import dataclass
 from typing import Any
 
 import msgpack
-from hivemind.dht.crypto import DHTRecord, RecordValidatorBase
-from hivemind.dht.protocol import DHTProtocol
-from hivemind.dht.routing import DHTID
-from hivemind.dht.storage import DHTLocalStorage, DictionaryDHTValue
-from hivemind.p2p import P2P, P2PContext, PeerID
-from hivemind.proto.dht_pb2 import (
-    FindRequest,  # pyright: ignore[reportAttributeAccessIssue] - protobuf makes them at import
-    FindResponse,  # pyright: ignore[reportAttributeAccessIssue]
-    StoreRequest,  # pyright: ignore[reportAttributeAccessIssue]
-    StoreResponse,  # pyright: ignore[reportAttributeAccessIssue]
-)
-from hivemind.utils import MSGPackSerializer
-from hivemind.utils.timed_storage import ValueWithExpiration
 
 from swarm.clock import unix_s
 from swarm.identity.peer_id import PeerId
 from swarm.net.dht.capacity import Room
+from swarm.net.lean_hivemind import without_torch
 from swarm.net.wire import MAX_ANNOUNCEMENT_BYTES
+
+with without_torch():
+    from hivemind.dht.crypto import DHTRecord, RecordValidatorBase
+    from hivemind.dht.protocol import DHTProtocol
+    from hivemind.dht.routing import DHTID
+    from hivemind.dht.storage import DHTLocalStorage, DictionaryDHTValue
+    from hivemind.p2p import P2P, P2PContext, PeerID
+    from hivemind.proto.dht_pb2 import (
+        FindRequest,  # pyright: ignore[reportAttributeAccessIssue] - protobuf makes them at import
+        FindResponse,  # pyright: ignore[reportAttributeAccessIssue]
+        StoreRequest,  # pyright: ignore[reportAttributeAccessIssue]
+        StoreResponse,  # pyright: ignore[reportAttributeAccessIssue]
+    )
+    from hivemind.utils import MSGPackSerializer
+    from hivemind.utils.timed_storage import ValueWithExpiration
+
 
 Daemon = P2P
 """hivemind's handle on a running p2pd."""

@@ -1,0 +1,54 @@
+"""Imports hivemind's `P2P` and `DHTProtocol` without torch.
+
+Neither needs torch, but the `__init__` of three packages above them imports it. These three are put off until some
+other code imports hivemind, which then gets all of it, with the same classes as ours.
+"""
+
+import sys
+from collections.abc import Generator
+from contextlib import contextmanager
+from importlib import import_module
+from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.util import find_spec, module_from_spec
+from types import ModuleType
+
+_PUT_OFF = ("hivemind", "hivemind.dht", "hivemind.utils")
+_FROM_UTILS = {"get_logger": "logging", "MSGPackSerializer": "serializer", "get_dht_time": "timed_storage"}
+"""The names that the DHT's modules take from the package `hivemind.utils`, and the modules that define them."""
+
+
+@contextmanager
+def without_torch() -> Generator[None]:
+    """Imports in this block skip the three `__init__` files. Does nothing if hivemind is imported already."""
+    if "hivemind" in sys.modules:
+        yield
+        return
+    try:
+        for name in _PUT_OFF:
+            spec = find_spec(name)
+            if spec is None:
+                raise ModuleNotFoundError(f"No module named {name!r}", name=name)
+            sys.modules[name] = module_from_spec(spec)
+            if not isinstance(spec.loader, _SamePackage):
+                spec.loader = _SamePackage(sys.modules[name])
+                sys.meta_path.insert(0, spec.loader)
+        for name, module in _FROM_UTILS.items():
+            setattr(sys.modules["hivemind.utils"], name, getattr(import_module(f"hivemind.utils.{module}"), name))
+        yield
+    finally:
+        for name in _PUT_OFF:
+            sys.modules.pop(name, None)
+
+
+class _SamePackage(SourceFileLoader):
+    """Makes a later import run `__init__` in the module object that has the loaded submodules as its attributes."""
+
+    def __init__(self, package: ModuleType) -> None:
+        super().__init__(package.__name__, str(package.__file__))
+        self._package = package
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        return self._package.__spec__ if name == self.name else None
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        return self._package
