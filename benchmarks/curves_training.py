@@ -4,50 +4,41 @@ Everything runs in this process, one peer after the other, with the built-in tra
 seed gives every variant the same initial weights and the same batches, so their differences are paired.
 """
 
-from collections.abc import Callable, Sequence
-from pathlib import Path
+from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache, partial
 
 import numpy as np
 import torch
 
-from benchmarks.curves_round import average
 from benchmarks.curves_setup import Fault, Point, Setup, Variant
 from benchmarks.curves_texts import Texts
 from peers.data.batches import ByteSampler
 from peers.models.loss import causal_loss
 from peers.models.model import build, load_vector
 from peers.models.scoring import bits_per_byte
-from swarm.identity.peer_id import PeerId
-from swarm.reduce.judge import Judge
+from swarm.diloco.algorithm import DiLoCo, Replica
 from swarm.vector.flatten import elements, gather, named_parameters, schema
+from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid, Vector
 from swarm.vector.outer import NesterovRule
 
 
-class Peer:
-    """A peer's trainer: a model, an inner optimiser whose moments last for the whole run, and its own text."""
+def replica(
+    setup: Setup, index: int, base_N: Vector, batches: Callable[[int], Iterator[np.ndarray]], lr: Callable[[int], float]
+) -> Replica:
+    """A peer with AdamW inside. `batches` and `lr` get the round."""
+    model = build(setup.model_config_json)
+    model.train()
+    inner = torch.optim.AdamW(model.parameters(), weight_decay=setup.inner_weight_decay, fused=True)
 
-    def __init__(self, setup: Setup, text: Path, own_seed: int) -> None:
-        self._inner_steps = setup.inner_steps
-        self._model = build(setup.model_config_json)
-        self._model.train()
-        self._named = named_parameters(self._model)
-        self._inner = torch.optim.AdamW(self._model.parameters(), weight_decay=setup.inner_weight_decay, fused=True)
-        self._sampler = ByteSampler([text], setup.batch_size, setup.sequence_length, own_seed)
+    def inner_step(round_number: int) -> None:
+        for group in inner.param_groups:
+            group["lr"] = lr(round_number)
+        causal_loss(model, torch.from_numpy(next(batches(round_number)))).backward()
+        inner.step()
+        inner.zero_grad()
 
-    def update(self, base_N: Vector, round_number: int, inner_lr: float) -> Vector:
-        """Base minus local weights after H inner steps, a new array of shape (N,)."""
-        load_vector(self._model, base_N)
-        for group in self._inner.param_groups:
-            group["lr"] = inner_lr
-        batches = self._sampler.batches(round_number)
-        for _ in range(self._inner_steps):
-            causal_loss(self._model, torch.from_numpy(next(batches))).backward()
-            self._inner.step()
-            self._inner.zero_grad()
-        update_N = np.empty_like(base_N)
-        gather(self._named, update_N)
-        return np.subtract(base_N, update_N, out=update_N)
+    return Replica(f"peer {index}", model, inner_step, base_N)
 
 
 class Scorer:
@@ -78,36 +69,42 @@ def train(
 ) -> tuple[Point, ...]:
     """The held-out curve of one run; every point is also told to `on_point` when it is known."""
     base_N = initial_base(setup, seed)
-    momentum_N = np.zeros_like(base_N)
-    grid = Grid(base_N.size, setup.chunk_elements)
-    codec, result_codec = variant.codecs()
-    outer = NesterovRule(lr=setup.outer.lr, momentum=setup.outer.momentum)
     count = variant.peers or setup.peers or len(texts.train)
-    peers = [Peer(setup, texts.train[index % len(texts.train)], seed * count + index) for index in range(count)]
-    judges = {PeerId(f"peer {index}"): Judge() for index in range(count)} if variant.is_guarded else None
+    peers: list[Replica] = []
+    for index in range(count):
+        text = texts.train[index % len(texts.train)]
+        sampler = ByteSampler([text], setup.batch_size, setup.sequence_length, seed * count + index)
+        batches = lru_cache(1)(sampler.batches)  # one iterator for all steps of a round
+        peers.append(replica(setup, index, base_N, batches, partial(setup.inner_lr_at, rounds=rounds)))
     random = np.random.default_rng(seed)
+
+    class Varied(DiLoCo):
+        def offer(self, number: int, replica: Replica, where_F: np.ndarray) -> Vector:
+            if not variant.has_feedback:
+                replica.residual_N[:] = 0
+            x_F = super().offer(number, replica, where_F)
+            if variant.is_nudged and number == 1 and replica is peers[0]:
+                x_F = np.nextafter(x_F, np.float32(np.inf))
+            return _broken(x_F, variant.fault, random) if replica is peers[-1] else x_F
+
+    codec, result_codec = variant.codecs()
+    run = Varied(
+        base_N=base_N,
+        replicas=peers,
+        fragments=Fragments(Grid(base_N.size, setup.chunk_elements)),
+        round_steps=setup.inner_steps,
+        outer=NesterovRule(lr=setup.outer.lr, momentum=setup.outer.momentum),
+        codec=codec,
+        result_codec=result_codec,
+        is_guarded=variant.is_guarded,
+    )
     scorer = Scorer(setup, texts.held_out)
-    residuals_PN: list[Vector] = [np.zeros_like(base_N) for _ in peers]
     points: list[Point] = [(0, scorer.bits_per_byte(base_N))]
     on_point(points[-1])
-
     for round_number in range(1, rounds + 1):
-        inner_lr = setup.inner_lr_at(round_number, rounds)
         away = random.permutation(count)[: round(variant.missing_share * count)]
-        here = [index for index in range(count - (variant.fault == "absent")) if index not in away]
-        x_PN = [peers[index].update(base_N, round_number, inner_lr) for index in here]
-        if variant.is_nudged and round_number == 1:
-            x_PN[0] = np.nextafter(x_PN[0], np.float32(np.inf))
-        if variant.has_feedback:
-            for index, x_N in zip(here, x_PN, strict=True):
-                x_N += residuals_PN[index]
-        if here[-1] == count - 1:
-            x_PN[-1] = _broken(x_PN[-1], variant.fault, random)
-        of_here = None if judges is None else {name: judges[name] for name in (list(judges)[index] for index in here)}
-        averaged = average(grid, codec, x_PN, round_number, of_here, result_codec)
-        for index, residual_N in zip(here, averaged.residuals_PN, strict=True):
-            residuals_PN[index] = residual_N
-        outer.step(base_N, (momentum_N,), averaged.mean_N, round_number)
+        here = [peers[index] for index in range(count - (variant.fault == "absent")) if index not in away]
+        run.round(round_number, here)
         if round_number % setup.score_every_rounds == 0 or round_number == rounds:
             points.append((round_number, scorer.bits_per_byte(base_N)))
             on_point(points[-1])

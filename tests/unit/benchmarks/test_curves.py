@@ -16,11 +16,11 @@ from benchmarks import curves, curves_plot, curves_report, machine
 from benchmarks.cli import app
 from benchmarks.curves_pacing import Paced
 from benchmarks.curves_report import Curve, Document
-from benchmarks.curves_round import average
 from benchmarks.curves_setup import BAR_PERCENT, CODECS, NUDGED, REFERENCE, Fault, Setup, Variant, variants
 from benchmarks.curves_texts import Texts, write_texts
 from benchmarks.curves_training import train
 from peers.demo.text.store import Corpus
+from swarm.diloco.algorithm import all_reduce
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Grid, Vector
 
@@ -57,24 +57,24 @@ def test_a_round_delivers_or_keeps_everything(
     codec: str, peers: int, elements: int, round_number: int, seed: int
 ) -> None:
     x_PN = _updates(peers, elements, seed)
-    averaged = average(Grid(elements, 128), make_codec(codec, 64), x_PN, round_number)
-    accounted_N = peers * averaged.mean_N + np.sum(averaged.residuals_PN, axis=0)
+    averaged = all_reduce(Grid(elements, 128), make_codec(codec, 64), x_PN, round_number)
+    accounted_N = peers * averaged.mean_F + np.sum(averaged.residuals_MF, axis=0)
     np.testing.assert_allclose(accounted_N, np.sum(x_PN, axis=0), atol=1e-4)
 
 
 def test_float32_gives_the_dense_mean_and_keeps_nothing() -> None:
     x_PN = _updates(4, 1000, seed=7)
-    averaged = average(Grid(1000, 64), make_codec("float32", 1), x_PN, 1)
-    np.testing.assert_allclose(averaged.mean_N, np.mean(x_PN, axis=0), atol=1e-6)
-    assert not np.any(averaged.residuals_PN)
+    averaged = all_reduce(Grid(1000, 64), make_codec("float32", 1), x_PN, 1)
+    np.testing.assert_allclose(averaged.mean_F, np.mean(x_PN, axis=0), atol=1e-6)
+    assert not np.any(averaged.residuals_MF)
 
 
 def test_int4_is_near_the_mean_and_leaves_residuals() -> None:
     x_PN = _updates(4, 1024, seed=8)
-    averaged = average(Grid(1024, 256), make_codec("int4", 64), x_PN, 1)
-    error = np.sqrt(np.mean((averaged.mean_N - np.mean(x_PN, axis=0)) ** 2))
+    averaged = all_reduce(Grid(1024, 256), make_codec("int4", 64), x_PN, 1)
+    error = np.sqrt(np.mean((averaged.mean_F - np.mean(x_PN, axis=0)) ** 2))
     assert 0.01 < error < 0.15
-    assert all(residual_N.any() for residual_N in averaged.residuals_PN)
+    assert all(residual_N.any() for residual_N in averaged.residuals_MF)
 
 
 @pytest.mark.parametrize("round_number", [1, 2, 3])
@@ -82,15 +82,15 @@ def test_an_owner_counts_its_own_part_exactly_and_owners_move_on(round_number: i
     peers, lone, grid = 3, 1, Grid(6 * 64, 64)
     x_PN = [np.zeros(grid.elements, np.float32) for _ in range(peers)]
     x_PN[lone] = _updates(1, grid.elements, seed=round_number)[0]
-    averaged = average(grid, make_codec("int8", 64), x_PN, round_number)
+    averaged = all_reduce(grid, make_codec("int8", 64), x_PN, round_number)
     for chunk in range(grid.chunks):
-        losers = {peer for peer in range(peers) if averaged.residuals_PN[peer][grid.bounds(chunk)].any()}
+        losers = {peer for peer in range(peers) if averaged.residuals_MF[peer][grid.bounds(chunk)].any()}
         owner = (chunk + round_number) % peers
         assert losers <= {lone, owner}
         if owner == lone:
-            lost_n = averaged.residuals_PN[lone][grid.bounds(chunk)]
+            lost_n = averaged.residuals_MF[lone][grid.bounds(chunk)]
             mean_n = x_PN[lone][grid.bounds(chunk)] / np.float32(peers)
-            np.testing.assert_allclose(lost_n, peers * (mean_n - averaged.mean_N[grid.bounds(chunk)]), atol=1e-6)
+            np.testing.assert_allclose(lost_n, peers * (mean_n - averaged.mean_F[grid.bounds(chunk)]), atol=1e-6)
 
 
 def test_the_learning_rate_rises_then_falls_and_never_reaches_zero() -> None:

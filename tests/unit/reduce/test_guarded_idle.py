@@ -5,8 +5,8 @@ from collections.abc import Sequence
 import numpy as np
 import pytest
 
-from benchmarks.curves_round import average
 from swarm.charter.manifest import Training
+from swarm.diloco.algorithm import all_reduce
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.guarded_open_sums import GuardedOpenSums
 from swarm.reduce.guarded_sum import MOST_LENGTHS, Merged
@@ -122,9 +122,9 @@ def test_peers_that_train_a_quarter_each_make_the_plain_mean_in_every_round(busy
         x_PN = np.zeros((4, grid.elements), np.float32)
         for peer in range(busy):
             x_PN[peer].reshape(4, -1)[peer] = random.normal(0, 1e-3, grid.elements // 4)
-        averaged = average(grid, make_codec("int8", 128), list(x_PN + residuals_PN), round_number, judges)
-        residuals_PN = list(averaged.residuals_PN)
-        assert np.linalg.norm(averaged.mean_N - x_PN.mean(axis=0)) < 0.02 * np.linalg.norm(x_PN.mean(axis=0))
+        averaged = all_reduce(grid, make_codec("int8", 128), list(x_PN + residuals_PN), round_number, judges)
+        residuals_PN = list(averaged.residuals_MF)
+        assert np.linalg.norm(averaged.mean_F - x_PN.mean(axis=0)) < 0.02 * np.linalg.norm(x_PN.mean(axis=0))
 
 
 def test_a_peak_is_forgotten_after_some_rounds() -> None:

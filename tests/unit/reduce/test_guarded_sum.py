@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.curves_round import average
+from swarm.diloco.algorithm import all_reduce
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -83,8 +83,8 @@ def test_honest_owners_of_a_large_crew_are_not_cut() -> None:
     for round_number in range(1, 5):
         common_N = random.standard_normal(grid.elements, np.float32)
         x_PN = [common_N + random.standard_normal(grid.elements, np.float32) + residual_N for residual_N in residuals]
-        averaged = average(grid, codecs[0], x_PN, round_number, judges, codecs[1])
-        residuals = list(averaged.residuals_PN)
+        averaged = all_reduce(grid, codecs[0], x_PN, round_number, judges, codecs[1])
+        residuals = list(averaged.residuals_MF)
     assert said == []
 
 

@@ -1,0 +1,204 @@
+"""Streaming DiLoCo with a quantised all-reduce and error feedback, from top to bottom, with all peers in one process.
+
+A swarm of equal peers in one region computes the same numbers, up to rounding. Each step names the file that does it in
+a real peer. The DHT, Paxos, the ledger and the sandbox are left out, since they change no number. `tapestry bench
+curves` trains with this file, and tests/simulated/test_diloco.py compares real nodes with it.
+
+    DiLoCo             arXiv 2311.08105   many inner steps, then one Nesterov step on the mean pseudo-gradient
+    Streaming DiLoCo   arXiv 2501.18512   one fragment a round, and inner steps while it travels
+    error feedback     arXiv 1901.09847   the error of quantising goes into the next round
+    MuLoCo             arXiv 2505.23725   DiLoCo with two bits a parameter and error feedback
+
+Unlike in Streaming DiLoCo, a fragment is every P-th chunk, not a set of layers. A late result is not blended with a
+peer's weights: the peer's newer steps stay whole on top of it.
+
+Shapes: N elements of the model, F of a fragment, n of a chunk; M peers, V state vectors of the outer optimizer.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from torch import nn
+
+from swarm.charter.manifest import Training
+from swarm.identity.peer_id import PeerId
+from swarm.reduce.guarded_sum import GuardedSum
+from swarm.reduce.judge import Judge
+from swarm.vector.codec import Codec
+from swarm.vector.feedback import share_in
+from swarm.vector.flatten import named_parameters, places, put, take
+from swarm.vector.fragments import Fragments
+from swarm.vector.grid import Grid, Vector
+from swarm.vector.outer import OuterRule
+
+
+class Replica:
+    """One peer's copy of the model."""
+
+    def __init__(self, name: str, model: nn.Module, inner_step: Callable[[int], None], base_N: Vector) -> None:
+        """`inner_step` gets the round, and makes one optimizer step on the peer's data. Its moments are never reset."""
+        self.name, self.inner_step = PeerId(name), inner_step
+        self.places = places(named_parameters(model))
+        self.start_N = base_N.copy()
+        """The weights from which the next pseudo-gradient is measured."""
+        self.residual_N = np.zeros_like(base_N)
+        self.judge = Judge()
+        put(base_N, self.places)
+
+    def weights(self) -> Vector:
+        """A copy of the model's weights, [N]."""
+        weights_N = np.empty_like(self.start_N)
+        take(self.places, weights_N)
+        return weights_N
+
+
+@dataclass(kw_only=True)
+class DiLoCo:
+    """A run. Call `round` for every round, and `outer_step` at the end for a mean that is still on its way."""
+
+    base_N: Vector
+    """The Shared Base, which the papers call the global parameters. It changes in place."""
+    replicas: Sequence[Replica]
+    fragments: Fragments
+    round_steps: int
+    """Inner steps a round: the papers' H, divided by the number of fragments."""
+    delay_steps: int = 0
+    """Inner steps that are made while a mean travels, at most `round_steps`; 0 if trainers wait."""
+    outer: OuterRule
+    codec: Codec
+    result_codec: Codec | None = None
+    is_guarded: bool = False
+
+    def __post_init__(self) -> None:
+        self._momentum_VN = tuple(np.zeros_like(self.base_N) for _ in range(self.outer.vectors))
+        self._on_its_way: tuple[int, Vector] | None = None
+
+    def round(self, number: int, present: Sequence[Replica]) -> None:
+        """One round of the peers that are present. Rounds count from 1."""
+        # 1. Inner steps, with no communication (diloco/optimizer.py). The last round's mean arrives among them.
+        for step in range(1, self.round_steps + 1):
+            for replica in present:
+                replica.inner_step(number)
+            if step == self.delay_steps:
+                self.outer_step()
+
+        # 2. Each peer offers its pseudo-gradient of this round's fragment.
+        where_F = self._elements(number)
+        x_MF = [self.offer(number, replica, where_F) for replica in present]
+
+        # 3. The all-reduce gives every peer the same mean (reduce/reduction.py).
+        grid = self.fragments.grid(self.fragments.of_round(number))
+        judges = {replica.name: replica.judge for replica in present} if self.is_guarded else None
+        reduced = all_reduce(grid, self.codec, x_MF, number, judges, self.result_codec)
+
+        # 4. Real peers now vote (round/round.py). Only a committed round changes residuals (round/settle.py).
+        for replica, residual_F in zip(present, reduced.residuals_MF, strict=True):
+            replica.residual_N[where_F] = residual_F
+
+        # 5. The outer step: at once, or among the next inner steps.
+        self._on_its_way = number, reduced.mean_F
+        if not self.delay_steps:
+            self.outer_step()
+
+    def offer(self, number: int, replica: Replica, where_F: np.ndarray) -> Vector:
+        """A peer's pseudo-gradient (diloco/inner_steps.py) with error feedback (node/work.py), [F]."""
+        weights_F = replica.weights()[where_F]
+        pseudo_gradient_F = replica.start_N[where_F] - weights_F
+        replica.start_N[where_F] = weights_F  # so that no inner step counts twice
+        return pseudo_gradient_F + replica.residual_N[where_F]
+
+    def outer_step(self) -> None:
+        """Takes the mean as a gradient g of the Shared Base (state/head.py), and puts every peer on the new base."""
+        if self._on_its_way is None:
+            return
+        (number, mean_F), self._on_its_way = self._on_its_way, None
+        count = (number - 1) // self.fragments.count + 1
+        for there, here in self.fragments.places(self.fragments.of_round(number)):
+            # Nesterov (vector/outer.py):  m = momentum * m + g;  base -= lr * (g + momentum * m)
+            self.outer.step(self.base_N[there], tuple(m_N[there] for m_N in self._momentum_VN), mean_F[here], count)
+        where_F = self._elements(number)
+        for replica in self.replicas:
+            weights_N = replica.weights()
+            meanwhile_F = weights_N[where_F] - replica.start_N[where_F]  # zero if the peer has waited
+            weights_N[where_F] = self.base_N[where_F] + meanwhile_F
+            replica.start_N[where_F] = self.base_N[where_F]
+            put(weights_N, replica.places)
+
+    def _elements(self, number: int) -> np.ndarray:
+        """Indices of the elements that a round averages, [F]."""
+        chunks = self.fragments.places(self.fragments.of_round(number))
+        return np.concatenate([np.arange(there.start, there.stop) for there, _ in chunks])
+
+
+@dataclass(frozen=True)
+class Reduced:
+    """The outcome of an all-reduce."""
+
+    mean_F: Vector
+    """The result, as every peer decodes it."""
+    residuals_MF: tuple[Vector, ...]
+    """The error of quantising that each peer carries into its next offer."""
+
+
+def all_reduce(
+    grid: Grid,
+    codec: Codec,
+    x_MF: Sequence[Vector],
+    round_number: int,
+    judges: Mapping[PeerId, Judge] | None = None,
+    result_codec: Codec | None = None,
+) -> Reduced:
+    """The mean of the peers' updates: through `codec` to a chunk's owner, through `result_codec` on the way back.
+
+    Without `result_codec`, results have the codec of updates.
+
+    `judges` are the guards' memories of the peers, in the order of `x_MF`; None: owners have no guards.
+
+    An owner's own part is counted exactly, since it is not sent. The owner's residual takes the error of quantising the
+    mean. Ownership moves on by one peer with every chunk and with every round.
+    """
+    peers, of_results = len(x_MF), result_codec or codec
+    mean_F = np.empty_like(x_MF[0])
+    residuals_MF = tuple(np.zeros_like(x_F) for x_F in x_MF)
+    for judge in (judges or {}).values():
+        judge.peaks.begin(round_number, Training())
+    for chunk in range(grid.chunks):
+        bounds, length = grid.bounds(chunk), grid.length(chunk)
+        owner = (chunk + round_number) % peers
+        # Reduce-scatter: the owner gets the quantised parts of its chunk, and averages in float32 (reduce/owner.py).
+        parts = [
+            b"" if peer == owner else codec.encode(x_F[bounds], residuals_MF[peer][bounds])
+            for peer, x_F in enumerate(x_MF)
+        ]
+        if judges is None:
+            sum_n, share = x_MF[owner][bounds].copy(), float(peers)
+            for data in filter(None, parts):
+                codec.accumulate(data, length, 1, sum_n)
+            np.divide(sum_n, np.float32(peers), out=sum_n)
+        else:
+            sum_n, share = _guarded(codec, parts, x_MF[owner][bounds], judges)
+        # All-gather: the mean is quantised one time, so all peers decode the same bits.
+        lost_n = residuals_MF[owner][bounds]
+        of_results.decode_into(of_results.encode(sum_n, lost_n), mean_F[bounds])
+        share_in(lost_n, share)
+    return Reduced(mean_F, residuals_MF)
+
+
+def _guarded(
+    codec: Codec, parts: Sequence[bytes], own_n: Vector, judges: Mapping[PeerId, Judge]
+) -> tuple[Vector, float]:
+    """The mean of an owner with guards, and the factor by which its residual takes the error of quantising that mean.
+
+    The owner's own part is the empty one.
+    """
+    names = list(judges)
+    owner = names[parts.index(b"")]
+    updates = GuardedSum(codec, judges[owner], len(parts), np.empty_like(own_n), np.empty_like(own_n))
+    updates.add_own(owner, own_n, 1)
+    for name, data in zip(names, parts, strict=True):
+        if name != owner:
+            updates.add_part(name, data, 1)
+    merged = updates.merge()
+    counted = len(parts) - len(merged.left_out)
+    return merged.values_n, counted / merged.own_factor if merged.own_factor else 0.0

@@ -1,0 +1,93 @@
+"""Real nodes, with the trainer's own bookkeeping of inner steps, compute what `swarm.diloco.algorithm` shows."""
+
+import asyncio
+from collections.abc import Callable
+
+import msgspec
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from swarm.charter.manifest import Training
+from swarm.charter.needs import stated
+from swarm.diloco.algorithm import DiLoCo, Replica
+from swarm.diloco.inner_steps import InnerSteps
+from swarm.node.trainer import Update
+from swarm.state.head import Head
+from swarm.state.run import Run
+from swarm.vector.flatten import named_parameters, places
+from tests.memory_network import run_virtual
+from tests.simulation import ELEMENTS, FakeTrainer, Simulation, base_zero, make_charter
+
+PEERS, ROUNDS, STEPS = 3, 6, 3
+
+
+def learner(number: int) -> tuple[nn.Module, Callable[[int], None]]:
+    """A model, and an inner step that pulls it towards this peer's own target."""
+    model = nn.Linear(ELEMENTS, 1, bias=False)
+    inner = torch.optim.SGD(model.parameters(), lr=0.02, momentum=0.5)
+    target = torch.randn(1, ELEMENTS, generator=torch.Generator().manual_seed(number))
+
+    def inner_step(_round: int) -> None:
+        (model.weight - target).square().sum().backward()
+        inner.step()
+        inner.zero_grad()
+
+    return model, inner_step
+
+
+class Learning(FakeTrainer):
+    """Makes `delay_steps` of each round's steps before it gets the last round's base."""
+
+    def __init__(self, number: int, run: Run, delay_steps: int) -> None:
+        super().__init__(number, lambda: 1.0)
+        model, self._inner_step = learner(number)
+        self._fragments, self._delay_steps = run.fragments, delay_steps
+        self._weights = InnerSteps(places(named_parameters(model)), base_zero(ELEMENTS), run.fragments)
+        self._weights.begin(base_zero(ELEMENTS))
+
+    def made(self, head: Head) -> Update:
+        update_N = np.empty(ELEMENTS, np.float32)
+        for step in range(STEPS):
+            if head.round and step == self._delay_steps:
+                self._weights.follow(head.base_N.copy(), [self._fragments.of_round(head.round)], update_N)
+            self._inner_step(head.round + 1)
+        self._weights.take_update(self._fragments.of_round(head.round + 1), update_N, goes_on=self._delay_steps > 0)
+        return Update(update_N, 1000)
+
+
+@pytest.mark.parametrize(("fragments", "delay_steps"), [(1, 0), (1, 2), (2, 0), (2, 2)])
+@pytest.mark.parametrize(("codec", "share"), [("float32", 1e-6), ("int8", 1e-2)])
+def test_a_swarm_computes_the_base_of_the_algorithm(
+    monkeypatch: pytest.MonkeyPatch, fragments: int, delay_steps: int, codec: str, share: float
+) -> None:
+    """Real nodes add in another order and give chunks to other owners, so the rounding differs."""
+    training = Training(inner_steps=STEPS * fragments, fragments=fragments, waits=not delay_steps)
+    run = Run(stated(msgspec.structs.replace(make_charter(PEERS, codec=codec, chunk_elements=64), training=training)))
+    monkeypatch.setattr("tests.simulation.FakeTrainer", lambda number, _: Learning(number, run, delay_steps))
+
+    async def of_swarm() -> np.ndarray:
+        sim = Simulation(run.charter, rounds=ROUNDS)
+        peers = [await sim.start(number) for number in range(PEERS)]
+        await asyncio.gather(*(peer.task for peer in peers))
+        await sim.finish()
+        sim.check()
+        return peers[0].engine.head.base_N
+
+    base_N = base_zero(ELEMENTS)
+    replicas = [Replica(str(number), *learner(number), base_N) for number in range(PEERS)]
+    diloco = DiLoCo(
+        base_N=base_N,
+        replicas=replicas,
+        fragments=run.fragments,
+        round_steps=STEPS,
+        delay_steps=delay_steps,
+        outer=run.rule,
+        codec=run.codec,
+    )
+    for number in range(1, ROUNDS + 1):
+        diloco.round(number, replicas)
+    diloco.outer_step()
+    moved = np.linalg.norm(base_N - base_zero(ELEMENTS))
+    assert np.linalg.norm(run_virtual(of_swarm()) - base_N) < share * moved
