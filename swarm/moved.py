@@ -27,7 +27,9 @@ MOVED = {
     **went("peers", "peers.machine", "accelerator device fit inside:sandboxed needs room:resources scratch"),
     **went("peers", "peers.models", "loss model scoring shards.training:packing"),
     **went("peers", "peers.privacy", "checkpoint_score extraction"),
-    **went("peers", "peers.running", "live sinks supervisor taking_part"),
+    **went("peers", "peers.running", "live:messages sinks supervisor taking_part:configs"),
+    **went("peers.joining", "peers.running", "arrival:by_invite control:pausing given:totals outlook:estimate"),
+    **went("peers.joining", "peers.running", "place:state_folders shift:schedule"),
     **went("peers", "peers.training", "accumulation compiling feed foreman:launcher held_out joint:parallel trainer"),
     **went("peers", "peers.training", "inner_loop inner_optimizer inner_state learning_rate skipped_steps"),
 }

@@ -1,8 +1,10 @@
-"""Lists every command of `tapestry`, one line each.
+"""Lists every command of `tapestry`, grouped by who needs it.
 
 Command modules import torch, transformers, hivemind and other slow modules inside their functions. So `--help` and the
 document commands answer at once; a test checks that.
 """
+
+from collections.abc import Callable
 
 import typer
 
@@ -22,7 +24,6 @@ from peers.cli import (
     export,
     found,
     invite,
-    join,
     keys,
     lineage,
     passport,
@@ -33,42 +34,47 @@ from peers.cli import (
 )
 from peers.cli.output import TapestryGroup
 
+_HELP = """Train one language model with others over the internet, and keep your data at home.
+
+Streaming DiLoCo without a coordinator: a Kademlia DHT, quantised all-reduce with error feedback, Paxos commits and \
+a sandboxed trainer.
+"""
+_GROUPS: dict[str, dict[str, typer.Typer | Callable[..., None]]] = {
+    "To try it": {"demo": demo.demo, "doctor": doctor.doctor, "bench": bench.app},
+    "For volunteers": {"join": peer.join, "pause": pause.pause, "resume": pause.resume},
+    "For founders": {
+        "found": found.found,
+        "bootstrap": bootstrap.bootstrap,
+        "invite": invite.invite,
+        "corpus": corpus.app,
+    },
+    "For members": {"admit": admit.admit, "keys": keys.app, "charter": charter.app, "passport": passport.app},
+    "For operators": {
+        "peer": peer.peer,
+        "watch": watch.watch,
+        "dashboard": watch.dashboard,
+        "data": data.app,
+        "exit": exit.app,
+    },
+    "For model users": {
+        "export": export.export,
+        "sample": sample.sample,
+        "eval": evaluate.evaluate,
+        "build": build.app,
+    },
+    "For auditors": {"audit": audit.app, "lineage": lineage.app},
+}
+
 app = typer.Typer(
     name="tapestry",
     cls=TapestryGroup,
-    help="Train one shared model together with others, and keep your data at home.",
+    help=_HELP,
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
 )
-
-
-@app.callback()
-def _root() -> None:  # pyright: ignore[reportUnusedFunction]
-    """Train one shared model together with others, and keep your data at home."""
-
-
-app.add_typer(keys.app, name="keys")
-app.add_typer(charter.app, name="charter")
-app.add_typer(passport.app, name="passport")
-app.add_typer(audit.app, name="audit")
-app.add_typer(bench.app, name="bench")
-app.add_typer(build.app, name="build")
-app.add_typer(corpus.app, name="corpus")
-app.add_typer(data.app, name="data")
-app.add_typer(lineage.app, name="lineage")
-app.add_typer(exit.app, name="exit")
-app.command("bootstrap")(bootstrap.bootstrap)
-app.command("found")(found.found)
-app.command("invite")(invite.invite)
-app.command("join")(join.join)
-app.command("admit")(admit.admit)
-app.command("pause")(pause.pause)
-app.command("resume")(pause.resume)
-app.command("peer")(peer.peer)
-app.command("export")(export.export)
-app.command("sample")(sample.sample)
-app.command("eval")(evaluate.evaluate)
-app.command("demo")(demo.demo)
-app.command("doctor")(doctor.doctor)
-app.command("watch")(watch.watch)
-app.command("dashboard")(watch.dashboard)
+for group, commands in _GROUPS.items():
+    for name, command in commands.items():
+        if isinstance(command, typer.Typer):
+            app.add_typer(command, name=name, rich_help_panel=group)
+        else:
+            app.command(name, rich_help_panel=group)(command)

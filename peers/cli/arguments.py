@@ -22,15 +22,6 @@ if TYPE_CHECKING:
 DAY_S = 86_400
 TierOption = Annotated[str, typer.Option(help="Who the data sets are shown to: public or consortium.")]
 """For commands that sign a statement; `shown_to` reads the option."""
-AnnounceOption = Annotated[
-    list[str] | None,
-    typer.Option(
-        metavar="HOST[:PORT]",
-        help="For others to dial, such as the name or address of a router that forwards the port; a multiaddr will do "
-        "as well. Repeat for more.",
-    ),
-]
-"""For commands that start a node; `swarm.net.offered.parse_announced` reads the option."""
 TAKEN_FOR_CODES = {"UK": "GB", "EL": "GR"}
 """Codes that people and the European Union use for two countries."""
 

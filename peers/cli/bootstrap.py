@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from peers.cli.arguments import AnnounceOption
 from peers.cli.output import JsonFlag, show
+from peers.running.options import ANNOUNCE_HELP
 from swarm.node.paths import BOOTSTRAP_KEY_NAME, IDENTITY_NAME
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ _EVERYWHERE = "/ip4/0.0.0.0/tcp/31337"
 def bootstrap(
     charter: Annotated[Path, typer.Option(help="The signed charter; its state 0 file is looked for beside it.")],
     listen: Annotated[str, typer.Option(help="Multiaddr to listen on; port 0 is any free one.")] = _EVERYWHERE,
-    announce: AnnounceOption = None,
+    announce: Annotated[list[str] | None, typer.Option(metavar="HOST[:PORT]", help=ANNOUNCE_HELP)] = None,
     identity: Annotated[
         Path | None,
         typer.Option(

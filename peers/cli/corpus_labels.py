@@ -15,8 +15,8 @@ import tomli_w
 import typer
 
 from peers.cli import arguments
-from peers.cli.before_peer import suggested_policy, unlabelled
 from peers.data.choice import Choice, choose, choose_by
+from peers.data.policy_help import suggested_policy, unlabelled
 from peers.data.shards.sharing import is_licence
 from peers.founding.world import CODES
 from swarm.charter.checks import MAX_NAME_CHARACTERS

@@ -44,8 +44,8 @@ def show_data(
 
     Exit 1 with the cause if a peer would refuse the folder.
     """
-    from peers.cli.before_peer import require_policy
     from peers.data.choice import choose
+    from peers.data.policy_help import require_policy
 
     require_policy(folder, policy)
     choice = choose(folder, policy)

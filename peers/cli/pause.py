@@ -6,11 +6,11 @@ from typing import Annotated
 import typer
 
 from peers.cli.output import JsonFlag, show
+from peers.running import pausing, state_folders
+from swarm.clock import pause_s, process_s
 from swarm.errors import StateError, UsageError
 
-State = Annotated[
-    Path | None, typer.Option(help="State folder of one run; all that were joined on this machine if left out.")
-]
+State = Annotated[Path | None, typer.Option(help="State folder of one peer; all in their default folders if left out.")]
 _LIMIT_S = 10.0
 _LOOK_EVERY_S = 0.1
 
@@ -18,15 +18,13 @@ _LOOK_EVERY_S = 0.1
 def pause(state: State = None, as_json: JsonFlag = False) -> None:
     """Free this machine for a while: training ends within seconds, and the others go on without it.
 
-    `tapestry join` stays in its terminal and says that it is paused; `tapestry resume` lets it go on.
+    The peer stays in its terminal and says that it is paused; `tapestry resume` lets it go on.
     """
-    from peers.running import control, place
-
-    running = [folder for folder in _folders(state) if place.is_held(folder)]
+    running = _running(state)
     if not running:
-        raise StateError("nothing to pause: this machine takes part in no run that it has joined")
+        raise StateError("nothing to pause: no peer runs here; name a state folder of your own with --state")
     for folder in running:
-        control.pause(folder)
+        pausing.pause(folder)
     for folder in running:
         _await_rest(folder)
     names = [str(folder) for folder in running]
@@ -35,34 +33,25 @@ def pause(state: State = None, as_json: JsonFlag = False) -> None:
 
 def resume(state: State = None, as_json: JsonFlag = False) -> None:
     """Let a paused machine take part again."""
-    from peers.running import control
-
-    resumed = [str(folder) for folder in _folders(state) if control.resume(folder)]
+    resumed = [str(folder) for folder in _running(state) if pausing.resume(folder)]
     if not resumed:
         raise StateError("nothing is paused on this machine")
     show({"resumed": resumed}, f"goes on: {', '.join(resumed)}", as_json=as_json)
 
 
-def _folders(state: Path | None) -> list[Path]:
-    from peers.running import place
-
-    if state is None:
-        return place.places()
-    if not state.is_dir():
+def _running(state: Path | None) -> list[Path]:
+    if state is not None and not state.is_dir():
         raise UsageError(f"state folder {state} does not exist")
-    return [state]
+    return [folder for folder in ([state] if state else state_folders.places()) if state_folders.is_held(folder)]
 
 
 def _await_rest(folder: Path) -> None:
     """Waits until the peer's trainer has ended. Raises StateError for a peer that does not listen."""
-    from peers.running import control, place
-    from swarm.clock import pause_s, process_s
-
     until_s = process_s() + _LIMIT_S
-    while not control.rests(folder) and place.is_held(folder):
+    while not pausing.rests(folder) and state_folders.is_held(folder):
         if process_s() > until_s:
-            control.resume(folder)
+            pausing.resume(folder)
             raise StateError(
-                f"the peer with {folder} does not pause, as `tapestry peer` has started it: Ctrl+C there ends it"
+                f"the peer with {folder} does not pause, as an older release or a script runs it: stop it there"
             )
         pause_s(_LOOK_EVERY_S)

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from peers.lineage.base import Verified, verify_base
 from peers.lineage.history import read_run, require_state
-from peers.running import jurisdiction, place
+from peers.running import jurisdiction, state_folders
 from swarm.charter import passport as passports
 from swarm.charter.admission import Refused
 from swarm.charter.documents import read_document
@@ -78,8 +78,8 @@ class Fetcher:
         joined = None if self.identity is not None else _joined(source.run_id)
         if joined is None:
             return self.as_stranger(source, round_number)
-        if not place.is_held(joined):
-            with place.lock(joined):
+        if not state_folders.is_held(joined):
+            with state_folders.lock(joined):
                 return self._as_peer(source, round_number, joined)
         self.warn(f"this machine's peer is using its passport: the model comes from {joined}, as far as that peer is")
         return self.base(joined, round_number)
@@ -148,7 +148,7 @@ def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
 def _joined(run_id: str) -> Path | None:
     """The state folder in which `tapestry join` keeps a passport for this run; None if there is none."""
     try:
-        state = place.place_of(run_id)
+        state = state_folders.place_of(run_id)
     except UsageError:  # no home folder
         return None
     if not all((state / name).is_file() for name in (PASSPORT_NAME, IDENTITY_NAME, CHARTER_NAME)):

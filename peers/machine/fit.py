@@ -8,7 +8,7 @@ from peers.machine.needs import Choices, Needs, needs_of
 from peers.machine.resources import Room
 from peers.terminal.figures import in_bytes, in_mbit_s
 from swarm.charter import files
-from swarm.errors import CharterError, DeviceError
+from swarm.errors import CharterError, DeviceError, UsageError
 
 _TOO_LITTLE = 0.85
 """Share of the need below which a peer cannot work: the needs are right within 15 %."""
@@ -25,7 +25,7 @@ class Fit(StrEnum):
     TOO_SMALL = "too small"
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(frozen=True)
 class Comparison:
     """One need of a run, beside what this machine has."""
 
@@ -56,16 +56,16 @@ def compare(needs: Needs, room: Room) -> tuple[Comparison, ...]:
             if room.is_limited
             else "end other programs, or take a machine with more memory"
         )
-        found.append(_of("free memory", needs.memory_bytes, room.memory_bytes, remedy))
+        found.append(Comparison("free memory", needs.memory_bytes, room.memory_bytes, remedy))
     if needs.accelerator_bytes and room.accelerator_bytes is not None:
         remedy = "take a larger accelerator, or `--device cpu` if the machine's own memory suffices"
-        found.append(_of("the accelerator's memory", needs.accelerator_bytes, room.accelerator_bytes, remedy))
+        found.append(Comparison("the accelerator's memory", needs.accelerator_bytes, room.accelerator_bytes, remedy))
     if room.disk_bytes is not None:
         remedy = "put --state on a larger disk, or keep fewer --checkpoints"
-        found.append(_of("disk", needs.disk_bytes, room.disk_bytes, remedy))
+        found.append(Comparison("disk", needs.disk_bytes, room.disk_bytes, remedy))
     if room.link_bps is not None:
         remedy = "take part where the link is faster; a charter made by this release waits for slower ones"
-        found.append(_of(LINK, needs.least_link_bps, room.link_bps, remedy))
+        found.append(Comparison(LINK, needs.least_link_bps, room.link_bps, remedy))
     return tuple(found)
 
 
@@ -76,6 +76,8 @@ class Planned:
     room: Room
     """Measured before the peer's processes started."""
     choices: Choices = field(default_factory=Choices)
+    upload_bps: int = 0
+    """The user's limit; 0 for none."""
     anyway: bool = False
     """Whether to start even if the run is too large."""
 
@@ -85,12 +87,17 @@ def check_fit(charter: Path, planned: Planned) -> list[str]:
 
     Raises:
         DeviceError: something is too small; the message says what would do.
+        UsageError: the upload limit is too low.
     """
     try:
         rules = files.read(charter).charter
     except CharterError:
         return []  # the node reports the error
-    found = compare(needs_of(rules, planned.choices), planned.room)
+    needs = needs_of(rules, planned.choices)
+    if 0 < planned.upload_bps < needs.least_link_bps:
+        least = in_mbit_s(needs.least_link_bps)
+        raise UsageError(f"--upload-limit: rounds do not wait for a peer that sends less than {least}")
+    found = compare(needs, planned.room)
     short = [f"{each.sentence}: {each.remedy}" for each in found if each.fit is Fit.TOO_SMALL]
     if short and not planned.anyway:
         raise DeviceError(f"{'; '.join(short)} (--anyway starts all the same)")
@@ -102,7 +109,3 @@ def traffic(needs: Needs, link_bps: float | None) -> str:
     return (
         f"{needs.round_bytes / 1e6:,.0f} MB each way a round, {needs.round_s(rate_bps):,.0f} s at {in_mbit_s(rate_bps)}"
     )
-
-
-def _of(what: str, needed: float, there: float, remedy: str) -> Comparison:
-    return Comparison(what=what, needed=needed, there=there, remedy=remedy)

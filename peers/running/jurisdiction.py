@@ -1,4 +1,4 @@
-"""The jurisdiction of this machine, remembered from an earlier start or guessed from signs that can be reported."""
+"""Guesses the jurisdiction of this machine from signs that can be reported."""
 
 import os
 from collections.abc import Mapping, Sequence
@@ -8,8 +8,6 @@ from pathlib import Path
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import UNNAMED_JURISDICTION
 
-_NAME = "jurisdiction"
-"""File in the state folder, with the code that the user typed or confirmed."""
 _ZONES = "usr/share/zoneinfo"
 
 
@@ -39,16 +37,6 @@ def guess(
         (UNNAMED_JURISDICTION, "that is a country which nobody has named, and this run takes those"),
     )
     return next((Guess(code, because) for code, because in signs if code in codes), None)
-
-
-def remembered(state: Path) -> str | None:
-    """The jurisdiction of an earlier start."""
-    path = state / _NAME
-    return path.read_text().strip() if path.exists() else None
-
-
-def remember(state: Path, code: str) -> None:
-    (state / _NAME).write_text(f"{code}\n")
 
 
 def _of_time_zone(root: Path) -> str:

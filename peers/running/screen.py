@@ -1,123 +1,101 @@
-"""The calm screen of a joined machine: its current work, and its totals so far.
+"""The screen of a running peer. A terminal keeps its work, its figures and its totals in place.
 
-A terminal shows three lines that stay in place. Other outputs get a line for each step on the way in, each round, each
-round's first failure and each change in the number of peers. Once a minute they also get the work and the totals.
-Warnings that a volunteer can act on appear everywhere.
+A detailed screen also prints every message. A brief one prints only warnings that a volunteer can act on. Without a
+terminal it adds the steps on the way in, the rounds, changes in the number of peers, and the totals once a minute.
 """
 
+import sys
+from collections.abc import Iterable, Iterator
 from math import isfinite
 
 from rich.console import Console, Group
 from rich.text import Text
 
-from peers.running.given import Tally
-from peers.running.live import sentences
-from peers.running.taking_part import Summary
+from peers.running.messages import HOW_TO_STOP, activity, sentences
+from peers.running.totals import Totals
 from peers.terminal.in_place import InPlace
 from swarm import events
 
-_HOW = "Ctrl+C stops, and the same line goes on; `tapestry pause` frees this machine for a while"
 _STATUS_EVERY_S = 60.0
-_SERIOUS = ("yellow", "red")
-_USUAL = (events.NodeStarted, events.Reachable, events.PeerLost, events.FrameRefused, events.UpdateLate)
-"""Events whose warnings are for the operators of the swarm, not for volunteers."""
+_FOR_OPERATORS = (events.NodeStarted, events.Reachable, events.PeerLost, events.FrameRefused, events.UpdateLate)
+_MILESTONES = (events.CharterReady, events.StateReady, events.TrainerReady, events.IslandBegan, events.QuorumMissing)
 
 
 class Screen(InPlace):
-    """Use as a context manager around the whole work of a joined machine."""
+    """Use as a context manager around the peer's work, after all questions."""
 
-    def __init__(self, console: Console, tally: Tally, summary: Summary) -> None:
-        self._tally = tally
-        self._summary = summary
+    def __init__(self, console: Console, totals: Totals, *, is_detailed: bool, may_ask: bool = False) -> None:
+        self.asks = may_ask and console.is_terminal and sys.stdin is not None and sys.stdin.isatty()
+        self._totals, self._is_detailed = totals, is_detailed
         self._doing = "starting"
-        self._loss = events.UNKNOWN_LOSS
-        self._peers = 0
-        self._failed_round = -1
+        self._figures = dict.fromkeys(("peers", "loss", "pace", "relayed", "refused", "held out"), "")
+        self._peers = self._voters = self._refused = 0
+        self._failed_round = self._tenth = -1
         self._status_at = 0.0
         super().__init__(console, self._lines())
 
+    def warn(self, warnings: Iterable[str]) -> None:
+        for text in warnings:
+            self.say(text, "yellow")
+
     def do(self, text: str, *, says_so: bool = True) -> None:
         """Shows the machine's current work. `says_so`: also print a line if the output is no terminal."""
-        if text != self._doing and says_so and not self._console.is_terminal:
-            self._say(text)
+        if text != self._doing and says_so and not self.console.is_terminal:
+            self.say(text)
         self._doing = text
         self._draw(self._lines())
 
     def see(self, stamped: events.Stamped) -> None:
-        """Takes an event of the peer."""
         event = stamped.event
-        self._summary.see(event)
-        self._tally.see(event)
-        if not isinstance(event, _USUAL):
-            for text, style in sentences(event):
-                if any(word in style for word in _SERIOUS):
-                    self._say(text, style)
-        doing = _doing(event)
-        if doing is not None:
-            self.do(doing, says_so=isinstance(event, _MILESTONES))
-        if not self._console.is_terminal:
-            for text in self._news(event):
-                self._say(text)
-            self._say_status(stamped.at)
-
-    def _news(self, event: events.AnyEvent) -> list[str]:
-        """Lines about an event that a terminal shows in place."""
+        for text, style in sentences(event):
+            if self._is_detailed or (style.endswith(("yellow", "red")) and not isinstance(event, _FOR_OPERATORS)):
+                self.say(text, style)
+        is_news = not self._is_detailed and isinstance(event, _MILESTONES)
         match event:
-            case events.UpdateReady():
-                self._loss = event.loss
-            case events.RoundCommitted():
-                loss = f", loss {self._loss:.3f}" if isfinite(self._loss) else ""
-                return [text + loss for text, _ in sentences(event)]
-            case events.RoundAborted() if event.round != self._failed_round:
-                self._failed_round = event.round
-                return [f"{text}; trying again" for text, _ in sentences(event)]
-            case events.BytesOut() if event.peers != self._peers:
-                before, self._peers = self._peers, event.peers
-                return [f"peers in the run: {event.peers}, before {before}"] if before else []
+            case events.StateProgress():
+                tenth = 10 * event.pieces // max(1, event.pieces_total)
+                is_news, self._tenth = tenth != self._tenth, tenth
+            case events.RoundCommitted() if event.voters != self._voters:
+                self._voters = event.voters
+                if event.is_thin and self._is_detailed:
+                    whom = "the only voter" if event.voters == 1 else f"one of the {event.voters} voters"
+                    self.say(f"rounds would stop without {whom}, until others join", "yellow")
+            case events.TrainingProgress() | events.UpdateReady():
+                self._figures["loss"] = f"loss {event.loss:.3f}" if isfinite(event.loss) else ""
+                if isinstance(event, events.TrainingProgress):
+                    self._figures["pace"] = f"{event.tokens_per_s:,.0f} tokens/s"
+            case events.HeldOutLoss():
+                self._figures["held out"] = f"held-out loss {event.loss:.3f}"
+            case events.BytesOut():
+                self._figures["peers"] = f"{event.peers} peers"
+                if relayed := event.by_kind.get("relayed"):
+                    self._figures["relayed"] = f"{relayed / 1e6:.2f} MB relayed"
+            case events.FrameRefused() if self._is_detailed:
+                self._refused += 1
+                self._figures["refused"] = f"{self._refused} frames refused"
             case _:
                 pass
-        return []
+        self.do(activity(event) or self._doing, says_so=is_news)
+        if not self._is_detailed and not self.console.is_terminal:
+            for text in self._brief_log(event, stamped.at):
+                self.say(text)
 
-    def _say_status(self, at: float) -> None:
-        """Prints the work and the totals if a minute has passed. A clock that was set back counts as a minute."""
-        if not self._status_at:
+    def _brief_log(self, event: events.AnyEvent, at: float) -> Iterator[str]:
+        if isinstance(event, events.RoundCommitted):
+            yield from (", ".join(filter(None, (text, self._figures["loss"]))) for text, _ in sentences(event))
+        elif isinstance(event, events.RoundAborted) and event.round != self._failed_round:
+            self._failed_round = event.round
+            yield from (f"{text}; trying again" for text, _ in sentences(event))
+        elif isinstance(event, events.BytesOut):
+            if self._peers not in (0, event.peers):
+                yield f"peers in the run: {event.peers}, before {self._peers}"
+            self._peers = event.peers
+        self._status_at = self._status_at or at
+        if not 0 <= at - self._status_at < _STATUS_EVERY_S:  # a clock that was set back counts as a minute
             self._status_at = at
-        if not 0 <= at - self._status_at < _STATUS_EVERY_S:
-            self._status_at = at
-            self._say(f"{self._doing}; given so far: {self._tally.given.sentence}")
+            yield f"{self._doing}; {self._totals.given.sentence}"
 
     def _lines(self) -> Group:
-        return Group(
-            Text(self._doing, style="bold", overflow="ellipsis", no_wrap=True),
-            Text(f"given so far: {self._tally.given.sentence}"),
-            Text(_HOW, style="dim"),
-        )
-
-
-_MILESTONES = (events.CharterReady, events.StateReady, events.TrainerReady, events.IslandBegan, events.QuorumMissing)
-
-
-def _doing(event: events.AnyEvent) -> str | None:
-    """The peer's work after an event; None if the event does not change it."""
-    match event:
-        case events.CharterReady():
-            return "looking for the Shared Base"
-        case events.StateProgress():
-            done = event.pieces / max(1, event.pieces_total)
-            return f"fetching the Shared Base: {done:.0%} of {event.bytes_total / 1e6:,.0f} MB"
-        case events.StateReady():
-            return f"has the Shared Base of round {event.round}; the trainer starts"
-        case events.TrainerReady():
-            return "training"
-        case events.TrainingProgress():
-            return f"round {event.round}: training, {event.tokens:,} tokens so far"
-        case events.UpdateReady():
-            return f"round {event.round}: trained, waiting for the others"
-        case events.RosterReady():
-            return f"round {event.round}: averaging with {len(event.peers) - 1} others"
-        case events.RoundCommitted():
-            return f"round {event.round + 1}: training"
-        case events.QuorumMissing() | events.IslandBegan():
-            return f"round {event.round}: waiting until enough of the others are back"
-        case _:
-            return None
+        figures = " · ".join(filter(None, self._figures.values()))
+        work = Text(self._doing, style="bold", overflow="ellipsis", no_wrap=True)
+        return Group(work, Text(figures), Text(self._totals.given.sentence), Text(HOW_TO_STOP, style="dim"))

@@ -5,8 +5,6 @@ the node, the trainer and the daemon end too.
 """
 
 import math
-import os
-import shlex
 import shutil
 import signal
 import socket
@@ -37,7 +35,6 @@ from swarm.node.paths import CORPORA_NAME
 from swarm.node.scouting import Scout
 from swarm.node.sinks.keys import HOLD_KEYS
 from swarm.node.spawn import NodeProcess, describe_exit, read_cause
-from swarm.node.state_lock import StateLock
 from swarm.sandbox.levels import NONE
 from swarm.sandbox.places import program
 from swarm.sandbox.start import Scratch, start_confined
@@ -118,9 +115,9 @@ class Peer:
         on_event: Callable[[events.Stamped], None],
         scout: Scout | None = None,
     ) -> None:
-        """`scout` becomes the node, if given."""
+        """`scout` becomes the node, if given. The caller holds the state folder's lock."""
         self._scout = scout
-        self._settings = settings
+        self.settings = settings
         self._training = training
         self._on_event = on_event
         self._stopping = False
@@ -153,14 +150,10 @@ class Peer:
         """Starts the trainer while the scout still examines the run: imports take seconds, then the trainer waits for a
         charter.
 
-        Raises the errors of `run`. Call `settle` or `abandon` next.
+        Raises the errors of `run`. Call `run` or `abandon` next; `settings` may change until then.
         """
         assert self._scout is not None, "its sockets are the trainer's too"
         self._trainer = self._start_trainer(self._scout.control, self._scout.shared_fd)
-
-    def settle(self, settings: NodeConfig) -> None:
-        """Replaces the node's settings, now that the run is known."""
-        self._settings = settings
 
     def abandon(self) -> None:
         """Ends a trainer that `begin` has started, if `run` has not taken it over."""
@@ -175,16 +168,8 @@ class Peer:
         Raises:
             UsageError: the node refused a typed option.
             PeerError: the node or the trainer failed; the message is its cause.
-            StateError: another peer uses the state folder.
         """
-        # A caller that already holds the folder hands its lock on, for this one run.
-        handed_fd = -1 if self._settings.lock_fd < 0 else os.dup(self._settings.lock_fd)
-        with StateLock(Path(self._settings.state), handed_fd) as lock:
-            self._run(msgspec.structs.replace(self._settings, lock_fd=lock.descriptor))
-
-    def _run(self, settings: NodeConfig) -> None:
-        """Runs the peer. The state folder is locked before the trainer's part of it is cleared."""
-        with NodeProcess(settings, self._training.hidden, self._training.required, self._scout) as node:
+        with NodeProcess(self.settings, self._training.hidden, self._training.required, self._scout) as node:
             trainer, self._trainer = self._trainer or self._start_trainer(node.control, node.shared_fd), None
             # The trainer holds its end now. Ours must close, so that the node sees the trainer's death.
             node.release_control()
@@ -238,19 +223,19 @@ class Peer:
         """Keeps an adopted checkpoint's tokenizer if it is the run's: trainers refuse others. Raises StateError."""
         if self._training.adopted is not None:
             digest = files.read(charter).charter.model.tokenizer_digest
-            keep_tokenizer(Path(self._settings.state), self._training.adopted, digest)
+            keep_tokenizer(Path(self.settings.state), self._training.adopted, digest)
 
     def _start_trainer(self, control: socket.socket, shared_fd: int) -> subprocess.Popen[bytes]:
         """Starts the trainer at once: its imports take seconds. Then it waits until the node has the charter."""
         control_fd = control.fileno()
         try:
-            scratch = Scratch(Path(self._settings.state))
+            scratch = Scratch(Path(self.settings.state))
             # A folder that is missing at the start stays hidden from the trainer.
-            (Path(self._settings.state) / MODEL_FILES).mkdir(exist_ok=True)
+            (Path(self.settings.state) / MODEL_FILES).mkdir(exist_ok=True)
             if self._training.data is None:
-                (Path(self._settings.state) / CORPORA_NAME).mkdir(exist_ok=True)
+                (Path(self.settings.state) / CORPORA_NAME).mkdir(exist_ok=True)
         except OSError as error:
-            raise StateError(f"cannot use the state folder {self._settings.state}: {error.strerror}") from None
+            raise StateError(f"cannot use the state folder {self.settings.state}: {error.strerror}") from None
         shutil.rmtree(scratch.path / EXPORT, ignore_errors=True)
         ranks = self._training.devices
         threads = max(1, self._training.threads // ranks)
@@ -261,7 +246,7 @@ class Peer:
             packed=str(self._training.packed or ""),
             provided=self._training.data is None,
             adopted="" if self._training.adopted is None else str(self._training.adopted),
-            state=self._settings.state,
+            state=self.settings.state,
             seed=self._training.seed,
             threads=threads,
             device=self._training.device,
@@ -275,21 +260,15 @@ class Peer:
         command = [*self._training.command] or built_in
         if ranks > 1:
             crew = Crew(ranks=ranks, threads=threads, control_fd=control_fd, shared_fd=shared_fd)
-            command = [
-                sys.executable,
-                "-P",
-                "-m",
-                "peers.training.launcher",
-                msgspec.json.encode(crew).decode(),
-                *command,
-            ]
+            launcher = [sys.executable, "-P", "-m", "peers.training.launcher"]
+            command = [*launcher, msgspec.json.encode(crew).decode(), *command]
         with (scratch.path / OUTPUT).open("wb") as output:
             trainer = start_confined(
                 command,
                 control_fd=control_fd,
                 shared_fd=shared_fd,
                 programs=(str(Path(__file__).parents[1]), *program(self._training.command)),
-                data=self._training.readable(Path(self._settings.state)),
+                data=self._training.readable(Path(self.settings.state)),
                 scratch=scratch,
                 output=output if self._training.command else subprocess.DEVNULL,
                 errors=subprocess.PIPE,
@@ -313,7 +292,7 @@ class Peer:
             return ""
         if trainer.returncode == 0:
             assert self._scratch is not None, "there was a trainer"
-            self.exported = take_export(self._scratch.path, Path(self._settings.state))
+            self.exported = take_export(self._scratch.path, Path(self.settings.state))
         if trainer.returncode in (0, NODE_GONE) or (failed and self._training.command):
             return ""
         cause = "" if self._words is None else read_cause(self._words.after_end(), trainer.returncode)
@@ -354,22 +333,3 @@ def take_export(scratch: Path, state: Path) -> Path | None:
             shutil.rmtree(folder, ignore_errors=True)
         written.rename(folder)
     return folder
-
-
-def script_words(text: str | None) -> tuple[str, ...]:
-    """A typed command as the path of its program, and its arguments; empty for None. Raises UsageError.
-
-    A bare `python` is the interpreter that runs Tapestry: another one on the path has no `swarm` to import.
-    """
-    if text is None:
-        return ()
-    try:
-        words = shlex.split(text)
-    except ValueError as error:
-        raise UsageError(f"--trainer {text!r} is no command: {error}") from None
-    if words and words[0] in ("python", "python3"):
-        return (sys.executable, *words[1:])
-    found = shutil.which(words[0]) if words else None
-    if found is None:
-        raise UsageError(f"--trainer {text!r}: no such program")
-    return (str(Path(found).absolute()), *words[1:])

@@ -13,21 +13,21 @@ class InPlace:
     """Use as a context manager around everything that is shown."""
 
     def __init__(self, console: Console, first: RenderableType) -> None:
-        self._console = console
+        self.console = console
         self._live = Live(first, console=console, refresh_per_second=4, transient=True)
 
     def __enter__(self) -> Self:
-        if self._console.is_terminal:
+        if self.console.is_terminal:
             self._live.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._console.is_terminal:
+        if self.console.is_terminal:
             self._live.stop()
 
     def _draw(self, lines: RenderableType) -> None:
         self._live.update(lines)
 
-    def _say(self, text: str, style: str = "") -> None:
+    def say(self, text: str, style: str = "") -> None:
         """Prints neither markup nor control characters, since the text may quote other peers."""
-        self._console.print(Text(printable(text), style), soft_wrap=True)
+        self.console.print(Text(printable(text), style), soft_wrap=True)

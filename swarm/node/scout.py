@@ -63,13 +63,14 @@ class Scout:
         self._config = config
         self._waits = waits
         self._state = Path(config.state)
-        self._identity = Identity.load_or_make(self._state / IDENTITY_NAME)
+        self._key = Path(config.identity or self._state / IDENTITY_NAME)
+        self._identity = Identity.load_or_make(self._key)
         self._joins = [parse_join_address(text) for text in config.join]
 
     async def run(self) -> Found:
         """Looks or waits. Raises TapestryError for a problem that a person must mend."""
         with Ledger(self._state / LEDGER_NAME, unix_s) as ledger:
-            return await from_outside(self._state / IDENTITY_NAME, partial(self._enter, ledger))
+            return await from_outside(self._key, partial(self._enter, ledger))
 
     async def _enter(self, ledger: Ledger, transport: LibP2PTransport) -> Found:
         met_before = self._met_before()

@@ -38,6 +38,8 @@ class ScoutConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     run_id: str
     state: str
     """The state folder, locked by the program that starts the scout."""
+    identity: str | None = None
+    """Key file; the state folder's own if left out."""
     parent_pid: int = 0
 
 
@@ -71,12 +73,13 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
 class Scout:
     """A running scout, and later the node that it becomes. As a context manager, it ends a process that is no node."""
 
-    def __init__(self, config: ScoutConfig, data: Sequence[Path], lock_fd: int) -> None:
-        """`data` are folders that the scout must not be able to open; `lock_fd` is the state folder's lock."""
+    def __init__(self, config: ScoutConfig, data: Sequence[Path], node: NodeConfig) -> None:
+        """`data` are folders that the scout must not be able to open; `node` names its lock and its files."""
         # The kernel kills a child when the thread that started it has ended.
         assert threading.current_thread() is threading.main_thread()
         temporary = sandbox.temporary_folder()
-        built = sandbox.build(NodeConfig(join=config.join, state=config.state), temporary, data)
+        built = sandbox.build(node, temporary, data)
+        lock_fd = node.lock_fd
         self.control, node_end = socket.socketpair()
         self.shared_fd = make_shared_fd()
         self.control_fd, self.lock_fd = node_end.fileno(), lock_fd

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from peers.running.place import place_of
+from peers.running.state_folders import place_of
 from swarm import events
 from swarm.identity.key import Identity
 from swarm.net.invite import decode

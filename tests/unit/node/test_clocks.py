@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peers.running.live import sentences
+from peers.running.messages import sentences
 from swarm import events
 from swarm.net import wire
 from swarm.net.audited import AuditedTransport

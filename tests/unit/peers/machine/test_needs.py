@@ -29,7 +29,7 @@ from swarm.charter.manifest import (
 from swarm.errors import DeviceError
 from swarm.vector.codec import make_codec
 from tests.unit.charter import samples
-from tests.unit.peers.cli.test_before_peer import JOIN
+from tests.unit.peers.running.test_checks import JOIN
 
 BILLION = 10**9
 

@@ -12,13 +12,12 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.machine.accelerator import Device
-from peers.machine.needs import needs_of
+from peers.machine.fit import Planned, check_fit
 from peers.machine.resources import Room
-from peers.running import control, jurisdiction, outlook, place
-from peers.running.given import Given, Tally
-from peers.running.outlook import Outlook
+from peers.running import estimate, jurisdiction, pausing, schedule, state_folders
+from peers.running.options import Options
 from peers.running.screen import Screen
-from peers.running.taking_part import Summary
+from peers.running.totals import Given, Totals
 from swarm import events
 from swarm.charter.manifest import Region
 from swarm.charter.rules import UNNAMED_JURISDICTION
@@ -28,6 +27,7 @@ from swarm.node.scout import check_goes_on
 from swarm.node.scouting import Found
 from swarm.state.run import Run
 from tests.unit.charter import samples
+from tests.unit.peers.machine.test_needs import written
 
 ME, OTHER = samples.PEERS[0].peer_id, samples.PEERS[1].peer_id
 CHARTER = msgspec.structs.replace(
@@ -45,7 +45,7 @@ CHARTER = msgspec.structs.replace(
     ],
 )
 def test_hours_are_local_and_may_pass_midnight(span: str, allowed: list[str], refused: list[str]) -> None:
-    hours = control.parse_hours(span)
+    hours = schedule.parse_hours(span)
     assert all(hours.allow(datetime.fromisoformat(f"2026-01-01T{clock}")) for clock in allowed)
     assert not any(hours.allow(datetime.fromisoformat(f"2026-01-01T{clock}")) for clock in refused)
 
@@ -53,7 +53,7 @@ def test_hours_are_local_and_may_pass_midnight(span: str, allowed: list[str], re
 @pytest.mark.parametrize("text", ["", "22", "22-", "7-7", "25-3", "22-31", "12:60-13", "22 to 7", "night"])
 def test_what_is_no_span_of_the_day_is_refused(text: str) -> None:
     with pytest.raises(UsageError, match="--hours"):
-        control.parse_hours(text)
+        schedule.parse_hours(text)
 
 
 def system(root: Path, zone: str) -> Path:
@@ -91,32 +91,28 @@ def test_a_run_for_the_whole_world_takes_a_machine_that_tells_no_country(tmp_pat
     assert found is not None and found.code == UNNAMED_JURISDICTION
 
 
-def prospect(room: Room, **found: float) -> Outlook:
-    return Outlook(
-        charter=CHARTER,
-        needs=needs_of(CHARTER),
-        room=room,
-        device=Device("cpu", "AVX2, 2 cores", 10**10, ("fp32",)),
-        found=Found(peer_id=ME, **found),  # pyright: ignore[reportArgumentType]
-        state=Path("/state"),
-        brings_data=False,
-    )
+def estimated(found: Found) -> str:
+    device, planned = Device("cpu", "AVX2, 2 cores", 10**10, ("fp32",)), Planned(room=Room(memory_bytes=10**11))
+    return "\n".join(estimate.lines(Options(state=Path("/state")), CHARTER, found, device, planned))
 
 
-def test_a_machine_that_is_too_small_is_told_what_would_do() -> None:
+def test_a_machine_that_is_too_small_is_told_what_would_do(tmp_path: Path) -> None:
     plenty = Room(memory_bytes=10**11, disk_bytes=10**11, link_bps=1e9)
-    outlook.check(prospect(plenty))
+    charter = written(tmp_path, CHARTER)
+    assert check_fit(charter, Planned(room=plenty)) == []
+    with pytest.raises(UsageError, match="--upload-limit"):
+        check_fit(charter, Planned(room=plenty, upload_bps=10))
     for small, cause in (
         (replace(plenty, memory_bytes=10**8), "end other programs"),
         (replace(plenty, disk_bytes=1000), "--state on a larger disk"),
         (replace(plenty, link_bps=10.0), "link"),
     ):
         with pytest.raises(DeviceError, match=cause):
-            outlook.check(prospect(small))
+            check_fit(charter, Planned(room=small))
 
 
 def test_a_person_reads_what_it_takes() -> None:
-    text = "\n".join(outlook.lines(prospect(Room(memory_bytes=10**11), peers=3, round=8, tokens_per_s=1e4, up_bps=2e7)))
+    text = estimated(Found(peer_id=ME, peers=3, round=8, tokens_per_s=1e4, up_bps=2e7))
     for word in ("3 peers train it, at round 8", "of memory", "of disk in /state", "an hour", "20 Mbit/s up", "Ctrl+C"):
         assert word in text
 
@@ -124,10 +120,7 @@ def test_a_person_reads_what_it_takes() -> None:
 def test_a_wrong_clock_is_told_before_the_question() -> None:
     """The scout tells its launcher as JSON."""
     wrong = Found(peer_id=ME, clock=events.ClockWrong(ahead_s=600.0, peers=1))
-    told = replace(
-        prospect(Room(memory_bytes=10**11)), found=msgspec.json.decode(msgspec.json.encode(wrong), type=Found)
-    )
-    assert any("clock is 10.0 minutes ahead" in line for line in outlook.lines(told))
+    assert "clock is 10.0 minutes ahead" in estimated(msgspec.json.decode(msgspec.json.encode(wrong), type=Found))
 
 
 def committed(number: int, *peers: str) -> events.RoundCommitted:
@@ -137,21 +130,24 @@ def committed(number: int, *peers: str) -> events.RoundCommitted:
 
 
 def test_what_was_given_is_counted_once_and_kept(tmp_path: Path) -> None:
-    def node_life(tally: Tally, first: int) -> None:
-        tally.see(samples_started())
-        tally.see(events.UpdateReady(round=first, tokens=100, steps=1))
-        tally.see(committed(first, OTHER))  # the update is late, and carried into the next round
-        tally.see(events.UpdateReady(round=first + 1, tokens=10, steps=1))
-        tally.see(committed(first + 1, ME, OTHER))
-        for total in (500, 700):
-            tally.see(events.BytesOut(round=first, by_kind={"update": total}, peers=2))
+    def node_life(tally: Totals, first: int) -> None:
+        def see(event: events.AnyEvent) -> None:
+            tally.see(events.Stamped(at=0.0, event=event))
 
-    node_life(Tally(tmp_path), 1)
-    again = Tally(tmp_path)
+        see(samples_started())
+        see(events.UpdateReady(round=first, tokens=100, steps=1))
+        see(committed(first, OTHER))  # the update is late, and carried into the next round
+        see(events.UpdateReady(round=first + 1, tokens=10, steps=1))
+        see(committed(first + 1, ME, OTHER))
+        for total in (500, 700):
+            see(events.BytesOut(round=first, by_kind={"update": total}, peers=2))
+
+    node_life(Totals(tmp_path), 1)
+    again = Totals(tmp_path)
     node_life(again, 5)
-    assert again.given == Tally(tmp_path).given == Given(rounds=2, tokens=220, bytes=1400)
+    assert again.given == Totals(tmp_path).given == Given(rounds=2, tokens=220, bytes=1400)
     (tmp_path / "given.json").write_text("torn")
-    assert Tally(tmp_path).given == Given()
+    assert Totals(tmp_path).given == Given()
 
 
 def samples_started() -> events.NodeStarted:
@@ -170,13 +166,13 @@ def samples_started() -> events.NodeStarted:
 
 def shown(tmp_path: Path, *story: tuple[float, events.AnyEvent], is_terminal: bool = False) -> list[str]:
     """The lines that the screen prints of events at these seconds, and of two equal pauses."""
-    written = io.StringIO()
-    screen = Screen(Console(file=written, width=200, force_terminal=is_terminal), Tally(tmp_path), Summary())
+    output = io.StringIO()
+    screen = Screen(Console(file=output, width=200, force_terminal=is_terminal), Totals(tmp_path), is_detailed=False)
     for at, event in story:
         screen.see(events.Stamped(at=1e9 + at, event=event))
     screen.do("paused")
     screen.do("paused")
-    return written.getvalue().splitlines()
+    return output.getvalue().splitlines()
 
 
 def test_where_the_screen_cannot_change_rounds_failures_and_peers_are_lines(tmp_path: Path) -> None:
@@ -217,19 +213,19 @@ def test_where_the_screen_cannot_change_the_work_is_a_line_each_minute(tmp_path:
 
 
 def test_a_machine_takes_part_in_a_run_once(tmp_path: Path) -> None:
-    with place.lock(tmp_path):
-        assert place.is_held(tmp_path)
+    with state_folders.lock(tmp_path):
+        assert state_folders.is_held(tmp_path)
         with pytest.raises(StateError, match="takes part in this run already"):
-            place.lock(tmp_path)
-    assert not place.is_held(tmp_path)
+            state_folders.lock(tmp_path)
+    assert not state_folders.is_held(tmp_path)
 
 
 def test_typing_the_line_again_ends_a_pause(tmp_path: Path) -> None:
-    control.pause(tmp_path)
-    assert control.is_paused(tmp_path)
-    control.begin(tmp_path)
-    assert not control.is_paused(tmp_path) and control.rests(tmp_path)
-    assert not control.resume(tmp_path)
+    pausing.pause(tmp_path)
+    assert pausing.is_paused(tmp_path)
+    pausing.begin(tmp_path)
+    assert not pausing.is_paused(tmp_path) and pausing.rests(tmp_path)
+    assert not pausing.resume(tmp_path)
 
 
 INVITE = encode(Invite("ab" * 32, (f"/ip4/127.0.0.1/tcp/1/p2p/{OTHER}",)))
@@ -242,10 +238,16 @@ INVITE = encode(Invite("ab" * 32, (f"/ip4/127.0.0.1/tcp/1/p2p/{OTHER}",)))
         ((INVITE.replace(INVITE[20], "0", 1),), "wrong letter: '0'"),
         ((INVITE, "--hours", "night"), "--hours"),
         ((INVITE, "--jurisdiction", "Germany"), "--jurisdiction"),
+        ((INVITE, "--run-id", "cd" * 32), "is not the run of the invite"),
+        ((INVITE, "--sink", "wandb:x"), "give --data as well"),
+        ((INVITE, "--listen", "nonsense"), "nonsense"),
     ],
 )
-def test_what_is_mistyped_is_said_before_anything_is_made(words: tuple[str, ...], cause: str, tmp_path: Path) -> None:
-    result = CliRunner().invoke(app, ["join", *words, "--state", str(tmp_path / "state")])
+@pytest.mark.parametrize("command", ["join", "peer"])
+def test_what_is_mistyped_is_said_before_anything_is_made(
+    command: str, words: tuple[str, ...], cause: str, tmp_path: Path
+) -> None:
+    result = CliRunner().invoke(app, [command, *words, "--state", str(tmp_path / "state")])
     assert result.exit_code == 2 and cause in result.stderr and result.stderr.count("\n") == 1
     assert not (tmp_path / "state").exists()
 

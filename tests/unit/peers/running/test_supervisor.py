@@ -7,11 +7,16 @@ from typing import cast
 
 import pytest
 from msgspec.structs import replace
+from rich.console import Console
 
 from peers.data.handover import Given
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.lineage.subjects import STATEMENT_NAME
+from peers.running.options import Options
+from peers.running.run import run
+from peers.running.screen import Screen
 from peers.running.supervisor import Peer, Training, take_export
+from peers.running.totals import Totals
 from swarm import events
 from swarm.charter import files
 from swarm.charter.signing import SignedCharter
@@ -69,11 +74,8 @@ def test_a_second_start_leaves_the_running_peers_files_alone(tmp_path: Path) -> 
     writing = tmp_path / "trainer" / "tmp" / "mine"
     writing.parent.mkdir(parents=True)
     writing.write_text("what the first one's trainer writes")
-    second = Peer(
-        NodeConfig(join=(), state=str(tmp_path)), Training(given=Given(trained=()), data=tmp_path), lambda event: None
-    )
     with StateLock(tmp_path), pytest.raises(StateError, match="another peer is using the state folder"):
-        second.run()
+        run(Options(state=tmp_path), Screen(Console(quiet=True), Totals(tmp_path), is_detailed=True), ())
     assert writing.read_text() == "what the first one's trainer writes"
 
 

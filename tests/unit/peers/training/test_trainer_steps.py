@@ -15,7 +15,7 @@ from peers.data.shards.sampler import PackedSampler
 from peers.machine.device import Device
 from peers.models.loss import Loss, causal_loss
 from peers.models.model import build
-from peers.running.live import sentences
+from peers.running.messages import sentences
 from peers.training.feed import Feed
 from peers.training.inner_loop import accumulator_for, train_plainly
 from peers.training.inner_optimizer import inner_optimizer

@@ -1,114 +1,11 @@
-"""Shows a running peer to people: one live line on a terminal, one line for each event elsewhere."""
+"""Puts a peer's events into words. `screen.py` decides which of them are shown."""
 
-from math import isfinite
-
-from rich.console import Console
-from rich.text import Text
-
-from peers.terminal.in_place import InPlace
 from swarm import events
 
 _VOTERS_THAT_SURVIVE_NO_DEATH = 2
 MANY_SKIPPED = 10
 """Inner steps skipped in a row: too many for chance."""
-
-_PHASE_OF: dict[type[events.Event], str] = {
-    events.CharterReady: "checking the state",
-    events.StateReady: "starting the trainer",
-    events.TrainerReady: "training",
-    events.TrainingProgress: "training",
-    events.UpdateReady: "looking for the others",
-    events.AttemptStarted: "looking for the others",
-    events.RosterReady: "averaging",
-    events.Reduced: "voting",
-    events.RoundCommitted: "training",
-    events.RoundRejected: "training",
-    events.RoundInDoubt: "asking how the round ended",
-}
-
-
-class LiveView(InPlace):
-    """Draws a peer's events. Use as a context manager around `Peer.run`, with `show` as its `on_event`."""
-
-    def __init__(self, console: Console) -> None:
-        super().__init__(console, Text("starting the node"))
-        self._round: int | None = None
-        self._peers = 1
-        self._loss = self._held_out = float("nan")
-        self._tokens_per_s = 0.0
-        self._bytes_out = 0
-        self._relayed = 0
-        self._phase = "starting the node"
-        self._refused = 0
-        self._voters = 0
-        self._download: events.StateProgress | None = None
-        self._tenth_told = -1
-
-    def show(self, stamped: events.Stamped) -> None:
-        """Updates the live line with an event, and prints a line for an important one."""
-        self._count(stamped.event)
-        for text, style in (*sentences(stamped.event), *self._thinned(stamped.event), *self._tenths(stamped.event)):
-            self._say(text, style)
-        self._draw(self._line())
-
-    def _count(self, event: events.AnyEvent) -> None:
-        self._phase = _PHASE_OF.get(type(event), self._phase)
-        match event:
-            case events.StateProgress():
-                self._download = event
-            case events.StateReady() | events.RoundCommitted() | events.RoundRejected():
-                self._round = event.round
-                self._download = None
-            case events.CaughtUp():
-                self._download = None
-            case events.TrainingProgress():
-                self._loss, self._tokens_per_s = event.loss, event.tokens_per_s
-            case events.UpdateReady():
-                self._loss = event.loss
-            case events.HeldOutLoss():
-                self._held_out = event.loss
-            case events.BytesOut():
-                self._bytes_out, self._peers = sum(event.by_kind.values()), event.peers
-                self._relayed = event.by_kind.get("relayed", 0)
-            case events.FrameRefused():
-                self._refused += 1
-            case _:
-                pass
-
-    def _thinned(self, event: events.AnyEvent) -> list[tuple[str, str]]:
-        """A warning, shown once, when rounds would stop without one of the voters."""
-        if not isinstance(event, events.RoundCommitted) or event.voters == self._voters:
-            return []
-        self._voters = event.voters
-        if not event.is_thin:
-            return []
-        whom = "the only voter" if event.voters == 1 else f"one of the {event.voters} voters"
-        return [(f"rounds would stop without {whom}, until others join", "yellow")]
-
-    def _tenths(self, event: events.AnyEvent) -> list[tuple[str, str]]:
-        """A line for each tenth of a download, where no live line shows it."""
-        if not isinstance(event, events.StateProgress) or self._console.is_terminal:
-            return []
-        tenth = 10 * event.pieces // event.pieces_total
-        if tenth == self._tenth_told:
-            return []
-        self._tenth_told = tenth
-        return [(_download(event), "dim")]
-
-    def _line(self) -> Text:
-        if self._download is not None:
-            return Text(_download(self._download), style="bold", no_wrap=True, overflow="ellipsis")
-        return Text(
-            (f"round {self._round + 1} · " if self._round is not None else "")
-            + f"{self._phase} · {self._peers} peers · loss {_figure(self._loss)} · "
-            f"{self._tokens_per_s:,.0f} tokens/s · {self._bytes_out / 1e6:.2f} MB out"
-            + (f" ({self._relayed / 1e6:.2f} MB relayed)" if self._relayed else "")
-            + (f" · {self._refused} frames refused" if self._refused else "")
-            + (f" · held-out loss {self._held_out:.3f}" if isfinite(self._held_out) else ""),
-            style="bold",
-            no_wrap=True,
-            overflow="ellipsis",
-        )
+HOW_TO_STOP = "Ctrl+C stops it, and the same line goes on; `tapestry pause` frees the machine for a while"
 
 
 def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
@@ -118,7 +15,7 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
             return _introduction(event)
         case events.CharterReady():
             how = {
-                "pinned": "as --run-id asked",
+                "pinned": "as the invite or --run-id asked",
                 "remembered": "the run this state folder remembers",
                 "first use": "trusted on first use, remembered in the state folder from now on",
             }[event.trust]
@@ -264,14 +161,6 @@ def _skipped(event: events.StepsSkipped) -> tuple[str, str]:
     return (text, "bold yellow")
 
 
-def _download(event: events.StateProgress) -> str:
-    done_mb, total_mb = event.bytes_total * event.pieces / event.pieces_total / 1e6, event.bytes_total / 1e6
-    return (
-        f"downloading the Shared Base of round {event.round}: {done_mb:,.1f} of {total_mb:,.1f} MB, "
-        f"{event.bytes_per_s / 1e6:.1f} MB/s from {event.donors} peers"
-    )
-
-
 def _island(event: events.IslandBegan) -> list[tuple[str, str]]:
     """The missing electors, the work that goes on, and the remedy if they never come back."""
     work = "it trains on locally until then" if event.trains else "it waits until then"
@@ -350,6 +239,35 @@ def _clock(event: events.ClockWrong) -> str:
     )
 
 
-def _figure(value: float) -> str:
-    """A loss, or a dash for an unknown one."""
-    return f"{value:.3f}" if isfinite(value) else "-"
+def activity(event: events.AnyEvent) -> str | None:
+    """The peer's work after an event; None if the event does not change it."""
+    match event:
+        case events.CharterReady():
+            return "looking for the Shared Base"
+        case events.StateProgress():
+            total_mb = event.bytes_total / 1e6
+            done = f"{total_mb * event.pieces / max(1, event.pieces_total):,.1f} of {total_mb:,.1f} MB"
+            rate = f"{event.bytes_per_s / 1e6:.1f} MB/s from {event.donors} peers"
+            return f"downloading the Shared Base of round {event.round}: {done}, {rate}"
+        case events.StateReady():
+            return f"has the Shared Base of round {event.round}; the trainer starts"
+        case events.TrainerReady() | events.CaughtUp():
+            return "training"
+        case events.TrainingProgress():
+            return f"round {event.round}: training, {event.tokens:,} tokens so far"
+        case events.UpdateReady():
+            return f"round {event.round}: trained, waiting for the others"
+        case events.RosterReady():
+            return f"round {event.round}: averaging with {len(event.peers) - 1} others"
+        case events.AttemptStarted():
+            return f"round {event.round}: looking for the others"
+        case events.Reduced():
+            return f"round {event.round}: voting"
+        case events.RoundInDoubt():
+            return f"round {event.round}: asking how the round ended"
+        case events.RoundCommitted() | events.RoundRejected():
+            return f"round {event.round + 1}: training"
+        case events.QuorumMissing() | events.IslandBegan():
+            return f"round {event.round}: waiting until enough of the others are back"
+        case _:
+            return None

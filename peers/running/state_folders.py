@@ -1,4 +1,4 @@
-"""The state folders of runs that this machine joined by an invite. A run's id leads to its folder."""
+"""Finds and locks state folders. A run that was joined by an invite has a folder that is named after its id."""
 
 from pathlib import Path
 
@@ -16,9 +16,9 @@ def place_of(run_id: str) -> Path:
 
 
 def places() -> list[Path]:
-    """The state folders of all runs that this machine has joined."""
+    """The state folders of all peers that were started without `--state`."""
     named = f"{_PREFIX}{'[0-9a-f]' * _RUN_CHARACTERS}"  # leaves out other files beside them
-    return sorted(folder for folder in default_state().parent.glob(named) if folder.is_dir())
+    return sorted(folder for folder in (default_state(), *default_state().parent.glob(named)) if folder.is_dir())
 
 
 def lock(state: Path) -> StateLock:

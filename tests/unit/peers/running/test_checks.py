@@ -10,8 +10,10 @@ import pytest
 from typer.testing import CliRunner
 
 from peers.cli.app import app
-from peers.cli.before_peer import Typed, check_ready, suggested_policy
-from peers.running.taking_part import what_is_left
+from peers.data.policy_help import suggested_policy
+from peers.running.checks import check_ready
+from peers.running.options import Options
+from peers.running.totals import what_is_left
 from swarm.charter import passport as passports
 from swarm.charter.documents import write_document
 from swarm.clock import unix_s
@@ -97,8 +99,8 @@ def test_a_passport_that_does_not_fit(
 ) -> None:
     (texts / "policy.toml").write_text(suggested_policy(texts, "FR"))
 
-    def typed(key: str | None, jurisdiction: str | None) -> Typed:
-        return Typed(
+    def typed(key: str | None, jurisdiction: str | None) -> Options:
+        return Options(
             join=[JOIN],
             data=texts,
             passport=papers / "passport",
@@ -126,10 +128,10 @@ def test_nothing_slow_is_loaded_to_say_so(texts: Path) -> None:
 
 
 def test_a_single_cause_is_the_sentence_alone(texts: Path) -> None:
-    check_ready(Typed(join=[JOIN]))  # the run may provide the text
+    check_ready(Options(join=[JOIN]))  # the run may provide the text
     (texts / "policy.toml").write_text(suggested_policy(texts, "FR"))
-    with pytest.raises(TapestryError, match=r"^give --join") as refusal:
-        check_ready(Typed(join=[], data=texts))
+    with pytest.raises(TapestryError, match=r"^give an invite, or --join") as refusal:
+        check_ready(Options(join=[], data=texts))
     assert not getattr(refusal.value, "__notes__", [])
 
 

@@ -1,11 +1,13 @@
 """The progress of a download: one live line on a terminal, and a line for each tenth elsewhere."""
 
 import io
+from pathlib import Path
 
 import pytest
 from rich.console import Console
 
-from peers.running.live import LiveView
+from peers.running.screen import Screen
+from peers.running.totals import Totals
 from swarm import events
 
 MB = 10**6
@@ -24,11 +26,11 @@ def progress(pieces: int) -> events.Stamped:
     return events.Stamped(at=0.0, event=event)
 
 
-def test_elsewhere_each_tenth_is_a_line() -> None:
+def test_elsewhere_each_tenth_is_a_line(tmp_path: Path) -> None:
     written = io.StringIO()
-    view = LiveView(Console(file=written, force_terminal=False, width=200))
+    view = Screen(Console(file=written, force_terminal=False, width=200), Totals(tmp_path), is_detailed=True)
     for pieces in range(0, 401, 5):
-        view.show(progress(pieces))
+        view.see(progress(pieces))
     lines = written.getvalue().splitlines()
     assert len(lines) == 11
     assert lines[5] == "downloading the Shared Base of round 7: 210.0 of 420.0 MB, 36.2 MB/s from 3 peers"
@@ -42,9 +44,9 @@ def test_elsewhere_each_tenth_is_a_line() -> None:
     ],
     ids=["StateReady", "CaughtUp"],
 )
-def test_on_a_terminal_it_is_the_live_line_until_the_state_is_here(end: events.AnyEvent) -> None:
-    view = LiveView(Console(file=io.StringIO(), force_terminal=True, width=200))
-    view.show(progress(100))
-    assert str(view._line()).startswith("downloading the Shared Base of round 7: 105.0 of 420.0 MB")
-    view.show(events.Stamped(at=1.0, event=end))
-    assert "downloading" not in str(view._line())
+def test_on_a_terminal_it_is_the_live_line_until_the_state_is_here(end: events.AnyEvent, tmp_path: Path) -> None:
+    view = Screen(Console(file=io.StringIO(), force_terminal=True, width=200), Totals(tmp_path), is_detailed=True)
+    view.see(progress(100))
+    assert str(view._lines().renderables[0]).startswith("downloading the Shared Base of round 7: 105.0 of 420.0 MB")
+    view.see(events.Stamped(at=1.0, event=end))
+    assert "downloading" not in str(view._lines().renderables[0])

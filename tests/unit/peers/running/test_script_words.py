@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from peers.running.supervisor import script_words
+from peers.running.checks import script_words
 from swarm.errors import UsageError
 
 

@@ -1,0 +1,104 @@
+"""Helps to write a policy: suggests one for a folder, and names all keys that a written one lacks."""
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import Any, cast
+
+import msgspec
+
+from swarm.errors import DataError, PolicyError, TapestryError, UnlabelledDataError, UsageError
+from swarm.sovereignty.formats import DATA_SUFFIXES, format_of
+from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, Dataset, read_policy
+from swarm.sovereignty.reasons import Reason
+from swarm.written import NotTextError, as_text
+
+_MOST_NAMES = 100_000
+"""Limit on files whose endings are checked."""
+_COMMENTS = {
+    "label": "  # open | controlled | sovereign | private",
+    "residency": "  # whose law applies: a two-letter ISO 3166 code such as DE",
+    "licence": "  # such as CC0-1.0",
+    "language": "  # such as de",
+    "uses": "  # shared-base | sovereign-build | evaluation",
+}
+
+
+def suggested_policy(folder: Path, jurisdiction: str | None) -> str:
+    """A policy that labels all data files of a folder, as strictly as rounds allow; empty if there are none."""
+    paths = islice(folder.rglob("*"), _MOST_NAMES)
+    endings = {"".join(path.suffixes[-2 if kind.packed else -1 :]) for path in paths if (kind := format_of(path.name))}
+    globs = [f"**/*{ending}" for ending in sorted(endings) if ending]
+    return policy_text(globs, jurisdiction) if globs else ""
+
+
+def policy_text(globs: Sequence[str], jurisdiction: str | None) -> str:
+    values = _examples(globs, jurisdiction or "??")
+    table = "\n".join(f"{key} = {value}{_COMMENTS.get(key, '')}" for key, value in values.items())
+    return f"version = {POLICY_VERSION}\n\n[[dataset]]\n{table}"
+
+
+def _examples(globs: Sequence[str], residency: str) -> dict[str, str]:
+    return {
+        "name": '"my texts"',
+        "files": "[" + ", ".join(f'"{glob}"' for glob in globs) + "]",
+        "label": '"sovereign"',
+        "residency": f'"{residency}"',
+        "licence": '"unknown"',
+        "language": '"und"',
+        "uses": '["shared-base"]',
+    }
+
+
+def require_policy(folder: Path, policy: Path | None) -> None:
+    """Refuses a data folder without a policy file. The error has a policy to save in its notes."""
+    if policy is None and folder.is_dir() and not (folder / POLICY_NAME).exists():
+        raise unlabelled(folder, None)
+
+
+def unlabelled(folder: Path, jurisdiction: str | None) -> TapestryError:
+    """The refusal of a data folder without a policy file, with a policy to save in its notes."""
+    text = suggested_policy(folder, jurisdiction)
+    if not text:
+        known = " or ".join(f"*{each}" for each in DATA_SUFFIXES)
+        return DataError(f"{folder} holds neither a {POLICY_NAME} nor data: no {known} file in it")
+    error = UnlabelledDataError(
+        f"{folder} has no {POLICY_NAME}: data without a label is refused; save the text above there, once it is true"
+    )
+    error.add_note(text)
+    return error
+
+
+def faults(path: Path, jurisdiction: str | None) -> Iterator[TapestryError]:
+    """All keys that a policy file lacks, or the first other error in it."""
+    missing = _missing_keys(path, jurisdiction)
+    if any("label = " in each for each in missing):
+        yield UnlabelledDataError(f"{path} lacks {'; '.join(missing)}: data without a label is refused")
+    elif missing:
+        yield PolicyError(f"{path} lacks {'; '.join(missing)}", Reason.MISSING_FIELD)
+    else:
+        try:
+            read_policy(path)
+        except (PolicyError, UsageError) as error:
+            yield error
+
+
+def _missing_keys(path: Path, jurisdiction: str | None) -> list[str]:
+    """Missing keys by table, as they could be written; none if the file is too broken to tell."""
+    try:
+        found: dict[str, Any] = msgspec.toml.decode(as_text(path.read_bytes()))
+    except (OSError, NotTextError, msgspec.DecodeError, ValueError, RecursionError):
+        return []
+    if found.get("version", POLICY_VERSION) != POLICY_VERSION:
+        return []  # another version has other keys
+    missing = [] if "version" in found else [f"version = {POLICY_VERSION}"]
+    tables = found.get("dataset", [])
+    if not isinstance(tables, list) or not all(isinstance(each, dict) for each in cast(list[object], tables)):
+        return []
+    examples = _examples(["**/*.txt"], jurisdiction or "DE")
+    needed = [each.name for each in msgspec.structs.fields(Dataset) if each.required]
+    for number, table in enumerate(cast(list[dict[str, object]], tables), 1):
+        lacking = [f"{key} = {examples.get(key, '...')}" for key in needed if key not in table]
+        if lacking:
+            missing.append(f"in [[dataset]] {number} {', '.join(lacking)}")
+    return missing

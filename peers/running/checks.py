@@ -1,0 +1,184 @@
+"""Finds everything that is missing before a peer starts, and reports it in one message, with text to paste.
+
+Checks only options and small files, and loads nothing slow. The node later checks what depends on the run's charter.
+"""
+
+import shlex
+import shutil
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+from peers.data.policy_help import faults, policy_text, unlabelled
+from peers.running.options import Options
+from swarm.charter import passport as passports
+from swarm.charter import restart
+from swarm.charter.documents import read_document
+from swarm.charter.rules import is_jurisdiction
+from swarm.clock import unix_s
+from swarm.errors import CharterError, IdentityError, PassportError, TapestryError, UsageError
+from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
+from swarm.net.addresses import parse_join_address, parse_listen_address
+from swarm.net.offered import parse_announced
+from swarm.sovereignty.policy import POLICY_NAME
+
+
+def check_ready(typed: Options) -> list[str]:
+    """Refuses options with which no peer can start. Returns warnings.
+
+    Raises:
+        TapestryError: the first cause's type, with all causes in the message. Text to paste is in the notes.
+    """
+    causes = [*_addresses(typed), *_papers(typed), *_data(typed)]
+    if not causes:
+        script_words(typed.trainer)
+        if typed.restart is not None:
+            restart.decode(read_document(typed.restart, restart.MAX_RESTART_BYTES, CharterError))
+        return _check_together(typed)
+    if not typed.invited and (len(causes) > 1 or typed.data is None):
+        causes += _likely_next(typed)
+    first, notes = causes[0], [note for cause in causes for note in getattr(cause, "__notes__", ())]
+    if len(causes) > 1:
+        numbered = (f"({number}) {cause}" for number, cause in enumerate(causes, 1))
+        first.args = (f"{len(causes)} things are missing or wrong: {'; '.join(numbered)}",)
+    first.__notes__ = notes
+    raise first
+
+
+def _check_together(typed: Options) -> list[str]:
+    """Refuses options that make no sense with others, or returns warnings about them."""
+    for option, value in (("--trainer", typed.trainer), ("--policy", typed.policy), ("--sink", typed.sink)):
+        if value and typed.data is None:
+            raise UsageError(f"{option} is for text of your own, with a policy: give --data as well")
+    built_in = {
+        "--seed": typed.seed != Options.seed,
+        "--split": typed.split != Options.split,
+        "--inner-state": typed.inner_state != Options.inner_state,
+        "--threads": typed.threads != Options.threads and typed.devices in (None, 1),
+    }
+    idle = [f"{option} has no effect with --trainer" for option, is_set in built_in.items() if is_set and typed.trainer]
+    if typed.data is not None and typed.data_disk != Options.data_disk:
+        idle.append("--data-disk has no effect with --data: it limits the run's own text")
+    if idle and typed.invited:
+        raise UsageError("; ".join(idle))
+    return idle  # releases took these lines without an invite, so they must still start
+
+
+def _likely_next(typed: Options) -> Iterator[TapestryError]:
+    """Hints for beginners about options that depend on the run's charter or on a data folder."""
+    if typed.passport is None and typed.country is None:
+        yield UsageError(
+            "a members' run wants --passport as well, and an open one of several jurisdictions --jurisdiction"
+        )
+    if typed.data is None:
+        error = UsageError(
+            f"a run that provides no text wants --data, a folder of text with a {POLICY_NAME}: that above is one to "
+            "begin with"
+        )
+        error.add_note(policy_text(["**/*"], typed.country))
+        yield error
+
+
+def _addresses(typed: Options) -> Iterator[TapestryError]:
+    if not typed.addresses:
+        yield UsageError("give an invite, or --join with the address that the run's bootstrap node or any peer printed")
+    if typed.invited and typed.run_id not in (None, typed.invited.run_id):
+        yield UsageError(f"--run-id {typed.run_id} is not the run of the invite, {typed.invited.run_id}")
+    for parse, texts in ((parse_join_address, typed.addresses), (parse_listen_address, typed.listen or ())):
+        for text in texts:
+            try:
+                parse(text)
+            except UsageError as error:
+                yield error
+    try:
+        parse_announced(typed.announce or ())
+    except UsageError as error:
+        yield error
+
+
+def _papers(typed: Options) -> Iterator[TapestryError]:
+    if typed.invited and typed.country is not None and not is_jurisdiction(typed.country):
+        yield UsageError(f"--jurisdiction: {typed.jurisdiction!r} is not a two-letter ISO 3166 code such as DE")
+    key: PeerId | None = None
+    try:
+        if typed.identity is not None or typed.key_file.exists():
+            key = Identity.load(typed.key_file).peer_id
+    except (IdentityError, UsageError) as error:
+        yield error
+    if typed.passport is None:
+        return
+    if not typed.passport.exists():
+        yield UsageError(f"{typed.passport} does not exist")
+        return
+    try:
+        passport = read_passport(typed.passport)
+    except PassportError as error:
+        yield PassportError(f"{typed.passport}: {error}")
+        return
+    if passport.role != "peer":
+        yield PassportError(
+            f"{typed.passport} is an observer's passport: it is for `tapestry watch` and `dashboard` only"
+        )
+    if unix_s() >= passport.expires:
+        yield PassportError(f"{typed.passport} has expired: ask the member {passport.member} for a new one")
+    if typed.country not in (None, passport.jurisdiction):
+        yield PassportError(f"the passport says jurisdiction {passport.jurisdiction}, not {typed.country}")
+    if key is None and typed.identity is None:
+        yield PassportError(
+            f"{typed.passport} was issued to {passport.peer_id}, and this peer would get a new key: give --identity, "
+            "the key file of that peer"
+        )
+    elif key not in (None, passport.peer_id):
+        yield PassportError(
+            f"{typed.passport} is for the wrong peer: it was issued to {passport.peer_id}, and this peer's key is {key}"
+        )
+
+
+def read_passport(path: Path) -> passports.Passport:
+    return passports.decode(read_document(path, passports.MAX_PASSPORT_BYTES, PassportError)).payload
+
+
+def _data(typed: Options) -> Iterator[TapestryError]:
+    if typed.adopt is not None and not typed.adopt.is_dir():
+        yield UsageError(f"--adopt: {typed.adopt} is not a folder, or does not exist")
+    if typed.data is None:
+        return  # the run may provide the text, as its charter says
+    if not typed.data.exists():
+        yield UsageError(f"data folder {typed.data} does not exist")
+    path = typed.policy or typed.data / POLICY_NAME
+    if path.exists():
+        yield from faults(path, _jurisdiction(typed))
+    elif typed.policy is not None:
+        yield UsageError(f"policy file {typed.policy} does not exist")
+    elif typed.data.is_dir():
+        yield unlabelled(typed.data, _jurisdiction(typed))
+
+
+def _jurisdiction(typed: Options) -> str | None:
+    """The typed jurisdiction, else the passport's."""
+    if typed.country is not None or typed.passport is None:
+        return typed.country
+    try:
+        return read_passport(typed.passport).jurisdiction
+    except (PassportError, UsageError):
+        return None
+
+
+def script_words(text: str | None) -> tuple[str, ...]:
+    """A typed command as the path of its program, and its arguments; empty for None. Raises UsageError.
+
+    A bare `python` is the interpreter that runs Tapestry: another one on the path has no `swarm` to import.
+    """
+    if text is None:
+        return ()
+    try:
+        words = shlex.split(text)
+    except ValueError as error:
+        raise UsageError(f"--trainer {text!r} is no command: {error}") from None
+    if words and words[0] in ("python", "python3"):
+        return (sys.executable, *words[1:])
+    found = shutil.which(words[0]) if words else None
+    if found is None:
+        raise UsageError(f"--trainer {text!r}: no such program")
+    return (str(Path(found).absolute()), *words[1:])

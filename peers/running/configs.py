@@ -1,0 +1,129 @@
+"""Turns a peer's options and its data into the settings of its node and of its trainer. Sends nothing."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+
+from peers.data.batches import own_seed
+from peers.data.choice import choose
+from peers.data.fingerprint import data_used, digest_of
+from peers.data.gather import DataFile
+from peers.data.handover import Given
+from peers.data.progress import shown_progress
+from peers.data.shards.own import place_for
+from peers.machine.accelerator import Device, devices_to_use, find
+from peers.machine.fit import Planned
+from peers.machine.needs import Choices
+from peers.machine.resources import room_here
+from peers.models.locate import resolve
+from peers.running.checks import script_words
+from peers.running.options import Options
+from peers.running.screen import Screen
+from peers.running.sinks import parse_sink
+from peers.running.supervisor import Training
+from swarm.clock import process_began_s, unix_s
+from swarm.errors import PolicyError
+from swarm.identity.peer_id import PeerId
+from swarm.node.config import ANY_PORT, NodeConfig
+from swarm.sandbox.places import program
+from swarm.sovereignty.attestation import Refused, attest
+from swarm.sovereignty.lattice import join_all, restrictions_of
+from swarm.sovereignty.reasons import Reason
+from swarm.sovereignty.uses import Privacy
+from swarm.state.policies import keep_policy
+
+
+def for_node(options: Options, lock_fd: int) -> NodeConfig:
+    """`lock_fd` is the descriptor of the state folder's lock."""
+    return NodeConfig(
+        join=options.addresses,
+        state=str(options.folder.absolute()),
+        identity=options.identity and str(options.identity.absolute()),
+        passport=options.passport and str(options.passport.absolute()),
+        restart=options.restart and str(options.restart.absolute()),
+        jurisdiction=options.country,
+        run_id=options.invited.run_id if options.invited else options.run_id,
+        began_s=process_began_s(),
+        max_rounds=options.max_rounds,
+        checkpoints=options.checkpoints,
+        archive=options.archive,
+        listen=tuple(options.listen or ANY_PORT),
+        announce=tuple(options.announce or ()),
+        lock_fd=lock_fd,
+        upload_bps=options.upload_bps,
+        corpora_bytes=0 if options.data else round(options.data_disk * 1e9),
+    )
+
+
+def for_trainer(options: Options, me: PeerId) -> tuple[Training, Device, Planned]:
+    """The trainer's settings, its device, and the machine's room. Raises DeviceError if the device does not start."""
+    command = script_words(options.trainer)
+    adopted = options.adopt and resolve(options.adopt, weights=False).folder.absolute()
+    device = find(options.device, [*filter(None, (options.data, adopted)), *map(Path, program(command))])
+    ranks = devices_to_use(device, options.devices, is_own_script=bool(command))
+    training = Training(
+        given=Given(trained=()),
+        data=options.data and options.data.absolute(),
+        seed=own_seed(options.seed, me),
+        threads=options.threads,
+        device=device.kind,
+        devices=ranks,
+        split=options.split,
+        inner_state=options.inner_state,
+        adopted=adopted,
+        command=command,
+    )
+    choices = Choices(
+        devices=ranks,
+        on_accelerator=device.kind != "cpu",
+        own_trainer=bool(command),
+        inner_state=options.inner_state,
+        checkpoints=options.checkpoints,
+    )
+    room = room_here(options.folder, device, ranks)
+    return training, device, Planned(room=room, choices=choices, upload_bps=options.upload_bps, anyway=options.anyway)
+
+
+class OwnText:
+    """The text in a data folder that its policy lets this peer train on."""
+
+    def __init__(self, options: Options, data: Path) -> None:
+        """Writes nothing. Raises TapestryError if the text cannot be used."""
+        self._data, self._state = data, options.folder
+        # A user's own script sees the whole folder, so all of it must be for training.
+        choice = self._choice = choose(data, options.policy, shows_all=options.trainer is not None)
+        self._services = tuple(parse_sink(text, choice.rules.figures_to) for text in options.sink or ())
+        self._bound = join_all(restrictions_of(file.dataset, choice.rules.isolation) for file in choice.trained)
+        if Privacy.ENCLAVE in self._bound.privacy and isinstance(answer := attest(None, None, unix_s()), Refused):
+            raise PolicyError(answer.reason, Reason.PRIVACY_MISSING)
+
+    def add_to(self, node: NodeConfig, training: Training, screen: Screen) -> tuple[NodeConfig, Training]:
+        """Reads all of the text. The node gets its restrictions, and the trainer its files."""
+        choice, rules = self._choice, self._choice.rules
+        keep_policy(self._state, rules)
+        screen.say(choice.sentence)
+        with shown_progress(screen.console, "reading the data", choice.size_bytes) as progress:
+            used = data_used(self._data, choice.trained, self._state, progress)
+        for name in choice.silent:
+            screen.say(f"no quality votes rest on {name}: it is private or under a privacy tier")
+        # A user's own script makes no receipts for differential privacy, so its data must not demand it.
+        dp = rules.dp if Privacy.DP in self._bound.privacy and not training.command else None
+        if dp is not None and training.devices > 1:
+            screen.warn([f"differential privacy trains on one device, not on {training.devices}"])
+            training = replace(training, devices=1)
+        held_out = [restrictions_of(file.dataset, rules.isolation) for file in choice.held_out]
+        node = msgspec.structs.replace(
+            node,
+            policy=rules.digest,
+            restrictions=self._bound,
+            held_out=join_all(held_out) if held_out else None,
+            dp=dp,
+            data=used,
+            services=self._services,
+            figures_to=rules.figures_to,
+        )
+        trained, scored = (tuple(map(DataFile.of, files)) for files in (choice.trained, choice.held_out))
+        given = Given(trained=trained, held_out=scored, rules=rules, digest=digest_of(used))
+        packed = place_for(self._state, self._data) if dp is None and not training.command else None
+        return node, replace(training, given=given, packed=packed, required=rules.isolation, dp=dp)

@@ -1,0 +1,66 @@
+"""Estimates in a few lines the memory, disk and traffic that a run takes of this machine. Pure functions."""
+
+from collections.abc import Sequence
+
+from peers.machine.accelerator import Device
+from peers.machine.fit import Planned
+from peers.machine.needs import Needs, needs_of
+from peers.running.messages import HOW_TO_STOP, sentences
+from peers.running.options import Options
+from peers.terminal.figures import in_bytes, in_mbit_s
+from swarm.charter.manifest import Charter, Training
+from swarm.node.scouting import Found
+
+_HOUR_S = 3600.0
+_FAST_BPS = 1e9
+"""A short trial cannot measure links faster than this."""
+_LEAST_BPS = 8_000.0
+"""Assumed speed of a link that carried nothing in the trial."""
+
+
+def lines(options: Options, charter: Charter, found: Found, device: Device, planned: Planned) -> Sequence[str]:
+    """The lines that a user reads before the question."""
+    needs = needs_of(charter, planned.choices)
+    text = "your text, which never leaves it" if options.data else "text that the run brings"
+    several = "" if planned.choices.devices == 1 else f"{planned.choices.devices} x "
+    gpu = f", {in_bytes(needs.accelerator_bytes)} of the GPU's" if needs.accelerator_bytes else ""
+    text_bytes = 0 if options.data else min(sum(each.bytes for each in charter.data.corpora), options.data_disk * 1e9)
+    disk = f"{in_bytes(needs.disk_bytes + text_bytes)} of disk in {options.folder}"
+    return (
+        f"{charter.run.name}: a shared model of {_count(needs.parameters)} parameters; {_others(found)}",
+        f"this machine will train on {text}, with {several}{device.name}",
+        f"it takes up to {in_bytes(needs.memory_bytes)} of memory{gpu}, and {disk}",
+        f"it sends and receives {_traffic(charter.training, needs, found, planned.room.link_bps)}",
+        *(text for text, _ in ([] if found.clock is None else sentences(found.clock))),
+        HOW_TO_STOP,
+    )
+
+
+def _others(found: Found) -> str:
+    if not found.peers:
+        return "nobody trains at the moment"
+    trains = "1 peer trains" if found.peers == 1 else f"{found.peers} peers train"
+    return f"{trains} it, at round {found.round}"
+
+
+def _traffic(training: Training, needs: Needs, found: Found, link_bps: float | None) -> str:
+    """Bytes of a round, and of an hour if the peers' pace tells how long a round takes."""
+    a_round = f"{in_bytes(needs.round_bytes)} a round"
+    link = f"; the link carries {_carried(found.up_bps)} up and {_carried(found.down_bps)} down" if found.up_bps else ""
+    if not found.tokens_per_s:
+        return a_round + link
+    by_steps = training.inner_steps * training.batch_size * training.sequence_length
+    tokens = training.target_tokens / max(1, found.peers) or by_steps
+    round_s = tokens / found.tokens_per_s + (needs.round_s(max(link_bps, _LEAST_BPS)) if link_bps else 0.0)
+    return f"about {in_bytes(needs.round_bytes * _HOUR_S / round_s)} an hour, {a_round}{link}"
+
+
+def _count(number: int) -> str:
+    for unit, of_unit in (("billion", 1e9), ("million", 1e6)):
+        if number >= of_unit:
+            return f"{number / of_unit:.3g} {unit}"
+    return f"{number:,}"
+
+
+def _carried(rate_bps: float) -> str:
+    return "more than 1 Gbit/s" if rate_bps >= _FAST_BPS else in_mbit_s(rate_bps)

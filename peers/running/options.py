@@ -1,0 +1,108 @@
+"""The options of `tapestry join` and `tapestry peer`, with their help. Each field is an option of both commands."""
+
+from dataclasses import dataclass
+from functools import cached_property, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import typer
+
+from peers.running.state_folders import place_of
+from swarm.node.paths import DEFAULT_DISK_GB, IDENTITY_NAME, default_state
+
+if TYPE_CHECKING:
+    from swarm.net.invite import Invite
+
+ANNOUNCE_HELP = "Name, address or multiaddr for others to dial, such as a router's that forwards the port. Repeatable."
+
+
+def _option(group: str, text: str, *names: str, **more: Any) -> Any:
+    return typer.Option(*names, help=text, rich_help_panel=group, **more)
+
+
+_run, _data, _trainer, _limits, _network, _disk, _output = (
+    partial(_option, group) for group in ("Run", "Data", "Trainer", "Limits", "Network", "Disk", "Output")
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Options:
+    """A peer's options as typed. The properties fill in those that follow from others."""
+
+    invite: Annotated[str | None, typer.Argument(help="As `tapestry bootstrap` or `tapestry invite` printed it.")] = (
+        None
+    )
+    join: Annotated[
+        list[str] | None, _run("Multiaddr of a bootstrap node or any peer, instead of or beside an invite. Repeatable.")
+    ] = None
+    run_id: Annotated[str | None, _run("Refuse any other run than this one.")] = None
+    yes: Annotated[bool, _run("Ask no questions; say what was assumed.", "--yes")] = False
+    passport: Annotated[Path | None, _run("Passport that a member issued to this peer.")] = None
+    identity: Annotated[Path | None, _run("Key file; made in the state folder if left out.")] = None
+    adopt: Annotated[Path | None, _run("Folder of the model that the run began from; spares its download.")] = None
+    restart: Annotated[Path | None, _run("Founders' restart to follow and pass on (`tapestry charter restart`).")] = (
+        None
+    )
+
+    data: Annotated[Path | None, _data("Folder of your text, with a policy.toml; the run's text if left out.")] = None
+    policy: Annotated[Path | None, _data("Policy file that labels the data, instead of the folder's.")] = None
+    jurisdiction: Annotated[str | None, _data("ISO 3166 code of the country whose law applies here.")] = None
+    seed: Annotated[int, _data("Seed of the order in which data is drawn.", min=0)] = 0
+
+    device: Annotated[
+        Literal["auto", "cpu", "cuda", "mps", "xpu"], _trainer("auto takes the accelerator, if there is one.")
+    ] = "auto"
+    devices: Annotated[int | None, _trainer("Ranks, one a device; all accelerators if left out.", min=1, max=64)] = None
+    split: Annotated[
+        Literal["auto", "whole", "parts"], _trainer("whole: a replica on each rank; parts: FSDP; auto: FSDP if needed.")
+    ] = "auto"
+    inner_state: Annotated[Literal["full", "8bit"], _trainer("Precision of the inner AdamW's state.")] = "full"
+    threads: Annotated[int, _trainer("CPU threads of the trainer.", min=1)] = 1
+    trainer: Annotated[str | None, _trainer("Command of your own script that calls swarm.join(); sandboxed.")] = None
+
+    hours: Annotated[str | None, _limits("Train at these local hours only, such as 22-7.", metavar="FROM-TO")] = None
+    max_rounds: Annotated[int | None, _limits("Stop when the Shared Base has reached this round.", min=1)] = None
+    upload_limit: Annotated[float | None, _limits("Send no faster than this.", metavar="MBIT/S", min=0.1)] = None
+    anyway: Annotated[bool, _limits("Start even if this machine is too small for the run.", "--anyway")] = False
+
+    listen: Annotated[list[str] | None, _network("Multiaddr to listen on; any free TCP port if left out.")] = None
+    announce: Annotated[list[str] | None, _network(ANNOUNCE_HELP, metavar="HOST[:PORT]")] = None
+
+    state: Annotated[Path | None, _disk("State folder, one per peer; in ~/.local/state/tapestry if left out.")] = None
+    data_disk: Annotated[float, _disk("Disk space for the run's text.", metavar="GB", min=0.001)] = DEFAULT_DISK_GB
+    checkpoints: Annotated[int, _disk("Checkpoints to keep.", min=1)] = 2
+    archive: Annotated[bool, _disk("Keep all rounds' results and state 0, to replay the run.", "--archive")] = False
+
+    metrics: Annotated[str | None, _output("Serve metrics for Prometheus, such as at 127.0.0.1:9100.")] = None
+    sink: Annotated[
+        list[str] | None,
+        _output("Log to wandb:PROJECT or trackio:PROJECT, if the policy's figures_to allows. Repeatable."),
+    ] = None
+    as_json: Annotated[bool, _output("Print one JSON document on stdout; logs go to stderr.", "--json")] = False
+
+    @cached_property
+    def invited(self) -> "Invite | None":
+        """The decoded invite. Raises UsageError."""
+        from swarm.net.invite import decode  # every command loads this file, and multiaddr loads slowly
+
+        return None if self.invite is None else decode(self.invite)
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        return (*(self.invited.addresses if self.invited else ()), *(self.join or ()))
+
+    @property
+    def folder(self) -> Path:
+        return self.state or (place_of(self.invited.run_id) if self.invited else default_state())
+
+    @property
+    def key_file(self) -> Path:
+        return self.identity or self.folder / IDENTITY_NAME
+
+    @property
+    def country(self) -> str | None:
+        return None if self.jurisdiction is None else self.jurisdiction.strip().upper()
+
+    @property
+    def upload_bps(self) -> int:
+        return int(1e6 * (self.upload_limit or 0))

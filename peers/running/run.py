@@ -1,0 +1,66 @@
+"""Runs a peer from its checked options to its end. Read this file first."""
+
+import signal
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from peers.machine.fit import check_fit
+from peers.models.brought import bring
+from peers.running import by_invite, configs, pausing, state_folders, supervisor
+from peers.running.options import Options
+from peers.running.schedule import Schedule
+from peers.running.screen import Screen
+from swarm import events
+from swarm.clock import process_s
+from swarm.identity.key import Identity
+from swarm.node.paths import CHARTER_NAME
+from swarm.node.state_lock import StateLock
+
+
+def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.Stamped], None]]) -> Path | None:
+    """Returns the folder of the exported Shared Base, if any. Raises a TapestryError that names the remedy."""
+    state, charter = options.folder, options.folder / CHARTER_NAME
+    schedule = Schedule(state, options.hours, screen.do)
+    text = None if options.data is None else configs.OwnText(options, options.data)  # a refusal leaves no state folder
+    is_compared = False
+
+    def see(stamped: events.Stamped) -> None:
+        nonlocal is_compared
+        if isinstance(stamped.event, events.CharterReady) and not is_compared:  # before the model is downloaded
+            is_compared = True
+            screen.warn(check_fit(charter, planned))
+        for listener in listeners:
+            listener(stamped)
+
+    with state_folders.lock(state) if options.invited else StateLock(state) as lock, ExitStack() as early:
+        pausing.begin(state)
+        me = Identity.load_or_make(options.key_file).peer_id
+        node = configs.for_node(options, lock.descriptor)
+        # The scout, the accelerator and the trainer each take seconds to start, so they start side by side.
+        scout = early.enter_context(by_invite.start_scout(options, node)) if options.invited else None
+        training, device, planned = configs.for_trainer(options, me)
+        first = None
+        if scout is not None and text is None:
+            first = supervisor.Peer(node, training, see, scout)
+            early.callback(first.abandon)
+            first.begin()
+        if scout is not None:
+            node = by_invite.enter(options, node, scout, device, planned, screen)
+        elif charter.exists():
+            screen.warn(check_fit(charter, planned))
+        is_compared = charter.exists()
+        if text is not None:
+            node, training = text.add_to(node, training, screen)
+        bring(training.adopted, state, screen.say)
+        first = first or supervisor.Peer(node, training, see, scout)
+        first.settings = node
+        for number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, lambda *_: schedule.stop())
+        if schedule.reason_to_rest():
+            early.close()  # scout and trainer hold memory that a resting machine should free
+            first = None
+        with screen:
+            return schedule.run(first, lambda: supervisor.Peer(replace(node, began_s=process_s()), training, see))

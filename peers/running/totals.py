@@ -1,0 +1,93 @@
+"""Sums up a peer's events: the state that it has reached, and its work over all its starts."""
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from swarm import events
+from swarm.errors import StateError
+from swarm.state.disk import replace_file
+from swarm.state.store import snapshot_rounds
+
+_NAME = "given.json"
+
+
+class Given(msgspec.Struct, frozen=True, kw_only=True):
+    """Totals of this machine for one run."""
+
+    rounds: int = 0
+    """Rounds that counted an update of this machine."""
+    tokens: int = 0
+    """Tokens trained on for these rounds."""
+    bytes: int = 0
+    """Bytes sent to all receivers."""
+
+    @property
+    def sentence(self) -> str:
+        rounds = "1 round" if self.rounds == 1 else f"{self.rounds:,} rounds"
+        return f"given so far: {rounds} counted, {self.tokens:,} tokens, {self.bytes / 1e6:,.1f} MB sent"
+
+
+class Totals:
+    """Adds a peer's events to the totals in its state folder."""
+
+    def __init__(self, state: Path) -> None:
+        self._path = state / _NAME
+        self.given = _read(self._path)
+        self.fields: dict[str, Any] = dict.fromkeys(("peer_id", "run_id", "base_digest"))
+        """The fields that `--json` prints."""
+        self.fields.update(rounds_committed=0, bytes_sent={})
+        self._made = 0
+        """Tokens of updates that no round has counted yet."""
+        self._sent_bytes = 0
+        """Bytes sent since this start, by the node's last report."""
+
+    def see(self, stamped: events.Stamped) -> None:
+        match event := stamped.event:
+            case events.NodeStarted():
+                self.fields.update(peer_id=event.peer, run_id=event.run_id)
+                self._sent_bytes = 0
+            case events.Reachable():
+                self.fields.update(reachable=event.how, relays=list(event.relays))
+            case events.StateReady():
+                self.fields.update(rounds_committed=event.round, base_digest=event.digest)
+            case events.UpdateReady():
+                self._made += event.tokens
+            case events.UpdateLate(kept=False):
+                self._made = 0
+            case events.BytesOut():
+                self.fields.update(bytes_sent=event.by_kind)
+                total = sum(event.by_kind.values())
+                self._add(bytes=total - self._sent_bytes)
+                self._sent_bytes = total
+            case events.RoundCommitted() | events.RoundRejected():
+                self.fields.update(rounds_committed=event.round, base_digest=event.state_digest)
+                if isinstance(event, events.RoundCommitted) and self.fields["peer_id"] in event.contributors:
+                    self._add(rounds=1, tokens=self._made)
+                    self._made = 0
+            case _:
+                pass
+
+    def _add(self, *, rounds: int = 0, tokens: int = 0, bytes: int = 0) -> None:
+        now = self.given
+        self.given = Given(rounds=now.rounds + rounds, tokens=now.tokens + tokens, bytes=now.bytes + bytes)
+        with suppress(OSError, StateError):  # rounds may go on with a full disk
+            replace_file(self._path, [msgspec.json.encode(self.given)])
+
+
+def _read(path: Path) -> Given:
+    """The totals in a file; zeros if it is missing or damaged. The ledger has the exact number of bytes."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=Given)
+    except (OSError, msgspec.DecodeError):
+        return Given()
+
+
+def what_is_left(state: Path, round_number: int, exported: Path | None) -> str:
+    """The place of the Shared Base after a peer has ended, if the peer had one."""
+    if exported is None and not snapshot_rounds(state):
+        return f"ended before there was a Shared Base in {state}"
+    unexported = f"in {state}, not exported for transformers; `tapestry export` writes it"
+    return f"Shared Base of round {round_number}: {exported or unexported}"

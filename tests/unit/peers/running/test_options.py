@@ -1,0 +1,84 @@
+"""The options of `tapestry join` and `tapestry peer` reach node and trainer, whichever command is typed."""
+
+import json
+import shutil
+from contextlib import nullcontext
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from typer.testing import CliRunner
+
+from peers.cli.app import app
+from peers.machine.resources import Room
+from peers.running import state_folders
+from swarm.charter import passport as passports
+from swarm.clock import unix_s
+from swarm.node.scouting import Found
+from tests.simulated.acceptance.papers import table, write_data
+from tests.unit.charter import samples
+from tests.unit.peers.machine.test_needs import written
+from tests.unit.peers.running.test_checks import JOIN, PEER
+from tests.unit.peers.running.test_joining import INVITE
+
+WAYS_IN = pytest.mark.parametrize("way_in", [INVITE, f"--join {JOIN}"], ids=["invite", "address"])
+
+
+@pytest.fixture(params=["join", "peer"])
+def machine(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Types lines for a member's peer, and keeps the settings that its processes would have got."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    write_data(tmp_path / "data", table())
+    charter = written(tmp_path, samples.charter())
+    PEER.save(tmp_path / "key")
+    signed = passports.issue(samples.ADA, samples.charter(), PEER.peer_id, "FR", unix_s() + 86_400, unix_s())
+    Path("pass").write_bytes(passports.encode(signed))
+    begin = f"{request.param} --data data --identity key --passport pass --device cpu"
+    seen = SimpleNamespace(command=request.param, type=lambda line: CliRunner().invoke(app, f"{begin} {line}"))
+
+    def scout(config: Any, *_: object) -> object:
+        assert config.identity == str(tmp_path / "key")
+        shutil.copy(charter, config.state)
+        return nullcontext(SimpleNamespace(found=lambda: Found(peer_id=PEER.peer_id)))
+
+    def run(peer: Any) -> None:
+        seen.node, seen.training = peer.settings, peer._training
+
+    monkeypatch.setattr("peers.running.by_invite.Scout", scout)
+    monkeypatch.setattr("peers.running.supervisor.Peer.run", run)
+    monkeypatch.setattr("peers.running.run.signal.signal", lambda number, handler: None)
+    return seen
+
+
+@WAYS_IN
+def test_options_reach_node_and_trainer(machine: Any, way_in: str) -> None:
+    result = machine.type(
+        f"{way_in} --checkpoints 3 --archive --upload-limit 50 --max-rounds 7 --listen /ip4/127.0.0.1/tcp/0 "
+        "--inner-state 8bit --threads 2 --devices 2 --split whole --json"
+    )
+    assert result.exit_code == 0, result.output
+    node, training = machine.node, machine.training
+    assert (node.checkpoints, node.archive, node.upload_bps, node.max_rounds) == (3, True, 50_000_000, 7)
+    assert node.listen == ("/ip4/127.0.0.1/tcp/0",) and node.passport == str(Path("pass").absolute())
+    assert (training.inner_state, training.threads, training.devices, training.split) == ("8bit", 2, 2, "whole")
+    assert ("given" in json.loads(result.stdout)) == (machine.command == "join")
+    assert Path(node.state).name == (f"run-{'ab' * 8}" if way_in == INVITE else "default")
+    assert state_folders.places() == [Path(node.state)], "`tapestry pause` finds it"
+
+
+def test_anyway_starts_a_machine_that_is_too_small(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peers.running.configs.room_here", lambda *_: Room(memory_bytes=1000))
+    refused = machine.type(INVITE)
+    assert refused.exit_code == 1 and "--anyway" in refused.stderr
+    started = machine.type(f"{INVITE} --anyway --trainer 'python train.py'")
+    assert "of free memory" in started.stdout and machine.training.command[1:] == ("train.py",)
+
+
+@WAYS_IN
+@pytest.mark.parametrize("line", ["--data-disk 5", "--inner-state 8bit --trainer python"])
+def test_an_option_without_effect_is_named(machine: Any, way_in: str, line: str) -> None:
+    result = machine.type(f"{way_in} {line}")
+    assert f"{line.split()[0]} has no effect" in result.output
+    assert result.exit_code == (2 if way_in == INVITE else 0), "lines that a release took still start"
