@@ -4,33 +4,29 @@
 (the key among them) and encryption come on top. No redirect is followed: a permit is for one address.
 
 A proxy that the environment names (`HTTPS_PROXY`, unless `NO_PROXY` has the host) passes encrypted bytes on: it learns
-the service's name and no more. `swarm.net.answers` reads what comes back.
+the service's name and no more. httpx2 speaks the protocol.
 """
 
 import asyncio
-import base64
-import http.client
 import ipaddress
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Protocol
-from urllib.parse import unquote, urlsplit
+from typing import TYPE_CHECKING, Protocol
+from urllib.parse import urlsplit
 from urllib.request import getproxies_environment, proxy_bypass
 
 from swarm.errors import UsageError
-from swarm.net.answers import Answer, TooLongError, read_answer, read_head
+
+if TYPE_CHECKING:
+    import httpx2
 
 ANSWER_LIMIT_S = 10.0
 MAX_ANSWER_BYTES = 262_144
-_WORTH_ANOTHER_TRY = (
-    http.client.REQUEST_TIMEOUT,
-    http.client.CONFLICT,
-    http.client.TOO_EARLY,
-    http.client.TOO_MANY_REQUESTS,
-)
+_WORTH_ANOTHER_TRY = (408, 409, 425, 429)
 MAX_REQUEST_BYTES = 1_048_576
-_USER_AGENT = "tapestry"
+_HEADERS = {"Connection": "close", "User-Agent": "tapestry", "Content-Type": "application/json"}
 
 
 class WebLostError(Exception):
@@ -127,122 +123,59 @@ class AuditedWeb:
         return await self._web.post(post)
 
 
+@dataclass(frozen=True)
 class HttpWeb:
-    """Over the network: one connection for each request, certificates checked."""
+    """Over the network: one connection for each request, with certificates checked against the system's."""
 
-    def __init__(self, address: Address) -> None:
-        self._address = address
-        self._parts = urlsplit(address.origin)
-
-    @property
-    def address(self) -> Address:
-        return self._address
+    address: Address
 
     async def post(self, post: Post) -> bytes:
-        head = self._head(post)
+        import httpx2  # the node and the command import this module too, and send nothing
+
+        if not all(text.isascii() and text.isprintable() for text in (post.path, *post.headers.values())):
+            raise WebRefusedError("its path or key has characters that no request can have")
+        proxy = proxy_for(self.address)
         try:
-            async with asyncio.timeout(ANSWER_LIMIT_S):
-                answer = await self._exchange(head + post.body)
+            url = f"{self.address.origin}{self.address.prefix}{post.path}"
+            request = httpx2.Request("POST", url, headers={**_HEADERS, **post.headers}, content=post.body)
+            if not request.url.raw_path.endswith(post.path.encode()):
+                raise WebRefusedError("its path would not be sent as it is on record")
+            # A bare transport adds nothing to the request: no redirect, retry, cookie or password from .netrc.
+            transport = httpx2.AsyncHTTPTransport(verify=ssl.create_default_context(), proxy=proxy)
+            async with asyncio.timeout(ANSWER_LIMIT_S), transport:
+                return await _body(await transport.handle_async_request(request))
         except TimeoutError:
             raise WebLostError(f"no answer within {ANSWER_LIMIT_S:.0f} s") from None
-        except TooLongError:
-            raise WebRefusedError(f"it answers more than {MAX_ANSWER_BYTES} bytes") from None
-        except (OSError, EOFError, http.client.HTTPException) as error:
+        except httpx2.ProxyError as error:
+            raise WebLostError(f"the proxy {urlsplit(proxy).hostname} answers {error}") from None
+        except (httpx2.InvalidURL, httpx2.LocalProtocolError):  # their messages may quote a key
+            raise WebRefusedError("its address or key has characters that no request can have") from None
+        except (OSError, httpx2.TransportError) as error:
             raise WebLostError(str(error) or type(error).__name__) from None
-        if answer.status in _WORTH_ANOTHER_TRY or answer.status >= http.client.INTERNAL_SERVER_ERROR:
-            raise WebLostError(f"it answers {answer.status} {answer.reason}")
-        if answer.status != http.client.OK:
-            raise WebRefusedError(f"it answers {answer.status} {answer.reason}")
-        return answer.body
-
-    def _head(self, post: Post) -> bytes:
-        lines = {
-            "Host": self._parts.netloc,
-            "Connection": "close",
-            "User-Agent": _USER_AGENT,
-            "Content-Type": "application/json",
-            "Content-Length": str(len(post.body)),
-            **post.headers,
-        }
-        if not all(text.isascii() and text.isprintable() for text in (post.path, *lines.values())):
-            raise WebRefusedError("its path or key has characters that no request can have")
-        named = "".join(f"{name}: {value}\r\n" for name, value in lines.items())
-        return f"POST {self._address.prefix}{post.path} HTTP/1.1\r\n{named}\r\n".encode()
-
-    async def _exchange(self, request: bytes) -> Answer:
-        """Sends, and reads the whole answer, whether or not the server closes the connection then."""
-        reader, writer = await self._connect()
-        try:
-            writer.write(request)
-            await writer.drain()
-            return await read_answer(reader, MAX_ANSWER_BYTES)
-        finally:
-            writer.close()
-
-    async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        host = self._parts.hostname or ""
-        if self._parts.scheme == "http":  # on loopback only: no proxy has any business there
-            return await asyncio.open_connection(host, self._parts.port or http.client.HTTP_PORT)
-        port = self._parts.port or http.client.HTTPS_PORT
-        proxy = proxy_for(host)
-        if proxy is None:
-            return await asyncio.open_connection(host, port, ssl=ssl.create_default_context())
-        reader, writer = await asyncio.open_connection(proxy.host, proxy.port)
-        try:
-            writer.write(proxy.ask_for(f"[{host}]:{port}" if ":" in host else f"{host}:{port}"))
-            status, reason, _ = await read_head(reader)
-            if status != http.client.OK:
-                raise WebLostError(f"the proxy {proxy.host} answers {status} {reason}")
-            await writer.start_tls(ssl.create_default_context(), server_hostname=host)
-        except BaseException:
-            writer.close()
-            raise
-        return reader, writer
 
 
-@dataclass(frozen=True)
-class Proxy:
-    """One that the environment names."""
-
-    host: str
-    port: int
-    user: str = field(default="", repr=False)
-    """USER:PASSWORD, if it wants them."""
-
-    def ask_for(self, place: str) -> bytes:
-        """The request to be connected with a host and port."""
-        key = base64.b64encode(self.user.encode()).decode()
-        named = f"Proxy-Authorization: Basic {key}\r\n" if self.user else ""
-        return f"CONNECT {place} HTTP/1.1\r\nHost: {place}\r\nUser-Agent: {_USER_AGENT}\r\n{named}\r\n".encode()
+async def _body(answer: "httpx2.Response") -> bytes:
+    if answer.status_code != 200:
+        is_passing = answer.status_code in _WORTH_ANOTHER_TRY or answer.status_code >= 500
+        raise (WebLostError if is_passing else WebRefusedError)(
+            f"it answers {answer.status_code} {answer.reason_phrase}"
+        )
+    body = b""
+    async for part in answer.aiter_raw():  # never decompressed, so the limit holds
+        body += part
+        if len(body) > MAX_ANSWER_BYTES:
+            raise WebRefusedError(f"it answers more than {MAX_ANSWER_BYTES} bytes")
+    return body
 
 
-def proxy_for(host: str) -> Proxy | None:
+def proxy_for(address: Address) -> str | None:
     """The proxy on the way to an HTTPS host, if there is one. Raises WebRefusedError for one that is no HTTP proxy."""
-    named = getproxies_environment()
+    named, service = getproxies_environment(), urlsplit(address.origin)
     text = named.get("https") or named.get("all")
-    if not text or proxy_bypass(host):
+    if not text or service.scheme == "http" or proxy_bypass(service.hostname or ""):
         return None
-    try:
-        parts = urlsplit(text if "://" in text else f"http://{text}")
-        found, port = parts.hostname, parts.port or http.client.HTTP_PORT
-    except ValueError:
-        found, port, parts = None, 0, urlsplit("")
-    if parts.scheme != "http" or not found:
-        raise WebRefusedError("the proxy in the environment (HTTPS_PROXY) is not of the form http://HOST:PORT")
-    user = "" if parts.username is None else f"{unquote(parts.username)}:{unquote(parts.password or '')}"
-    return Proxy(found, port, user)
-
-
-class MemoryWeb:
-    """A service in memory, for tests: `answer` is called with each request, and may raise what `post` may."""
-
-    def __init__(self, address: Address, answer: Callable[[Post], bytes]) -> None:
-        self._address = address
-        self._answer = answer
-
-    @property
-    def address(self) -> Address:
-        return self._address
-
-    async def post(self, post: Post) -> bytes:
-        return self._answer(post)
+    with suppress(ValueError):
+        proxy = urlsplit(text if "://" in text else f"http://{text}")
+        if proxy.scheme == "http" and proxy.hostname and proxy.port != 0:
+            return proxy.geturl()
+    raise WebRefusedError("the proxy in the environment (HTTPS_PROXY) is not of the form http://HOST:PORT")

@@ -14,9 +14,9 @@ from swarm import events
 from swarm.errors import PolicyError, UsageError
 from swarm.net.web import (
     MAX_ANSWER_BYTES,
+    Address,
     AuditedWeb,
     HttpWeb,
-    MemoryWeb,
     Post,
     WebLostError,
     WebRefusedError,
@@ -43,6 +43,21 @@ from tests.memory_network import VirtualTimeLoop
 HERE = parse_address("https://metrics.example")
 AUTHOR = Author("ab" * 32, "spring", "12D3KooWpeer", "eu")
 KEY = "a-key-nobody-may-see"
+
+
+class MemoryWeb:
+    """A service in memory: `answer` is called with each request, and may raise what `post` may."""
+
+    def __init__(self, address: Address, answer: Callable[[Post], bytes]) -> None:
+        self._address = address
+        self._answer = answer
+
+    @property
+    def address(self) -> Address:
+        return self._address
+
+    async def post(self, post: Post) -> bytes:
+        return self._answer(post)
 
 
 def gate_for(*addresses: str, label: Label = Label.OPEN, privacy: tuple[Privacy, ...] = ()) -> Gate:
