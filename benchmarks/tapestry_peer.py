@@ -6,6 +6,7 @@ Three things differ from a real peer. Keys and charter are made for this one run
 
 import asyncio
 from collections.abc import Callable
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from typing import Self, cast
 
@@ -42,12 +43,11 @@ from swarm.charter.signing import SignedCharter, sign_charter, verify_charter
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
-from swarm.net.daemon import Daemon
 from swarm.net.dht.kademlia import KademliaDirectory
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.transport import StreamLostError, Transport
-from swarm.node.announcements import kept_until_s
 from swarm.node.engine import Engine
+from swarm.node.network import open_network
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
@@ -79,7 +79,7 @@ class Card(msgspec.Struct, frozen=True, kw_only=True):
 class Footing:
     """Everything under an engine: its network, its run, its identity and its passport."""
 
-    daemon: Daemon
+    stack: AsyncExitStack
     transport: LibP2PTransport
     directory: KademliaDirectory
     identity: Identity
@@ -121,9 +121,7 @@ class Footing:
 
     async def leave(self) -> None:
         """Closes everything under the engine."""
-        await self.directory.close()
-        await self.transport.close()
-        self.daemon.stop()
+        await self.stack.aclose()
 
 
 async def meet(seat: Seat, make_charter: Callable[[Seat, "list[Card]", int], Charter]) -> Footing:
@@ -131,9 +129,9 @@ async def meet(seat: Seat, make_charter: Callable[[Seat, "list[Card]", int], Cha
     identity, member = Identity.generate(), Identity.generate()
     key = seat.rendezvous.folder / f"key-{seat.rank}"
     identity.save(key)
-    listen = Multiaddr(f"/ip4/{seat.site.listen}/tcp/0")
-    daemon = await Daemon.start(identity=key, listen=[listen], say=lambda _: None)
-    transport = await LibP2PTransport.attach(daemon.control, [listen], lambda _: None)
+    stack = AsyncExitStack()
+    network = await stack.enter_async_context(open_network(key, [Multiaddr(f"/ip4/{seat.site.listen}/tcp/0")]))
+    transport = network.transport
     addresses = tuple(str(address) for address in await transport.addresses())
     card = Card(
         peer=identity.peer_id,
@@ -149,16 +147,10 @@ async def meet(seat: Seat, make_charter: Callable[[Seat, "list[Card]", int], Cha
     for card in cards[: seat.rank]:  # each pair dials once
         await _connect(transport, card)
     await _all_connected(seat)
-    directory = await KademliaDirectory.create(
-        transport.p2p,
-        run.id,
-        lambda peer, sealed: kept_until_s(sealed, peer, run, unix_s()),
-        [c.peer for c in cards[: seat.rank]],
-    )
     return Footing(
-        daemon=daemon,
+        stack=stack,
         transport=transport,
-        directory=directory,
+        directory=await network.join_dht(lambda: run, [card.peer for card in cards[: seat.rank]]),
         identity=identity,
         run=run,
         charter_bytes=files.encode_toml(signed).encode(),

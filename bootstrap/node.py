@@ -5,7 +5,6 @@ without it. If the charter names the node a witness, it also votes, without hold
 """
 
 import asyncio
-import contextlib
 import signal
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -27,18 +26,16 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
-from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
-from swarm.net.daemon import Daemon
 from swarm.net.dht.kademlia import KademliaDirectory
 from swarm.net.interfaces import bridged_hosts
-from swarm.net.libp2p import LibP2PTransport
 from swarm.net.offered import Offered, announced, offered
 from swarm.net.relay import Relay
 from swarm.net.server import Server
-from swarm.node.announcements import kept_until_s, read_announcement
+from swarm.node.announcements import read_announcement
 from swarm.node.evidence import Evidence
+from swarm.node.network import open_network
 from swarm.node.observatory import Observatory
 from swarm.node.way_in import port_of
 from swarm.round.acceptor import Acceptor
@@ -132,11 +129,8 @@ class BootstrapNode:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stopping.set)
-        async with contextlib.AsyncExitStack() as stack:
-            daemon = await Daemon.start(identity=self._identity_path, listen=[self._listen], say=self._say)
-            stack.callback(daemon.stop)
-            transport = await LibP2PTransport.attach(daemon.control, (), self._say)
-            stack.push_async_callback(transport.close)
+        async with open_network(self._identity_path, [self._listen], self._say, has_lanes=False) as network:
+            transport, stack = network.transport, network.stack
             ledger = stack.enter_context(Ledger(self._state / "ledger.jsonl", unix_s))
             self._evidence = Evidence(
                 run_id=self._run.id,
@@ -172,15 +166,13 @@ class BootstrapNode:
                 documents=lambda: self._shelf.held,
             )
             await audited.serve(server.handle)
-            directory = await KademliaDirectory.create(transport.p2p, self._run.id, self._accept, ())
-            stack.push_async_callback(directory.close)
-            self._directory = directory
+            self._directory = await network.join_dht(lambda: self._run_now, ())
             if self._opening is not None:
                 telling = partial(tell, audited, self._identity, self._run)
                 keeping = asyncio.create_task(self._opening.keep(self._present, telling))
                 stack.callback(keeping.cancel)
             announce(self._entrance(await transport.addresses()))
-            await daemon.during(stopping.wait())
+            await network.daemon.during(stopping.wait())
 
     def _entrance(self, own: Sequence[Multiaddr]) -> Entrance:
         chosen = announced(self._chosen, port_of(own), self._identity.peer_id)
@@ -244,9 +236,6 @@ class BootstrapNode:
         mark = self._witness.chain.mark
         open_round = mark.round + 1 if self._is_witness else None
         return self._run.under(in_force_now(mark.rules, self._shelf.held, open_round))
-
-    def _accept(self, peer: PeerId, data: bytes) -> float | None:
-        return kept_until_s(data, peer, self._run_now, unix_s())
 
     def _say(self, text: str) -> None:
         self._sink(events.Note(text=text))

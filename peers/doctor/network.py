@@ -17,8 +17,8 @@ from swarm.clock import unix_s
 from swarm.errors import NetworkError
 from swarm.net.addresses import peer_of
 from swarm.net.calls import Caller
-from swarm.net.libp2p import LibP2PTransport
 from swarm.node.clocks import ClockCheck
+from swarm.node.network import Network
 from swarm.node.outside import fresh_identity, from_outside, strangers_door
 from swarm.node.reach import Reaching
 from swarm.node.way_in import connects
@@ -36,26 +36,26 @@ async def check(listen: Sequence[Multiaddr], joins: Sequence[Multiaddr], say: Sa
             say(wrong("p2pd", str(error), "mend what its log names"))
 
 
-async def _with_daemon(joins: Sequence[Multiaddr], say: Say, transport: LibP2PTransport) -> None:
+async def _with_daemon(joins: Sequence[Multiaddr], say: Say, network: Network) -> None:
     say(good("p2pd", "starts"))
     if not joins:
         say(note("reachability", "nobody to ask", "--join MULTIADDR of a bootstrap node checks NAT and clock too"))
         return
-    reached = [address for address in joins if await connects(transport, [address])]
+    reached = [address for address in joins if await connects(network.transport, [address])]
     for address in joins:
         say(_answered(address, is_reached=address in reached))
     if not reached:
         return
     peers = [peer_of(address) for address in reached]
     with Ledger(None, unix_s) as ledger:
-        caller = Caller(strangers_door(transport, ledger))
+        caller = Caller(strangers_door(network.transport, ledger))
         for address in reached:
             say(await charter_of(caller, address))
         heard: list[events.AnyEvent] = []
         answers = await ClockCheck(unix_s, heard.append).check(caller, peers)
         say(clock(heard, answers))
         heard.clear()
-        await Reaching(transport, heard.append).ask(peers)
+        await Reaching(network.transport, heard.append).ask(peers)
         say(reachability(heard))
 
 

@@ -16,9 +16,9 @@ from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.calls import Caller
 from swarm.net.invite import Invite
-from swarm.net.libp2p import LibP2PTransport
 from swarm.net.transport import StreamLostError
 from swarm.node.charters import ask_charter, ask_documents, governed
+from swarm.node.network import Network
 from swarm.node.outside import fresh_identity, from_outside, strangers_door
 from swarm.node.way_in import by_peer, reach
 from swarm.sovereignty.ledger import Ledger
@@ -41,12 +41,12 @@ async def hand_over(invite: Invite, sign: Sign) -> SignedPassport:
         return await from_outside(key, partial(_sign_and_give, invite, sign))
 
 
-async def _sign_and_give(invite: Invite, sign: Sign, transport: LibP2PTransport) -> SignedPassport:
-    entries = await reach(transport, by_peer([parse_join_address(text) for text in invite.addresses]))
+async def _sign_and_give(invite: Invite, sign: Sign, network: Network) -> SignedPassport:
+    entries = await reach(network.transport, by_peer([parse_join_address(text) for text in invite.addresses]))
     if not entries:
         raise NetworkError(f"nobody answers at {' or '.join(invite.addresses)}: is the run's bootstrap node running?")
     with Ledger(None, unix_s) as ledger:
-        caller = Caller(strangers_door(transport, ledger))
+        caller = Caller(strangers_door(network.transport, ledger))
         _, charter = await ask_charter(caller, entries, invite.run_id)
         signed = sign(await governed(Run(charter), await ask_documents(caller, entries), MemoryStore()))
         answers = await asyncio.gather(*(_give(caller, peer_of(each), signed) for each in entries))

@@ -10,16 +10,13 @@ from multiaddr import Multiaddr
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.net.audited import AuditedTransport
-from swarm.net.daemon import Daemon
-from swarm.net.libp2p import LibP2PTransport
 from swarm.net.private_folder import PrivateFolder
 from swarm.net.transport import Transport
+from swarm.node.network import Network, open_network
 from swarm.node.paths import IDENTITY_NAME
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
-
-_NOWHERE = Multiaddr("/ip4/127.0.0.1/tcp/0")
 
 T = TypeVar("T")
 
@@ -34,7 +31,7 @@ def strangers_door(transport: Transport, ledger: Ledger, needs: str = "") -> Aud
 
 
 async def from_outside(
-    identity: Path, work: Callable[[LibP2PTransport], Coroutine[Any, Any, T]], listen: Sequence[Multiaddr] = ()
+    identity: Path, work: Callable[[Network], Coroutine[Any, Any, T]], listen: Sequence[Multiaddr] = ()
 ) -> T:
     """Runs `work` over a daemon with the key file `identity`, and returns its result. The daemon ends with it.
 
@@ -43,15 +40,8 @@ async def from_outside(
     Raises:
         NetworkError: the daemon does not start, or dies before `work` is done.
     """
-    daemon = await Daemon.start(identity=identity, listen=listen or [_NOWHERE], say=lambda text: None)
-    try:
-        transport = await LibP2PTransport.attach(daemon.control, listen, lambda text: None)
-        try:
-            return await daemon.during(work(transport))
-        finally:
-            await transport.close()
-    finally:
-        daemon.stop()
+    async with open_network(identity, listen) as network:
+        return await network.daemon.during(work(network))
 
 
 @contextlib.contextmanager

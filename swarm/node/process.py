@@ -13,6 +13,7 @@ from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
+import uvloop
 from multiaddr import Multiaddr
 
 from swarm import events
@@ -23,20 +24,16 @@ from swarm.charter.passport import SignedPassport
 from swarm.clock import process_began_s, process_s, unix_s
 from swarm.errors import CharterError, ProtocolError, TapestryError, UsageError
 from swarm.identity.key import Identity
-from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, parse_listen_address, peer_of
 from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
-from swarm.net.daemon import Daemon
-from swarm.net.dht.kademlia import KademliaDirectory
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.offered import parse_announced
 from swarm.net.relayed import Relayed
 from swarm.net.throttle import Throttle
 from swarm.node import provided, session
 from swarm.node.address_book import AddressBook, Remembering
-from swarm.node.announcements import kept_until_s
 from swarm.node.charters import ask_documents, governed
 from swarm.node.clocks import ClockCheck
 from swarm.node.config import TRAINER_STOP_LIMIT_S, NodeConfig
@@ -47,6 +44,7 @@ from swarm.node.evidence import Evidence
 from swarm.node.heap import keep_freed_chunks, leave_imports_out_of_collections
 from swarm.node.key_in_use import KeyInUse
 from swarm.node.link import NodeEnd
+from swarm.node.network import Network, open_network
 from swarm.node.observatory import Observatory
 from swarm.node.outside import strangers_door
 from swarm.node.papers import Papers, adopt_state_zero, run_before
@@ -109,12 +107,13 @@ class Node:
         if self._config.walls:
             self._say(self._config.walls)
         async with self._stack:
-            daemon = await self._unless_stopped(self._start_daemon())
-            if daemon is None:
+            opening = open_network(self._identity_path, with_port(self._listen, self._book.port), self._say)
+            network = await self._unless_stopped(self._stack.enter_async_context(opening))
+            if network is None:
                 return
-            watching = asyncio.create_task(daemon.watch())
+            watching = asyncio.create_task(network.daemon.watch())
             self._stack.callback(watching.cancel)
-            ready = await self._unless_stopped(self._come_up(daemon), watching)
+            ready = await self._unless_stopped(self._come_up(network), watching)
             if ready is None:
                 self._sink(events.NodeStopped(round=0, saved="nothing new: this peer had not taken part yet"))
                 return
@@ -136,12 +135,12 @@ class Node:
 
     # --- coming up ----------------------------------------------------------------------------------------------------
 
-    async def _come_up(self, daemon: Daemon) -> tuple[Engine, NodeEnd]:
+    async def _come_up(self, network: Network) -> tuple[Engine, NodeEnd]:
         """Goes from a running daemon to a verified state."""
-        transport = await self._reach_swarm(daemon)
+        await self._reach_swarm(network.transport)
         self._startup.reached()
         papers = Papers(self._config, self._state, self._identity, self._say)
-        door = strangers_door(transport, self._ledger)
+        door = strangers_door(network.transport, self._ledger)
         # Before the papers: a wrong clock may be why they are refused.
         await self._clocks.check(Caller(door), [peer_of(address) for address in self._entries])
         charter_bytes, charter = await papers.charter(door, self._entries)
@@ -170,7 +169,7 @@ class Node:
                 trust=papers.trust,
             )
         )
-        engine = await self._engine(transport, run, passport, charter_bytes)
+        engine = await self._engine(network, run, passport, charter_bytes)
         self._engine_for_progress = self._reports.engine = engine
         return engine, link
 
@@ -179,39 +178,26 @@ class Node:
         made = Identity.load(path) if self._config.identity else Identity.load_or_make(path)
         return made, path
 
-    async def _start_daemon(self) -> Daemon:
-        listen = with_port(self._listen, self._book.port)
-        daemon = await Daemon.start(identity=self._identity_path, listen=listen, say=self._say)
-        self._stack.callback(daemon.stop)
-        return daemon
-
-    async def _reach_swarm(self, daemon: Daemon) -> LibP2PTransport:
-        transport = await LibP2PTransport.attach(daemon.control, self._listen, self._say)
-        self._stack.push_async_callback(transport.close)
+    async def _reach_swarm(self, transport: LibP2PTransport) -> None:
         before = run_before(self._state)
         if before is not None:
             self._book.open(before)
         self._entries, told = await enter(transport, self._joins, self._book.ways())
         if told:
             self._say(told)
-        return transport
 
-    async def _engine(
-        self, transport: LibP2PTransport, run: Run, passport: SignedPassport, charter_bytes: bytes
-    ) -> Engine:
-        store = session.open_store(self._config)
+    async def _engine(self, network: Network, run: Run, passport: SignedPassport, charter_bytes: bytes) -> Engine:
+        transport, store = network.transport, session.open_store(self._config)
         await adopt_state_zero(self._config, run, store, self._say)
         seeds = [peer_of(address) for address in self._entries]
 
-        def accept(peer: PeerId, data: bytes) -> float | None:
+        def run_now() -> Run:
             engine = self._engine_for_progress
-            now = self._run_at_start if engine is None else engine.run_now
-            return kept_until_s(data, peer, now or run, unix_s())
+            return (self._run_at_start if engine is None else engine.run_now) or run
 
         reaching = Reaching(transport, self._sink, self._announce)
         reach = await reaching.ask(seeds)
-        directory = await KademliaDirectory.create(transport.p2p, run.id, accept, seeds, is_dialable=reach.is_dialable)
-        self._stack.push_async_callback(directory.close)
+        directory = await network.join_dht(run_now, seeds, is_dialable=reach.is_dialable)
         self._book.use_port(port_of(await transport.addresses()))
         payload = passport.payload
         budget = None if self._private is None else self._private.budget(run.charter)
@@ -392,13 +378,10 @@ async def _leave(engine: Engine) -> None:
 
 def run_node(config: NodeConfig) -> int:
     """Runs a node to its end on uvloop. Prints the cause of a failure, and returns the exit code."""
-    import uvloop
-
     keep_freed_chunks()
     leave_imports_out_of_collections()
     try:
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            runner.run(Node(config).run())
+        uvloop.run(Node(config).run())
     except TapestryError as error:
         write_cause(error)
         return 2 if isinstance(error, UsageError) else 1

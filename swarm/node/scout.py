@@ -28,16 +28,16 @@ from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
-from swarm.net.dht.kademlia import KademliaDirectory
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.link_trial import Carried, try_link
 from swarm.net.transport import StreamLostError
 from swarm.net.waiting_room import ASK_EVERY_S
 from swarm.node.address_book import AddressBook
-from swarm.node.announcements import kept_until_s, read_announcement
+from swarm.node.announcements import read_announcement
 from swarm.node.charters import ask_documents, governed, quiet
 from swarm.node.clocks import ClockCheck
 from swarm.node.config import NodeConfig
+from swarm.node.network import Network
 from swarm.node.outside import from_outside, strangers_door
 from swarm.node.papers import Papers, run_before
 from swarm.node.paths import IDENTITY_NAME
@@ -72,8 +72,8 @@ class Scout:
         with Ledger(self._state / LEDGER_NAME, unix_s) as ledger:
             return await from_outside(self._key, partial(self._enter, ledger))
 
-    async def _enter(self, ledger: Ledger, transport: LibP2PTransport) -> Found:
-        met_before = self._met_before()
+    async def _enter(self, ledger: Ledger, network: Network) -> Found:
+        transport, met_before = network.transport, self._met_before()
         entries = await reach(transport, {**met_before, **by_peer(self._joins)})
         if not entries and met_before:
             return Found(peer_id=self._identity.peer_id)  # the node waits until one of them is back
@@ -85,7 +85,7 @@ class Scout:
         door = strangers_door(transport, ledger)
         if self._waits:
             return await self._wait(transport, Caller(door), [peer_of(address) for address in entries])
-        return await self._look(door, transport, entries)
+        return await self._look(door, network, entries)
 
     def _met_before(self) -> Mapping[PeerId, Sequence[Multiaddr]]:
         """Peers met at earlier starts: with them the run can be entered without its bootstrap node."""
@@ -96,7 +96,7 @@ class Scout:
         book.open(run)
         return dict(list(book.ways().items())[:MAX_REMEMBERED_DIALLED])
 
-    async def _look(self, door: AuditedTransport, transport: LibP2PTransport, entries: Sequence[Multiaddr]) -> Found:
+    async def _look(self, door: AuditedTransport, network: Network, entries: Sequence[Multiaddr]) -> Found:
         caller, peers = Caller(door), [peer_of(address) for address in entries]
         wrong: list[events.AnyEvent] = []
         await ClockCheck(unix_s, wrong.append).check(caller, peers)
@@ -105,15 +105,8 @@ class Scout:
         _, charter = await papers.charter(door, entries)
         run = await governed(Run(charter), await ask_documents(caller, entries), DiskStore(self._state))
         check_goes_on(run)
-
-        def accept(peer: PeerId, data: bytes) -> float | None:
-            return kept_until_s(data, peer, run, unix_s())
-
-        directory = await KademliaDirectory.create(transport.p2p, run.id, accept, peers, is_dialable=False)
-        try:
-            found = [read_announcement(data, run, unix_s()) for data in await directory.announcements()]
-        finally:
-            await directory.close()
+        dht = await network.join_dht(lambda: run, peers, is_dialable=False)
+        found = [read_announcement(data, run, unix_s()) for data in await dht.announcements()]
         taking_part = [each for each in found if each is not None]
         carried = await _link(caller, peers)
         return Found(

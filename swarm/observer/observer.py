@@ -20,11 +20,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.calls import Caller
-from swarm.net.dht.kademlia import KademliaDirectory
-from swarm.net.libp2p import LibP2PTransport
 from swarm.net.relayed import Relayed
-from swarm.node.announcements import kept_until_s
 from swarm.node.charters import ask_charter
+from swarm.node.network import Network
 from swarm.node.outside import fresh_identity, from_outside, strangers_door
 from swarm.node.way_in import reach
 from swarm.observer.watcher import Watcher
@@ -65,46 +63,45 @@ async def _watch(
     shown: bytes,
     identity: Identity,
     looks: int | None,
-    transport: LibP2PTransport,
+    network: Network,
 ) -> None:
     """Watches over a daemon that is up; `shown` is the passport, if there is one."""
+    transport = network.transport
     if not await reach(transport, {peer_of(join): [join]}):
         raise NetworkError(f"cannot reach {join}: is it running, and is the address the one it printed?")
-    async with contextlib.AsyncExitStack() as stack:
-        ledger = stack.enter_context(Ledger(None, unix_s))
-        direct = strangers_door(transport, ledger)
-        _, charter = await ask_charter(Caller(direct), [join], run_id)
-        run = Run(charter)
-        hello = wire.Hello(run.id, shown)
-        relayed = Relayed(transport, Caller(direct, hello), identity, run.id)
-        stack.push_async_callback(relayed.close)
+    ledger = network.stack.enter_context(Ledger(None, unix_s))
+    direct = strangers_door(transport, ledger)
+    _, charter = await ask_charter(Caller(direct), [join], run_id)
+    run = Run(charter)
+    hello = wire.Hello(run.id, shown)
+    relayed = Relayed(transport, Caller(direct, hello), identity, run.id)
+    network.stack.push_async_callback(relayed.close)
 
-        watcher: Watcher | None = None
+    watcher: Watcher | None = None
 
-        def accept(peer: PeerId, data: bytes) -> float | None:
-            return kept_until_s(data, peer, run if watcher is None else watcher.run_now, unix_s())
+    def run_now() -> Run:
+        return run if watcher is None else watcher.run_now
 
-        async def connect(peer: PeerId, addresses: Sequence[str]) -> None:
-            try:
-                parsed = [parse_join_address(text) for text in addresses]
-            except UsageError:
-                return  # a peer's own mistake; others reach it, or do not
-            if all(peer_of(address) == peer for address in parsed):
-                await transport.connect(parsed)
+    async def connect(peer: PeerId, addresses: Sequence[str]) -> None:
+        try:
+            parsed = [parse_join_address(text) for text in addresses]
+        except UsageError:
+            return  # a peer's own mistake; others reach it, or do not
+        if all(peer_of(address) == peer for address in parsed):
+            await transport.connect(parsed)
 
-        directory = await KademliaDirectory.create(transport.p2p, run.id, accept, [peer_of(join)], is_dialable=False)
-        stack.push_async_callback(directory.close)
-        trust = "as --run-id asked" if run_id is not None else "trusted because it was found there: --run-id pins it"
-        take(Remark(subject="charter", at=unix_s(), text=f"run {run.id[:16]}, {trust}"))
-        watcher = Watcher(
-            run=run,
-            caller=Caller(strangers_door(relayed, ledger, run.charter.needs), hello),
-            directory=directory,
-            entries=[peer_of(join)],
-            take=take,
-            wall_clock=unix_s,
-            connect=connect,
-            may_relay=bool(shown),
-        )
-        relayed.announced = lambda: watcher.announced
-        await watcher.keep_watching(looks)
+    directory = await network.join_dht(run_now, [peer_of(join)], is_dialable=False)
+    trust = "as --run-id asked" if run_id is not None else "trusted because it was found there: --run-id pins it"
+    take(Remark(subject="charter", at=unix_s(), text=f"run {run.id[:16]}, {trust}"))
+    watcher = Watcher(
+        run=run,
+        caller=Caller(strangers_door(relayed, ledger, run.charter.needs), hello),
+        directory=directory,
+        entries=[peer_of(join)],
+        take=take,
+        wall_clock=unix_s,
+        connect=connect,
+        may_relay=bool(shown),
+    )
+    relayed.announced = lambda: watcher.announced
+    await watcher.keep_watching(looks)

@@ -5,7 +5,6 @@ peer waits for it.
 """
 
 import asyncio
-import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -21,14 +20,14 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.calls import Caller
-from swarm.net.dht.kademlia import KademliaDirectory
 from swarm.net.invite import Invite
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.relayed import Relayed
 from swarm.node.address_book import addresses_of
-from swarm.node.announcements import kept_until_s, read_announcement
+from swarm.node.announcements import read_announcement
 from swarm.node.charters import ask_charter, ask_documents, governed
 from swarm.node.following import MOST_DONORS
+from swarm.node.network import Network
 from swarm.node.outside import from_outside, strangers_door
 from swarm.node.paths import CHARTER_NAME
 from swarm.node.way_in import by_peer, connects, reach
@@ -77,50 +76,45 @@ class Visit:
         """
         return await from_outside(self.visitor.key, partial(self._over, round_number))
 
-    async def _over(self, round_number: int | None, transport: LibP2PTransport) -> tuple[Run, Taken]:
+    async def _over(self, round_number: int | None, network: Network) -> tuple[Run, Taken]:
+        transport = network.transport
         entries = await reach(transport, by_peer([parse_join_address(text) for text in self.invite.addresses]))
         if not entries:
             raise NetworkError(
                 f"nobody answers at {' or '.join(self.invite.addresses)}: is the run's bootstrap node running?"
             )
         seeds = [peer_of(address) for address in entries]
-        async with contextlib.AsyncExitStack() as stack:
-            ledger = stack.enter_context(Ledger(self.visitor.ledger, unix_s))
-            direct = strangers_door(transport, ledger)
-            data, charter = await ask_charter(Caller(direct), entries, self.invite.run_id)
-            replace_file(self.folder / CHARTER_NAME, [data])
-            run = Run(charter)
-            now = await governed(run, await ask_documents(Caller(direct), entries), MemoryStore())
-            if charter.model.tokenizer_digest and not model_files.digest_of(now.charter):
-                raise ModelError("this run's nodes do not pass its tokenizer on: give a peer's state folder instead")
-            hello = wire.Hello(run.id, passports.encode(self.visitor.passport(now)))
-            relayed = Relayed(transport, Caller(direct, hello), Identity.load(self.visitor.key), run.id)
-            stack.push_async_callback(relayed.close)
-
-            def accept(peer: PeerId, entry: bytes) -> float | None:
-                return kept_until_s(entry, peer, now, unix_s())
-
-            directory = await KademliaDirectory.create(transport.p2p, run.id, accept, seeds, is_dialable=False)
-            stack.push_async_callback(directory.close)
-            known: dict[PeerId, wire.Announcement] = {}
-            relayed.announced = lambda: known
-            caller = Caller(strangers_door(relayed, ledger, charter.needs), hello)
-            taking = TakingHome(run, caller, self.say)
-            for tries_left in reversed(range(_TRIES)):
-                found = (read_announcement(entry, now, unix_s()) for entry in await directory.announcements())
-                known.update({entry.peer: entry for entry in found if entry is not None})
-                donors = await _dial_some(transport, known, tries_left)
-                announced_round = max((entry.round - 1 for entry in known.values()), default=0)
-                await taking.look(list(dict.fromkeys([*donors, *seeds])), announced_round)
-                try:
-                    taken = await taking.take(round_number)
-                except NetworkError:
-                    if not tries_left:
-                        raise
-                    await asyncio.sleep(_PAUSE_S)
-                    continue
-                await self._files(caller, list(taking.donors), now)
-                return run, taken
+        ledger = network.stack.enter_context(Ledger(self.visitor.ledger, unix_s))
+        direct = strangers_door(transport, ledger)
+        data, charter = await ask_charter(Caller(direct), entries, self.invite.run_id)
+        replace_file(self.folder / CHARTER_NAME, [data])
+        run = Run(charter)
+        now = await governed(run, await ask_documents(Caller(direct), entries), MemoryStore())
+        if charter.model.tokenizer_digest and not model_files.digest_of(now.charter):
+            raise ModelError("this run's nodes do not pass its tokenizer on: give a peer's state folder instead")
+        hello = wire.Hello(run.id, passports.encode(self.visitor.passport(now)))
+        relayed = Relayed(transport, Caller(direct, hello), Identity.load(self.visitor.key), run.id)
+        network.stack.push_async_callback(relayed.close)
+        directory = await network.join_dht(lambda: now, seeds, is_dialable=False)
+        known: dict[PeerId, wire.Announcement] = {}
+        relayed.announced = lambda: known
+        caller = Caller(strangers_door(relayed, ledger, charter.needs), hello)
+        taking = TakingHome(run, caller, self.say)
+        for tries_left in reversed(range(_TRIES)):
+            found = (read_announcement(entry, now, unix_s()) for entry in await directory.announcements())
+            known.update({entry.peer: entry for entry in found if entry is not None})
+            donors = await _dial_some(transport, known, tries_left)
+            announced_round = max((entry.round - 1 for entry in known.values()), default=0)
+            await taking.look(list(dict.fromkeys([*donors, *seeds])), announced_round)
+            try:
+                taken = await taking.take(round_number)
+            except NetworkError:
+                if not tries_left:
+                    raise
+                await asyncio.sleep(_PAUSE_S)
+                continue
+            await self._files(caller, list(taking.donors), now)
+            return run, taken
         raise AssertionError("the last try returns or raises")
 
     async def _files(self, caller: Caller, donors: Sequence[PeerId], run: Run) -> None:
