@@ -258,7 +258,7 @@ class Engine:
         try:
             await self._presence.announce()
         except (TimeoutError, OSError):
-            self._say("could not say goodbye in the directory; the entry expires by itself")
+            self._say("could not say goodbye in the DHT; the entry expires by itself")
         try:
             if self.ctx is not None:
                 self.checkpoints.keep_state(self.ctx.head)
@@ -320,8 +320,7 @@ class Engine:
         return is_sent
 
     def _start_over(self, work: Work) -> "asyncio.Future[Offer]":
-        spent = self._pending.result().tokens
-        self._pending = asyncio.ensure_future(self._offer(work.bring_anew(self.head, spent)))
+        self._pending = asyncio.ensure_future(self._offer(work.bring_anew(self.head, self._pending.result())))
         self._enter("training")
         return self._pending
 
@@ -350,7 +349,7 @@ class Engine:
             case _:
                 await serve_round(self.ctx, stream, request, passport.region)
 
-    # --- directory ----------------------------------------------------------------------------------------------------
+    # --- DHT ----------------------------------------------------------------------------------------------------------
 
     def _enter(self, phase: str) -> None:
         self._presence.enter(phase)

@@ -188,12 +188,14 @@ class Work:
         self._trainer.go_on()
         return True
 
-    async def bring_anew(self, head: Head, tokens: int) -> Offer:
-        """Returns a new offer, after one of so many tokens was spent in vain.
+    async def bring_anew(self, head: Head, lost: Offer) -> Offer:
+        """Returns a new offer, after one has diverged or was spent in vain.
 
-        Nothing of the spent offer is used again. That includes the residual of earlier rounds, which was part of it.
+        Nothing of the lost offer is used again. That includes the residual of earlier rounds, which was part of it.
         """
-        self._drop(head.round + 1, tokens, SPENT)
+        self._drop(head.round + 1, lost.tokens, TOO_LARGE if lost.has_diverged else SPENT)
+        if lost.has_diverged:
+            self._steps = Steps.DIVERGED
         self._began_s = monotonic_s()
         return await self.bring(head)
 

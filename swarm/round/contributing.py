@@ -1,4 +1,4 @@
-"""Asks the gate for this peer's update under a roster. A denial withholds the update and has no other effect."""
+"""Asks the gate for this peer's update under a roster. A denial withholds the update."""
 
 from swarm import events
 from swarm.reduce.delivery import Contribution
@@ -7,6 +7,7 @@ from swarm.round.context import Context
 from swarm.round.outcome import Offer
 from swarm.sovereignty.decisions import basis_of
 from swarm.sovereignty.gate import Denied
+from swarm.sovereignty.reasons import Reason
 from swarm.state.roster import Roster
 
 
@@ -33,6 +34,8 @@ async def contribution(
     )
     if isinstance(judged, Denied):
         offer.is_withheld = True
+        # A secure sum fails for each announced update that does not come, so it must go on without this peer.
+        offer.has_diverged = not masked_among and judged.code in (Reason.NORM_BOUND, Reason.OUT_OF_RANGE)
         ctx.sink(events.UpdateDenied(round=roster.round, code=judged.code, reason=judged.reason, policy=judged.policy))
         return None
     offer.ballots.add(roster.ballot)

@@ -27,6 +27,8 @@ class Offer:
     is_withheld: bool = False
     """Whether the gate kept the update out of a secure sum. Later joins then announce no update, since such a sum waits
     for every announced one."""
+    has_diverged: bool = False
+    """Whether the gate kept the update out of a plain mean for its numbers, which no later attempt changes."""
 
 
 @dataclass(frozen=True)

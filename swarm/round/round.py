@@ -3,7 +3,7 @@
     wait for this peer's update, or for a reason to act without it
     attempt 1, 2, ...   lead it or follow its leader           lead.py, follow.py
         form                signed joins -> one signed roster    closing.py, seats.py, witnesses.py
-        reduce              chunk owners, int8, error feedback   swarm.reduce
+        reduce              all-reduce with error feedback       swarm.reduce
         vote                durable votes -> certificate         acceptor.py, shared_steps.py
     commit              the successor becomes the head; what was not delivered is carried on   settle.py
 
@@ -93,7 +93,7 @@ async def run_round(ctx: Context, pending: "asyncio.Future[Offer]") -> Finished 
             case None:
                 continue  # called away, or told of a record: look again
         await _ask_around(ctx)
-        pending = _after_spending(ctx, pending, outcome)
+        pending = _replaced(ctx, pending, outcome)
         _look_for_quorum(ctx, pending)
         await asyncio.sleep(_backoff_s(ctx.me, attempt))
         attempt += 1
@@ -276,15 +276,14 @@ def _look_for_quorum(ctx: Context, pending: "asyncio.Future[Offer]") -> None:
         ctx.open.island.updates += 1
 
 
-def _after_spending(
-    ctx: Context, pending: "asyncio.Future[Offer]", outcome: Aborted | InDoubt
-) -> "asyncio.Future[Offer]":
-    """Has the trainer make a new update if a secure sum failed after this peer's self-mask went out.
+def _replaced(ctx: Context, pending: "asyncio.Future[Offer]", outcome: Aborted | InDoubt) -> "asyncio.Future[Offer]":
+    """Has the trainer make a new update if an attempt has failed, and no other attempt can take the old one.
 
-    The old update is lost then. A peer that has voted for the sum waits: the sum is proposed again, or the round goes
-    on without this peer's update.
+    That is so after its self-mask went out in a secure sum, and if it has diverged: without other updates the round
+    would never end. A peer that has voted waits: that value is proposed again, or the round goes on without its update.
     """
-    is_lost = pending.done() and pending.result().is_spent and isinstance(outcome, Aborted)
+    offer = pending.result() if pending.done() and isinstance(outcome, Aborted) else None
+    is_lost = offer is not None and (offer.is_spent or (offer.has_diverged and not offer.ballots))
     may_give = ctx.round > ctx.masks.spent_before
     if not (is_lost and may_give) or ctx.trainer.start_over is None or ctx.acceptor.accepted_in(ctx.round) is not None:
         return pending

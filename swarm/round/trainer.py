@@ -19,4 +19,4 @@ class TrainerSide:
     train_on: Callable[[], bool] | None = None
     """Sends the trainer on if it waits for a round's result; None if the charter lets no island train."""
     start_over: "Callable[[], asyncio.Future[Offer]] | None" = None
-    """Trains anew from the head, with other batches, after a secure sum has used up an update in vain."""
+    """Trains anew from the head, with other batches, after an update has diverged or was spent in vain."""

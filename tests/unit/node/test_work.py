@@ -353,7 +353,7 @@ def test_a_spent_update_is_replaced_by_steps_that_were_not_in_it() -> None:
         await stage.leave(np.eye(1, N, N - 1)[0])
         offer = await stage.offer(0, 5)
         assert offer.tokens == 70 and whole(offer.x_N[N - 1 :]) == [1]
-        coming = asyncio.create_task(stage.work.bring_anew(stage.head(0), offer.tokens))
+        coming = asyncio.create_task(stage.work.bring_anew(stage.head(0), offer))
         await asyncio.sleep(0.1)
         stage.trainer.step(2)
         stage.trainer.hand_over()

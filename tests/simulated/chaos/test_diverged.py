@@ -1,0 +1,41 @@
+"""A round in which every update has diverged is trained for again."""
+
+import numpy as np
+import pytest
+
+from swarm import events
+from swarm.node.trainer import Update
+from swarm.node.work import TOO_LARGE
+from swarm.state.head import Head
+from tests.memory_network import run_virtual
+from tests.simulation import FakeTrainer, Simulation, make_charter
+
+
+@pytest.mark.parametrize("peers", [1, 3])
+@pytest.mark.parametrize("value", [np.nan, 1e6])
+def test_the_run_goes_on(peers: int, value: float, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Diverging(FakeTrainer):
+        has_diverged = False
+
+        def made(self, head: Head) -> Update:
+            update = super().made(head)
+            if head.round == 2 and not self.has_diverged:
+                update.update_N[7], self.has_diverged = value, True
+            return update
+
+    monkeypatch.setattr("tests.simulation.FakeTrainer", Diverging)
+
+    async def main() -> None:
+        sim = Simulation(make_charter(peers))
+        for number in range(peers):
+            await sim.start(number, training_s=lambda: 1.0)
+        await sim.until_round(5, within_s=60)
+        for peer in sim.peers.values():
+            assert [(late.round, late.kept, late.reason) for late in peer.of(events.UpdateLate)] == [
+                (3, False, TOO_LARGE)
+            ]
+            assert len(peer.of(events.RoundCommitted)[-1].contributors) == peers
+        await sim.finish()
+        sim.check()
+
+    run_virtual(main())
