@@ -26,14 +26,6 @@ def best_split_s(*, encoded_bytes: int, rates_bps: Sequence[float]) -> float:
     return max(slowest, all_together) * encoded_bytes * _BITS
 
 
-def split_s(*, encoded_bytes: int, rates_bps: Sequence[float], shares: Sequence[float]) -> float:
-    """The time a given split takes."""
-    peers = len(rates_bps)
-    return max(
-        encoded_bytes * _BITS * (1 + (peers - 2) * share) / rate for share, rate in zip(shares, rates_bps, strict=True)
-    )
-
-
 def border_s(*, encoded_bytes: int, regions: int, rate_bps: float) -> float:
     """The least time for traffic across the borders: an all-reduce between regions, as if each were one peer."""
     return even_s(encoded_bytes=encoded_bytes, peers=regions, rate_bps=rate_bps)

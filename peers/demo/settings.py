@@ -10,7 +10,6 @@ FEWEST_INNER_STEPS = 10
 INNER_STEPS_AFTER_KILL = 100
 """Fewest inner steps of a region after the kill. The fresh peer needs that time to start, verify and contribute."""
 FEWEST_ROUNDS_WITH_KILL = 5
-DEFAULT_ROUNDS = 25
 
 
 @dataclass(frozen=True)

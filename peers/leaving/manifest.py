@@ -9,8 +9,7 @@ from typing import Literal
 
 import msgspec
 
-from peers.lineage.statement import STATEMENT_TYPE, Base, Code
-from peers.lineage.subjects import Subject
+from peers.lineage.statement import Base, Code, InToto
 from swarm import growing
 from swarm.errors import LineageError
 from swarm.identity.peer_id import PeerId
@@ -41,15 +40,7 @@ class Leaving(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     code: Code
 
 
-class Manifest(
-    msgspec.Struct,
-    frozen=True,
-    kw_only=True,
-    forbid_unknown_fields=True,
-    rename={"type_": "_type", "predicate_type": "predicateType"},
-):
-    type_: Literal["https://in-toto.io/Statement/v1"] = STATEMENT_TYPE
-    subject: tuple[Subject, ...]
+class Manifest(InToto, frozen=True, kw_only=True):
     predicate_type: Literal["urn:tapestry-swarm:exit:v1"] = PREDICATE_TYPE
     predicate: Leaving
 

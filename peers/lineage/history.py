@@ -82,14 +82,6 @@ def walk(run: Run, state: Path, until: int) -> Iterator[Step]:
         mark = step.after
 
 
-def head_of(run: Run, state: Path) -> Mark:
-    """The point that the records in a state folder lead to. Raises LineageError as `walk`."""
-    mark = Mark.genesis(run)
-    for step in walk(run, state, last_record(state)):
-        mark = step.after
-    return mark
-
-
 def last_record(state: Path) -> int:
     """The highest round with a record in a state folder; 0 if there is none."""
     folder = state / "records"

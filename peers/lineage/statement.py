@@ -171,15 +171,14 @@ class Lineage(_Part, frozen=True, kw_only=True):
         return "shared" if self.kind == "shared-base" else "sovereign"
 
 
-class Statement(
-    msgspec.Struct,
-    frozen=True,
-    kw_only=True,
-    forbid_unknown_fields=True,
-    rename={"type_": "_type", "predicate_type": "predicateType"},
-):
-    type_: Literal["https://in-toto.io/Statement/v1"] = STATEMENT_TYPE
+class InToto(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, rename="camel"):
+    """The fields of every in-toto statement. A subclass adds its predicate."""
+
+    type_: Literal["https://in-toto.io/Statement/v1"] = msgspec.field(default=STATEMENT_TYPE, name="_type")
     subject: tuple[Subject, ...]
+
+
+class Statement(InToto, frozen=True, kw_only=True):
     predicate_type: Literal["urn:tapestry-swarm:lineage:v1"] = PREDICATE_TYPE
     predicate: Lineage
 

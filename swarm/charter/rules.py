@@ -82,8 +82,6 @@ MAX_RMS = 2.0**60
 MAX_CONTRIBUTORS = 10_000
 SECURE_MEMBERS = 3
 """The fewest members of a secure sum. In a sum of two, each member can compute the other's update."""
-SECURE_WORD_BITS = 16
-"""Bits of an element on the wire, in which masks are added."""
 MAX_SECURE_BITS = 14
 """With so many bits, the sum of three members of weight 1 still fits into a word."""
 MAX_KAPPA = 1_000.0

@@ -99,10 +99,6 @@ class Lanes:
         self._given[ticket.id] = _Given(peer, ticket, now_s + TICKET_LIFETIME_S)
         return ticket
 
-    @property
-    def idle_peers(self) -> frozenset[PeerId]:
-        return frozenset(self._idle)
-
     async def dial(self, peer: PeerId, ticket: Ticket) -> Lane:
         """A lane to the peer that gave this ticket. Raises StreamLostError if none of its addresses answers."""
         return self._begin(self._idle_to(peer) or await self._connect(peer, ticket))

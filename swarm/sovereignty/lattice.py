@@ -47,10 +47,6 @@ class Restrictions:
             votes=self.votes and other.votes,
         )
 
-    def is_at_least(self, other: "Restrictions") -> bool:
-        """Whether nothing that `other` forbids is allowed here: the order of the lattice."""
-        return self.join(other) == self
-
     def may_be_used_in(self, jurisdiction: str) -> bool:
         return self.residency is None or jurisdiction in self.residency
 

@@ -83,11 +83,6 @@ class Ledger:
         if self._log.last is not None:
             self.size, self._check = self._log.last.n + 1, self._log.last.check
 
-    @property
-    def is_kept(self) -> bool:
-        """Whether there is a file, and so a log to show."""
-        return self._log is not None
-
     def record(self, peer: str, kind: Kind, payload: bytes, permit_id: str) -> None:
         """Writes one line. Raises StateError when the disk refuses: then the frame must not go."""
         digest = "" if self._file is None else blake3.blake3(payload).hexdigest()

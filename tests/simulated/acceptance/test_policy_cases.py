@@ -118,7 +118,8 @@ def test_restriction_preserving_transformation(tmp_path: Path) -> None:
         for given in inputs:
             terms = frozenset(term for licence in output.licences for term in licence.split(" AND "))
             assert msgspec.structs.asdict(made)["isolation"] == "namespaces"
-            assert type(output)(**{**vars(output), "licences": terms}).is_at_least(given)
+            licensed = type(output)(**{**vars(output), "licences": terms})
+            assert licensed.join(given) == licensed
     elsewhere = [table(name="archives", residency="FR", label="sovereign")]
     other = read_policy(write_data(tmp_path / "fr", *elsewhere) / "policy.toml")
     both = join_all([*inputs, restrictions_of(other.datasets[0], "none")])

@@ -385,9 +385,9 @@ def test_idle_connections_to_peers_that_never_come_again_are_dropped(monkeypatch
         assert await said(lane, b"x") == b"x"
         lane.close()
         await lane.done
-        while peer not in outside.idle_peers:  # noqa: ASYNC110 - a connection that comes back sets no event
+        while peer not in outside._idle:  # noqa: ASYNC110 - a connection that comes back sets no event
             await asyncio.sleep(0)
-        return len(outside.idle_peers)
+        return len(outside._idle)
 
     async def scenario(door: Door, outside: Lanes) -> None:
         assert await idle_after(outside, PeerId("left for good"), door.ticket()) == 1

@@ -47,12 +47,12 @@ def test_join_is_associative_commutative_and_idempotent(a: Restrictions, b: Rest
 
 @given(RESTRICTIONS, RESTRICTIONS, RESTRICTIONS)
 def test_join_is_monotone_and_the_least_that_binds_enough(a: Restrictions, b: Restrictions, c: Restrictions) -> None:
-    assert a.join(b).is_at_least(a)
-    if a.is_at_least(b):
-        assert a.join(c).is_at_least(b.join(c))
-        assert not b.is_at_least(a) or a == b
-    if c.is_at_least(a) and c.is_at_least(b):
-        assert c.is_at_least(a.join(b))
+    assert is_at_least(a.join(b), a)
+    if is_at_least(a, b):
+        assert is_at_least(a.join(c), b.join(c))
+        assert not is_at_least(b, a) or a == b
+    if is_at_least(c, a) and is_at_least(c, b):
+        assert is_at_least(c, a.join(b))
 
 
 @given(RESTRICTIONS, RESTRICTIONS)
@@ -91,14 +91,14 @@ def test_loosening_any_single_part_is_seen(name: str) -> None:
         votes=False,
     )
     loosened = replace(strict, **{name: LOOSER[name]})
-    assert strict.is_at_least(loosened) and not loosened.is_at_least(strict)
+    assert is_at_least(strict, loosened) and not is_at_least(loosened, strict)
 
 
 @given(st.lists(DATASETS, min_size=1, max_size=4), st.sampled_from(LADDER))
 def test_what_is_made_from_data_sets_is_bound_by_each(datasets: list[Dataset], isolation: str) -> None:
     made = join_all(restrictions_of(dataset, isolation) for dataset in datasets)
     for dataset in datasets:
-        assert made.is_at_least(restrictions_of(dataset, isolation))
+        assert is_at_least(made, restrictions_of(dataset, isolation))
         if dataset.label in (Label.SOVEREIGN, Label.PRIVATE):
             assert not made.may_be_used_in("US")
             assert made.residency is not None and made.residency <= {dataset.residency}
@@ -110,3 +110,8 @@ def test_what_is_made_from_data_sets_is_bound_by_each(datasets: list[Dataset], i
 def test_two_homes_together_are_no_home() -> None:
     german, french = (Restrictions(label=Label.SOVEREIGN, residency=frozenset({code})) for code in ("DE", "FR"))
     assert not any(german.join(french).may_be_used_in(code) for code in ("DE", "FR"))
+
+
+def is_at_least(one: Restrictions, other: Restrictions) -> bool:
+    """The order of the lattice: `one` allows nothing that `other` forbids."""
+    return one.join(other) == one
