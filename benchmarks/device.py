@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import psutil
 import torch
 
 from benchmarks.machine import Machine, available_memory_bytes, fingerprint
@@ -246,10 +247,6 @@ def charter_model(charter: Path | None) -> tuple[str, Training, str]:
 
 def _limit_memory() -> None:
     """Limits this process to the free memory of a CPU machine, so that running out raises an error."""
-    held = next(
-        int(line.split()[1]) * 1024
-        for line in Path("/proc/self/status").read_text().splitlines()
-        if line.startswith("VmData:")
-    )
+    held = psutil.Process().memory_info().data
     _, hard = resource.getrlimit(resource.RLIMIT_DATA)
     resource.setrlimit(resource.RLIMIT_DATA, (held + int(_OF_FREE_MEMORY * available_memory_bytes()), hard))

@@ -10,8 +10,6 @@ import msgspec
 from benchmarks.document import commit
 from peers.machine import cgroup
 
-_KIB = 1024
-
 
 class Machine(msgspec.Struct, frozen=True, kw_only=True):
     """Enough to tell whether two measurements can be compared."""
@@ -35,7 +33,7 @@ def fingerprint() -> Machine:
     return Machine(
         cpu=_cpu_model(Path("/proc/cpuinfo").read_text()),
         cores=os.cpu_count() or 1,
-        memory_bytes=_meminfo_bytes("MemTotal"),
+        memory_bytes=cgroup.memory().total_bytes,
         kernel=f"{platform.system()} {platform.release()} {platform.machine()}",
         python=platform.python_version(),
         packages={name: metadata.version(name) for name in ("torch", "numpy", "hivemind", "uvloop")},
@@ -45,9 +43,7 @@ def fingerprint() -> Machine:
 
 def available_memory_bytes() -> int:
     """Memory that new programs could use without swapping, by the kernel's estimate and this container's limit."""
-    left_bytes = cgroup.left_bytes(Path("/proc/self/cgroup").read_text())
-    available_bytes = _meminfo_bytes("MemAvailable")
-    return available_bytes if left_bytes is None else min(available_bytes, left_bytes)
+    return cgroup.memory().free_bytes()
 
 
 def _cpu_model(cpuinfo: str) -> str:
@@ -56,11 +52,3 @@ def _cpu_model(cpuinfo: str) -> str:
         if name.strip() in {"model name", "Model", "cpu model"}:
             return value.strip()
     return platform.machine()  # Arm kernels give no model name
-
-
-def _meminfo_bytes(key: str) -> int:
-    for line in Path("/proc/meminfo").read_text().splitlines():
-        name, _, value = line.partition(":")
-        if name == key:
-            return int(value.split()[0]) * _KIB
-    raise OSError(f"/proc/meminfo has no line {key}")

@@ -1,4 +1,4 @@
-"""Reads from Linux's /proc how much a process group uses: CPU seconds, memory, bytes sent over TCP.
+"""Reads how much a process group uses, on Linux: CPU seconds, memory, bytes sent over TCP.
 
 Each worker of a bench leads a process group of its own, so the group is the worker with everything it started (averager
 processes, libp2p daemons), even if their parent has ended. Children that left the group for a session of their own, as
@@ -13,12 +13,11 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+import psutil
+
 _PROC = Path("/proc")
 _KIB = 1024
-_GONE = (FileNotFoundError, ProcessLookupError)
-
-# Fields of /proc/<pid>/stat after the command's closing parenthesis (proc_pid_stat(5), field 3 is index 0).
-_PPID, _PGRP, _UTIME, _CSTIME = 1, 2, 11, 14
+_GONE = (FileNotFoundError, ProcessLookupError, psutil.NoSuchProcess)
 
 # Netlink socket diagnostics: linux/sock_diag.h, linux/inet_diag.h, struct tcp_info of linux/tcp.h.
 _NETLINK_SOCK_DIAG = 4
@@ -36,36 +35,28 @@ _RECEIVE_BYTES = 1 << 18
 def members(group: int) -> tuple[int, ...]:
     """Process ids in the group `group`, and of all their descendants."""
     found: set[int] = set()
-    children: dict[int, list[int]] = {}
-    for folder in _PROC.iterdir():
-        if folder.name.isdigit():
-            with suppress(*_GONE):
-                pid, fields = int(folder.name), _stat_fields(int(folder.name))
-                children.setdefault(int(fields[_PPID]), []).append(pid)
-                if int(fields[_PGRP]) == group:
-                    found.add(pid)
-    unseen = list(found)
-    while unseen:
-        born = [pid for pid in children.get(unseen.pop(), ()) if pid not in found]
-        found.update(born)
-        unseen += born
+    for pid in psutil.pids():
+        with suppress(*_GONE):
+            if pid not in found and os.getpgid(pid) == group:
+                found |= {pid, *(child.pid for child in psutil.Process(pid).children(recursive=True))}
     return tuple(sorted(found))
 
 
 def cpu_s(pids: Sequence[int]) -> float:
     """User and system seconds used so far by these processes and by children of theirs that have ended."""
-    ticks = 0
+    used_s = 0.0
     for pid in pids:
         with suppress(*_GONE):
-            ticks += sum(int(field) for field in _stat_fields(pid)[_UTIME : _CSTIME + 1])
-    return ticks / os.sysconf("SC_CLK_TCK")
+            used = psutil.Process(pid).cpu_times()
+            used_s += used.user + used.system + used.children_user + used.children_system
+    return used_s
 
 
 def memory_bytes(pids: Sequence[int]) -> int:
     """Private memory of all these processes plus the shared memory of the one that maps most of it.
 
     Adding up resident sizes would count a shared tensor once per process that touched it. Files (libraries)
-    are left out.
+    are left out; psutil cannot tell them from shared memory.
     """
     private, shared = 0, 0
     for pid in pids:
@@ -101,10 +92,6 @@ def socket_inodes(pids: Sequence[int]) -> frozenset[int]:
                     if kind == "socket":
                         inodes.add(int(number.rstrip("]")))
     return frozenset(inodes)
-
-
-def _stat_fields(pid: int) -> list[str]:
-    return (_PROC / str(pid) / "stat").read_text().rpartition(")")[2].split()
 
 
 def _tcp_sockets(family: int) -> Iterator[tuple[int, int]]:

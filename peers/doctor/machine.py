@@ -16,7 +16,7 @@ from peers.machine import cgroup
 from peers.machine.accelerator import AcceleratorError, find
 
 MIN_MEMORY_BYTES = 2 * 10**9
-"""Enough for a trainer and a node, each with torch imported (about 250 MB), and for the pilot's model."""
+"""Enough for a node, a trainer with torch imported, and the pilot's model."""
 MIN_FREE_DISK_BYTES = 2 * 10**9
 MIN_DESCRIPTORS = 1024
 _NVIDIA = Path("/proc/driver/nvidia")
@@ -57,12 +57,9 @@ def codec_loops() -> Finding:
 def memory() -> Finding:
     """Whether enough memory is free, within the limit of this container or service if it has one."""
     try:
-        lines = Path("/proc/meminfo").read_text().splitlines()
-        left_bytes = cgroup.left_bytes(Path("/proc/self/cgroup").read_text())
+        return memory_of(*cgroup.memory())
     except OSError:
         return note("memory", "this system does not say how much is free", "")
-    kib = {name: int(rest.split()[0]) for name, _, rest in (line.partition(":") for line in lines)}
-    return memory_of(kib["MemAvailable"] * 1024, kib["MemTotal"] * 1024, left_bytes)
 
 
 def memory_of(available_bytes: int, total_bytes: int, left_bytes: int | None = None) -> Finding:

@@ -1,12 +1,32 @@
-"""Memory that a container or a service may still take: the limits of control groups, version 2 and 1.
+"""Free memory, within the limit of a container or a service: control groups, version 2 and 1.
 
-Inside a container, /proc/meminfo still describes the whole machine. A peer there is killed at the group's limit.
+Inside a container, psutil still describes the whole machine. A peer there is killed at the group's limit.
 """
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
+
+import psutil
 
 ROOT = Path("/sys/fs/cgroup")
+
+
+class Memory(NamedTuple):
+    available_bytes: int
+    total_bytes: int
+    left_bytes: int | None
+    """Within the limit of this container or service; None without a limit."""
+
+    def free_bytes(self, swap_bytes: int = 0) -> int:
+        free_bytes = self.available_bytes + swap_bytes
+        return free_bytes if self.left_bytes is None else min(free_bytes, self.left_bytes)
+
+
+def memory() -> Memory:
+    """Raises OSError if the system does not tell."""
+    found, groups = psutil.virtual_memory(), Path("/proc/self/cgroup")
+    return Memory(found.available, found.total, left_bytes(groups.read_text()) if groups.exists() else None)
 
 
 def left_bytes(membership: str, root: Path = ROOT) -> int | None:

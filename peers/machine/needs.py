@@ -36,8 +36,8 @@ _KEPT_WIDTHS, _KEPT_INNER_WIDTHS, _KEPT_LOGITS = 10, 4, 3
 
 _CPU_TOKENS = 4096
 """Larger micro-batches make a CPU no faster."""
-_NODE_BYTES = 340 * 10**6
-"""The command, the node with torch imported, and the daemon, without any vector."""
+_NODE_BYTES = 150 * 10**6
+"""The command, the node and the daemon, without any vector."""
 _TRAINER_BYTES = 310 * 10**6
 """A trainer with torch and transformers imported."""
 _ACCELERATOR_HOST_BYTES = 2 * 10**9

@@ -7,10 +7,11 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
+
 from peers.machine import cgroup
 from peers.machine.accelerator import Device
 
-_KIB = 1024
 _STATE_PARTS = ("snapshots", "results", "residual", "shared-base", "download")
 """The parts of a peer's state folder that grow with the model."""
 
@@ -44,15 +45,11 @@ def room_here(state: Path, device: Device, devices: int = 1) -> Room:
 
 def _memory() -> tuple[int | None, bool]:
     try:
-        lines = Path("/proc/meminfo").read_text().splitlines()
-        left_bytes = cgroup.left_bytes(Path("/proc/self/cgroup").read_text())
+        memory = cgroup.memory()
+        free_bytes = memory.free_bytes(psutil.swap_memory().free)
     except OSError:
         return None, False
-    kib = {name: int(rest.split()[0]) for name, _, rest in (line.partition(":") for line in lines)}
-    free_bytes = (kib["MemAvailable"] + kib.get("SwapFree", 0)) * _KIB
-    if left_bytes is not None and left_bytes < free_bytes:
-        return left_bytes, True
-    return free_bytes, False
+    return free_bytes, free_bytes == memory.left_bytes
 
 
 def _disk(state: Path) -> int | None:
@@ -72,16 +69,8 @@ def _link_bps() -> float | None:
     """The speed of the interface with the default route."""
     try:
         routes = [line.split() for line in Path("/proc/net/route").read_text().splitlines()[1:]]
+        cards = psutil.net_if_stats()
     except OSError:
         return None
-    for name, destination, *_ in routes:
-        if destination == "00000000" and (rate := _number(Path("/sys/class/net") / name / "speed")) is not None:
-            return rate * 1e6 if rate > 0 else None  # virtual interfaces say -1
-    return None
-
-
-def _number(path: Path) -> int | None:
-    try:
-        return int(path.read_text())
-    except (OSError, ValueError):
-        return None
+    mbits = (cards[name].speed for name, destination, *_ in routes if destination == "00000000" and name in cards)
+    return next((mbit * 1e6 for mbit in mbits if mbit > 0), None)  # virtual interfaces have no speed

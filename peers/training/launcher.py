@@ -15,11 +15,11 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from pathlib import Path
 
 import msgspec
+import psutil
 
-from peers.training.watchdog import LastWords, ticks
+from peers.training.watchdog import LastWords, cpu_s
 from swarm.clock import process_s
 from swarm.diloco.ranks import BOARD_VARIABLE, WAITS
 from swarm.errors import DeviceError
@@ -54,15 +54,15 @@ class _Rank:
     number: int
     process: subprocess.Popen[bytes]
     words: LastWords
-    worked: int = 0
-    """The last value of `ticks`."""
+    worked: float = 0.0
+    """The last value of `cpu_s`."""
     worked_s: float = field(default_factory=process_s)
 
     @property
     def is_stopped(self) -> bool:
         try:
-            return Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()[0] in "Tt"
-        except (OSError, IndexError):
+            return psutil.Process(self.process.pid).status() in (psutil.STATUS_STOPPED, psutil.STATUS_TRACING_STOP)
+        except (psutil.Error, OSError):
             return False
 
 
@@ -179,7 +179,7 @@ def _hanging(ranks: Sequence[_Rank], board: bytes) -> list[_Rank]:
     """Ranks that do nothing and wait for nobody. If some of them are stopped, only those."""
     now_s, idle = process_s(), list[_Rank]()
     for rank in ranks:
-        worked = ticks(rank.process.pid)
+        worked = cpu_s(rank.process.pid)
         if worked != rank.worked or board[rank.number] == WAITS or rank.process.returncode is not None:
             rank.worked, rank.worked_s = worked, now_s
         elif now_s - rank.worked_s > HANGS_AFTER_S:

@@ -2,16 +2,16 @@
 
 import os
 import threading
-from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import IO
+
+import psutil
 
 from swarm.clock import process_s
 
 _READ_BYTES = 65_536
 MOST_WORDS_BYTES = 65_536
-_USER_TICKS, _SYSTEM_TICKS = 11, 12
-"""The fields of /proc/PID/stat with a process's processor time, counted from behind its name."""
 
 
 class LastWords:
@@ -42,12 +42,12 @@ class Movement:
         self._pid = pid
         self._scratch = scratch
         self._ignored = scratch / ignored
-        self._seen: tuple[int, int] | None = None
+        self._seen: tuple[float, int] | None = None
         self._moved_s = process_s()
 
     def quiet_s(self, *, counts_work: bool) -> float:
         """Seconds without progress. `counts_work`: whether processor time counts, or only files."""
-        seen = ticks(self._pid) if counts_work else 0, self._written_bytes()
+        seen = cpu_s(self._pid) if counts_work else 0, self._written_bytes()
         if seen != self._seen:
             self._seen, self._moved_s = seen, process_s()
         return process_s() - self._moved_s
@@ -64,25 +64,12 @@ class Movement:
         return total
 
 
-def ticks(pid: int) -> int:
-    """Processor time of a process and all its descendants; 0 where the system has no /proc."""
-    return sum(map(_own_ticks, (pid, *_below(pid))))
-
-
-def _own_ticks(pid: int) -> int:
-    try:
-        fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except OSError:
-        return 0
-    return int(fields[_USER_TICKS]) + int(fields[_SYSTEM_TICKS])
-
-
-def _below(pid: int) -> Iterator[int]:
-    for task in Path(f"/proc/{pid}/task").glob("*"):
-        try:
-            children = (task / "children").read_text().split()
-        except OSError:
-            continue
-        for child in map(int, children):
-            yield child
-            yield from _below(child)
+def cpu_s(pid: int) -> float:
+    """Processor time of a process and all its descendants; 0 where the system does not tell."""
+    used_s = 0.0
+    with suppress(psutil.Error, OSError):
+        process = psutil.Process(pid)
+        for each in (process, *process.children(recursive=True)):
+            with suppress(psutil.Error):
+                used_s += sum(each.cpu_times()[:2])  # user and system
+    return used_s

@@ -27,6 +27,7 @@ def default_state() -> Path:
     Raises:
         UsageError: there is neither that variable nor a home folder.
     """
+    # Not platformdirs: it ignores a relative XDG_STATE_HOME or HOME, under which peers have stored keys and votes.
     home = os.environ.get("XDG_STATE_HOME")
     try:
         folder = Path(home) if home else Path.home() / ".local" / "state"

@@ -1,9 +1,10 @@
 """`prepare`: gets the pilot's text from the first source that works, and keeps it in a cache."""
 
-import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Literal
+
+from platformdirs.unix import Unix
 
 from peers.demo.text import debian, plone, store
 from peers.demo.text.store import Corpus
@@ -18,8 +19,7 @@ _SOURCES = {debian.SOURCE: debian, plone.SOURCE: plone}
 
 def default_cache() -> Path:
     """`$XDG_CACHE_HOME/tapestry`, or `~/.cache/tapestry` where that is unset or relative."""
-    base = Path(os.environ.get("XDG_CACHE_HOME", ""))
-    return (base if base.is_absolute() else Path.home() / ".cache") / "tapestry"
+    return Unix("tapestry").user_cache_path  # on macOS too, where earlier releases have filled it
 
 
 def prepare(cache: Path, say: Callable[[str], None], prefer: SourceName | None = None) -> Corpus:

@@ -1,5 +1,7 @@
 """Figures of the WAN lab: how /proc is read, and how results are computed from it."""
 
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 
@@ -34,10 +36,13 @@ def test_counters_are_compared_link_by_link() -> None:
     assert now.since(before) == Counters((Traffic(4, 5),), (Traffic(90, 10),), 0)
 
 
-def test_time_that_makes_way_is_idle_and_stolen_time_is_not() -> None:
-    stat = "cpu  100 50 30 800 5 1 2 12 0 0\ncpu0 1 1 1 1 1 1 1 1 0 0\n"
-    assert machine_load.parse(stat, 1.0, is_nice=False) == machine_load.Reading(1.0, 145, 1_000)
-    assert machine_load.parse(stat, 1.0, is_nice=True) == machine_load.Reading(1.0, 195, 1_000)
+def test_time_that_makes_way_is_idle_and_stolen_time_is_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    spent = SimpleNamespace(user=100, nice=50, system=30, idle=800, iowait=5, irq=1, softirq=2, steal=12)
+    monkeypatch.setattr("psutil.cpu_times", lambda: spent)
+    monkeypatch.setattr("os.nice", lambda _: 0)
+    assert machine_load.read(1.0) == machine_load.Reading(1.0, 145, 1_000)
+    monkeypatch.setattr("os.nice", lambda _: 10)
+    assert machine_load.read(1.0) == machine_load.Reading(1.0, 195, 1_000)
 
 
 def test_the_busy_share_is_taken_between_the_readings_around_a_phase() -> None:

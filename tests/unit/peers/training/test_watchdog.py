@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 from typing import cast
 
+import psutil
 import pytest
 
 from peers.data.handover import Given
@@ -103,8 +104,8 @@ def test_work_on_a_processor_counts_where_it_is_asked_for(tmp_path: Path, monkey
     try:
         movement = Movement(busy.pid, tmp_path, OUTPUT)
         movement.quiet_s(counts_work=True)
-        seen = watchdog.ticks(busy.pid)
-        while watchdog.ticks(busy.pid) == seen:
+        seen = watchdog.cpu_s(busy.pid)
+        while watchdog.cpu_s(busy.pid) == seen:
             pass
         clock.now_s += 5.0
         assert movement.quiet_s(counts_work=True) == 0.0
@@ -112,6 +113,6 @@ def test_work_on_a_processor_counts_where_it_is_asked_for(tmp_path: Path, monkey
         clock.now_s += 5.0
         assert movement.quiet_s(counts_work=False) == 5.0
     finally:
-        for pid in watchdog._below(busy.pid):
-            subprocess.run(["kill", "-9", str(pid)], check=True)
+        for child in psutil.Process(busy.pid).children(recursive=True):
+            child.kill()
         busy.wait()
