@@ -76,7 +76,7 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
     _require_allowed(build, record)
     folder = state or _state_of(Path(record.base.checkpoint))
     if folder is None:
-        raise UsageError(f"nothing says where the records below the base of {build} are: give --state")
+        raise UsageError(f"nothing says where the records below the base of {build} are: give `lineage sign --state`")
     run = read_run(require_state(folder), record.base.run_id)
     # Stages may have been trained on a round above the base that was taken back since.
     highest = max((place.base.round for place, _ in record.moves), default=0)
@@ -174,7 +174,7 @@ def _relation(build: Path, record: BuildRecord, run: Run, rounds: Sequence[Step]
     if found is None and place.round > len(rounds):
         raise LineageError(
             f"the records end at round {len(rounds)}, before round {place.round} that {build} was trained on: "
-            "give --state a peer's folder that has come so far"
+            "give `lineage sign --state` a peer's folder that has come so far"
         )
     if found is not None and found > record.base.round:
         raise LineageError(

@@ -103,7 +103,7 @@ def _broken_rule(dataset: Dataset, said: str, ground: Ground, record: BuildRecor
     if dataset.privacy is Privacy.ENCLAVE:
         return Reason.PRIVACY_MISSING, f"{said} may be used in an attested enclave only; there is none here"
     if not _may_be_here(dataset, ground, record):
-        where = record.jurisdiction or "unknown: say --jurisdiction when the build is made"
+        where = record.jurisdiction or "unknown: say it with `tapestry build new --jurisdiction`"
         return (
             Reason.OUTSIDE_RESIDENCY,
             f"{said} is {dataset.label} data of {dataset.residency}; the jurisdiction of this machine is {where}",

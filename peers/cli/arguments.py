@@ -131,7 +131,7 @@ def key_of(state: Path | None, identity: Path | None) -> Path:
     if identity is not None:
         return identity
     if state is None:
-        raise UsageError("give --identity, the key file that signs, or --state with a peer's state folder")
+        raise UsageError("give --identity, the key file that signs, or a peer's state folder")
     own = state / IDENTITY_NAME
     if not own.exists():
         raise UsageError(

@@ -44,9 +44,9 @@ def bootstrap(
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Run the well-known address of a run: it serves the charter and the directory, and decides nothing.
+    """Run a bootstrap node: the way into a run's DHT. It serves the charter and coordinates nothing.
 
-    Prints the multiaddr that peers give to --join, and the line with which others join. Then serves until Ctrl+C.
+    Prints its multiaddr, and the line with which others join. Then serves until Ctrl+C.
     """
     import asyncio
 

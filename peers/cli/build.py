@@ -20,30 +20,40 @@ if TYPE_CHECKING:
     from peers.build.record import BuildRecord, StageName
     from swarm.sovereignty.entry import Tier
 
-app = typer.Typer(help="Make your own model from the Shared Base, in stages; nothing of it leaves.")
+app = typer.Typer(help="Fine-tune the Shared Base into your own model (CPT, SFT, DPO); nothing of it leaves.")
 
 Build = Annotated[Path, typer.Argument(metavar="BUILD", help="The build's folder.")]
 Base = Annotated[Path, typer.Option("--base", help="State folder of a peer; its records prove the Shared Base.")]
 Round = Annotated[int | None, typer.Option("--round", min=0, help="Round to take the base of; the last if left out.")]
 Data = Annotated[list[str], typer.Option("--data", help="A data set's name in the policy file. Repeat for more.")]
 MethodOption = Annotated[
-    Literal["lora", "full"], typer.Option(help="An adapter beside the weights, which can be rebased; or all weights.")
+    Literal["lora", "full"],
+    typer.Option(help="A LoRA adapter, which can be rebased; or full fine-tuning.", rich_help_panel="Training"),
 ]
-Steps = Annotated[int, typer.Option(min=1, help="Optimiser steps.")]
-BatchSize = Annotated[int, typer.Option(min=1, help="Sequences per step.")]
-LearningRate = Annotated[float, typer.Option(help="Peak learning rate.")]
-SequenceLength = Annotated[int, typer.Option(min=64, help="Tokens (bytes) per sequence; a canary must fit in.")]
-Seed = Annotated[int, typer.Option(min=0, help="Seed of the order of data.")]
+Steps = Annotated[int, typer.Option(min=1, help="Optimiser steps.", rich_help_panel="Training")]
+BatchSize = Annotated[int, typer.Option(min=1, help="Sequences per step.", rich_help_panel="Training")]
+LearningRate = Annotated[float, typer.Option(help="Peak learning rate.", rich_help_panel="Training")]
+SequenceLength = Annotated[
+    int, typer.Option(min=64, help="Tokens (bytes) per sequence; a canary must fit in.", rich_help_panel="Training")
+]
+Seed = Annotated[int, typer.Option(min=0, help="Seed of the order of data.", rich_help_panel="Training")]
 Retention = Annotated[
-    float, typer.Option(help="Refuse a stage that makes other languages worse than so many times the Shared Base.")
+    float,
+    typer.Option(
+        help="Refuse a stage that makes other languages worse than so many times the Shared Base.",
+        rich_help_panel="Checks",
+    ),
 ]
-Exposure = Annotated[float, typer.Option(help="Refuse a stage that memorises a canary by more bits than that.")]
+Exposure = Annotated[
+    float, typer.Option(help="Refuse a stage that memorises a canary by more bits than that.", rich_help_panel="Checks")
+]
 Device = Annotated[
-    Literal["auto", "cpu"], typer.Option(help="auto: the accelerator, where this machine has one; or cpu.")
+    Literal["auto", "cpu"],
+    typer.Option(help="auto: the accelerator, where this machine has one; or cpu.", rich_help_panel="Machine"),
 ]
 Devices = Annotated[
     int | None,
-    typer.Option(min=1, max=64, help="How many devices share each batch; all accelerators if left out."),
+    typer.Option(min=1, max=64, help="Ranks, one a device; all accelerators if left out.", rich_help_panel="Machine"),
 ]
 _OPTIONS = {
     key: f"--{key.replace('_', '-')}"
@@ -144,7 +154,7 @@ def _single(name: "StageName", summary: str) -> Callable[..., None]:
 
 
 app.command("cpt")(_single("cpt", "Private continued pre-training, on text."))
-app.command("sft")(_single("sft", "Instruction tuning, on JSON lines of prompt and completion, or of messages."))
+app.command("sft")(_single("sft", "Supervised fine-tuning, on JSON lines of prompt and completion, or of messages."))
 app.command("dpo")(_single("dpo", "Preference alignment (DPO), on JSON lines of prompt, chosen and rejected."))
 
 

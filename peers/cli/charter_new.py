@@ -286,7 +286,7 @@ def _model(config: Path | None, adopt: Path | None, corpora: Sequence[Path], *, 
             if other.tokenizer != packed.tokenizer:
                 raise UsageError(
                     f"{folder} has other tokens than {corpora[0]}: pack its text again, with "
-                    f"--tokenizer {corpora[0] / TOKENIZER_FOLDER}"
+                    f"`tapestry corpus pack --tokenizer {corpora[0] / TOKENIZER_FOLDER}`"
                 )
         tokenizer_digest = packed.tokenizer
         if adopt is None:

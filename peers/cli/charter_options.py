@@ -183,7 +183,10 @@ Mode = Annotated[
     ),
 ]
 InnerSteps = Annotated[
-    int, typer.Option(metavar="N", min=1, rich_help_panel=_TRAINING, help="Inner steps between two rounds.")
+    int,
+    typer.Option(
+        metavar="N", min=1, rich_help_panel=_TRAINING, help="DiLoCo's H: inner steps between two outer steps."
+    ),
 ]
 TargetTokens = Annotated[
     int,
@@ -207,7 +210,10 @@ SequenceLength = Annotated[
     ),
 ]
 InnerLr = Annotated[
-    float, typer.Option(metavar="X", rich_help_panel=_TRAINING, help="Of the inner AdamW; a safe one with --adopt.")
+    float,
+    typer.Option(
+        metavar="X", rich_help_panel=_TRAINING, help="Learning rate of the inner optimizer; a safe one with --adopt."
+    ),
 ]
 InnerOptimizer = Annotated[
     Literal["adamw", "muon"],
@@ -238,7 +244,7 @@ Outer = Annotated[
     typer.Option(
         metavar="RULE",
         rich_help_panel=_ROUNDS,
-        help="Optimiser that every peer applies to the Shared Base: nesterov or adamw.",
+        help="Outer optimizer, which every peer applies: nesterov or adamw.",
     ),
 ]
 OuterLr = Annotated[
@@ -246,7 +252,7 @@ OuterLr = Annotated[
     typer.Option(
         metavar="X",
         rich_help_panel=_ROUNDS,
-        help="Its rate; if left out, as runs need.",
+        help="Outer learning rate; chosen if left out.",
     ),
 ]
 OuterMomentum = Annotated[
@@ -255,23 +261,23 @@ OuterMomentum = Annotated[
         metavar="X",
         rich_help_panel=_ROUNDS,
         show_default=False,
-        help="Momentum of nesterov; if left out, as --rounds and --wait need.",
+        help="Nesterov momentum; if left out, as --rounds and --wait need.",
     ),
 ]
 LinkMbit = Annotated[
     float,
-    typer.Option(metavar="X", min=0.1, rich_help_panel=_BESIDE, help="Of peers' links, in Mbit/s."),
+    typer.Option(metavar="X", min=0.1, rich_help_panel=_BESIDE, help="Speed of peers' links, in Mbit/s."),
 ]
 PhaseSeconds = Annotated[
-    float, typer.Option(metavar="S", min=0.01, rich_help_panel=_BESIDE, help="What --inner-steps take.")
+    float, typer.Option(metavar="S", min=0.01, rich_help_panel=_BESIDE, help="Seconds that --inner-steps take.")
 ]
 Wait = Annotated[
     bool | None,
-    typer.Option("--wait/--no-wait", rich_help_panel=_BESIDE, help="Trainers wait for rounds."),
+    typer.Option("--wait/--no-wait", rich_help_panel=_BESIDE, help="No overlap of inner steps and all-reduce."),
 ]
 Fragments = Annotated[
     int | None,
-    typer.Option(metavar="P", min=1, rich_help_panel=_BESIDE, help="Model parts, one a round."),
+    typer.Option(metavar="P", min=1, rich_help_panel=_BESIDE, help="Streaming DiLoCo: fragments, one a round."),
 ]
 Late = Annotated[
     Literal["carry", "drop"],
@@ -292,12 +298,12 @@ Codec = Annotated[
     typer.Option(
         metavar="CODEC",
         rich_help_panel=_ROUNDS,
-        help=f"{_CODECS}: of updates; as links need, if left out.",
+        help=f"{_CODECS}: of pseudo-gradients; as links need, if left out.",
     ),
 ]
 ResultCodec = Annotated[
     manifest.Codec | None,
-    typer.Option(metavar="CODEC", rich_help_panel=_ROUNDS, help="Results; goes with --codec."),
+    typer.Option(metavar="CODEC", rich_help_panel=_ROUNDS, help="Codec of the means; follows --codec."),
 ]
 Levels = Annotated[
     int,
@@ -319,7 +325,7 @@ MaxRms = Annotated[
 ]
 ChunkElements = Annotated[
     int,
-    typer.Option(metavar="N", min=1, rich_help_panel=_ROUNDS, help="Elements of one owner at a time."),
+    typer.Option(metavar="N", min=1, rich_help_panel=_ROUNDS, help="Elements in a chunk of the all-reduce."),
 ]
 
 # --- what others may see ---
@@ -346,12 +352,12 @@ Aggregation = Annotated[
     typer.Option(
         metavar="RULE",
         rich_help_panel=_BORDERS,
-        help="mean; or secure_sum: updates travel masked, and only a region's sum is seen.",
+        help="mean; or secure_sum: secure aggregation, which shows only a region's sum.",
     ),
 ]
 NoGuards = Annotated[
     bool,
-    typer.Option("--no-guards", rich_help_panel=_BORDERS, help="Do not bound broken peers."),
+    typer.Option("--no-guards", rich_help_panel=_BORDERS, help="Plain mean, not robust aggregation."),
 ]
 MaskAcrossRegions = Annotated[
     bool,

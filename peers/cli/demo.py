@@ -23,7 +23,7 @@ def demo(
     privacy: Annotated[
         Literal["dp", "secagg"] | None,
         typer.Option(
-            help="A privacy tier for all text: dp trains under differential privacy, secagg sums under masks, "
+            help="A privacy tier for all text: dp trains under differential privacy, secagg uses secure aggregation, "
             "with three members per region."
         ),
     ] = None,

@@ -1,7 +1,7 @@
 """`tapestry doctor`: checks whether this machine is ready to take part, and names remedies."""
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import typer
 
@@ -20,9 +20,11 @@ def doctor(
     link: Annotated[
         float | None, typer.Option(metavar="MBIT/S", min=0.1, help="With --charter: what this machine's link carries.")
     ] = None,
+    device: Annotated[Literal["auto", "cpu", "cuda", "mps", "xpu"], typer.Option(help="The peer's device.")] = "auto",
+    checkpoints: Annotated[int, typer.Option(min=1, help="With --charter: checkpoints that the peer keeps.")] = 2,
     json: JsonFlag = False,
 ) -> None:
-    """Check this machine: libraries, memory, disk, accelerator, confinement, ports, and with --join, NAT and clock.
+    """Check this machine: libraries, memory, disk, accelerator, sandbox, ports, and with --join, NAT and clock.
 
     Takes no part in anything and leaves nothing behind. Exit status 1 if something stands in the way.
     """
@@ -39,7 +41,8 @@ def doctor(
 
     joins = [parse_join_address(text) for text in join or ()]
     listens = [parse_listen_address(text) for text in listen or ANY_PORT]
-    needed, of_run = (None, []) if charter is None else needs(charter, state or default_state(), link)
+    folder = state or default_state()
+    needed, of_run = (None, []) if charter is None else needs(charter, folder, link, device, checkpoints)
     console = Console(stderr=json, highlight=False, soft_wrap=True)
     found: list[Finding] = []
 
@@ -51,7 +54,7 @@ def doctor(
         if finding.remedy:
             console.print(f"      {finding.remedy}", markup=False, style="dim")
 
-    for finding in machine.all_findings(state or default_state()):
+    for finding in machine.all_findings(folder, device):
         say(finding)
     for finding in of_run:
         say(finding)

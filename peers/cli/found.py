@@ -28,7 +28,9 @@ def _recipe(metavar: str, text: str, least: float | None = None, most: float | N
 
 
 def found(
-    folder: Annotated[Path, typer.Argument(help="Where to put the run's papers; must not exist yet.")],
+    folder: Annotated[
+        Path, typer.Argument(help="Where to put the run's charter, keys and weights; must not exist yet.")
+    ],
     name: Annotated[str, typer.Option(metavar="TEXT", help="Name of the run, for people.")],
     config: Annotated[
         Path | None,
@@ -65,15 +67,15 @@ def found(
     days: Annotated[int, _recipe("N", "Days until the charter expires.", 1, 36_500)] = 90,
     sequence_length: Annotated[int | None, _recipe("N", "Context, in tokens.", 1, rules.MAX_SEQUENCE_BYTES)] = None,
     batch_size: Annotated[int | None, _recipe("N", "Sequences a step and peer.", 1, rules.MAX_BATCH_SEQUENCES)] = None,
-    inner_lr: Annotated[float | None, _recipe("X", "Peak rate of the inner AdamW.", 0, rules.MAX_RATE)] = None,
+    inner_lr: Annotated[float | None, _recipe("X", "Peak learning rate of the inner AdamW.", 0, rules.MAX_RATE)] = None,
     warmup_steps: Annotated[
         int | None, _recipe("N", "Steps of warm-up; cut to a tenth of --tokens.", 0, rules.MAX_INNER_STEPS)
     ] = None,
     inner_steps: Annotated[
-        int | None, _recipe("N", "Steps between two averages of a weight.", 1, rules.MAX_INNER_STEPS)
+        int | None, _recipe("N", "DiLoCo's H: inner steps between two outer steps.", 1, rules.MAX_INNER_STEPS)
     ] = None,
     link_mbit: Annotated[float, _recipe("X", "The peers' uplinks, in Mbit/s.", 0.1, 1e6)] = Chosen.link_mbit,
-    codec: Annotated[Codec, _recipe("CODEC", f"Of updates: {', '.join(get_args(Codec))}.")] = "int2",
+    codec: Annotated[Codec, _recipe("CODEC", f"Of pseudo-gradients: {', '.join(get_args(Codec))}.")] = "int2",
     as_json: JsonFlag = False,
 ) -> None:
     """Begin a run: keys, a signed charter and the first weights in one folder. Prints the recipe and the next command.

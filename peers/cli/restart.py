@@ -88,7 +88,7 @@ def new(
         {"file": str(out), "run_id": document.run_id, "term": document.term, "round": number, "record": digest},
         f"restart of term {document.term} after round {number} in {out}\n"
         f"next: {needed} of {founders} founders run `tapestry charter restart sign {out} --charter {charter} "
-        "--identity KEY`, and every surviving peer is started again with `--restart`",
+        "--identity KEY`, and every surviving peer is started again with `tapestry peer --restart`",
         as_json=json,
     )
 

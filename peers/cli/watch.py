@@ -34,7 +34,7 @@ def watch(
 ) -> None:
     """See a swarm in this terminal: regions, peers, rounds, losses, what crosses borders.
 
-    It takes no part and can see no update. Without a passport a members' run shows its charter and directory only.
+    It takes no part and can see no update. Without a passport a members' run shows its charter and DHT entries only.
     """
     import asyncio
 

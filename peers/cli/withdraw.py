@@ -78,10 +78,10 @@ def _restart(run: "Run", round_number: int, state: Path) -> dict[str, Any]:
     mark = kept_mark(run, record_reader(state), round_number)
     if mark is None:
         raise StateError(f"the record of round {round_number} in {state} is damaged")
-    voters = " ".join(f"--peer {peer}" for peer in sorted(mark.electorate.peers))
+    voters = [word for peer in sorted(mark.electorate.peers) for word in ("--peer", peer)]
     charter = state / "charter.toml"
-    where = f"--charter {charter} --state {state} --round {round_number}"
-    command = f"tapestry charter restart new {RESTART_FILE} {where} {voters}"
+    line = f"tapestry charter restart new {RESTART_FILE} --charter {charter} --state {state} --round {round_number}"
+    command = " ".join((line, *voters))
     return {"round": round_number, "record": mark.digest.hex(), "state": str(state), "command": command}
 
 

@@ -21,4 +21,6 @@ async def charter_of(caller: Caller, address: Multiaddr) -> Finding:
         check_not_expired(charter, unix_s())
     except (NetworkError, CharterError) as error:
         return wrong("charter", f"{address}: {error}", "ask whoever runs it")
-    return good("charter", f'"{charter.run.name}", {charter.admission.kind} admission; pin it with --run-id {run.id}')
+    return good(
+        "charter", f'"{charter.run.name}", {charter.admission.kind} admission; pin it with `peer --run-id {run.id}`'
+    )

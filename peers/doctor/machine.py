@@ -13,7 +13,7 @@ from pathlib import Path
 import swarm
 from peers.doctor.finding import Finding, good, note, wrong
 from peers.machine import cgroup
-from peers.machine.accelerator import AcceleratorError, find
+from peers.machine.accelerator import AcceleratorError, Choice, find
 
 MIN_MEMORY_BYTES = 2 * 10**9
 """Enough for a node, a trainer with torch imported, and the pilot's model."""
@@ -29,9 +29,9 @@ _TIME_ERROR = 5
 """Return value of adjtimex(2) for a clock that is not synchronised."""
 
 
-def all_findings(state: Path) -> list[Finding]:
+def all_findings(state: Path, choice: Choice = "auto") -> list[Finding]:
     """Every check of this file. Problems appear in the order in which a person would mend them."""
-    return [libraries(), codec_loops(), memory(), disk(state), descriptors(), clock_keeping(), accelerator()]
+    return [libraries(), codec_loops(), memory(), disk(state), descriptors(), clock_keeping(), accelerator(choice)]
 
 
 def libraries() -> Finding:
@@ -69,7 +69,7 @@ def memory_of(available_bytes: int, total_bytes: int, left_bytes: int | None = N
     if left_bytes is not None and left_bytes < available_bytes:
         found += f", and {left_bytes / 1e9:.1f} GB are left within the limit of this container or service"
         if left_bytes < MIN_MEMORY_BYTES:
-            return wrong("memory", found, f"{needed}: raise the limit (--memory, MemoryMax=)")
+            return wrong("memory", found, f"{needed}: raise the limit (`docker run --memory`, MemoryMax=)")
     if available_bytes >= MIN_MEMORY_BYTES:
         return good("memory", found)
     return wrong("memory", found, f"{needed}: end other programs")
@@ -110,14 +110,14 @@ def clock_keeping() -> Finding:
     return note("clock keeping", "the kernel knows of nothing that keeps the clock right", remedy)
 
 
-def accelerator() -> Finding:
+def accelerator(choice: Choice = "auto") -> Finding:
     """The device that a trainer would compute on, or the reason why it cannot use an accelerator."""
     try:
-        device = find()
+        device = find(choice)
     except AcceleratorError as error:
         return wrong("accelerator", error.found, error.remedy)
     found = f"{device.name}, {device.memory_bytes / 1e9:.0f} GB, {device.precision}"
-    if device.kind != "cpu":
+    if device.kind != "cpu" or choice == "cpu":
         return good("accelerator", found)
     match nvidia_cards():
         case Unanswered(cause):

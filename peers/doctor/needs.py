@@ -5,26 +5,29 @@ from dataclasses import replace
 from pathlib import Path
 
 from peers.doctor.finding import Finding, good, note, wrong
-from peers.machine.accelerator import AcceleratorError, cpu, find
+from peers.machine.accelerator import AcceleratorError, Choice, cpu, find
 from peers.machine.fit import Fit, compare, traffic
 from peers.machine.needs import Choices, Needs, needs_of
 from peers.machine.resources import Room, room_here
 from swarm.charter import files
 
 
-def needs(charter: Path, state: Path, link_mbit_s: float | None = None) -> tuple[Needs, list[Finding]]:
+def needs(
+    charter: Path, state: Path, link_mbit_s: float | None = None, choice: Choice = "auto", checkpoints: int = 2
+) -> tuple[Needs, list[Finding]]:
     """The needs of a peer with this state folder, compared with this machine. Raises CharterError.
 
     `link_mbit_s` is the speed of the link, if it is known.
     """
     try:
-        device = find()
+        device = find(choice)
     except AcceleratorError:  # the accelerator's own check reports this
         device = cpu()
     room = room_here(state, device, device.count)
     if link_mbit_s is not None:
         room = replace(room, link_bps=1e6 * link_mbit_s)
-    found = needs_of(files.read(charter).charter, Choices(devices=device.count, on_accelerator=device.kind != "cpu"))
+    choices = Choices(devices=device.count, on_accelerator=device.kind != "cpu", checkpoints=checkpoints)
+    found = needs_of(files.read(charter).charter, choices)
     return found, [*_compared(found, room), good("round", traffic(found, room.link_bps))]
 
 

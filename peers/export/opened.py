@@ -68,7 +68,7 @@ def open_model(text: str, round_number: int | None, fetcher: Fetcher) -> Opened:
 
 def _from_folder(text: str) -> Opened:
     if text.endswith(".gguf") or (glob("*.gguf", root_dir=text) and not glob("*.safetensors", root_dir=text)):  # noqa: PTH207
-        raise UsageError(f"{text} is a GGUF, which llama.cpp reads: give an export without --format gguf")
+        raise UsageError(f"{text} is a GGUF, which llama.cpp reads: give a folder of `tapestry export --format hf`")
     folder = resolve(text).folder
     model, state = load_model(folder), folder.absolute().parent
     if folder.name == EXPORT and (state / CHARTER_NAME).is_file():

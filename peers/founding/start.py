@@ -63,7 +63,9 @@ def adopted(draft: Charter, corpora: Sequence[Path], typed: Path) -> tuple[Chart
         return _with_state(draft, state), Start(state.base, draft.outer)
     # Before gigabytes are downloaded.
     if corpora and tokenizer_digest_of(locate.resolve(typed, weights=False).folder) != draft.model.tokenizer_digest:
-        raise UsageError(f"the corpora have other tokens than {typed}: pack their text again, with --tokenizer {typed}")
+        raise UsageError(
+            f"the corpora have other tokens than {typed}: pack their text with `corpus pack --tokenizer {typed}`"
+        )
     found = locate.resolve(typed)
     require_shareable(found.folder)
 

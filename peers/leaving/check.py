@@ -83,7 +83,9 @@ class Findings:
     @property
     def text(self) -> str:
         models = ", ".join(self.models) or "none"
-        missing = f", {self.policies_missing} missing (--policy adds them)" if self.policies_missing else ""
+        missing = (
+            f", {self.policies_missing} missing (`tapestry exit --policy` adds them)" if self.policies_missing else ""
+        )
         later = f"; witnesses hold {self.later_heads} heads of later entries" if self.later_heads else ""
         key = "\nit holds the peer's private key" if self.has_private_key else ""
         return (

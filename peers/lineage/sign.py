@@ -85,7 +85,7 @@ def sign_export(
 ) -> Signed:
     """Signs a folder of `tapestry export`, in any dtype. `place` is from its card. Raises as `sign_state`."""
     if not any(folder.glob("*.safetensors")):
-        raise LineageError(f"{folder} has no safetensors to compare with the base: sign an export in --format hf")
+        raise LineageError(f"{folder} has no safetensors to compare with the base: sign one of `export --format hf`")
     run = read_run(require_state(state), place.run_id)
     steps, base_N = proven_base(run, state, place.round)
     if not _is_written(run, base_N, state, folder):

@@ -135,7 +135,7 @@ def verify(path: Path, state: Path | None, expected_run_id: str | None, zero: Pa
     files = 0 if folder is None else len(found.subject)
     if state is None:
         coverage = Coverage(files, 0, lineage.base.round, 0, False)
-        return Verdict(found, signer, "not known without the records: give --state", coverage)
+        return Verdict(found, signer, "not known without the records: give `lineage verify --state`", coverage)
     run = read_run(require_state(state), lineage.base.run_id)
     steps, replayed = walk_base(run, state, lineage, zero)
     statement.check_private_data(lineage, run)

@@ -52,7 +52,7 @@ def compare(needs: Needs, room: Room) -> tuple[Comparison, ...]:
     found: list[Comparison] = []
     if room.memory_bytes is not None:
         remedy = (
-            "raise the limit of this container or service (--memory, MemoryMax=)"
+            "raise the limit of this container or service (`docker run --memory`, MemoryMax=)"
             if room.is_limited
             else "end other programs, or take a machine with more memory"
         )

@@ -86,11 +86,11 @@ def read_as(charter_model: Model, config: Any, adopted: str, *, bos: bool = Fals
     wanted = charter_model.tokenizer_digest
     if not wanted:
         if adopted and not charter_model.checkpoint_digest:
-            raise ModelError("this run began from no checkpoint: leave --adopt out")
+            raise ModelError("this run began from no checkpoint: it needs no adopted model")
         return Reading(None, None, 0)
     if not adopted:
         raise ModelError(
-            "this run's tokens are those of the checkpoint it began from: give --adopt the folder with its tokenizer"
+            "this run's tokens are those of the checkpoint it began from: give `peer --adopt` the tokenizer's folder"
         )
     folder = Path(adopted)
     if tokenizer_digest_of(folder) != wanted:

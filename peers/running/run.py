@@ -58,7 +58,7 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         first = first or supervisor.Peer(node, training, see, scout)
         first.settings = node
         for number in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(number, lambda *_: schedule.stop())
+            signal.signal(number, lambda number, frame: schedule.stop())
         if schedule.reason_to_rest():
             early.close()  # scout and trainer hold memory that a resting machine should free
             first = None

@@ -89,5 +89,6 @@ def what_is_left(state: Path, round_number: int, exported: Path | None) -> str:
     """The place of the Shared Base after a peer has ended, if the peer had one."""
     if exported is None and not snapshot_rounds(state):
         return f"ended before there was a Shared Base in {state}"
+    round_number = round_number or max(snapshot_rounds(state), default=0)  # a peer that only rested has told no round
     unexported = f"in {state}, not exported for transformers; `tapestry export` writes it"
     return f"Shared Base of round {round_number}: {exported or unexported}"

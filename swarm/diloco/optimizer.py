@@ -118,7 +118,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         """Parameters that every rank has whole: the first rank makes the update of them."""
         ours = self._weights if ranks.is_first else [place for place in self._weights if place.is_shard]
         if ranks.count > 1 and training.mode == "gradient":
-            raise ModelError("runs of mode `gradient` are for one device: start one rank, or --devices 1")
+            raise ModelError("runs of mode `gradient` are for one device: start one rank (`peer --devices 1`)")
         self._end = end
         self._shared = shared
         self._training = training

@@ -116,7 +116,7 @@ def _read(path: Path, say: Callable[[str], None]) -> _Page:
         data = read_file(path)
         return _Page() if data is None else msgspec.msgpack.decode(data, type=_Page)
     except (StateError, msgspec.DecodeError) as error:
-        say(f"the addresses remembered in {path} are damaged ({error}): this peer enters by --join alone")
+        say(f"the addresses remembered in {path} are damaged ({error}): this peer uses only the given ones")
         return _Page()
 
 

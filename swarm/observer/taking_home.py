@@ -88,7 +88,7 @@ class TakingHome:
         base_N = await self._replayed(wanted) if vectors is None else vectors[0]
         if base_N is not None:
             return Taken(self._mark(wanted), base_N, doubt)
-        remedy = "leave --round out, or take it from the state folder of a peer with --archive"
+        remedy = "take the newest round, or the state folder of a `tapestry peer --archive`"
         if wanted == len(self._chain):
             remedy = "try again" if wanted else "try again while the run's bootstrap node is online"
         raise NetworkError(f"no node that answers gave the model of round {wanted}: {remedy}")

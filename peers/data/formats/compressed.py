@@ -65,7 +65,7 @@ def _cause(error: Exception, packed: Packed) -> str:
     if isinstance(error, gzip.BadGzipFile) and "Not a gzipped file" in str(error):
         return "the file is not packed with gzip, whatever its name says: take .gz off the name"
     if "too much memory" in str(error):
-        return "it is packed with a window of more than 128 MiB: pack it again without --long or --ultra"
+        return "it is packed with a window of more than 128 MiB: repack it without `zstd --long` or `zstd --ultra`"
     if "Unknown frame" in str(error):
         return "the file is not packed with zstd, whatever its name says: take .zst off the name"
     return f"the packed file is damaged: {'gzip' if packed == 'gz' else 'zstd'} cannot unpack it"

@@ -49,7 +49,7 @@ def prepare(cache: Path, say: Callable[[str], None], prefer: SourceName | None =
             raise DataError(f"the cache {cache} cannot be used: {error.strerror or error}") from error
         else:
             return _with_notes(corpus, failures)
-    raise DataError(f"no text for the pilot ({' '.join(failures)} Name a folder per region with --data instead.)")
+    raise DataError(f"no text for the pilot ({' '.join(failures)} `tapestry demo --data` takes your own text.)")
 
 
 def _with_notes(corpus: Corpus, failures: list[str]) -> Corpus:

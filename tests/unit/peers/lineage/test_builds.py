@@ -226,7 +226,7 @@ def test_what_is_no_finished_build_on_this_chain_is_not_signed(build: Path, key:
         assert cause in refused()
         write_record(build, whole)
     change(build, base=msgspec.structs.replace(whole.base, checkpoint=str(tmp_path)))
-    assert "give --state" in refused(2)
+    assert "give `lineage sign --state`" in refused(2)
     (build / "model" / "adapter.bin").write_bytes(b"")
     assert "can run code" in refused()
     assert "does not exist" in tapestry("lineage", "sign", tmp_path / "none", "--identity", key, code=2)
@@ -297,7 +297,7 @@ def test_where_stages_were_trained_must_be_sayable(build: Path, state: Path, key
     base = read_record(build).base
     assert "which is no parent in run" in refused(msgspec.structs.replace(base, run_id="00" * 32))
     ahead = refused(msgspec.structs.replace(base, round=ROUNDS + 2, state="11" * 32))
-    assert f"end at round {ROUNDS}, before round {ROUNDS + 2}" in ahead and "give --state" in ahead
+    assert f"end at round {ROUNDS}, before round {ROUNDS + 2}" in ahead and "give `lineage sign --state`" in ahead
     earlier = first_base(build, state, key)
     shutil.rmtree(build / "base")
     shutil.copytree(state.parent / "earlier" / "shared-base", build / "base")

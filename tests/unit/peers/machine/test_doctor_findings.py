@@ -198,7 +198,7 @@ NO_DRIVER = "NVIDIA-SMI has failed because it couldn't communicate with the NVID
 def test_what_the_nvidia_driver_says_where_torch_sees_no_card(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, program: str | None, found: str, remedy: str
 ) -> None:
-    monkeypatch.setattr(machine, "find", lambda: CPU)
+    monkeypatch.setattr(machine, "find", lambda choice: CPU)
     monkeypatch.setattr(machine, "_NVIDIA", tmp_path / "driver")
     monkeypatch.setattr(machine, "_NVIDIA_LIMIT_S", 0.5)
     monkeypatch.setattr(machine.shutil, "which", lambda name: None if program is None else name)
@@ -218,14 +218,14 @@ def test_a_driver_without_its_program_is_said(tmp_path: Path, monkeypatch: pytes
 
 
 def test_a_card_that_torch_sees_is_named_without_asking_the_driver(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machine, "find", lambda: Device("cuda", "NVIDIA H200", 150 * 10**9, ("fp32", "bf16")))
+    monkeypatch.setattr(machine, "find", lambda choice: Device("cuda", "NVIDIA H200", 150 * 10**9, ("fp32", "bf16")))
     monkeypatch.setattr(machine, "nvidia_cards", lambda: pytest.fail("the driver was asked"))
     found = machine.accelerator()
     assert (found.verdict, found.found) == (Verdict.GOOD, "NVIDIA H200, 150 GB, bf16")
 
 
 def test_an_accelerator_that_does_not_start_stands_in_the_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse() -> Device:
+    def refuse(choice: str) -> Device:
         raise AcceleratorError("it does not start", "mend it")
 
     monkeypatch.setattr(machine, "find", refuse)

@@ -114,6 +114,7 @@ def test_the_doctor_says_what_a_run_needs(tmp_path: Path) -> None:
     assert verdicts["link speed for the run"] is Verdict.WRONG
     assert findings[-1].found.startswith("1,354 MB each way a round, 108 s at 100 Mbit/s")
     assert found.parameters == BILLION
+    assert doctor_needs(written(tmp_path, large()), tmp_path, checkpoints=1)[0].disk_bytes < found.disk_bytes
 
 
 def test_a_run_that_cannot_work_is_refused_with_what_would(tmp_path: Path) -> None:

@@ -76,7 +76,7 @@ def test_the_recipe_is_printed_with_its_dangers() -> None:
 @pytest.mark.parametrize(
     ("words", "code", "remedy"),
     [
-        ("--adopt model --corpus other", 2, "pack their text again, with --tokenizer model"),
+        ("--adopt model --corpus other", 2, "pack their text with `corpus pack --tokenizer model`"),
         ("--adopt model --corpus de=80% --replay en=30%", 2, "add up to 110%"),
         ("--adopt model --corpus de=half", 2, "write DIR=25%"),
         ("--adopt model --replay en", 2, "give that with --corpus"),

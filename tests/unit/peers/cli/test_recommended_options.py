@@ -1,0 +1,105 @@
+"""Every option that a message or a help text recommends exists on the command that prints it.
+
+An option after `tapestry x y` belongs to that command instead, and one in another program's backticks to that program.
+"""
+
+import inspect
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from typer.main import get_command
+
+from peers.cli.app import app
+from tests.unit.peers.cli.reachable import strings_from
+
+_READERS = ("export", "sample", "eval")
+NEVER_PRINTED: dict[str, tuple[str, ...]] = {
+    "peers.cli.charter_new._model": ("found",),  # `found` shares exactly the corpora that it is given
+    "peers.cli.charter_new._shared": ("found",),
+    "peers.machine.fit.compare": ("found",),  # it uses the verdicts only
+    "peers.leaving.guide.guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
+    "peers.training.inner_optimizer._adamw_of_8_bits": ("demo", "bench train"),  # they never ask for 8 bits
+    "swarm.net.daemon.check_free": ("admit", "watch", "dashboard", *_READERS),  # they listen on no address
+    "swarm.node.paths.default_state": _READERS,  # they catch the error
+    "swarm.node.state_lock.StateLock": _READERS,  # `state_folders` replaces the message
+    "swarm.sovereignty.audit.audit": ("demo", "exit write", "exit verify", "exit restore"),  # they name the peer
+}
+"""Definitions whose advice these commands reach by name, but never print."""
+
+_OPTION = re.compile(r"(?<![\w-])--[a-z][a-z0-9-]*")
+_COMMAND_LINE = re.compile(r"`([a-z][^`]*)`|(tapestry [a-z][^`;\n]*)")
+
+
+def _leaves(command: Any, words: str) -> Iterator[tuple[str, Any]]:
+    if not hasattr(command, "commands"):
+        yield words.strip(), command
+    for name, below in getattr(command, "commands", {}).items():
+        yield from _leaves(below, f"{words} {name}")
+
+
+COMMANDS = dict(_leaves(get_command(app), ""))
+OPTIONS = {
+    name: {"--help", *(word for each in command.params for word in (*each.opts, *each.secondary_opts))}
+    for name, command in COMMANDS.items()
+}
+OPTIONS["exit"] = OPTIONS["exit write"]
+
+
+def missing(text: str, own: set[str]) -> set[str]:
+    """The options in a text that its reader cannot type."""
+    found = set(_OPTION.findall(_COMMAND_LINE.sub("", text))) - own
+    for line in map("".join, _COMMAND_LINE.findall(text)):
+        named = [name for name in OPTIONS if re.match(f"(tapestry )?{name}[ X]", line)]
+        if named or line.startswith("tapestry "):
+            found |= set(_OPTION.findall(line)) - OPTIONS.get(max(named, key=len, default=""), {"--help"})
+    return found
+
+
+def messages(name: str) -> list[tuple[str, str]]:
+    command = COMMANDS[name]
+    function = inspect.unwrap(command.callback)
+    start = f"{function.__module__}.{function.__qualname__.partition('.')[0]}"
+    helps = [("help", each.help or "") for each in (command, *command.params)]
+    # A string of one word is an argument for some program, and one with `var(--` is CSS.
+    found = (*helps, *strings_from(start))
+    return [(place, text) for place, text in found if "--" in text and " " in text and "var(--" not in text]
+
+
+def test_recommended_options_exist() -> None:
+    wrong: dict[tuple[str, str], list[str]] = {}
+    for name in COMMANDS:
+        for place, text in messages(name):
+            if missing(text, OPTIONS[name]):
+                wrong.setdefault((place, text), []).append(name)
+    excused = {(place, name) for place, names in NEVER_PRINTED.items() for name in names}
+    left = [
+        f"{place}: {text!r} in {unexcused}"
+        for (place, text), names in sorted(wrong.items())
+        if (unexcused := [name for name in names if (place, name) not in excused])
+    ]
+    assert not left, "\n".join(left)
+    assert not excused - {(place, name) for (place, _), names in wrong.items() for name in names}, "stale exceptions"
+
+
+def test_the_options_of_the_released_join_would_fail() -> None:
+    released = {"--data", "--state", "--max-rounds", "--yes", "--jurisdiction", "--upload-limit", "--hours", "--json"}
+    found = {(place.rpartition(".")[0], each) for place, text in messages("join") for each in missing(text, released)}
+    assert {("peers.machine.fit", each) for each in ("--device", "--anyway", "--checkpoints")} <= found
+    assert ("swarm.node.papers", "--passport") in found, "the node process"
+    assert ("peers.training.trainer", "--inner-state") in found, "the trainer process"
+
+
+@pytest.mark.parametrize(
+    ("text", "options"),
+    [
+        ("give --own or `--other 3`", {"--other"}),
+        ("run `tapestry charter sign F --identity K`, then give --identity", {"--identity"}),
+        ("tapestry charter sign F --identity K --own", {"--own"}),
+        ("`tapestry nothing --own`", {"--own"}),
+        ("`wsl --update`", set()),
+    ],
+)
+def test_an_option_belongs_to_the_command_before_it(text: str, options: set[str]) -> None:
+    assert missing(text, {"--own"}) == options
