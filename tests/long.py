@@ -1,15 +1,25 @@
-"""Marks the tests that `make test` leaves to `make processes`: long ones, and all but the first of similar cases."""
+"""Marks for tests that `make test` leaves out: `make processes` runs LONG ones, `make lab NAME=cases` LAB ones."""
 
 from collections.abc import Iterable
 
 import pytest
 
 LONG = pytest.mark.long
+LAB = pytest.mark.lab
 
 
 def long_after(count: int, cases: Iterable[object]) -> list[object]:
-    """These cases as parameters, all but the first `count` of them marked. A tuple holds several parameters."""
+    """These cases as parameters, all but the first `count` of them LONG. A tuple holds several parameters."""
+    return _marked_after(count, cases, LONG)
+
+
+def lab_after(count: int, cases: Iterable[object]) -> list[object]:
+    """The same with LAB, for more seeds and sizes of one behaviour."""
+    return _marked_after(count, cases, LAB)
+
+
+def _marked_after(count: int, cases: Iterable[object], mark: pytest.MarkDecorator) -> list[object]:
     return [
-        case if place < count else pytest.param(*(case if isinstance(case, tuple) else (case,)), marks=LONG)
+        case if place < count else pytest.param(*(case if isinstance(case, tuple) else (case,)), marks=mark)
         for place, case in enumerate(cases)
     ]

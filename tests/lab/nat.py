@@ -54,10 +54,10 @@ class Natted:
         namespace = str(self._lab.namespace_of(host))
         return (sys.executable, "-m", inside.__name__, namespace, sys.executable, "-m", "peers")
 
-    def start(self, host: int) -> Peer:
+    def start(self, host: int, *more: str) -> Peer:
         """Starts the peer of a host."""
         name = NAMES[host]
-        words = [*self._papers.of(name).words(), "--join", self._join, "--listen", LISTEN]
+        words = [*self._papers.of(name).words(), "--join", self._join, "--listen", LISTEN, *more]
         self.peers[host] = Peer(self._folder / name, *words, command=self._inside(host))
         return self.peers[host]
 
@@ -69,10 +69,10 @@ class Natted:
         command = (*self._inside(BOOTSTRAP)[:-1], watching.__name__)
         return Running(self._join, papers.identity, papers.passport, peers, command=command)
 
-    def start_all(self) -> None:
+    def start_all(self, *more: str) -> None:
         wait_for("the bootstrap node", lambda: "\n" in self.bootstrap.stdout)
         for host in NAMES:
-            self.start(host)
+            self.start(host, *more)
 
     def end(self) -> None:
         for running in (self.bootstrap, *self.peers.values()):
@@ -82,12 +82,12 @@ class Natted:
 
 
 @contextlib.contextmanager
-def natted(folder: Path) -> Generator[Natted]:
-    """The crew, started; gone when the block ends. Raises BenchError where no network can be built."""
+def natted(folder: Path, *more: str) -> Generator[Natted]:
+    """Peers with `more` options, until the block ends. Raises BenchError where no network can be built."""
     with lab.started(TOPOLOGY) as built:
         crew = Natted(built, Papers(folder / "papers"), folder)
         try:
-            crew.start_all()
+            crew.start_all(*more)
             yield crew
         finally:
             crew.end()

@@ -187,15 +187,16 @@ class Shooting:
         name, part = self._random.choice(NAMES), self._random.choice(PARTS)
         peer = self._crew[name]
         tree = [peer.pid, *descendants(peer.pid)]
-        victim = next((pid for pid in tree if part in command_line(pid)), peer.pid)
+        word = "stand_in.py" if name in self._crew.stand_ins and "trainer" in part else part
+        victim = next((pid for pid in tree[1:] if word in command_line(pid)), peer.pid)
         self.hits[part if victim != peer.pid else "supervisor"] += 1
         self._died_s[name] = time.monotonic()
         _kill(victim)
-        wait_for(f"what {name} makes of it", lambda: not peer.is_running or _has_new_daemon(peer.pid, tree), 30.0)
+        wait_for(f"what {name} makes of it", lambda: not peer.is_running or _has_new_daemon(peer.pid, tree))
         if peer.is_running:
             self.daemons_started_again += 1
             return
-        wait_for(f"the end of all of {name}", lambda: not any(is_alive(pid) for pid in tree), 30.0)
+        wait_for(f"the end of all of {name}", lambda: not any(is_alive(pid) for pid in tree))
         self._crew.start(name)
 
 
@@ -209,11 +210,11 @@ def _kill(pid: int) -> None:
         os.kill(pid, signal.SIGKILL)
 
 
-def run(count: int, seed: int, folder: Path) -> dict[str, object]:
+def run(count: int, seed: int, folder: Path, stand_ins: Sequence[str] = ()) -> dict[str, object]:
     """Sends all kills. Raises AssertionError if a check fails."""
     papers = Papers(folder / "papers")
     bootstrap = Bootstrap(papers, folder / "bootstrap")
-    crew = Crew(papers, bootstrap, folder / "crew")
+    crew = Crew(papers, bootstrap, folder / "crew", stand_ins)
     watch = Watch(folder / "crew")
     began_s = time.monotonic()
     try:

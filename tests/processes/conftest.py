@@ -1,17 +1,27 @@
 """Fixtures: the papers of a run (once per session), its bootstrap node, and a crew of three running peers."""
 
 import json
+import random
 import socket
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from swarm import events
 from tests.processes.papers import Papers
-from tests.processes.processes import Peer, Running, digests_of, wait_for
+from tests.processes.processes import STAND_IN, Peer, Running, digests_of, wait_for
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
+
+
+def free_port() -> int:
+    """A port below those that the kernel hands out: tests beside this one do not get it while its server is down."""
+    while True:
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind(("127.0.0.1", random.SystemRandom().randrange(10_000, 30_000)))
+            return probe.getsockname()[1]
 
 
 class Bootstrap:
@@ -20,9 +30,7 @@ class Bootstrap:
     def __init__(self, papers: Papers, folder: Path) -> None:
         self._papers = papers
         self._folder = folder
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            self.port: int = probe.getsockname()[1]
+        self.port = free_port()
         self.running: Running | None = None
 
     def start(self) -> str:
@@ -50,7 +58,9 @@ class Bootstrap:
 class Crew:
     """Three genesis peers. A test may kill any of them, and the next test gets them all back."""
 
-    def __init__(self, papers: Papers, bootstrap: Bootstrap, folder: Path) -> None:
+    def __init__(self, papers: Papers, bootstrap: Bootstrap, folder: Path, stand_ins: Collection[str] = ()) -> None:
+        self.stand_ins = stand_ins
+        """Peers that start with `stand_in.py` in place of the built-in trainer."""
         self.papers = papers
         self.bootstrap = bootstrap
         self.folder = folder
@@ -62,6 +72,8 @@ class Crew:
     def start(self, name: str, *more: object, join: str | None = None, terminal_fd: int | None = None) -> Peer:
         """Starts (or restarts, with its old state folder) a peer."""
         words = [*self.papers.of(name).words(), "--join", join or self.bootstrap.start(), "--listen", LOOPBACK]
+        if name in self.stand_ins:
+            words += STAND_IN
         self.peers[name] = Peer(self.folder / name, *words, *more, terminal_fd=terminal_fd)
         return self.peers[name]
 
@@ -110,12 +122,12 @@ def bootstrap(papers: Papers, tmp_path_factory: pytest.TempPathFactory) -> Itera
 
 @pytest.fixture(scope="module")
 def shared_crew(papers: Papers, bootstrap: Bootstrap, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Crew]:
-    crew = Crew(papers, bootstrap, tmp_path_factory.mktemp("crew"))
+    crew = Crew(papers, bootstrap, tmp_path_factory.mktemp("crew"), stand_ins=("ada", "bo"))
     yield crew
     crew.end()
 
 
 @pytest.fixture
 def crew(shared_crew: Crew) -> Crew:
-    """Three peers that have just committed a round together."""
+    """Three peers that have just committed a round together. Only cy has the built-in trainer."""
     return shared_crew.muster()

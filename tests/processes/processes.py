@@ -3,6 +3,7 @@
 import json
 import os
 import pty
+import shlex
 import signal
 import subprocess
 import sys
@@ -11,17 +12,23 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
+from typer.testing import CliRunner
+
+from peers.cli.app import app
 from swarm import events
 from swarm.net.lifeline import tie_to_parent
 
-LIMIT_S = 120.0
+LIMIT_S = 240.0
 """Longest wait for anything; only a machine in trouble comes near it."""
 MAX_OUTPUT_BYTES = 1_000_000
 ENVIRONMENT = {**os.environ, "OMP_NUM_THREADS": "1", "COLUMNS": "200", "TERM": "xterm"}
 COMMAND = (sys.executable, "-m", "peers")
 PARTS = ("swarm.node", "peers.training.trainer", "p2pd")
 """Processes of a peer, by words in their command lines."""
+STAND_IN = ("--trainer", shlex.join(["python", str(Path(__file__).with_name("stand_in.py"))]))
+"""Options of a peer whose trainer is not under test."""
 _HAS_ENDED = (FileNotFoundError, ProcessLookupError)
 """Errors of reading about an ended process in /proc. The latter comes if it ends between opening and reading."""
 
@@ -31,13 +38,27 @@ def wait_for(what: str, is_there: Callable[[], bool], limit_s: float = LIMIT_S) 
     until_s = time.monotonic() + limit_s
     while not is_there():
         assert time.monotonic() < until_s, f"{what}: not within {limit_s:.0f} s"
-        time.sleep(0.02)  # the interval between two looks, not a guess of how long it takes
+        time.sleep(0.05)  # the interval between two looks, not a guess of how long it takes
 
 
 def tapestry(*words: object, limit_s: float = LIMIT_S) -> subprocess.CompletedProcess[str]:
     """Runs a command to its end."""
     command = [*COMMAND, *(str(word) for word in words)]
     return subprocess.run(command, capture_output=True, text=True, timeout=limit_s, env=ENVIRONMENT, check=False)
+
+
+def in_process(*words: object) -> subprocess.CompletedProcess[str]:
+    """The same in this process, which has the imports already."""
+    typed = [str(word) for word in words]
+    result = CliRunner().invoke(app, typed, catch_exceptions=False)
+    return subprocess.CompletedProcess(typed, result.exit_code, result.stdout, result.stderr)
+
+
+def done(*words: object) -> dict[str, Any]:
+    """The JSON document of a command that must succeed, run in this process."""
+    result = in_process(*words, "--json")
+    assert result.returncode == 0, result.stderr
+    return json.loads(result.stdout)
 
 
 class Running:
@@ -106,6 +127,7 @@ class Peer(Running):
         self.state = state
         self._events = state / "events.jsonl"
         self._from_bytes = self._events.stat().st_size if self._events.exists() else 0
+        self._seen: list[events.AnyEvent] = []
         super().__init__(by, "--state", state, *words, command=command, terminal_fd=terminal_fd)
 
     def happened(self, kind: type[events.Event]) -> list:
@@ -115,8 +137,9 @@ class Peer(Running):
         with self._events.open("rb") as file:
             file.seek(self._from_bytes)
             lines = file.read().split(b"\n")[:-1]
-        found = (events.decode_line(line).event for line in lines)
-        return [event for event in found if isinstance(event, kind)]
+        self._from_bytes += sum(len(line) + 1 for line in lines)
+        self._seen += (events.decode_line(line).event for line in lines)
+        return [event for event in self._seen if isinstance(event, kind)]
 
     @property
     def round(self) -> int:

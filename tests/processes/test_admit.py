@@ -6,19 +6,23 @@ from pathlib import Path
 from swarm import events
 from swarm.identity.key import Identity
 from swarm.net.invite import Invite, encode
-from tests.processes.conftest import Crew
+from tests.processes.conftest import LOOPBACK, Crew
 from tests.processes.papers import write_data
-from tests.processes.processes import Peer, tapestry, wait_for
+from tests.processes.processes import STAND_IN, Peer, tapestry, wait_for
 
 
-def test_a_member_lets_a_waiting_peer_in(crew: Crew, tmp_path: Path) -> None:
+def test_a_member_lets_a_waiting_peer_in(shared_crew: Crew, tmp_path: Path) -> None:
+    crew = shared_crew
+    for name in ("ada", "bo"):
+        crew.start(name)
+    crew["ada"].wait_for_round(1)
     papers = crew.papers
     invite = encode(Invite(papers.run_id, (crew.bootstrap.start(),)))
     key, other = tmp_path / "ada.key", tmp_path / "other.key"
     papers.members["ada"].save(key)
     Identity.generate().save(other)
     data = write_data(tmp_path / "data", "newcomer")
-    newcomer = Peer(tmp_path / "state", invite, "--data", data, by="join")
+    newcomer = Peer(tmp_path / "state", invite, "--data", data, "--listen", LOOPBACK, *STAND_IN, by="join")
     try:
         wait_for("the line for a member", lambda: "waiting until a member" in newcomer.stdout)
         (line,) = re.findall(r"tapestry (admit .*)", newcomer.stdout)

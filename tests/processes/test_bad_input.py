@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -19,7 +20,7 @@ from swarm.clock import unix_s
 from swarm.identity.key import Identity
 from tests.processes.conftest import LOOPBACK, Bootstrap
 from tests.processes.papers import MODEL, Papers, write_data
-from tests.processes.processes import ENVIRONMENT, Running, tapestry, wait_for
+from tests.processes.processes import ENVIRONMENT, Running, in_process, tapestry, wait_for
 
 NOBODY = "12D3KooWGRUVh6ZEBGRKcqDWYFX2bmMjxDjwCjYyLYRpFvQSm3rR"
 WRONG_USAGE, FAILED = 2, 1
@@ -42,9 +43,9 @@ def refused(code: int, *words: object) -> str:
     return lines[-1]
 
 
-def refused_at_once(code: int, *words: object) -> str:
+def refused_at_once(code: int, *words: object, run: Callable[..., subprocess.CompletedProcess[str]] = tapestry) -> str:
     """The same for mistakes that are noticed before anything starts: nothing else is printed at all."""
-    done = tapestry(*words)
+    done = run(*words)
     assert (done.returncode, done.stdout, len(done.stderr.splitlines())) == (code, "", 1), done.stderr
     assert done.stderr.startswith("tapestry: ")
     return done.stderr
@@ -97,7 +98,7 @@ def peer(words: dict[str, object], **changes: object) -> list[object]:
     ids=lambda value: str(value) if isinstance(value, dict) else "",
 )
 def test_wrong_usage_of_peer(peer_words: dict[str, object], changes: dict[str, object], cause: str) -> None:
-    assert cause in refused_at_once(WRONG_USAGE, *peer(peer_words, **changes))
+    assert cause in refused_at_once(WRONG_USAGE, *peer(peer_words, **changes), run=in_process)
     assert not Path(str(peer_words["--state"])).exists()
 
 
@@ -282,7 +283,7 @@ def test_a_model_config_that_transformers_refuses(
     ada = papers.members["ada"].peer_id
     words = ["--config", tmp_path / "model.json", "--name", "x", "--region", "eu=DE", "--member", f"ada={ada}"]
     words += ["--founder", papers.founder.peer_id, "--genesis", papers.peers["ada"].peer_id]
-    assert cause in refused_at_once(FAILED, "charter", "new", tmp_path / "run.toml", *words)
+    assert cause in refused_at_once(FAILED, "charter", "new", tmp_path / "run.toml", *words, run=in_process)
     assert sorted(os.listdir(tmp_path)) == ["model.json"]
 
 

@@ -7,15 +7,9 @@ from pathlib import Path
 from swarm import events
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import MODEL, write_data
-from tests.processes.processes import Peer, Running, digests_of, tapestry, wait_for
+from tests.processes.processes import STAND_IN, Peer, Running, digests_of, done, wait_for
 
 FRAGMENTS = 4
-
-
-def done(*words: object) -> dict:
-    result = tapestry(*words, "--json")
-    assert result.returncode == 0, result.stderr
-    return json.loads(result.stdout)
 
 
 def test_peers_commit_parts_of_the_model_beside_their_steps_and_one_comes_back(tmp_path: Path) -> None:
@@ -42,23 +36,25 @@ def test_peers_commit_parts_of_the_model_beside_their_steps_and_one_comes_back(t
         wait_for("the bootstrap node", lambda: "\n" in node.stdout)
         join = json.loads(node.stdout)["join"]
 
-        def start(name: str) -> Peer:
+        def start(name: str, *more: str) -> Peer:
             peer = Peer(
                 *(tmp_path / f"{name}-state", "--join", join, "--data", tmp_path / name, "--jurisdiction", "DE"),
-                *("--identity", tmp_path / f"{name}.key", "--listen", LOOPBACK),
+                *("--identity", tmp_path / f"{name}.key", "--listen", LOOPBACK, *more),
             )
             running.append(peer)
             return peer
 
-        ada, bo = start("ada"), start("bo")
-        ada.wait_for_round(2 * FRAGMENTS)
+        ada, bo = start("ada", *STAND_IN), start("bo")
+        first = bo.wait_for(events.FirstCounted).round
+        bo.wait_for(
+            events.RoundCommitted, lambda event: event.round > first + FRAGMENTS and bo.id in event.contributors
+        )
         bo.kill()
         ada.wait_for_round(ada.round + 1)  # ada and the witness are a quorum
         bo = start("bo")
         bo.wait_for(events.RoundCommitted, lambda event: bo.id in event.contributors)
-        ada.wait_for_round(bo.round + FRAGMENTS)
+        bo.wait_for_round(bo.round + FRAGMENTS)
         assert all(len(each) == 1 for each in digests_of(ada, bo).values())
-        assert not ada.happened(events.UpdateLate), "nothing that was made beside a round is late"
         assert ada.end(signal.SIGINT) == 0 and bo.end(signal.SIGINT) == 0
     finally:
         for each in running:

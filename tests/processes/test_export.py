@@ -15,7 +15,7 @@ from swarm.net.invite import decode
 from swarm.node.scouting import PASSPORT_NAME
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import write_data
-from tests.processes.processes import Peer, Running, digests_of, wait_for
+from tests.processes.processes import STAND_IN, Peer, Running, digests_of, wait_for
 from tests.unit.peers.export.ground import make_chat_model, told
 from tests.unit.peers.leaving.test_bundle import tapestry
 
@@ -86,7 +86,7 @@ def test_a_members_run_needs_a_members_key_or_a_kept_passport(stack: ExitStack) 
         *("passport", "issue", "--peer", me, "--charter", "run/charter.toml", "--identity", "run-founder.key"),
         *("--jurisdiction", "DE", state / PASSPORT_NAME),
     )
-    peer = train(stack, invite, state, "--passport", state / PASSPORT_NAME)
+    peer = train(stack, invite, state, "--passport", state / PASSPORT_NAME, *STAND_IN)
     peer.wait_for_round(1)
     assert told("export", invite, "--out", "by-key", "--identity", "run-founder.key")["round"] >= 1
     assert "is using its passport" in told("export", invite, "--out", "beside")["warnings"][0]

@@ -1,10 +1,10 @@
-"""A few SIGKILLs of real processes at random instants; `python -m tests.lab.sigkills --count 100` sends more."""
+"""A few SIGKILLs of real processes at random instants; `make lab NAME=sigkills` sends more."""
 
 from pathlib import Path
 
-from tests.lab.sigkills import run
+from tests.lab.sigkills import NAMES, run
 
 
 def test_killed_peers_come_back_and_no_round_has_two_values(tmp_path: Path) -> None:
-    figures = run(3, seed=4, folder=tmp_path)
+    figures = run(3, seed=4, folder=tmp_path, stand_ins=NAMES)
     assert figures["kills"] == 3 and figures["refused"] == {}

@@ -21,7 +21,7 @@ from tests.processes.processes import tapestry, wait_for
 def test_a_member_is_admitted_and_its_peer_revoked_while_the_run_goes_on(tmp_path: Path) -> None:
     papers = Papers(tmp_path / "papers")
     bootstrap = Bootstrap(papers, tmp_path / "bootstrap")
-    crew = Crew(papers, bootstrap, tmp_path / "crew")
+    crew = Crew(papers, bootstrap, tmp_path / "crew", stand_ins=papers.peers)
     members, di = list(papers.members.values()), Identity.generate()
     genesis = Rules.genesis(papers.charter)
     try:

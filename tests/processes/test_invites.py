@@ -7,7 +7,7 @@ from swarm import events
 from swarm.net.invite import Invite, decode
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import Papers
-from tests.processes.processes import Peer, Running, wait_for
+from tests.processes.processes import STAND_IN, Peer, Running, wait_for
 
 
 def _bootstrap(papers: Papers, folder: Path, *words: str) -> Running:
@@ -43,7 +43,7 @@ def test_a_peer_joins_through_the_name_that_another_one_announces(papers: Papers
     started = [_bootstrap(papers, tmp_path / "b", "--listen", LOOPBACK)]
 
     def peer(name: str, join: str, *words: str) -> Peer:
-        one = Peer(tmp_path / name, "--join", join, "--listen", LOOPBACK, *words, *papers.of(name).words())
+        one = Peer(tmp_path / name, "--join", join, "--listen", LOOPBACK, *STAND_IN, *words, *papers.of(name).words())
         started.append(one)
         one.wait_for(events.NodeStarted)
         return one

@@ -3,46 +3,30 @@
 import os
 import re
 import signal
-import time
 from collections.abc import Iterator
-from itertools import pairwise
 from pathlib import Path
-from statistics import median
 
 import pytest
 
-from peers.demo.terms import PILOT_MODEL
 from swarm import events
-from swarm.charter import manifest
 from swarm.net.invite import Invite, encode
-from tests.processes.conftest import Bootstrap, Crew
+from tests.processes.conftest import LOOPBACK, Bootstrap, Crew
 from tests.processes.papers import Papers, write_data
-from tests.processes.processes import Peer, descendants, is_alive, tapestry, wait_for
-
-BEYOND_IMPORTS_S = 10.0
-"""Seconds to join beside imports and one round."""
-FREE_WITHIN_S = 5.0 + 3.0
-"""Seconds until a pause has freed the machine, with the start of the command itself."""
+from tests.processes.processes import STAND_IN, Peer, descendants, is_alive, tapestry, wait_for
 
 
 class Open:
-    """A run of the pilot's model that admits volunteers, with two members' peers at work."""
+    """A run that admits volunteers, with two members' peers at work."""
 
     def __init__(self, folder: Path) -> None:
-        self.papers = Papers(
-            folder / "papers",
-            model=PILOT_MODEL,
-            training=manifest.Training(inner_steps=10),
-            chunk_elements=manifest.Reduce().chunk_elements,
-            admission="mixed",
-        )
+        self.papers = Papers(folder / "papers", admission="mixed")
         self.bootstrap = Bootstrap(self.papers, folder / "bootstrap")
-        self.crew = Crew(self.papers, self.bootstrap, folder / "crew")
+        self.crew = Crew(self.papers, self.bootstrap, folder / "crew", stand_ins=("ada", "bo"))
         self.data = write_data(folder / "data", "volunteer")
         self.invite = encode(Invite(self.papers.run_id, (self.bootstrap.start(),)))
 
     def join(self, state: Path, *words: object) -> Peer:
-        return Peer(state, self.invite, "--data", self.data, *words, by="join")
+        return Peer(state, self.invite, "--data", self.data, "--listen", LOOPBACK, *words, by="join")
 
 
 @pytest.fixture(scope="module")
@@ -58,35 +42,23 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Open]:
         run.bootstrap.kill()
 
 
-def round_s(peer: Peer) -> float:
-    """Median seconds from one commit to the next."""
-    lines = (peer.state / "events.jsonl").read_bytes().splitlines()
-    stamped = map(events.decode_line, lines)
-    commits = [each.at for each in stamped if isinstance(each.event, events.RoundCommitted)]
-    return median(later - earlier for earlier, later in pairwise(commits))
-
-
 def test_an_invite_leads_to_a_counted_update(run: Open, tmp_path: Path) -> None:
-    newcomer = run.join(tmp_path / "state")
+    newcomer = run.join(tmp_path / "state", *STAND_IN)
     try:
-        counted = newcomer.wait_for(events.FirstCounted)
-        assert isinstance(counted, events.FirstCounted)
-        # The node's imports and the trainer's come one after the other, and take as long as the machine is busy.
-        imports_s = counted.imports_s + counted.trainer_imports_s
-        assert counted.seconds - imports_s <= BEYOND_IMPORTS_S + round_s(run.crew["ada"]), counted
+        newcomer.wait_for(events.FirstCounted)
         refused = tapestry("join", run.invite, "--data", run.data, "--state", tmp_path / "state")
         assert refused.returncode == 1 and "takes part in this run already" in refused.stderr
         assert newcomer.end(signal.SIGINT) == 0
         assert "the law of DE applies here" in newcomer.stdout
         before = rounds_given(newcomer)
-        newcomer = run.join(tmp_path / "state")
+        newcomer = run.join(tmp_path / "state", *STAND_IN)
         newcomer.wait_for(events.FirstCounted)
         assert newcomer.end(signal.SIGTERM) == 0
         assert rounds_given(newcomer) > before >= 1
         run.bootstrap.kill()
-        newcomer = run.join(tmp_path / "state")
+        newcomer = run.join(tmp_path / "state", *STAND_IN)
         newcomer.wait_for(events.StateReady)  # through the peers that it met in its first life
-        stranger = tapestry("join", run.invite, "--data", run.data, "--state", tmp_path / "other")
+        stranger = tapestry("join", run.invite, "--data", run.data, "--state", tmp_path / "other", "--listen", LOOPBACK)
         assert stranger.returncode == 1 and "nobody answers at" in stranger.stderr
     finally:
         newcomer.kill()
@@ -103,15 +75,13 @@ def test_a_paused_peer_frees_the_machine_and_one_that_slept_comes_back(run: Open
     peer = run.join(state)
     try:
         peer.wait_for(events.FirstCounted)
-        trainer, began_s = peer.child("peers.training.trainer"), time.monotonic()
+        trainer = peer.child("peers.training.trainer")
         paused = tapestry("pause", "--state", state)
         assert paused.returncode == 0, paused.stderr
-        assert not is_alive(trainer) and time.monotonic() - began_s < FREE_WITHIN_S
+        assert not is_alive(trainer)
         wait_for("the screen", lambda: "paused: this machine is free" in peer.stdout)
         assert peer.is_running and tapestry("resume", "--state", state).returncode == 0
         assert tapestry("resume", "--state", state).returncode == 1
-        starts = len(peer.happened(events.NodeStarted))
-        wait_for("another start", lambda: len(peer.happened(events.NodeStarted)) > starts)
         wait_for("its first round", lambda: len(peer.happened(events.FirstCounted)) == 2)
         _sleep_through_rounds(peer, run.crew["ada"])
         woken_at = run.crew["ada"].round

@@ -64,17 +64,7 @@ def test_weights_in_a_snapshot_of_links_are_not_downloaded(train: Train, tmp_pat
     assert (ready.source, ready.bytes_received) == ("disk", 0) and not list(peer.state.glob("brought*"))
 
 
-def test_the_tokenizer_of_a_new_model_comes_from_the_corpus_that_found_was_given(train: Train, tmp_path: Path) -> None:
-    tapestry("corpus", "pack", tmp_path / "text", "--out", tmp_path / "packed", "--vocabulary", 300)
-    (tmp_path / "model.json").write_text(json.dumps(MODEL))
-    state = train(("--config", tmp_path / "model.json", "--corpus", tmp_path / "packed")).state
-    assert (state / "shared-base/tokenizer.json").read_text() == (
-        tmp_path / "packed/tokenizer/tokenizer.json"
-    ).read_text()
-    assert not list(state.rglob("*.tokens.bin")), "it has text of its own"
-
-
-def test_a_trainer_that_is_ready_before_the_tokenizer_comes_goes_on_when_it_does(tmp_path: Path) -> None:
+def test_a_trainer_waits_for_the_tokenizer_of_the_corpus_that_found_was_given(tmp_path: Path) -> None:
     """The sandbox's overlay would hide, for good, a file that the trainer had looked for too early."""
     text, packed, charter = write_data(tmp_path / "text", "ada"), tmp_path / "packed", tmp_path / "run/charter.toml"
     tapestry("corpus", "pack", text, "--out", packed, "--vocabulary", 300)
@@ -91,3 +81,5 @@ def test_a_trainer_that_is_ready_before_the_tokenizer_comes_goes_on_when_it_does
         peer.wait_for(events.Note, lambda note: note.is_warning and "nobody gives the model's tokenizer" in note.text)
         away.rename(packed / "tokenizer")
         assert peer.end() == 0 and peer.round == 1, peer.stderr
+    assert (peer.state / "shared-base/tokenizer.json").read_text() == (packed / "tokenizer/tokenizer.json").read_text()
+    assert not list(peer.state.rglob("*.tokens.bin")), "it has text of its own"

@@ -10,14 +10,14 @@ import msgspec
 from swarm import events
 from swarm.telemetry.view import View
 from tests.lab.nat import GUESTS, PUBLIC, Natted, natted, together
-from tests.processes.processes import wait_for
+from tests.processes.processes import STAND_IN, wait_for
 from tests.processes.test_wan import refusal_expected_where_impossible
 
 _ROUNDS = 3
 
 
 def test_two_peers_behind_two_nats_and_a_public_one_train_together(tmp_path: Path) -> None:
-    with refusal_expected_where_impossible(nat=True), natted(tmp_path) as crew:
+    with refusal_expected_where_impossible(nat=True), natted(tmp_path, *STAND_IN) as crew:
         peers = crew.peers
         for peer in peers.values():
             peer.wait_for(events.StateReady)

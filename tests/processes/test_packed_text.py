@@ -9,13 +9,7 @@ from peers.data.shards.manifest import read_manifest
 from swarm import events
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import MODEL, write_data
-from tests.processes.processes import Peer, Running, digests_of, tapestry, wait_for
-
-
-def done(*words: object) -> dict:
-    result = tapestry(*words, "--json")
-    assert result.returncode == 0, result.stderr
-    return json.loads(result.stdout)
+from tests.processes.processes import Peer, Running, digests_of, done, wait_for
 
 
 def test_two_peers_train_on_packed_text_and_go_on(tmp_path: Path) -> None:

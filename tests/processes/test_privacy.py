@@ -46,7 +46,7 @@ def four_members(folder: Path) -> Papers:
         reduce=msgspec.structs.replace(founding.reduce, min_contributors=3),
         aggregation=manifest.SecureSum(block_elements=512),
         # No peer is left out for starting slowly, and none trains (and spends) before the others are there.
-        deadlines=manifest.Deadlines(floor_s=30.0, ceiling_s=60.0),
+        deadlines=manifest.Deadlines(floor_s=LIMIT_S / 2, ceiling_s=LIMIT_S),
         quorum=manifest.Quorum(island=False),
         regions=(manifest.Region(name="world", jurisdictions=("DE", "JP")),),
         members=tuple(manifest.Member(name=name, key=key.peer_id) for name, key in papers.members.items()),
@@ -91,7 +91,7 @@ def mixed(
     assert sampling_rate < 1
     demand(papers_of_four, "bo", BO_TIER[0])
     bootstrap = Bootstrap(papers_of_four, tmp_path_factory.mktemp("bootstrap"))
-    crew = Crew(papers_of_four, bootstrap, tmp_path_factory.mktemp("crew"))
+    crew = Crew(papers_of_four, bootstrap, tmp_path_factory.mktemp("crew"), stand_ins=("bo", "cy", "dee"))
     try:
         crew.muster()
         ended = crew["ada"].wait_for(events.PrivacyBudgetSpent)

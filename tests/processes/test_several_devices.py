@@ -1,4 +1,4 @@
-"""Peers whose trainers have several ranks, inside their walls, in a run with an ordinary one."""
+"""Peers whose trainers have several ranks, in the sandbox, in a run with an ordinary one."""
 
 import os
 import signal
@@ -32,6 +32,7 @@ def rank_of(peer: Peer, number: int) -> int:
 
 def test_several_ranks_are_one_peer_that_survives_each_of_them(shared_crew: Crew) -> None:
     crew = shared_crew
+    crew.stand_ins = ("cy",)
     crew.start("ada", *TWO, "--split", "parts")
     crew.start("bo", *TWO, "--split", "whole")
     crew.start("cy")

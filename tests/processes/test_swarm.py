@@ -2,8 +2,8 @@
 
 import json
 import os
+import re
 import signal
-import socket
 import urllib.request
 from collections import Counter
 from pathlib import Path
@@ -16,14 +16,8 @@ from swarm.sandbox.levels import LADDER
 from swarm.sovereignty.audit import audit
 from swarm.sovereignty.ledger import read_totals
 from swarm.sovereignty.reconcile import reconcile
-from tests.processes.conftest import Crew
-from tests.processes.processes import PARTS, digests_of, is_alive, wait_for
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+from tests.processes.conftest import Crew, free_port
+from tests.processes.processes import PARTS, STAND_IN, digests_of, is_alive, wait_for
 
 
 def scraped(port: int) -> dict[str, float]:
@@ -60,6 +54,16 @@ def test_three_peers_hold_the_same_base_and_every_byte_has_a_permit(crew: Crew) 
         assert not peer.happened(events.FrameRefused)
 
 
+def test_a_peer_says_where_the_time_to_its_first_counted_update_went(crew: Crew) -> None:
+    counted = crew["cy"].wait_for(events.FirstCounted)
+    names = ("imports_s", "daemon_s", "charter_s", "directory_s", "state_s", "steps_s", "round_s")
+    parts_s = [getattr(counted, name) for name in names]
+    assert min(parts_s) >= 0.0 and counted.seconds == pytest.approx(sum(parts_s)), counted
+    assert counted.imports_s > 0.0 and counted.trainer_imports_s > 0.0
+    said = rf"first contribution counted.*round {counted.round}, {counted.seconds:.1f} s after the start"
+    wait_for("the line in the terminal", lambda: re.search(said, crew["cy"].stdout) is not None)
+
+
 def test_peers_hold_each_others_ledgers_to_what_was_signed(crew: Crew) -> None:
     three = [crew[name] for name in ("ada", "bo", "cy")]
     for peer in three:
@@ -85,12 +89,11 @@ def test_without_the_bootstrap_node_a_fresh_peer_joins_through_another(crew: Cre
     front = crew["ada"].round
     port = free_port()
     words = ("--json", "--metrics", port, "--join", crew["ada"].address)  # any one of several addresses suffices
-    dee = crew.start("dee", *words, join=dead)
+    dee = crew.start("dee", *words, *STAND_IN, join=dead)
     ready = dee.wait_for(events.StateReady)
     assert isinstance(ready, events.StateReady)
     assert (ready.source, ready.round >= front, ready.bytes_received > 0) == ("download", True, True)
     dee.wait_for(events.RoundCommitted, lambda event: dee.id in event.contributors)
-    # A trainer tells its pace every half second, and rounds here are shorter than that.
     shown = ("tapestry_border_bytes_total", "tapestry_tokens_per_second")
     wait_for("its figures", lambda: all(scraped(port).get(name, 0.0) > 0 for name in shown))
     figures = scraped(port)
@@ -114,5 +117,5 @@ def test_a_peer_that_loses_a_part_says_so_and_the_others_go_on(crew: Crew, part:
     assert len(last) == 1, last
     named = {"swarm.node": "node process", "peers.training.trainer": "trainer process", "p2pd": "p2pd"}[part]
     assert last[0].startswith("tapestry: ") and named in last[0]
-    assert not any(is_alive(pid) for pid in parts)
+    wait_for("the end of its other parts", lambda: not any(is_alive(pid) for pid in parts))
     crew.others_go_on()

@@ -3,6 +3,7 @@
 The first release is taken from git. Where its history is missing, as in an archive of the sources, the test is skipped.
 """
 
+import compileall
 import io
 import shutil
 import signal
@@ -21,7 +22,7 @@ from tests.compat.released.stored import FIRST
 from tests.lab.screens.swarm import Dashboard, observer_papers
 from tests.processes.conftest import LOOPBACK, Bootstrap
 from tests.processes.papers import Papers
-from tests.processes.processes import COMMAND, Peer, wait_for
+from tests.processes.processes import COMMAND, STAND_IN, Peer, wait_for
 
 ROOT = Path(growing.__file__).parents[1]
 KERNELS = Path("swarm/vector/_kernels.c")
@@ -38,12 +39,13 @@ def first_release(tmp_path_factory: pytest.TempPathFactory) -> Sequence[str]:
     )
     if archived.returncode:
         pytest.skip(f"the history of commit {FIRST} is not here: {archived.stderr.decode().strip()}")
-    folder = tmp_path_factory.mktemp("release") / "site-packages"  # a name that the trainer's walls take for a library
+    folder = tmp_path_factory.mktemp("release") / "site-packages"  # a name that the sandbox takes for a library
     with tarfile.open(fileobj=io.BytesIO(archived.stdout)) as sources:
         sources.extractall(folder, filter="data")
     if (folder / KERNELS).read_bytes() == (ROOT / KERNELS).read_bytes():
         for built in (ROOT / KERNELS).parent.glob("_kernels*.so"):
             shutil.copy(built, folder / KERNELS.parent)
+    compileall.compile_dir(folder, quiet=1)  # once, instead of in every process
     return ("env", "-C", str(folder), f"PYTHONPATH={folder}", sys.executable, "-m", "peers")
 
 
@@ -57,10 +59,10 @@ class Mixed:
         self.bootstrap = Bootstrap(papers, folder / "bootstrap")
         self.peers: dict[str, Peer] = {}
 
-    def start(self, name: str, command: Sequence[str] = COMMAND) -> None:
+    def start(self, name: str, *more: str, command: Sequence[str] = COMMAND) -> None:
         """Starts a peer of either release on its state folder."""
         words = [*self.papers.of(name).words(), "--join", self.bootstrap.start(), "--listen", LOOPBACK]
-        self.peers[name] = Peer(self.folder / name, *words, command=command)
+        self.peers[name] = Peer(self.folder / name, *words, *more, command=command)
 
     def upgrade(self, name: str) -> None:
         """Ends a peer with Ctrl+C, and starts it with this release's command."""
@@ -97,11 +99,10 @@ def mixed(papers: Papers, first_release: Sequence[str], tmp_path: Path) -> Itera
     made.end()
 
 
-@pytest.mark.timeout(900)  # eight programs start, each of which imports torch
 def test_a_run_goes_on_while_its_peers_are_upgraded_one_by_one(mixed: Mixed, tmp_path: Path) -> None:
-    mixed.start("ada", mixed.older)
-    mixed.start("bo", mixed.older)
-    mixed.start("cy")
+    mixed.start("ada", command=mixed.older)
+    mixed.start("bo", command=mixed.older)
+    mixed.start("cy", *STAND_IN)
     mixed.together()
     of_each = {mixed.papers.peers["cy"].peer_id}, {mixed.papers.peers[name].peer_id for name in ("ada", "bo")}
     wait_for("rounds led by both releases", lambda: all(mixed.leaders() & peers for peers in of_each))

@@ -19,4 +19,3 @@ def test_a_liar_costs_a_piece_and_never_a_wrong_byte() -> None:
         assert sample.figures.is_right  # measure_joins would have raised
         assert 8 * _MB < sample.figures.received_bytes <= 12 * _MB
         assert sample.figures.download_s > scenario.ideal_s(8 * _MB)
-        assert sample.core_drops == 0

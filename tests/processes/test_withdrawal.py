@@ -4,15 +4,12 @@ import json
 import shlex
 from pathlib import Path
 
-from typer.testing import CliRunner
-
-from peers.cli.app import app
 from swarm import events
 from swarm.identity.key import Identity
 from swarm.sovereignty.trained import read_sessions
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import MODEL, write_data
-from tests.processes.processes import Peer, Running, wait_for
+from tests.processes.processes import Peer, Running, done, wait_for
 
 POLICY = "version = 2\n"
 DATASET = """
@@ -25,13 +22,6 @@ licence = "CC0-1.0"
 language = "de"
 uses = ["shared-base"]
 """
-
-
-def tapestry(*words: object) -> str:
-    """A command that needs no process of its own."""
-    result = CliRunner().invoke(app, [str(word) for word in words])
-    assert result.exit_code == 0, result.output
-    return result.stdout
 
 
 def label(data: Path, *names: str) -> None:
@@ -48,13 +38,13 @@ def found_run(folder: Path) -> Path:
     words = ["--config", folder / "model.json", "--open", "--name", "letters", "--region", "eu=DE"]
     words += ["--min-contributors", 1, "--founder", founder, "--inner-steps", 2, "--genesis", peer]
     words += ["--batch-size", 1, "--sequence-length", 32]
-    tapestry("charter", "new", charter, *words)
-    tapestry("charter", "sign", charter, "--identity", folder / "founder.key")
+    done("charter", "new", charter, *words)
+    done("charter", "sign", charter, "--identity", folder / "founder.key")
     return charter
 
 
 def report(state: Path) -> dict:
-    return json.loads(tapestry("audit", "withdraw", "letters", "--state", state, "--json"))
+    return done("audit", "withdraw", "letters", "--state", state)
 
 
 def test_a_run_goes_on_without_withdrawn_data_from_the_last_clean_base(tmp_path: Path) -> None:
@@ -76,9 +66,9 @@ def test_a_run_goes_on_without_withdrawn_data_from_the_last_clean_base(tmp_path:
         assert str(state / "snapshots" / f"{3:09d}") in found["copies"] and found["restart"]["round"] == 0
         new = shlex.split(found["restart"]["command"])[1:]
         new[new.index("restart.json")] = str(tmp_path / "restart.json")
-        tapestry(*new)
+        done(*new)
         sign = ("charter", "restart", "sign", tmp_path / "restart.json", "--charter", charter)
-        tapestry(*sign, "--identity", tmp_path / "founder.key")
+        done(*sign, "--identity", tmp_path / "founder.key")
         label(data, "manuals")
         (data / "letters.txt").unlink()
         peer = Peer(state, *words, "--max-rounds", 4, "--restart", tmp_path / "restart.json")

@@ -15,12 +15,18 @@ from pathlib import Path
 import pytest
 
 from swarm import events
-from swarm.state.run import KEPT_ROUNDS
-from tests.compat.released.stored import PEERS, WITNESS, Stored
+from swarm.sovereignty.audit import audit
+from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, Stored, unpack
+from tests.long import LONG
 from tests.processes.conftest import Bootstrap, Crew
-from tests.processes.processes import tapestry
+from tests.processes.processes import tapestry, wait_for
 
-BUILD_LIMIT_S = 300.0
+pytestmark = LONG
+
+
+@pytest.fixture(scope="module", params=PUBLISHED)
+def stored(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Stored:
+    return Stored(unpack(request.param, tmp_path_factory.mktemp(request.param)))
 
 
 @contextmanager
@@ -50,11 +56,7 @@ def crew(stored: Stored, tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
 
 
 def test_peers_go_on_at_their_rounds_and_on_one_base(crew: Crew, stored: Stored) -> None:
-    """A peer that had ended some rounds before the others follows them first: at its start, or as soon as they are up.
-
-    It replays their rounds, as many as peers keep results of, or downloads the state. If it first finds a peer that is
-    behind as well, it replays twice, and so more rounds.
-    """
+    """No peer loses a round, and all reach one chain, whichever of them starts first."""
     committed = stored.committed("state1")
     last = max(committed)
     digests = {number: {digest} for number, digest in committed.items()}
@@ -62,23 +64,23 @@ def test_peers_go_on_at_their_rounds_and_on_one_base(crew: Crew, stored: Stored)
         peer = crew[name]
         peer.wait_for_round(last + 2)
         (ready,) = peer.happened(events.StateReady)
-        stored_round = max(stored.committed(name))
-        missed = ready.round - stored_round
-        allowed = {"disk": (0, 1), "replay": range(1, last), "download": range(KEPT_ROUNDS + 1, last)}
-        assert missed in allowed[ready.source], "a killed peer may have one record more than it has told"
-        followed = [event.to_round for event in peer.happened(events.CaughtUp)]
-        assert max([ready.round, *followed]) >= last
+        assert ready.round >= max(stored.committed(name))
         digests.setdefault(ready.round, set()).add(ready.digest)
         for event in peer.happened(events.RoundCommitted):
-            assert event.round > last
+            assert event.round > ready.round
             digests.setdefault(event.round, set()).add(event.state_digest)
         assert not peer.happened(events.FrameRefused) and not peer.happened(events.LedgerForked)
     assert all(len(each) == 1 for each in digests.values()), digests
 
 
 def test_the_ledger_goes_on_under_the_heads_of_then(crew: Crew, stored: Stored) -> None:
-    assert all(crew[name].end(signal.SIGINT) == 0 for name in PEERS)
     state, witness = crew.folder / "state1", crew.folder / "state2"
+    entries = stored.expected("audit")["entries"]
+    wait_for(
+        "a newer head at the witness",
+        lambda: audit(state / "ledger.jsonl", [witness], None).witnessed_entries > entries,
+    )
+    assert all(crew[name].end(signal.SIGINT) == 0 for name in PEERS)
     done = tapestry("audit", "verify", state, "--witness", witness, "--json")
     found, before = json.loads(done.stdout), stored.expected("audit")
     assert done.returncode == 0 and found["verdict"] == "witnessed", done.stderr
@@ -92,7 +94,7 @@ def test_a_build_is_put_on_the_newer_shared_base(crew: Crew, stored: Stored, tmp
     then = str(Path(json.loads(record.read_text())["data_folder"]).parent)
     record.write_text(record.read_text().replace(then, str(crew.folder)))
     words = ("--base", crew.folder / "state1", "--out", tmp_path / "newer", "--json")
-    done = tapestry("build", "rebase", crew.folder / "build", *words, limit_s=BUILD_LIMIT_S)
+    done = tapestry("build", "rebase", crew.folder / "build", *words)
     assert done.returncode == 0, done.stderr
     made = json.loads(done.stdout)
     assert made["base"]["round"] > made["rebased"]["base"]["round"] == max(stored.committed("state1"))

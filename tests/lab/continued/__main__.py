@@ -15,7 +15,6 @@ from contextlib import chdir
 from pathlib import Path
 from typing import Any
 
-import torch
 from transformers import AutoTokenizer
 
 from benchmarks.document import to_json
@@ -42,8 +41,8 @@ def play(model: str, rounds: int, *, replays: bool) -> dict[str, Any]:
     alone = ("unshare", "--net", *(("--map-root-user",) if os.geteuid() else ()))
     command = (*alone, sys.executable, "-m", "tests.lab.continued.peers", str(rounds))
     run = json.loads(subprocess.check_output(command, env=environment)) | {"seconds": round(time.monotonic() - began_s)}
+    typed("export", "has-nothing", "--out", "gguf", "--format", "gguf")
     print("scoring the original and the export with transformers", file=sys.stderr)
-    torch.set_num_threads(os.cpu_count() or 1)
     before, after = judged(model, unseen), judged("model", unseen)
     (gguf,) = Path("gguf").absolute().glob("*.gguf")
     return {key: found[key] for key in ("origin", "recipe", "warnings")} | {

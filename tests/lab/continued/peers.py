@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm import events
-from tests.processes.processes import COMMAND, Peer, Running, digests_of, tapestry, wait_for
+from tests.processes.processes import COMMAND, Peer, Running, digests_of, done, wait_for
 
 LIMIT_S = 3600.0
 _SIOCSIFFLAGS, _IFF_UP = 0x8914, 1
@@ -23,9 +23,7 @@ _SIOCSIFFLAGS, _IFF_UP = 0x8914, 1
 def typed(*words: object) -> dict[str, Any]:
     """The document of a command that must succeed."""
     print("$ tapestry", *words, file=sys.stderr, flush=True)
-    done = tapestry(*words, "--json", limit_s=LIMIT_S)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout)
+    return done(*words)
 
 
 def train(rounds: int) -> dict[str, Any]:
@@ -44,7 +42,6 @@ def train(rounds: int) -> dict[str, Any]:
             stack.callback(peer.kill)
         _await_rounds(peers, rounds)
         exported = typed("export", invite, "--out", "model")
-        typed("export", peers[1].state, "--out", "gguf", "--format", "gguf")
         for peer in peers:
             peer.process.send_signal(signal.SIGINT)
         assert [peer.end() for peer in peers] == [0, 0], [peer.stderr for peer in peers]

@@ -1,4 +1,4 @@
-"""`tapestry peer --trainer`: a user's own script is confined like the built-in trainer, and trains all the same."""
+"""`tapestry peer --trainer`: a user's own script runs in the sandbox like the built-in trainer, and trains all the same."""
 
 import json
 import signal
@@ -9,9 +9,8 @@ import pytest
 from swarm import events
 from swarm.identity.key import Identity
 from swarm.sandbox import levels
-from tests.long import LONG
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import Peer, Running, tapestry, wait_for
+from tests.processes.processes import Peer, Running, wait_for
 
 ROUNDS = 2
 SCRIPT = """
@@ -53,7 +52,7 @@ import swarm
 
 if __name__ == "__main__":
     torch.manual_seed(0)
-    model = torch.compile(torch.nn.Linear(4, 2))
+    model = torch.compile(torch.nn.Linear(4, 2), backend="aot_eager")
     run = swarm.join()
     optimizer = run.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1))
     loader = DataLoader(TensorDataset(torch.randn(64, 4)), batch_size=8, num_workers=2)
@@ -95,8 +94,8 @@ class Place:
         self.charter = folder / "run.toml"
         words = ["--adopt", folder / "model.safetensors", "--open", "--name", "script", "--region", "eu=DE"]
         words += ["--min-contributors", 1, "--founder", founder, "--inner-steps", 3, "--genesis", peer]
-        assert tapestry("charter", "new", self.charter, *words).returncode == 0
-        assert tapestry("charter", "sign", self.charter, "--identity", folder / "founder.key").returncode == 0
+        done("charter", "new", self.charter, *words)
+        done("charter", "sign", self.charter, "--identity", folder / "founder.key")
         (folder / "data").mkdir()
         (folder / "data" / "a.txt").write_text("something to learn from")
         (folder / "own").mkdir()
@@ -137,13 +136,15 @@ def join(place: Place):
     bootstrap.end()
 
 
-def test_a_script_trains_in_confinement(place: Place, join: str) -> None:
-    peer = place.peer("good", join, levels.NONE)
+def test_a_script_trains_in_the_sandbox_and_logs_as_much_as_it_likes(place: Place, join: str) -> None:
+    talk = "import sys; [file.write('line of a log\\n' * 300_000) for file in (sys.stderr, sys.stdout)]"
+    peer = place.peer("good", join, levels.NONE, before=talk)
     assert peer.end() == 0, peer.stderr
     (ready,) = peer.happened(events.TrainerReady)
     assert peer.round == ROUNDS
     scratch = peer.state / "trainer"
     assert "trained on 23 characters" in (scratch / "output.log").read_text()
+    assert (scratch / "output.log").read_text().count("line of a log") == 300_000
     report = json.loads((scratch / "report.json").read_text())
     assert report.pop("scratch") == "done" and (scratch / "mine").exists()
     assert report.pop("connection") in ("PermissionError", "ConnectionRefusedError"), "its own network holds nobody"
@@ -160,17 +161,10 @@ def test_a_script_that_sends_its_node_more_than_reports_ends_the_peer(place: Pla
     assert not peer.happened(events.RoundCommitted)
 
 
-def test_a_script_may_log_as_much_as_it_likes(place: Place, join: str) -> None:
-    talk = "import sys; [file.write('line of a log\\n' * 300_000) for file in (sys.stderr, sys.stdout)]"
-    peer = place.peer("loud", join, levels.NONE, before=talk)
-    assert peer.end() == 0, peer.stderr
-    assert peer.round == ROUNDS
-    assert (peer.state / "trainer" / "output.log").read_text().count("line of a log") == 300_000
-
-
 def test_ctrl_c_lets_a_long_step_end(place: Place, join: str) -> None:
     """The script then goes on behind its loop, with the Shared Base in its model."""
     long_step = """
+from tests.processes.processes import done
 import time
 step = torch.optim.SGD.step
 def slowly(self, closure=None):
@@ -187,11 +181,10 @@ torch.optim.SGD.step = slowly
     assert "trained on 23 characters" in (peer.state / "trainer" / "output.log").read_text()
 
 
-@LONG
 def test_a_compiled_model_learns_from_what_workers_load(place: Place, join: str) -> None:
-    """The run's model has the same names as without compiling."""
+    """The run's model has the same names as without compiling. The sandbox's own tests run the C++ compiler."""
     peer = place.peer("compiled", join, levels.NONE, script=COMPILED)
-    assert peer.end(limit_s=400) == 0, peer.stderr
+    assert peer.end() == 0, peer.stderr
     assert peer.round == ROUNDS
     assert "batches from 2 workers" in (peer.state / "trainer" / "output.log").read_text()
 
@@ -204,6 +197,6 @@ def test_an_accelerator_that_is_not_there_ends_the_start(place: Place, join: str
 
 
 def test_a_script_that_fails_is_quoted(place: Place, join: str) -> None:
-    peer = place.peer("bad", join, levels.NONE, before="raise SystemExit('no such optimizer')")
+    peer = place.peer("bad", join, levels.NONE, script="raise SystemExit('no such optimizer')")
     assert peer.end() == 1
     assert "tapestry: no such optimizer" in peer.stderr.splitlines()

@@ -1,0 +1,124 @@
+"""Bars on wall-clock time, which hold only on a quiet machine: `make lab NAME=timing`."""
+
+import signal
+import time
+from collections.abc import Iterator
+from itertools import pairwise
+from pathlib import Path
+from statistics import median
+
+import pytest
+
+from benchmarks.overlap.measure import measure
+from benchmarks.overlap.rows import Played
+from benchmarks.wan import lab, probe
+from benchmarks.wan.topology import Border, Host, Topology
+from peers.demo.terms import PILOT_MODEL
+from swarm import events
+from swarm.charter import manifest
+from swarm.net.invite import Invite, encode
+from tests.processes.conftest import LOOPBACK, Bootstrap, Crew
+from tests.processes.papers import Papers, write_data
+from tests.processes.processes import Peer, descendants, is_alive, tapestry, wait_for
+from tests.processes.test_wan import filled
+
+BEYOND_IMPORTS_S = 10.0
+"""Seconds to join beside imports and one round."""
+STOP_S = 5.0
+COMMAND_S = 3.0
+"""Seconds that a command may take to start."""
+MBIT = 1_000_000
+ROUND_TRIP_S = 0.04
+
+
+@pytest.fixture
+def pilot(tmp_path: Path) -> Iterator[Crew]:
+    """Two peers of the pilot's run (with the witness a quorum) that have committed a few rounds."""
+    papers = Papers(
+        tmp_path / "papers",
+        model=PILOT_MODEL,
+        training=manifest.Training(inner_steps=10),
+        chunk_elements=manifest.Reduce().chunk_elements,
+        admission="mixed",
+    )
+    bootstrap = Bootstrap(papers, tmp_path / "bootstrap")
+    crew = Crew(papers, bootstrap, tmp_path / "crew")
+    try:
+        for name in ("ada", "bo"):
+            crew.start(name)
+        crew["ada"].wait_for_round(3)
+        yield crew
+    finally:
+        crew.end()
+        bootstrap.kill()
+
+
+def round_s(peer: Peer) -> float:
+    """Median seconds from one commit to the next."""
+    stamped = map(events.decode_line, (peer.state / "events.jsonl").read_bytes().splitlines())
+    commits = [each.at for each in stamped if isinstance(each.event, events.RoundCommitted)]
+    return median(later - earlier for earlier, later in pairwise(commits))
+
+
+def test_a_newcomer_is_counted_soon_and_ctrl_c_ends_it_soon(pilot: Crew) -> None:
+    newcomer = pilot.start("dee")
+    counted = newcomer.wait_for(events.FirstCounted)
+    # Node and trainer import side by side, and no update is counted before both have.
+    imports_s = max(counted.imports_s, counted.trainer_imports_s)
+    assert 0 < counted.seconds - imports_s <= BEYOND_IMPORTS_S + round_s(pilot["ada"]), counted
+    assert newcomer.end(signal.SIGINT, STOP_S) == 0
+
+
+def test_a_volunteer_is_counted_soon_and_a_pause_frees_its_machine_soon(pilot: Crew, tmp_path: Path) -> None:
+    invite = encode(Invite(pilot.papers.run_id, (pilot.bootstrap.start(),)))
+    data = write_data(tmp_path / "data", "volunteer")
+    peer = pilot.peers["volunteer"] = Peer(tmp_path / "state", invite, "--data", data, "--listen", LOOPBACK, by="join")
+    counted = peer.wait_for(events.FirstCounted)
+    imports_s = counted.imports_s + counted.trainer_imports_s
+    assert counted.seconds - imports_s <= BEYOND_IMPORTS_S + round_s(pilot["ada"]), counted
+    trainer, began_s = peer.child("peers.training.trainer"), time.monotonic()
+    assert tapestry("pause", "--state", peer.state).returncode == 0
+    assert not is_alive(trainer) and time.monotonic() - began_s < STOP_S + COMMAND_S
+
+
+def test_a_killed_peer_is_gone_soon_and_counts_again_within_two_rounds(pilot: Crew) -> None:
+    """Nobody waits until the announcement of its former life expires."""
+    dead, peer = pilot.bootstrap.start(), pilot.muster()["cy"]
+    peer.wait_for_round(peer.round + 2)
+    family = descendants(peer.pid)
+    pilot.bootstrap.kill()
+    peer.kill()
+    wait_for("the end of node, trainer and daemon", lambda: not any(map(is_alive, family)), 10.0)
+    again = pilot.start("cy", "--join", pilot["ada"].address, join=dead)
+    assert again.wait_for(events.FirstCounted).round <= again.wait_for(events.StateReady).round + 2
+
+
+def test_links_reach_their_rate_and_their_delay() -> None:
+    hosts = (Host(rate_bps=20 * MBIT), Host(rate_bps=20 * MBIT), Host(rate_bps=5 * MBIT))
+    with lab.started(Topology(hosts=hosts, round_trip_s=ROUND_TRIP_S)) as built:
+        assert probe.round_trip_s(built, 0, 1) < ROUND_TRIP_S + 0.03
+        one = probe.transfer(built, [(0, 1), (0, 2)], seconds=2.0)
+    source, fast, slow = one.traffic.hosts
+    assert filled(source.out_bytes, hosts[0].rate_bps, one) > 0.5
+    assert filled(slow.in_bytes, hosts[2].rate_bps, one) > 0.5
+    assert fast.in_bytes > slow.in_bytes and one.traffic.core_drops == 0
+
+
+def test_a_border_reaches_its_rate_and_hosts_behind_it_are_near() -> None:
+    topology = Topology(
+        hosts=tuple(Host(rate_bps=40 * MBIT, region=region) for region in ("DE", "DE", "JP", "JP")),
+        borders=tuple(Border(region=region, rate_bps=10 * MBIT) for region in ("DE", "JP")),
+        round_trip_s=ROUND_TRIP_S,
+    )
+    with lab.started(topology) as built:
+        assert probe.round_trip_s(built, 0, 1) < ROUND_TRIP_S / 2
+        abroad = probe.transfer(built, [(0, 2), (1, 3)], seconds=2.0)
+        assert filled(abroad.traffic.borders[0].out_bytes, 10 * MBIT, abroad) > 0.5
+        home = probe.transfer(built, [(0, 1)], seconds=1.0)
+        assert filled(home.traffic.hosts[1].in_bytes, 40 * MBIT, home) > 0.5
+
+
+def test_every_step_beside_a_round_is_counted() -> None:
+    played = Played(parameters=600_000, step_s=0.05, inner_steps=10, link_bps=10 * MBIT, round_trip_s=0.004)
+    found = measure("tiny", played, phases=2, say=print, count=2)
+    assert found.steps_per_round > 0.9 * played.inner_steps and found.counted_share == 1
