@@ -3,25 +3,40 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
-# Tests with whole peers as processes take turns; `make test` has those of SWARM.
-PEERS := tests/processes tests/compat/released/test_goes_on.py
-SWARM := tests/processes/test_swarm.py
 export OMP_NUM_THREADS ?= 1
 # Order in sets of names decides who is told first: fixed, a failure in virtual time is the same the next time.
 export PYTHONHASHSEED ?= 0
+# Tests start hundreds of processes, and each would compile the sources anew.
+unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: setup check test processes bench demo chaos sigkills partitions fulldisk soak simulate unequal wan nat large gpu canaries continued languages ecosystem egress leaving builds curves screens pilot released clean
+# Three workers keep two cores busy, since tests of processes also wait. The tests of a file share its fixtures.
+WORKERS ?= 3
+PYTEST := $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+PIP := $(BIN)/pip install --quiet --no-compile --constraint constraints.txt
+# A target is listed by the comment behind it: `##` by `make help`, `#:` by `make lab`.
+listed = awk -F ':.* \#$(1) ' '/^[a-z]+:/ && NF == 2 { printf "  %-11s %s\n", $$1, $$2 }' Makefile
+# Only the command line names a suite: some systems have NAME in their environment.
+NAME :=
+SUITES := $(shell $(call listed,:) | awk '{ print $$1 }')
 
-setup: $(READY)
+.PHONY: help setup check test processes demo bench gpu released clean lab $(SUITES)
+
+setup: $(READY) ## installs Tapestry and its tools into .venv
+	@$(BIN)/python -m compileall -q swarm peers bootstrap benchmarks
 
 $(READY): pyproject.toml constraints.txt $(wildcard swarm/vector/*.[ch])
 	@$(PYTHON) -c 'import sys; sys.exit(0 if (3, 11) <= sys.version_info < (3, 14) else "Tapestry needs Python 3.11 to 3.13: make PYTHON=python3.12 setup")'
 	@test -x $(BIN)/python || $(PYTHON) -m venv $(VENV) || { echo "venv is missing: apt-get install python3-venv"; exit 1; }
 	@echo "setting up $(VENV) (a few minutes, once)"
 	@rm -f swarm/vector/_*.so
-	$(BIN)/pip install --quiet --constraint constraints.txt setuptools torch==2.13.0
-	$(BIN)/pip install --quiet --constraint constraints.txt --no-build-isolation --editable '.[dev]'
+	$(PIP) setuptools torch==2.13.0
+	$(PIP) --no-build-isolation --editable '.[dev]'
+	@# pip would compile on one core, the libraries' own tests too. Some files are for other Pythons, and fail.
+	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x /tests/ $(VENV)/lib || true
 	@touch $@
+
+help:
+	@$(call listed,#)
 
 check: setup ## ruff, pyright, import-linter, and a check for sentences without a subject
 	$(BIN)/ruff format --check .
@@ -30,83 +45,21 @@ check: setup ## ruff, pyright, import-linter, and a check for sentences without 
 	$(BIN)/lint-imports
 	$(BIN)/python -m tests.words
 
-test: setup ## unit, property, fuzz and fault tests, two at a time; then a swarm of real processes
-	$(BIN)/pytest -n 2 --dist worksteal $(PEERS:%=--ignore=%) -m "not long"
-	$(BIN)/pytest $(SWARM)
+test: setup ## unit, simulated and compatibility tests, and one swarm of real processes
+	$(PYTEST) -m "not long and not lab"
 
-processes: setup ## long tests and cases that `test` leaves out; then, one by one, what else only real processes show (20 minutes)
-	$(BIN)/pytest -n 2 --dist worksteal $(PEERS:%=--ignore=%) -m long
-	$(BIN)/pytest $(PEERS) --ignore $(SWARM)
+processes: setup ## the other tests of real processes, and the long cases that `test` leaves out
+	$(PYTEST) -m "long and not lab"
 
-chaos: setup ## 10,000 random fault schedules on the in-memory network, on all cores (two hours of one)
-	$(BIN)/python -m tests.simulated.chaos.schedules --count 10000 --processes $$(nproc)
-
-sigkills: setup ## real peers, a random process killed every ten seconds
-	$(BIN)/python -m tests.lab.sigkills --count 100
-
-soak: setup ## real peers for ten minutes, somebody joining or killed every second
-	$(BIN)/python -m tests.lab.soak --minutes 10
-
-partitions: setup ## a real swarm of five on two sides of a cable that is cut for several rounds
-	$(BIN)/python -m tests.lab.partitions
-
-fulldisk: setup ## a real peer whose disk fills up in the middle of its rounds, in a mount namespace
-	$(BIN)/python -m tests.lab.fulldisk
-
-simulate: setup ## 1,000 peers under churn on the in-memory network, in virtual time
-	$(BIN)/python -m tests.simulated.scale
-
-unequal: setup ## two peers, and the same two with one ten times slower, on loopback (about five minutes)
-	$(BIN)/python -m tests.lab.unequal
-
-wan: setup ## the engine on slow, unequal and bordered links, in network namespaces
-	$(BIN)/tapestry bench wan
-
-nat: setup ## one public peer and two behind NATs train together, in network namespaces
-	$(BIN)/python -m tests.lab.nat
-
-large: setup ## two real peers with 250 million parameters each through five rounds, beside what was predicted (18 GB of free memory)
-	$(BIN)/python -m tests.lab.large --inner-state 8bit --option=--outer-momentum --option=0
-
-gpu: setup ## what only an accelerator can show, as one JSON file (ten minutes at most)
-	$(BIN)/python -m tests.lab.gpu
-
-canaries: setup ## secrets planted in the text are looked for in all that leaves and all that is kept, and in the model
-	$(BIN)/python -m tests.lab.canaries
-
-ecosystem: setup ## a Trainer, an Accelerate loop, an adopted checkpoint and metrics services, with real peers (about ten minutes)
-	$(BIN)/python -m tests.lab.ecosystem
-
-continued: setup ## two real peers continue SmolLM2-135M-Instruct on German text; transformers and llama.cpp judge the export
-	$(BIN)/python -m tests.lab.continued --out benchmarks/results/continued/smollm2-135m.json
-
-languages: setup ## guards on real updates of honest peers with different languages, and of broken peers
-	$(BIN)/python -m tests.lab.languages --out benchmarks/results/faults/guards-languages.json
-
-egress: setup ## bytes counted by network interfaces beside the ledgers, in network namespaces
-	$(BIN)/python -m tests.lab.egress
-
-leaving: setup ## a real peer leaves with a bundle, which is believed without a network, and goes on from it
-	$(BIN)/python -m tests.lab.leaving
-
-builds: setup ## whole Sovereign Builds, killed and gone on with, on a machine whose every packet is counted
-	$(BIN)/python -m tests.lab.builds
-
-curves: setup ## loss over 200 rounds of a real training, with broken peers and a larger model too (about an hour and a half)
-	$(BIN)/tapestry bench curves --seeds 3 --rounds 200 --out benchmarks/results
+demo: setup ## three regions train one shared model on this machine
+	$(BIN)/tapestry demo --out out/demo
 
 bench: setup ## our all-reduce beside hivemind's and gloo's, in one run
 	$(BIN)/tapestry bench allreduce --peers 4 --mb 128 --baseline hivemind --baseline gloo
 	$(BIN)/tapestry bench quantise
 
-screens: setup ## looks at the dashboard in headless Chromium and at the terminal view; takes the README's pictures
-	$(BIN)/python -m tests.lab.screens --out docs/pictures
-
-pilot: setup ## the pilot with every region's own model, to its end, and its page in headless Chromium
-	$(BIN)/python -m tests.lab.pilot --out out/pilot
-
-demo: setup ## three regions train one shared model on this machine
-	$(BIN)/tapestry demo --out out/demo
+gpu: setup ## what only an accelerator can show, as one JSON file (ten minutes at most)
+	$(BIN)/python -m tests.lab.gpu
 
 released: setup ## at a release: stores what it writes, offers and sends, for the tests of later ones (a few minutes)
 	$(BIN)/python -m tests.compat.released
@@ -115,3 +68,73 @@ released: setup ## at a release: stores what it writes, offers and sends, for th
 
 clean: ## removes what the targets made, except the cache of texts
 	rm -rf $(VENV) swarm/vector/_*.so out .pytest_cache .ruff_cache .hypothesis build *.egg-info
+
+lab: $(filter $(SUITES) gpu,$(NAME)) ## NAME=suite runs a suite that is too long for CI; without NAME, lists them
+	@$(if $(NAME),,echo "make lab NAME=..."; $(call listed,:))
+	@$(if $(filter-out $(SUITES) gpu,$(NAME)),echo "there is no lab suite '$(NAME)'; these exist: $(SUITES)" >&2; exit 2)
+
+cases: setup #: the seeds and sizes of tests that CI leaves out
+	$(PYTEST) -m lab
+
+timing: setup #: bars on wall-clock time: joining, stopping, shaped links (needs a quiet machine)
+	$(BIN)/pytest tests/lab/timing.py
+
+chaos: setup #: 10,000 random fault schedules on the in-memory network, on all cores (two hours of one)
+	$(BIN)/python -m tests.simulated.chaos.schedules --count 10000 --processes $$(nproc)
+
+sigkills: setup #: real peers, a random process killed every ten seconds
+	$(BIN)/python -m tests.lab.sigkills --count 100
+
+soak: setup #: real peers for ten minutes, somebody joining or killed every second
+	$(BIN)/python -m tests.lab.soak --minutes 10
+
+partitions: setup #: a real swarm of five on two sides of a cable that is cut for several rounds
+	$(BIN)/python -m tests.lab.partitions
+
+fulldisk: setup #: a real peer whose disk fills up in the middle of its rounds, in a mount namespace
+	$(BIN)/python -m tests.lab.fulldisk
+
+simulate: setup #: 1,000 peers under churn on the in-memory network, in virtual time
+	$(BIN)/python -m tests.simulated.scale
+
+unequal: setup #: two peers, and the same two with one ten times slower, on loopback (about five minutes)
+	$(BIN)/python -m tests.lab.unequal
+
+wan: setup #: the engine on slow, unequal and bordered links, in network namespaces
+	$(BIN)/tapestry bench wan
+
+nat: setup #: one public peer and two behind NATs train together, in network namespaces
+	$(BIN)/python -m tests.lab.nat
+
+large: setup #: two real peers with 250 million parameters each through five rounds, beside what was predicted (18 GB of free memory)
+	$(BIN)/python -m tests.lab.large --inner-state 8bit --option=--outer-momentum --option=0
+
+canaries: setup #: secrets planted in the text are looked for in all that leaves and all that is kept, and in the model
+	$(BIN)/python -m tests.lab.canaries
+
+ecosystem: setup #: a Trainer, an Accelerate loop, an adopted checkpoint and metrics services, with real peers (about ten minutes)
+	$(BIN)/python -m tests.lab.ecosystem
+
+continued: setup #: two real peers continue SmolLM2-135M-Instruct on German text; transformers and llama.cpp judge the export
+	$(BIN)/python -m tests.lab.continued --out benchmarks/results/continued/smollm2-135m.json
+
+languages: setup #: guards on real updates of honest peers with different languages, and of broken peers
+	$(BIN)/python -m tests.lab.languages --out benchmarks/results/faults/guards-languages.json
+
+egress: setup #: bytes counted by network interfaces beside the ledgers, in network namespaces
+	$(BIN)/python -m tests.lab.egress
+
+leaving: setup #: a real peer leaves with a bundle, which is believed without a network, and goes on from it
+	$(BIN)/python -m tests.lab.leaving
+
+builds: setup #: whole Sovereign Builds, killed and gone on with, on a machine whose every packet is counted
+	$(BIN)/python -m tests.lab.builds
+
+curves: setup #: loss over 200 rounds of a real training, with broken peers and a larger model too (about an hour and a half)
+	$(BIN)/tapestry bench curves --seeds 3 --rounds 200 --out benchmarks/results
+
+screens: setup #: looks at the dashboard in headless Chromium and at the terminal view; takes the README's pictures
+	$(BIN)/python -m tests.lab.screens --out docs/pictures
+
+pilot: setup #: the pilot with every region's own model, to its end, and its page in headless Chromium
+	$(BIN)/python -m tests.lab.pilot --out out/pilot

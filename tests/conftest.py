@@ -10,6 +10,10 @@ import pytest
 from hypothesis import settings
 
 from tests.hash_seed import hold_hash_seed
+from tests.long import LONG
+
+PROCESSES = Path(__file__).with_name("processes")
+LONGEST = ("test_continued", "test_goes_on", "test_library")
 
 settings.register_profile("tapestry", deadline=None)
 settings.load_profile("tapestry")
@@ -31,6 +35,16 @@ def pytest_configure(config: pytest.Config) -> None:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
     capture = config.pluginmanager.get_plugin("capturemanager")
     hold_hash_seed(before=capture.stop_global_capturing if capture is not None else lambda: None)
+
+
+@pytest.hookimpl(tryfirst=True)  # before `-m` selects
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Marks all tests of processes as long, but for one swarm, and orders the files."""
+    for item in items:
+        if item.path.parent == PROCESSES and item.path.stem != "test_swarm":
+            item.add_marker(LONG)
+    # Long files begin first, so that no core idles at the end.
+    items.sort(key=lambda item: (item.path.stem not in LONGEST, item.path.parent != PROCESSES))
 
 
 def pytest_collection_finish() -> None:

@@ -1,4 +1,4 @@
-"""`tapestry peer --trainer`: a user's own script runs in the sandbox like the built-in trainer, and trains all the same."""
+"""`tapestry peer --trainer`: a user's own script runs in the sandbox like the built-in trainer."""
 
 import json
 import signal
@@ -10,7 +10,7 @@ from swarm import events
 from swarm.identity.key import Identity
 from swarm.sandbox import levels
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import Peer, Running, wait_for
+from tests.processes.processes import Peer, Running, done, wait_for
 
 ROUNDS = 2
 SCRIPT = """
@@ -164,7 +164,6 @@ def test_a_script_that_sends_its_node_more_than_reports_ends_the_peer(place: Pla
 def test_ctrl_c_lets_a_long_step_end(place: Place, join: str) -> None:
     """The script then goes on behind its loop, with the Shared Base in its model."""
     long_step = """
-from tests.processes.processes import done
 import time
 step = torch.optim.SGD.step
 def slowly(self, closure=None):

@@ -57,7 +57,7 @@ def filled(carried_bytes: int, rate_bps: int, transfer: Transfer) -> float:
 def test_no_link_is_faster_than_it_was_made() -> None:
     hosts = (Host(rate_bps=20 * _MBIT), Host(rate_bps=20 * _MBIT), Host(rate_bps=5 * _MBIT))
     with refusal_expected_where_impossible(), lab.started(Topology(hosts=hosts, round_trip_s=_ROUND_TRIP_S)) as built:
-        assert _ROUND_TRIP_S <= probe.round_trip_s(built, 0, 1)
+        assert probe.round_trip_s(built, 0, 1) >= _ROUND_TRIP_S
         one = probe.transfer(built, [(0, 1), (0, 2)], seconds=1.0)
         source, fast, slow = one.traffic.hosts
         assert 0 < filled(source.out_bytes, hosts[0].rate_bps, one) <= 1
@@ -73,13 +73,13 @@ def test_a_border_is_shared_and_traffic_at_home_does_not_cross_it() -> None:
         round_trip_s=_ROUND_TRIP_S,
     )
     with refusal_expected_where_impossible(), lab.started(topology) as built:
-        assert _ROUND_TRIP_S / 2 < probe.round_trip_s(built, 0, 2)
+        assert probe.round_trip_s(built, 0, 2) > _ROUND_TRIP_S / 2
         abroad = probe.transfer(built, [(0, 2), (1, 3)], seconds=1.0)
         crossed = abroad.traffic.borders[0].out_bytes
         assert 0 < filled(crossed, 10 * _MBIT, abroad) <= 1
         assert crossed <= abroad.traffic.hosts[0].out_bytes + abroad.traffic.hosts[1].out_bytes
         home = probe.transfer(built, [(0, 1)], seconds=1.0)
-        assert 0 < filled(home.traffic.hosts[1].in_bytes, 40 * _MBIT, home)
+        assert filled(home.traffic.hosts[1].in_bytes, 40 * _MBIT, home) > 0
         assert home.traffic.borders[0].out_bytes < 0.01 * home.traffic.hosts[0].out_bytes
 
 

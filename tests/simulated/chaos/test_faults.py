@@ -19,7 +19,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.reduce.plan import Plan
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
-from tests.long import LONG
+from tests.long import LAB
 from tests.memo import memoised
 from tests.memory_network import run_virtual
 from tests.simulation import SimPeer, Simulation, make_charter
@@ -138,11 +138,11 @@ def context(sim: Simulation, number: int) -> Context:
 
 
 def strikes() -> list[object]:
-    """Each fault against each role. The cases that are not long have every fault and every role at least once."""
+    """Each fault against each role. The cases in CI have every fault and every role at least once."""
     parts = [(levels, role) for levels, roles in ROLES.items() for role in roles]
     assert len(parts) == len(FAULTS)
     return [
-        pytest.param(fault, *part, marks=() if turn == place else LONG)
+        pytest.param(fault, *part, marks=() if turn == place else LAB)
         for turn, fault in enumerate(FAULTS)
         for place, part in enumerate(parts)
     ]

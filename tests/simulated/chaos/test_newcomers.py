@@ -15,7 +15,7 @@ from swarm.charter.manifest import Admission, Charter, Quorum
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from tests.long import long_after
+from tests.long import lab_after
 from tests.memo import memoised
 from tests.memory_network import run_virtual
 from tests.simulation import Simulation, make_charter
@@ -100,7 +100,7 @@ def test_a_newcomer_that_is_ready_minutes_before_the_others_waits_at_their_table
     run_virtual(main())
 
 
-@pytest.mark.parametrize("seed", long_after(1, range(3)))
+@pytest.mark.parametrize("seed", lab_after(1, range(3)))
 def test_electors_that_are_ready_long_before_the_quorum_miss_nobody(seed: int) -> None:
     """Under every leader no attempt fails and no peer is said to be missing. A later death costs no more than usual."""
 

@@ -15,7 +15,7 @@ from swarm.charter.manifest import Admission, Charter, Quorum
 from swarm.node.work import ISLAND
 from swarm.state.chain import last_mark
 from swarm.state.forks import weight_of
-from tests.long import LONG, long_after
+from tests.long import LONG, lab_after
 from tests.memo import memoised
 from tests.memory_network import run_virtual
 from tests.simulated.chaos.checks import check_bugs
@@ -56,7 +56,7 @@ def records_of(sim: Simulation, number: int) -> dict[int, bytes]:
 # --- majority ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("first", long_after(1, range(0, 6, 3)))
+@pytest.mark.parametrize("first", lab_after(1, range(0, 6, 3)))
 def test_no_round_ever_has_two_results_whatever_is_cut_off_from_what(first: int) -> None:
     async def main(seed: int) -> None:
         rng = random.Random(seed)
@@ -287,7 +287,7 @@ def test_rounds_that_are_too_many_are_not_taken_back_by_themselves() -> None:
     run_virtual(main())
 
 
-@pytest.mark.parametrize("first", long_after(1, range(0, 4, 2)))
+@pytest.mark.parametrize("first", lab_after(1, range(0, 4, 2)))
 def test_any_schedule_of_partitions_ends_on_one_chain(first: int) -> None:
     async def main(seed: int) -> None:
         rng = random.Random(seed)
