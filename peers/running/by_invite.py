@@ -22,7 +22,7 @@ from swarm.errors import UsageError
 from swarm.net.invite import encode
 from swarm.node.config import NodeConfig
 from swarm.node.paths import CHARTER_NAME
-from swarm.node.scouting import PASSPORT_NAME, Scout, ScoutConfig
+from swarm.node.scouting import PASSPORT_NAME, ScoutProcess
 from swarm.sovereignty.policy import POLICY_NAME, read_policy
 from swarm.state.run import Run
 
@@ -30,15 +30,14 @@ _MOST_LISTED = 12
 """Most jurisdictions that an error message lists."""
 
 
-def start_scout(options: Options, node: NodeConfig) -> Scout:
+def start_scout(options: Options, node: NodeConfig) -> ScoutProcess:
     """Starts the process that looks at the run, and later becomes this node."""
     assert node.run_id is not None, "an invite names its run"
-    config = ScoutConfig(join=node.join, run_id=node.run_id, state=node.state, identity=node.identity)
-    return Scout(config, () if options.data is None else (options.data,), node)
+    return ScoutProcess(node, () if options.data is None else (options.data,))
 
 
 def enter(
-    options: Options, node: NodeConfig, scout: Scout, device: Device, plan: Planned, screen: Screen
+    options: Options, node: NodeConfig, scout: ScoutProcess, device: Device, plan: Planned, screen: Screen
 ) -> NodeConfig:
     """The node's settings with its jurisdiction or passport. Ends the command if the user declines.
 
@@ -89,7 +88,7 @@ def _jurisdiction(options: Options, charter: Charter, screen: Screen) -> str:
     return known
 
 
-def _passport(options: Options, me: str, scout: Scout, screen: Screen) -> Path:
+def _passport(options: Options, me: str, scout: ScoutProcess, screen: Screen) -> Path:
     """The passport that a member has signed for this peer. Waits until there is one."""
     assert options.invited is not None
     path, invite = options.folder / PASSPORT_NAME, encode(options.invited)

@@ -32,7 +32,7 @@ from swarm.corpora.model_files import FOLDER_NAME as MODEL_FILES
 from swarm.errors import StateError, TapestryError, UsageError
 from swarm.node.config import TRAINER_STOP_LIMIT_S, NodeConfig
 from swarm.node.paths import CORPORA_NAME
-from swarm.node.scouting import Scout
+from swarm.node.scouting import ScoutProcess
 from swarm.node.sinks.keys import HOLD_KEYS
 from swarm.node.spawn import NodeProcess, describe_exit, read_cause
 from swarm.sandbox.levels import NONE
@@ -113,7 +113,7 @@ class Peer:
         settings: NodeConfig,
         training: Training,
         on_event: Callable[[events.Stamped], None],
-        scout: Scout | None = None,
+        scout: ScoutProcess | None = None,
     ) -> None:
         """`scout` becomes the node, if given. The caller holds the state folder's lock."""
         self._scout = scout

@@ -3,18 +3,36 @@
 import sys
 
 import msgspec
+import uvloop
 
+from swarm.errors import TapestryError, UsageError
 from swarm.net.lifeline import die_with_parent, ignore_terminal_signals
+from swarm.node.child import Become, Look
 from swarm.node.config import NodeConfig
+from swarm.node.heap import keep_freed_chunks, leave_imports_out_of_collections
+from swarm.node.spawn import write_cause
 
 
 def main() -> None:
     config = msgspec.json.decode(sys.argv[1], type=NodeConfig)
     die_with_parent(config.parent_pid)
     ignore_terminal_signals()
-    from swarm.node.process import run_node  # after the lifeline: importing takes seconds
+    from swarm.node.process import Node  # after the lifeline: importing takes a while
+    from swarm.node.scout import Scout
 
-    sys.exit(run_node(config))
+    keep_freed_chunks()
+    leave_imports_out_of_collections()
+    try:
+        for line in sys.stdin.buffer:
+            order = msgspec.json.decode(line, type=Look | Become)
+            if isinstance(order, Become):
+                uvloop.run(Node(order.node).run())
+                return
+            found = uvloop.run(Scout(config, waits=order.waits).run())
+            print(msgspec.json.encode(found).decode(), flush=True)
+    except TapestryError as error:
+        write_cause(error)
+        sys.exit(2 if isinstance(error, UsageError) else 1)
 
 
 if __name__ == "__main__":

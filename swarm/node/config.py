@@ -77,7 +77,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Bits per second that this peer may send in rounds and to newcomers; 0 for no limit."""
     began_s: float = 0.0
     """When the command that this node belongs to was started (`swarm.clock.process_s`); 0 for the node's own start."""
-    walls: str = ""
+    sandbox: str = ""
     """A sentence for the user: what the node process cannot open. The program that starts the node fills it in."""
     parent_pid: int = 0
     control_fd: int = -1

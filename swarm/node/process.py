@@ -13,7 +13,6 @@ from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
-import uvloop
 from multiaddr import Multiaddr
 
 from swarm import events
@@ -22,7 +21,7 @@ from swarm.charter import restart as restarts
 from swarm.charter.documents import read_document
 from swarm.charter.passport import SignedPassport
 from swarm.clock import process_began_s, process_s, unix_s
-from swarm.errors import CharterError, ProtocolError, TapestryError, UsageError
+from swarm.errors import CharterError, ProtocolError
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, parse_listen_address, peer_of
@@ -41,7 +40,6 @@ from swarm.node.contacts import Contacts
 from swarm.node.engine import Engine
 from swarm.node.event_log import EventLog
 from swarm.node.evidence import Evidence
-from swarm.node.heap import keep_freed_chunks, leave_imports_out_of_collections
 from swarm.node.key_in_use import KeyInUse
 from swarm.node.link import NodeEnd
 from swarm.node.network import Network, open_network
@@ -54,7 +52,6 @@ from swarm.node.reach import Reach, Reaching
 from swarm.node.reports import Reports
 from swarm.node.shared import SharedVectors
 from swarm.node.sinks.services import Services
-from swarm.node.spawn import write_cause
 from swarm.node.startup import Startup
 from swarm.node.state_lock import StateLock
 from swarm.node.unlabelled import require_label
@@ -104,8 +101,8 @@ class Node:
     async def run(self) -> None:
         """Runs the node from start to end. Raises TapestryError for a problem that a person must mend."""
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._stopping.set)
-        if self._config.walls:
-            self._say(self._config.walls)
+        if self._config.sandbox:
+            self._say(self._config.sandbox)
         async with self._stack:
             opening = open_network(self._identity_path, with_port(self._listen, self._book.port), self._say)
             network = await self._unless_stopped(self._stack.enter_async_context(opening))
@@ -374,15 +371,3 @@ async def _leave(engine: Engine) -> None:
     await asyncio.gather(leaving, return_exceptions=True)
     if engine.ctx is not None:
         engine.ctx.close()
-
-
-def run_node(config: NodeConfig) -> int:
-    """Runs a node to its end on uvloop. Prints the cause of a failure, and returns the exit code."""
-    keep_freed_chunks()
-    leave_imports_out_of_collections()
-    try:
-        uvloop.run(Node(config).run())
-    except TapestryError as error:
-        write_cause(error)
-        return 2 if isinstance(error, UsageError) else 1
-    return 0

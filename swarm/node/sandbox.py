@@ -78,7 +78,7 @@ def readable_to_sinks(settings: NodeConfig) -> tuple[str, ...]:
 
 
 @dataclass(frozen=True)
-class Walls:
+class Sandbox:
     """The limits that a node process will get."""
 
     ruleset: int | None
@@ -87,17 +87,17 @@ class Walls:
     sentence: str
 
 
-def build(settings: NodeConfig, temporary: Path, data: Sequence[Path]) -> Walls:
-    """The walls for a node whose peer trains on `data`."""
+def build(settings: NodeConfig, temporary: Path, data: Sequence[Path]) -> Sandbox:
+    """The sandbox for a node whose peer trains on `data`."""
     if landlock.abi() < landlock.MIN_ABI:
         cause = "this kernel has no Landlock (Linux 5.19 or later has)"
-        return Walls(None, False, f"nothing but its program keeps the node process from the data: {cause}")
+        return Sandbox(None, False, f"nothing but its program keeps the node process from the data: {cause}")
     if not Path(settings.state).is_dir():
-        return Walls(None, False, "the node process has no state folder to be kept in")
+        return Sandbox(None, False, "the node process has no state folder to be kept in")
     allowed = rules(settings, temporary)
     ruleset = landlock.make_ruleset(allowed)
     if shared := places.overlap(data, (*allowed.run, *allowed.read, *allowed.write)):
         cause = f"{shared[0]} overlaps with {shared[1]}, which the node needs: move one of them"
-        return Walls(ruleset, False, f"nothing but its program keeps the node process from the data: {cause}")
+        return Sandbox(ruleset, False, f"nothing but its program keeps the node process from the data: {cause}")
     hidden = "the data" if data else "files outside its state folder"
-    return Walls(ruleset, True, f"the node process and its daemon cannot open {hidden} (Landlock {landlock.abi()})")
+    return Sandbox(ruleset, True, f"the node process and its daemon cannot open {hidden} (Landlock {landlock.abi()})")

@@ -13,7 +13,6 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-import msgspec
 from multiaddr import Multiaddr
 
 from swarm import events, growing
@@ -21,7 +20,7 @@ from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.documents import write_document
 from swarm.clock import unix_s
-from swarm.errors import CharterError, NetworkError, PassportError, ProtocolError, TapestryError
+from swarm.errors import CharterError, NetworkError, PassportError, ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -41,8 +40,7 @@ from swarm.node.network import Network
 from swarm.node.outside import from_outside, strangers_door
 from swarm.node.papers import Papers, run_before
 from swarm.node.paths import IDENTITY_NAME
-from swarm.node.scouting import PASSPORT_NAME, Found, ScoutConfig
-from swarm.node.spawn import write_cause
+from swarm.node.scouting import PASSPORT_NAME, Found
 from swarm.node.way_in import MAX_REMEMBERED_DIALLED, by_peer, reach
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.state.run import Run
@@ -58,7 +56,7 @@ _ENOUGH_BPS = 20e6
 class Scout:
     """One look at a run, or one wait at its door."""
 
-    def __init__(self, config: ScoutConfig, *, waits: bool) -> None:
+    def __init__(self, config: NodeConfig, *, waits: bool) -> None:
         """`waits`: wait for a passport, after an earlier look."""
         self._config = config
         self._waits = waits
@@ -176,20 +174,6 @@ def check_goes_on(run: Run) -> None:
     if unix_s() >= expires:
         day = datetime.fromtimestamp(expires, UTC).date().isoformat()
         raise CharterError(f"the run {run.charter.run.name} ended on {day}: ask for an invite to another one")
-
-
-def run_scout(config: ScoutConfig, *, waits: bool) -> int:
-    """Scouts on uvloop. Prints the result or the cause of a failure, and returns the exit code."""
-    import uvloop
-
-    try:
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            found = runner.run(Scout(config, waits=waits).run())
-    except TapestryError as error:
-        write_cause(error)
-        return 1
-    print(msgspec.json.encode(found).decode(), flush=True)
-    return 0
 
 
 def _unheard(event: events.AnyEvent) -> None:

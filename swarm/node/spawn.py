@@ -3,31 +3,23 @@
 import os
 import queue
 import signal
-import socket
 import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Callable, Sequence
-from concurrent.futures import Future
-from contextlib import suppress
-from functools import partial
+from collections.abc import Sequence
 from pathlib import Path
-from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import Self
 
 import msgspec
 
 from swarm import events
 from swarm.errors import NetworkError, PolicyError, TapestryError
-from swarm.node import sandbox
+from swarm.node.child import Child
 from swarm.node.config import NodeConfig
-from swarm.sandbox import landlock, levels
+from swarm.sandbox import levels
 from swarm.sandbox.spec import CAUSE
 from swarm.sovereignty.reasons import Reason
-
-if TYPE_CHECKING:
-    from swarm.node.scouting import Scout
 
 STOP_LIMIT_S = 8.0
 
@@ -36,72 +28,31 @@ class NodeProcess:
     """A running node. `control` and `shared_fd` belong to its trainer; `next_event` returns its events."""
 
     def __init__(
-        self,
-        settings: NodeConfig,
-        data: Sequence[Path] = (),
-        required: str = levels.NONE,
-        scout: "Scout | None" = None,
+        self, settings: NodeConfig, data: Sequence[Path] = (), required: str = levels.NONE, scout: Child | None = None
     ) -> None:
         """Starts the node, and fills in the descriptors and the parent in `settings`.
 
         Args:
             data: folders that the node must not be able to open.
             required: the isolation that a policy demands of the trainer; "confined" demands this of the node as well.
-            scout: a running process behind the same walls, which becomes the node.
+            scout: a running process that becomes the node.
 
         Raises:
             PolicyError: the node could open the data, and the policy demands that it cannot.
         """
-        temporary = sandbox.temporary_folder()
-        with suppress(OSError):  # the node itself says what is wrong with it
-            Path(settings.state).mkdir(parents=True, exist_ok=True)
-        built = sandbox.build(settings, temporary, data) if scout is None else scout.walls
-        if required == levels.CONFINED and not built.hide_data:
-            cause = levels.refusal(levels.NAMESPACES, built.sentence, required)
+        child = scout or Child(settings, data, make_shared_fd())
+        if required == levels.CONFINED and not child.sandbox.hide_data:
+            if scout is None:
+                child.close()
+            cause = levels.refusal(levels.NAMESPACES, child.sandbox.sentence, required)
             raise PolicyError(cause, Reason.ISOLATION_TOO_LOW)
-        if scout is None:
-            self.control, node_end = socket.socketpair()
-            self.shared_fd = make_shared_fd()
-            control_fd, lock_fd = node_end.fileno(), settings.lock_fd
-        else:
-            self.control, node_end = scout.control, None
-            self.shared_fd = scout.shared_fd
-            control_fd, lock_fd = scout.control_fd, scout.lock_fd
-        config = msgspec.structs.replace(
-            settings,
-            parent_pid=os.getpid(),
-            control_fd=control_fd,
-            lock_fd=lock_fd,
-            shared_fd=self.shared_fd,
-            walls=built.sentence,
-        )
-        start = partial(
-            subprocess.Popen[bytes],
-            # -P: scripts in the current folder must not replace the node's modules
-            [sys.executable, "-P", "-m", "swarm.node", msgspec.json.encode(config).decode()],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            env={**os.environ, "TMPDIR": str(temporary), "OMP_NUM_THREADS": "1"},
-            pass_fds=(control_fd, self.shared_fd, *((lock_fd,) if lock_fd >= 0 else ())),
-            preexec_fn=None if built.ruleset is None else partial(landlock.restrict_self, built.ruleset),
-        )
-        if scout is not None:
-            start = partial(scout.become, config)
+        self.control, self.shared_fd = child.control, child.shared_fd
+        self._process = child.become(settings)
         self._events: queue.Queue[events.Stamped | None] = queue.Queue()
         self._errors = bytearray()
-        started: Future[subprocess.Popen[bytes]] = Future()
-        self._readers = [threading.Thread(target=self._start_and_read_events, args=(start, started), daemon=True)]
-        self._readers[0].start()
-        try:
-            self._process = started.result()
-        finally:
-            if node_end is not None:
-                node_end.close()
-            if built.ruleset is not None:
-                os.close(built.ruleset)
-        self._readers.append(threading.Thread(target=self._read_errors, daemon=True))
-        self._readers[1].start()
+        self._readers = [threading.Thread(target=read, daemon=True) for read in (self._read_events, self._read_errors)]
+        for reader in self._readers:
+            reader.start()
 
     @property
     def pid(self) -> int:
@@ -161,23 +112,12 @@ class NodeProcess:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _start_and_read_events(
-        self, start: Callable[[], subprocess.Popen[bytes]], started: Future[subprocess.Popen[bytes]]
-    ) -> None:
-        """Runs in a thread that lasts as long as the node: the kernel kills a node whose starting thread has ended."""
-        try:
-            process = start()
-        except (OSError, subprocess.SubprocessError) as error:
-            started.set_exception(error)  # raised where the result is asked for
-            return
-        started.set_result(process)
-        assert process.stdout is not None
-        with process.stdout as lines:
+    def _read_events(self) -> None:
+        assert self._process.stdout is not None
+        with self._process.stdout as lines:
             for line in lines:
                 try:
                     self._events.put(events.decode_line(line))

@@ -16,7 +16,6 @@ import os
 from collections import Counter
 from collections.abc import Generator
 from pathlib import Path
-from types import TracebackType
 from typing import BinaryIO, Self
 
 import blake3
@@ -165,9 +164,7 @@ class Ledger:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
 

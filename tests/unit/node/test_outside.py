@@ -13,8 +13,8 @@ from multiaddr import Multiaddr
 from swarm.errors import NetworkError
 from swarm.net.daemon import Daemon
 from swarm.node import scout
+from swarm.node.config import NodeConfig
 from swarm.node.scout import Scout
-from swarm.node.scouting import ScoutConfig
 from tests.simulation import peer_identity
 
 
@@ -41,7 +41,7 @@ def test_a_wait_for_a_passport_ends_with_its_daemon(tmp_path: Path, monkeypatch:
 
     async def main() -> None:
         async with asyncio.timeout(20.0):
-            await Scout(ScoutConfig(join=(address,), run_id="0" * 64, state=str(tmp_path)), waits=True).run()
+            await Scout(NodeConfig(join=(address,), run_id="0" * 64, state=str(tmp_path)), waits=True).run()
 
     with pytest.raises(NetworkError, match="ended with code -9"):
         asyncio.run(main())

@@ -46,7 +46,7 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
     def run(peer: Any) -> None:
         seen.node, seen.training = peer.settings, peer._training
 
-    monkeypatch.setattr("peers.running.by_invite.Scout", scout)
+    monkeypatch.setattr("peers.running.by_invite.ScoutProcess", scout)
     monkeypatch.setattr("peers.running.supervisor.Peer.run", run)
     monkeypatch.setattr("peers.running.run.signal.signal", lambda number, handler: None)
     return seen
