@@ -17,7 +17,7 @@ def join(**typed: Any) -> None:
 
 
 def peer(**typed: Any) -> None:
-    """The same as `tapestry join`, with a detailed log: addresses, sandbox, rounds and lost peers."""
+    """Take part in a run with a detailed log. Options and behaviour are those of `tapestry join`."""
     _take_part(Options(**typed), is_detailed=True)
 
 
