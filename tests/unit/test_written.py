@@ -8,6 +8,7 @@ from swarm.written import NotTextError, decoded, is_encoding
 
 SENTENCES = [
     ("cp1252", "Der Rat hat den Entwurf geprüft und zurückgegeben."),
+    ("cp1252", "The fee is £5 for 3 m²."),
     ("cp850", "Die Länder beschließen über den Antrag."),
     ("latin-1", "Le conseil a déjà étudié la proposition à Genève."),
     ("latin-1", "Voilà, c'est ça."),
@@ -40,6 +41,11 @@ def test_one_sentence_is_enough_to_tell_its_code_page(encoding: str, sentence: s
         list(decoded([b"one\ntwo\n" + data]))
     assert refusal.value.likely == likely
     assert "".join(decoded([data], likely)) == sentence
+
+
+@pytest.mark.parametrize("before", ["", "a"])
+def test_a_long_line_may_be_cut_within_a_character(before: str) -> None:
+    assert likely_encoding((before + "評議会は提案を検討しました。" * 400).encode("cp932")[:-1]) == "cp932"
 
 
 def test_noise_has_no_code_page() -> None:
