@@ -46,11 +46,13 @@ def run(
     """Measures our engine, then each baseline. Our memory is measured in a run with so many `fragments`.
 
     Raises:
-        UsageError: the machine has not the memory, or there are too few peers for a secure sum.
+        UsageError: the machine has not the memory, or there are too few peers for secure aggregation.
         BenchError: an engine failed.
     """
     if codec == SECURE and peers < SECURE_MEMBERS:
-        raise UsageError(f"a secure sum takes {SECURE_MEMBERS} peers: of two, each sees the other's update in the sum")
+        raise UsageError(
+            f"secure aggregation takes {SECURE_MEMBERS} peers: of two, each can compute the other's update"
+        )
     check_memory(peers=peers, mb=mb, available_bytes=machine.available_memory_bytes())
     before = machine.fingerprint()
     engines = [report.OURS, *dict.fromkeys(baselines)]

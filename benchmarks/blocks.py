@@ -1,6 +1,6 @@
 """`tapestry bench blocks`: speed, error and size of our codecs, by the size of their blocks.
 
-Our two codecs with scales, each with several block sizes, on a Gaussian vector and on one with outliers (Student's t
+Our codecs with scales, each with several block sizes, on a Gaussian vector and on one with outliers (Student's t
 with 3 degrees of freedom). Speeds are those on the Gaussian.
 """
 
@@ -10,7 +10,8 @@ import msgspec
 from rich.table import Table
 
 from benchmarks import quantise
-from benchmarks.quantise import Say, gaussian, student_t3
+from benchmarks.harness import Say
+from benchmarks.quantise import gaussian, student_t3
 from benchmarks.quantise_contestants import Entry, OurCodec
 from benchmarks.quantise_report import Document, speeds
 

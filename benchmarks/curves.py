@@ -7,7 +7,7 @@ arithmetic of a round. There is no network, since its speed does not change the 
 import multiprocessing
 import os
 import tempfile
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
 from pathlib import Path
 from typing import Literal
@@ -23,11 +23,11 @@ from benchmarks.curves_setup import CODECS, MILLION, REFERENCE, CodecName, Setup
 from benchmarks.curves_texts import Texts, write_texts
 from benchmarks.curves_training import initial_base, train
 from benchmarks.document import commit, to_json
+from benchmarks.harness import Say
 from benchmarks.machine import fingerprint
 from peers.demo.text.corpus import default_cache, prepare
 from swarm.charter.manifest import Nesterov
 
-Say = Callable[[str], None]
 Part = Literal["codecs", "pacing", "faults", "million"]
 PARTS: tuple[Part, ...] = ("codecs", "pacing", "faults", "million")
 

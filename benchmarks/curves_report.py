@@ -47,6 +47,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 class Document(msgspec.Struct, frozen=True, kw_only=True):
     commit: str = UNKNOWN
     """Several commits, with commas between, in a file that joins several runs."""
+    commit_note: str | msgspec.UnsetType = msgspec.UNSET
+    """Set where commits were looked up afterwards."""
     machine: Machine
     command: str
     rounds: int

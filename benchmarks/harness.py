@@ -28,6 +28,7 @@ Linux only (/proc, netlink). `workers.py` runs the processes, `report.py` makes 
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import TypeVar
 
 from benchmarks import process_group
 from benchmarks.worker import RoundFigures
@@ -35,6 +36,7 @@ from benchmarks.worker_process import Checked, Command
 from benchmarks.workers import BenchError, Peer, ask, started
 
 Say = Callable[[str], None]
+Sample = TypeVar("Sample")
 
 WARM_UP_ROUNDS = 2
 
@@ -102,23 +104,35 @@ def measure(plan: Plan, say: Say) -> Measured:
         say(f"{plan.module}: {plan.peers} peers, preparing")
         ask(peers, Command("prepare"), plan.prepare_timeout_s)
         resting_bytes = [process_group.memory_bytes(process_group.members(peer.group)) for peer in peers]
-        for index in range(1, WARM_UP_ROUNDS + 1):
-            say(f"{plan.module}: warm-up: {_in_words(_round(plan, peers, index, resting_bytes))}")
-        samples: list[RoundSample] = []
-        incomplete = 0
-        while len(samples) < plan.rounds:
-            if incomplete > plan.rounds:
-                tried = len(samples) + incomplete
-                raise BenchError(f"{plan.module}: only {len(samples)} of {tried} rounds were complete")
-            index = 1 + WARM_UP_ROUNDS + len(samples) + incomplete
-            taken = _round(plan, peers, index, resting_bytes)
-            say(f"{plan.module}: round {len(samples) + 1}/{plan.rounds}: {_in_words(taken)}")
-            if taken is None:
-                incomplete += 1
-            else:
-                samples.append(taken)
+        samples, incomplete = counted(
+            plan.module, lambda index: _round(plan, peers, index, resting_bytes), _in_words, rounds=plan.rounds, say=say
+        )
         ask(peers, Command("close"), plan.close_timeout_s)
-        return Measured(tuple(samples), incomplete)
+        return Measured(samples, incomplete)
+
+
+def counted(
+    name: str,
+    play: Callable[[int], Sample | None],
+    in_words: Callable[[Sample], str],
+    *,
+    rounds: int,
+    say: Say,
+    warm_up: int = WARM_UP_ROUNDS,
+) -> tuple[tuple[Sample, ...], int]:
+    """Plays rounds from 1 on, until `rounds` after the warm-up are complete. Also counts the incomplete ones."""
+    samples: list[Sample] = []
+    for index in range(1, warm_up + 2 * rounds + 1):
+        taken, title = play(index), "warm-up" if index <= warm_up else f"round {len(samples) + 1}/{rounds}"
+        say(f"{name}: {title}: {'incomplete, not every peer was averaged' if taken is None else in_words(taken)}")
+        if taken is not None and index > warm_up:
+            samples.append(taken)
+        incomplete = index - warm_up - len(samples)
+        if len(samples) == rounds:
+            return tuple(samples), incomplete
+        if incomplete > rounds:
+            break
+    raise BenchError(f"{name}: only {len(samples)} of {len(samples) + rounds + 1} rounds were complete")
 
 
 def _round(plan: Plan, peers: Sequence[Peer], index: int, resting_bytes: Sequence[int]) -> RoundSample | None:
@@ -163,9 +177,7 @@ def _round(plan: Plan, peers: Sequence[Peer], index: int, resting_bytes: Sequenc
     )
 
 
-def _in_words(taken: RoundSample | None) -> str:
-    if taken is None:
-        return "incomplete, not every peer averaged with every other"
+def _in_words(taken: RoundSample) -> str:
     return (
         f"{taken.form_s:.2f} + {taken.data_s:.2f} + {taken.commit_s:.2f} s, {taken.cpu_s_per_peer:.2f} CPU s per peer"
     )

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from benchmarks.harness import Say
 from benchmarks.machine import fingerprint
 from benchmarks.quantise_contestants import CHUNK_ELEMENTS, Contestant, Entry, entries
 from benchmarks.quantise_report import Absent, Document, Result
@@ -28,7 +29,6 @@ _BYTES_PER_GB = 1e9
 _COMPETITOR_ERRORS = (ImportError, OSError, RuntimeError, TypeError, ValueError, AttributeError, AssertionError)
 """Errors of a library that is missing, or does not go with the versions of others installed here."""
 
-Say = Callable[[str], None]
 Draw = Callable[[np.random.Generator, int], Vector]
 """Makes the vector that is quantised, from its number of elements."""
 

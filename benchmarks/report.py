@@ -1,8 +1,9 @@
 """The document of `tapestry bench allreduce`: JSON for machines, a table for people. No measuring."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from statistics import median
+from typing import Any
 
 import msgspec
 from rich.table import Table
@@ -48,25 +49,19 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     spread: dict[str, tuple[float, float]]
     """Least and greatest value of each median above."""
 
+    @property
+    def whole_s(self) -> float:
+        """All-reduce, vote and outer step."""
+        return self.round_s + self.commit_s
+
+    @property
+    def whole_cpu_s(self) -> float:
+        return self.cpu_s_per_peer + self.commit_cpu_s_per_peer
+
 
 class Document(msgspec.Struct, frozen=True, kw_only=True):
     machine: Machine
     results: tuple[Result, ...]
-
-
-_FIELDS = (
-    "form_s",
-    "data_s",
-    "round_s",
-    "commit_s",
-    "cpu_s_per_peer",
-    "commit_cpu_s_per_peer",
-    "wire_bytes_per_peer",
-    "rss_extra_bytes",
-    "rss_beyond_bytes",
-    "rms_error",
-    "wire_bps_per_peer",
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,10 +76,12 @@ class _Row:
 _ROWS = (
     _Row("form s", "form_s"),
     _Row("data s", "data_s"),
-    _Row("form+data s", "round_s"),
-    _Row("commit s", "commit_s", is_compared=False),
+    _Row("all-reduce s", "round_s"),
+    _Row("vote+step s", "commit_s", is_compared=False),
+    _Row("whole round s", "whole_s"),
     _Row("CPU s / peer", "cpu_s_per_peer"),
     _Row("CPU s of step", "commit_cpu_s_per_peer", is_compared=False),
+    _Row("whole CPU s", "whole_cpu_s"),
     _Row("MB out / peer", "wire_bytes_per_peer", 0, _BYTES_PER_MB),
     _Row("Gbit/s out", "wire_bps_per_peer", 2, _BITS_PER_GBIT),
     _Row("extra MB", "rss_extra_bytes", 0, _BYTES_PER_MB),
@@ -104,28 +101,19 @@ def result(
     peak_bytes_per_parameter: float,
 ) -> Result:
     """Reduces the rounds of one engine to medians and spread."""
-    columns = {field: [_value(sample, field) for sample in measured.samples] for field in _FIELDS}
-    middle = {field: median(values) for field, values in columns.items()}
+    columns = {one.name: [float(getattr(each, one.name)) for each in measured.samples] for one in fields(RoundSample)}
+    columns["wire_bps_per_peer"] = [each.wire_bytes_per_peer * 8 / each.data_s for each in measured.samples]
+    middle: dict[str, Any] = {field: median(values) for field, values in columns.items()}
     return Result(
         engine=engine,
         codec=codec,
         peers=peers,
         mb=mb,
         rounds=len(measured.samples),
-        form_s=middle["form_s"],
-        data_s=middle["data_s"],
-        round_s=middle["round_s"],
-        commit_s=middle["commit_s"],
-        cpu_s_per_peer=middle["cpu_s_per_peer"],
-        commit_cpu_s_per_peer=middle["commit_cpu_s_per_peer"],
-        wire_bytes_per_peer=middle["wire_bytes_per_peer"],
-        rss_extra_bytes=middle["rss_extra_bytes"],
-        rss_beyond_bytes=middle["rss_beyond_bytes"],
         peak_bytes_per_parameter=peak_bytes_per_parameter,
-        rms_error=middle["rms_error"],
-        wire_bps_per_peer=middle["wire_bps_per_peer"],
         threads_per_peer=threads_per_peer,
         incomplete_rounds=measured.incomplete_rounds,
+        **middle,
         spread={field: (min(values), max(values)) for field, values in columns.items()},
     )
 
@@ -135,6 +123,7 @@ def table(results: Sequence[Result]) -> Table:
     first = results[0]
     grid = Table(
         title=f"all-reduce, {first.peers} peers x {first.mb} MB, median of {first.rounds} rounds \\[min-max]",
+        caption="whole: with vote and outer step, which only Tapestry has; a sum of medians",
         show_lines=True,
     )
     grid.add_column("")
@@ -147,16 +136,10 @@ def table(results: Sequence[Result]) -> Table:
     return grid
 
 
-def _value(sample: RoundSample, field: str) -> float:
-    if field == "wire_bps_per_peer":
-        return sample.wire_bytes_per_peer * 8 / sample.data_s
-    return float(getattr(sample, field))
-
-
 def _cell(one: Result, ours: Result | None, row: _Row) -> str:
-    value, (least, greatest) = float(getattr(one, row.field)), one.spread[row.field]
-    median_text, *ends = (f"{number / row.unit:.{row.digits}f}" for number in (value, least, greatest))
-    text = f"{median_text} \\[{'-'.join(ends)}]"
+    value, spread = float(getattr(one, row.field)), one.spread.get(row.field, ())
+    median_text, *ends = (f"{number / row.unit:.{row.digits}f}" for number in (value, *spread))
+    text = f"{median_text} \\[{'-'.join(ends)}]" if ends else median_text
     if ours is None or ours is one:
         return text
     base = float(getattr(ours, row.field))

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from benchmarks import process_group
-from benchmarks.harness import Say, most_rms_error
+from benchmarks.harness import Say, counted, most_rms_error
 from benchmarks.wan import lab as wan_lab
 from benchmarks.wan import machine_load
 from benchmarks.wan.counters import Traffic
@@ -22,7 +22,7 @@ from benchmarks.wan.scenarios import Scenario
 from benchmarks.wan.topology import host_inner
 from benchmarks.worker import RoundFigures, Site
 from benchmarks.worker_process import Checked, Command, Place
-from benchmarks.workers import BenchError, Peer, ask
+from benchmarks.workers import Peer, ask
 from benchmarks.workers import started as workers_started
 from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS
 from swarm.clock import pause_s, process_s
@@ -93,24 +93,14 @@ def measure(scenario: Scenario, *, mb: int, rounds: int, rest_s: float, codec: s
     ):
         ask(peers, Command("prepare"), _PREPARE_S, lab.check)
         timeout_s = max(_ROUND_FLOOR_S, _ROUND_TIMES_IDEAL * ideal_s)
-        for index in range(1, WARM_UP_ROUNDS + 1):
+
+        def play(index: int) -> RoundSample | None:
             pause_s(rest_s)
-            say(f"{scenario.name}: warm-up: {_in_words(_round(scenario, lab, peers, index, timeout_s, most_error))}")
-        samples: list[RoundSample] = []
-        incomplete = 0
-        while len(samples) < rounds:
-            if incomplete > rounds:
-                tried = len(samples) + incomplete
-                raise BenchError(f"{scenario.name}: only {len(samples)} of {tried} rounds were complete")
-            pause_s(rest_s)
-            taken = _round(scenario, lab, peers, 1 + WARM_UP_ROUNDS + len(samples) + incomplete, timeout_s, most_error)
-            say(f"{scenario.name}: round {len(samples) + 1}/{rounds}: {_in_words(taken)}")
-            if taken is None:
-                incomplete += 1
-            else:
-                samples.append(taken)
+            return _round(scenario, lab, peers, index, timeout_s, most_error)
+
+        samples, incomplete = counted(scenario.name, play, _in_words, rounds=rounds, say=say, warm_up=WARM_UP_ROUNDS)
         ask(peers, Command("close"), _CLOSE_S, lab.check)
-    return Measured(samples=tuple(samples), incomplete_rounds=incomplete, encoded_bytes=encoded_bytes, ideal_s=ideal_s)
+    return Measured(samples=samples, incomplete_rounds=incomplete, encoded_bytes=encoded_bytes, ideal_s=ideal_s)
 
 
 def _places(scenario: Scenario, lab: Lab) -> list[Place]:
@@ -185,9 +175,7 @@ def _most_abroad(scenario: Scenario, figures: Sequence[RoundFigures]) -> int:
     return max(by_region.values())
 
 
-def _in_words(taken: RoundSample | None) -> str:
-    if taken is None:
-        return "incomplete, not every peer averaged with every other"
+def _in_words(taken: RoundSample) -> str:
     return (
         f"{taken.form_s:.2f} + {taken.data_s:.2f} + {taken.commit_s:.2f} s, {taken.cpu_s_per_peer:.2f} CPU s per peer, "
         f"machine {taken.cpu_busy:.0%} busy"

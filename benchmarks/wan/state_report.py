@@ -27,7 +27,7 @@ class StateResult(msgspec.Struct, frozen=True, kw_only=True):
     seconds: float
     """From the newcomer's first question to the last verified piece."""
     ready_s: float
-    """Until the state was on disk as a snapshot, too."""
+    """Until the state was on disk as a checkpoint, too."""
     ideal_s: float
     """Least time that the links of the honest donors and the newcomer allow."""
     efficiency: float

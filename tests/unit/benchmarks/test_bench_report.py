@@ -70,6 +70,14 @@ def test_table_shows_ratios_against_ours() -> None:
     assert "[4.00-4.00]" in text.getvalue()
 
 
+def test_table_shows_the_whole_round_beside_the_all_reduce() -> None:
+    text = io.StringIO()
+    Console(file=text, width=80).print(report.table([_result("tapestry", 1.0)]))
+    rows = [line.split("│") for line in text.getvalue().splitlines() if "│" in line]
+    medians = {row[1].strip(): row[2].split()[0] for row in rows}
+    assert (medians["all-reduce s"], medians["whole round s"], medians["whole CPU s"]) == ("1.10", "1.30", "0.75")
+
+
 def test_fingerprint_names_no_host_and_no_path() -> None:
     text = to_json(report.Document(machine=machine.fingerprint(), results=()))
     assert platform.node() == "" or f'"{platform.node()}"' not in text

@@ -248,3 +248,13 @@ def test_the_committed_curves_keep_the_bars() -> None:
         assert one == curves_report.result(one.variant, document.curves, one.bytes_per_element), "by its own curves"
         assert len(one.difference_percent) == 3
         assert max(map(abs, one.difference_percent)) <= bar_percent
+
+
+def test_a_file_without_a_commit_loads_and_its_rows_get_no_newer_one(tmp_path: Path) -> None:
+    old, path = msgspec.to_builtins(_document()), tmp_path / curves.JSON_NAME
+    del old["commit"]
+    path.write_bytes(msgspec.json.encode(old))
+    curves.save(replace(_document(), commit="aaaaaaa", results=(), curves=()), tmp_path)
+    assert msgspec.json.decode(path.read_bytes())["commit"] == "unknown, aaaaaaa"
+    curves.save(replace(_document(), commit="bbbbbbb"), tmp_path)
+    assert msgspec.json.decode(path.read_bytes())["commit"] == "bbbbbbb"

@@ -1,0 +1,225 @@
+"""Writes the tables of README and docs from `benchmarks/results`: `python -m tests.tables`.
+
+A page marks a table with `<!-- table: NAME -->` and `<!-- end -->`. NAME is a function of this file.
+"""
+
+import json
+import re
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from peers.founding.pacing import BESIDE
+from peers.machine.needs import Choices, needs_of
+from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Reduce, Training
+from tests.unit.charter import samples
+
+ROOT = Path(__file__).parents[1]
+RESULTS = ROOT / "benchmarks/results"
+PAGES = (ROOT / "README.md", ROOT / "docs/performance.md")
+_LOSS_BAR_PERCENT = 1.5
+_COMPUTE_BARS = {"1b-100mbit": 0.97, "7b-1gbit": 0.95}
+_STEPS_BAR = 1.5
+_HEADLINE = "allreduce/4x128.json"
+
+Rows = Iterator[Sequence[object] | str]
+"""The header, the rows, and at last the sentences below the table."""
+
+
+def _read(name: str) -> Any:
+    return json.loads((RESULTS / name).read_bytes())
+
+
+def _origin(name: str, folder: str = "../benchmarks/results") -> str:
+    document = _read(name)
+    machine, how = document["machine"], "stored in" if "commit_note" in document else "run at"
+    hardware = f"{machine['cpu'].replace('(R)', '')}, {machine['cores']} cores, load {machine['load_1m']:.1f}"
+    return f"[{name}]({folder}/{name}), {how} `{document['commit']}`; {hardware}"
+
+
+def _spread(one: Any, field: str) -> str:
+    least, most = one["spread"]["data_s" if field == "seconds" else field]
+    return f"{one[field]:.2f} ({least:.2f} to {most:.2f})"
+
+
+def _verdict(is_met: bool) -> str:
+    return "met" if is_met else "**missed**"
+
+
+def _whole_s(one: Any) -> str:
+    return f"{one['round_s'] + one['commit_s']:.2f}"
+
+
+def headline() -> Rows:
+    ours, hivemind, gloo = _read(_HEADLINE)["results"]
+    assert (ours["engine"], hivemind["engine"], gloo["engine"]) == ("tapestry", "hivemind", "gloo")
+    yield "", "seconds", "CPU seconds a peer", "MB sent by a peer"
+    cpu_s, sent_mb = ours["cpu_s_per_peer"] + ours["commit_cpu_s_per_peer"], round(ours["wire_bytes_per_peer"] / 1e6)
+    yield "Tapestry, int8: whole round, with vote and outer step", _whole_s(ours), f"{cpu_s:.2f}", sent_mb
+    for name, one in (("Tapestry, int8", ours), ("hivemind, int8", hivemind), ("gloo, float32, unencrypted", gloo)):
+        sent_mb = round(one["wire_bytes_per_peer"] / 1e6)
+        yield f"{name}: all-reduce alone", f"{one['round_s']:.2f}", f"{one['cpu_s_per_peer']:.2f}", sent_mb
+    yield f"Source: {_origin(_HEADLINE, 'benchmarks/results')}."
+
+
+def allreduce() -> Rows:
+    times = "all-reduce, s", "vote and outer step, s", "whole round, s"
+    yield "peers x MB", "engine", *times, "error", "peak bytes a parameter"
+    names = [f"allreduce/{path.name}" for path in sorted(RESULTS.glob("allreduce/*.json"))]
+    for one in (one for name in names for one in _read(name)["results"]):
+        whole = (_spread(one, "commit_s"), _whole_s(one)) if one["commit_s"] else ("", "")
+        peak = f"{one['peak_bytes_per_parameter']:.1f}" if "peak_bytes_per_parameter" in one else ""
+        setup = f"{one['peers']} x {one['mb']}", f"{one['engine']}, {one['codec']}"
+        yield *setup, _spread(one, "round_s"), *whole, f"{100 * one['rms_error']:.2f} %", peak
+    yield from (f"- {_origin(name)}" for name in names)
+
+
+def codecs() -> Rows:
+    yield "codec", "bytes an element", "encode", "decode", "error"
+    for one in _read("quantise.json")["results"]:
+        speeds = _spread(one, "quantise_gb_s"), _spread(one, "dequantise_gb_s")
+        yield one["codec"], f"{one['bytes_per_element']:.2f}", *speeds, f"{100 * one['rms_error']:.2f} %"
+    yield f"Source: {_origin('quantise.json')}."
+
+
+def codec_losses() -> Rows:
+    yield "codec", "loss against float32", "least and greatest seed", "bar for every seed"
+    for one in _read("curves.json")["results"]:
+        if one["variant"]["codec"] != "float32":
+            seeds, bar = one["difference_percent"], one["bar_percent"]
+            judged = f"{bar} %: {_verdict(max(map(abs, seeds)) <= bar)}" if bar else ""
+            ends = f"{min(seeds):+z.2f} to {max(seeds):+z.2f} %"
+            yield one["variant"]["name"], f"{one['mean_difference_percent']:+z.2f} %", ends, judged
+    yield f"Source: {_origin('curves.json')}."
+
+
+def _loss(one: Any) -> tuple[str, ...]:
+    change, spread = f"{one['change_percent']:+.2f} %", f"{one['spread_percent']:.2f} %"
+    return f"{one['bits_per_byte']:.3f}", *((change, spread) if one["change_percent"] else ("baseline", ""))
+
+
+def variant_losses() -> Rows:
+    yield "variant", "bits per byte", "change", "spread", "bytes sent a parameter and round"
+    for one in _read("curves.json")["variants"]:
+        yield one["name"], *_loss(one), f"{one['bytes_per_parameter']:.2f}"
+
+
+def overlap_losses() -> Rows:
+    settings = {
+        "waiting": ("wait", "rate 1, momentum 0.5"),
+        "waiting, lr 1.4 alone": ("wait", "rate 1.4"),
+        "beside, whole model": ("overlap", "rate 1.4"),
+        "beside, 4 parts": ("overlap, 4 fragments", "rate 1.4"),
+    }
+    yield "trainers", "outer step", "bits per byte", "change", "spread", f"bar of {_LOSS_BAR_PERCENT} %"
+    for one in _read("pacing.json")["variants"]:
+        trainers, outer = settings[one["name"]]
+        judged = "" if trainers == "wait" else _verdict(one["change_percent"] <= _LOSS_BAR_PERCENT)
+        yield trainers, outer, *_loss(one), judged
+    yield f"Source: {_origin('pacing.json')}."
+
+
+def compute_share() -> Rows:
+    yield "run", "time computing", "waiting for a CPU", "inner steps a round", "parts counted", "bars"
+    for one in _read("overlap.json")["results"]:
+        steps, planned = one["steps_per_round"], one["planned_steps"]
+        shares = [f"{100 * one[field]:.1f} %" for field in ("compute_share", "cpu_wait_share", "counted_share")]
+        is_busy = one["compute_share"] >= _COMPUTE_BARS[one["name"]]
+        judged = _verdict(is_busy and steps <= _STEPS_BAR * planned and one["counted_share"] == 1)
+        yield f"`{one['name']}`", *shares[:2], f"{steps:.1f} of {planned}", shares[2], judged
+    yield f"Source: {_origin('overlap.json')}."
+
+
+def continued() -> Rows:
+    name = "continued/smollm2-135m.json"
+    document = _read(name)
+    texts = {"german": "German fortunes", "english": "English fortunes", "english_manual": "Python's manual"}
+    yield "loss, nats a token", "original", "export", "change"
+    for key, text in texts.items():
+        losses = (f"{document[when]['loss'][key]:.3f}" for when in ("before", "after"))
+        yield text, *losses, f"{document['change_percent'][key]:+.1f} %"
+    yield f"Source: {_origin(name)}."
+
+
+def wan() -> Rows:
+    yield "scenario", "links", "MB", "forming, s", "data, s", "of the ideal", "whole round, s"
+    names = [f"wan/{path.name}" for path in sorted(RESULTS.glob("wan/*.json"))]
+    for one in (one for name in names for one in _read(name)["scenarios"]):
+        setup = f"`{one['name']}{' --rest 0' * (one.get('rest_s') == 0)}`", one["about"], one["mb"]
+        share = f"{100 * one['efficiency']:.0f} %{', CPUs saturated' * one['saturated']}"
+        whole_s = one["form_s"] + one["seconds"] + one["commit_s"]
+        yield *setup, f"{one['form_s']:.2f}", _spread(one, "seconds"), share, f"{whole_s:.2f}"
+    yield from (f"- {_origin(name)}" for name in names)
+
+
+def faults() -> Rows:
+    names = "faults/schedules.json", "faults/sigkills.json", "faults/simulate.json"
+    chaos, kills, scale = map(_read, names)
+    yield "NAME", "kind", "size", "outcome"
+    yield (
+        "`chaos`",
+        "simulated",
+        f"{chaos['seeds']:,} random fault schedules, {chaos['rounds']:,} rounds",
+        f"{len(chaos['failed'])} failed; recovery took {chaos['recovery_s']['middle']:.1f} virtual s, "
+        f"at worst {chaos['recovery_s']['most']:.0f}",
+    )
+    yield (
+        "`sigkills`",
+        "measured",
+        f"{kills['kills']} kills of real processes, {kills['rounds']:,} rounds",
+        f"{kills['failed'] or 'no round with two results'}; a killed peer was back after "
+        f"{kills['median_return_s']:.0f} s, at worst {kills['longest_return_s']:.0f}",
+    )
+    yield (
+        "`simulate`",
+        "simulated",
+        f"{scale['peers']:,} peers under churn, {scale['rounds']} rounds",
+        f"{'**failed**; ' * scale['failed']}{scale['counted_percent']:.1f} % of the updates counted; the leader sent "
+        f"{scale['over_rounds']['MB sent by the leader']['middle']:,.0f} MB a round",
+    )
+    yield from (f"- {_origin(name)}" for name in names)
+
+
+def sizes() -> Rows:
+    charter, fragments = samples.charter(), 4
+    charter = replace(
+        charter,
+        genesis=replace(charter.genesis, peers=charter.genesis.peers[:1] * 8),
+        reduce=Reduce(codec="int2", block_elements=BLOCK_ELEMENTS["int2"], result_codec=RESULT_CODECS["int2"]),
+        training=Training(waits=False, fragments=fragments),
+        outer=BESIDE,
+    )
+    yield "parameters", "GPU memory", "memory", "disk", "wire time, one fragment", "wire time, whole model"
+    for billions, devices in ((0.3, 1), (1, 1), (4, 1), (8, 8)):
+        model = replace(charter.model, parameters=round(billions * 1e9), config_json="{}")
+        needs = needs_of(replace(charter, model=model), Choices(devices=devices, on_accelerator=True))
+        gpu, *others = (f"{n / 1e9:.0f} GB" for n in (needs.accelerator_bytes, needs.memory_bytes, needs.disk_bytes))
+        times = (f"{rounds * needs.round_s(100e6):.0f} s" for rounds in (1, fragments))
+        yield f"{billions} billion", gpu + f" over {devices} GPUs" * (devices > 1), *others, *times
+
+
+def _markdown(given: Rows) -> str:
+    try:
+        header, *lines = given
+    except FileNotFoundError:
+        return "No result is committed, so no bar is shown to be met."
+    rows = [header, ["---"] * len(header), *(row for row in lines if not isinstance(row, str))]
+    table = [f"| {' | '.join(map(str, row))} |" for row in rows]
+    return "\n".join([*table, "", *(line for line in lines if isinstance(line, str))]).strip()
+
+
+def filled(page: str) -> str:
+    """The page with every marked table written anew."""
+
+    def table(match: re.Match[str]) -> str:
+        rows: Callable[[], Rows] = globals()[match[1]]
+        return f"<!-- table: {match[1]} -->\n\n{_markdown(rows())}\n\n<!-- end -->"
+
+    return re.sub(r"<!-- table: (\w+) -->.*?<!-- end -->", table, page, flags=re.DOTALL)
+
+
+if __name__ == "__main__":
+    for path in PAGES:
+        path.write_text(filled(path.read_text(encoding="utf-8")), encoding="utf-8")
