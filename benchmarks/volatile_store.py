@@ -15,6 +15,7 @@ class VolatileStore:
     """`swarm.state.store.Store` of one peer of one bench."""
 
     keeps_residual = False
+    keeps_zero = False
     kept_rounds = 1
 
     def __init__(self) -> None:

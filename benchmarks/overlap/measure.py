@@ -25,16 +25,15 @@ from benchmarks.overlap.rows import Played
 from benchmarks.process_group import cpu_s, members
 from benchmarks.wan import lab as wan_lab
 from benchmarks.wan import machine_load
-from benchmarks.wan.topology import Host, Topology, host_inner
+from benchmarks.wan.topology import Host, Topology
 from benchmarks.worker import CommitFigures, Site
-from benchmarks.worker_process import Command, Place
+from benchmarks.worker_process import Command
 from benchmarks.workers import ask
-from benchmarks.workers import started as workers_started
 from swarm.clock import process_s
 
 PEERS = 4
 _WORKER = "benchmarks.overlap.worker"
-_PREPARE_S, _CLOSE_S = 180.0, 15.0
+_CLOSE_S = 15.0
 _ROUND_FLOOR_S, _ROUND_TIMES_STEPS = 180.0, 10
 """How long a round may take before the bench gives up."""
 _NEARLY = 0.9
@@ -77,24 +76,9 @@ def measure(name: str, played: Played, *, phases: int, say: Say, count: int = PE
     """
     topology = Topology(hosts=(Host(rate_bps=played.link_bps),) * count, round_trip_s=played.round_trip_s)
     limit_s = max(_ROUND_FLOOR_S, _ROUND_TIMES_STEPS * played.inner_steps * played.step_s)
-    with (
-        wan_lab.started(topology) as lab,
-        workers_started(
-            module=_WORKER,
-            codec="",
-            world=count,
-            elements=1,
-            threads=1,
-            places=[
-                Place(
-                    site=Site(listen=str(host_inner(host, nat=False)), played=played), namespace=lab.namespace_of(host)
-                )
-                for host in range(count)
-            ],
-        ) as peers,
-    ):
-        say(f"{name}: {count} peers, preparing")
-        ask(peers, Command("prepare"), _PREPARE_S, lab.check)
+    say(f"{name}: {count} peers, preparing")
+    sites = [Site(played=played)] * count
+    with wan_lab.with_workers(topology, sites, module=_WORKER, codec="", elements=1) as (lab, peers):
 
         def next_commit() -> Moment:
             replies = ask(peers, Command("go"), limit_s, lab.check)

@@ -8,18 +8,22 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
 
-from benchmarks import process_group
+from benchmarks import process_group, workers
 from benchmarks.wan import counters, link_process, namespace, plan
 from benchmarks.wan.counters import Counters
-from benchmarks.wan.topology import Topology
+from benchmarks.wan.topology import Topology, host_inner
+from benchmarks.worker import Site
+from benchmarks.worker_process import Command, Place
 from benchmarks.workers import BenchError, deaf_to_ctrl_c
 
+_PREPARE_S = 180.0
 _PACKAGES = {"ip": "iproute2", "tc": "iproute2", "nft": "nftables"}
 TOOL_FOLDERS = ("/usr/sbin", "/sbin")
 """Folders that are not on everybody's PATH."""
@@ -99,6 +103,23 @@ def started(topology: Topology) -> Generator[Lab]:
             process.wait()
             process.stdin.close()
             process.stdout.close()
+
+
+@contextmanager
+def with_workers(
+    topology: Topology, sites: Sequence[Site], *, module: str, codec: str, elements: int
+) -> Generator[tuple[Lab, Sequence[workers.Peer]]]:
+    """Builds the network, with a prepared worker on each host. Each site gets its host's address."""
+    with started(topology) as lab:
+        places = [
+            Place(site=replace(site, listen=str(host_inner(index, nat=host.nat))), namespace=lab.namespace_of(index))
+            for index, (site, host) in enumerate(zip(sites, topology.hosts, strict=True))
+        ]
+        with workers.started(
+            module=module, codec=codec, world=len(places), elements=elements, threads=1, places=places
+        ) as peers:
+            workers.ask(peers, Command("prepare"), _PREPARE_S, lab.check)
+            yield lab, peers
 
 
 def _descriptors(line: bytes) -> dict[str, int]:

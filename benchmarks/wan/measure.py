@@ -19,11 +19,9 @@ from benchmarks.wan import machine_load
 from benchmarks.wan.counters import Traffic
 from benchmarks.wan.lab import Lab
 from benchmarks.wan.scenarios import Scenario
-from benchmarks.wan.topology import host_inner
 from benchmarks.worker import RoundFigures, Site
-from benchmarks.worker_process import Checked, Command, Place
+from benchmarks.worker_process import Checked, Command
 from benchmarks.workers import Peer, ask
-from benchmarks.workers import started as workers_started
 from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS
 from swarm.clock import pause_s, process_s
 from swarm.vector.codec import make_codec
@@ -31,7 +29,7 @@ from swarm.vector.codec import make_codec
 WARM_UP_ROUNDS = 3
 ENGINE = "benchmarks.tapestry_worker"
 _ELEMENTS_PER_MB = 250_000
-_PREPARE_S, _FILL_S, _CLOSE_S = 180.0, 120.0, 15.0
+_FILL_S, _CLOSE_S = 120.0, 15.0
 _ROUND_FLOOR_S, _ROUND_TIMES_IDEAL = 300.0, 20
 """How long a round may take before the bench gives up."""
 
@@ -80,18 +78,11 @@ def measure(scenario: Scenario, *, mb: int, rounds: int, rest_s: float, codec: s
     encoded_bytes = (_encoded_bytes(codec, elements) + _encoded_bytes(of_results, elements)) // 2
     ideal_s = scenario.ideal_s(encoded_bytes)
     say(f"{scenario.name}: {scenario.about}; {mb} MB per peer, ideal {ideal_s:.2f} s")
-    with (
-        wan_lab.started(scenario.topology) as lab,
-        workers_started(
-            module=ENGINE,
-            codec=codec,
-            world=scenario.peers,
-            elements=elements,
-            threads=1,
-            places=_places(scenario, lab),
-        ) as peers,
-    ):
-        ask(peers, Command("prepare"), _PREPARE_S, lab.check)
+    sites = [
+        Site(jurisdiction=host.region, levels=scenario.levels, min_contributors=scenario.min_contributors)
+        for host in scenario.topology.hosts
+    ]
+    with wan_lab.with_workers(scenario.topology, sites, module=ENGINE, codec=codec, elements=elements) as (lab, peers):
         timeout_s = max(_ROUND_FLOOR_S, _ROUND_TIMES_IDEAL * ideal_s)
 
         def play(index: int) -> RoundSample | None:
@@ -101,21 +92,6 @@ def measure(scenario: Scenario, *, mb: int, rounds: int, rest_s: float, codec: s
         samples, incomplete = counted(scenario.name, play, _in_words, rounds=rounds, say=say, warm_up=WARM_UP_ROUNDS)
         ask(peers, Command("close"), _CLOSE_S, lab.check)
     return Measured(samples=samples, incomplete_rounds=incomplete, encoded_bytes=encoded_bytes, ideal_s=ideal_s)
-
-
-def _places(scenario: Scenario, lab: Lab) -> list[Place]:
-    return [
-        Place(
-            site=Site(
-                listen=str(host_inner(index, nat=host.nat)),
-                jurisdiction=host.region,
-                levels=scenario.levels,
-                min_contributors=scenario.min_contributors,
-            ),
-            namespace=lab.namespace_of(index),
-        )
-        for index, host in enumerate(scenario.topology.hosts)
-    ]
 
 
 def _encoded_bytes(codec: str, elements: int) -> int:

@@ -4,8 +4,8 @@ Each download has a lab and workers of its own, so that no connection is warm an
 effect of a download on rounds is measured in one lab: rounds alone, then rounds during it.
 """
 
-from collections.abc import Generator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
 from benchmarks import process_group
@@ -14,17 +14,15 @@ from benchmarks.wan import lab as wan_lab
 from benchmarks.wan import machine_load
 from benchmarks.wan.lab import Lab
 from benchmarks.wan.state_scenarios import StateScenario
-from benchmarks.wan.topology import host_inner
 from benchmarks.worker import JoinFigures, RoundFigures, Site
-from benchmarks.worker_process import Command, Place
+from benchmarks.worker_process import Command
 from benchmarks.workers import BenchError, Peer, ask, tell
-from benchmarks.workers import started as workers_started
 from swarm.clock import process_s
 
 WORKER = "benchmarks.state_worker"
 WARM_UP_ROUNDS = 2
 _ELEMENTS_PER_MB = 250_000
-_PREPARE_S, _FILL_S, _ROUND_S, _CLOSE_S = 180.0, 120.0, 300.0, 15.0
+_FILL_S, _ROUND_S, _CLOSE_S = 120.0, 300.0, 15.0
 _JOIN_FLOOR_S, _JOIN_TIMES_IDEAL = 120.0, 10
 
 
@@ -93,34 +91,14 @@ def measure_rounds(
     return tuple(usual), tuple(during)
 
 
-@contextmanager
-def _standing(scenario: StateScenario) -> Generator[tuple[Lab, Sequence[Peer]]]:
+def _standing(scenario: StateScenario) -> AbstractContextManager[tuple[Lab, Sequence[Peer]]]:
     """A lab with donors that hold the state, and a newcomer that knows them."""
-    with (
-        wan_lab.started(scenario.topology) as lab,
-        workers_started(
-            module=WORKER,
-            codec="int8",
-            world=scenario.peers,
-            elements=scenario.mb * _ELEMENTS_PER_MB,
-            threads=1,
-            places=_places(scenario, lab),
-        ) as peers,
-    ):
-        ask(peers, Command("prepare"), _PREPARE_S, lab.check)
-        yield lab, peers
-
-
-def _places(scenario: StateScenario, lab: Lab) -> list[Place]:
-    places: list[Place] = []
-    for index, host in enumerate(scenario.topology.hosts):
-        site = Site(
-            listen=str(host_inner(index, nat=host.nat)),
-            jurisdiction=host.region,
-            duty="joins" if index == scenario.peers - 1 else "lies" if index < scenario.liars else "trains",
-        )
-        places.append(Place(site=site, namespace=lab.namespace_of(index)))
-    return places
+    last, elements = scenario.peers - 1, scenario.mb * _ELEMENTS_PER_MB
+    sites = [
+        Site(jurisdiction=host.region, duty="joins" if at == last else "lies" if at < scenario.liars else "trains")
+        for at, host in enumerate(scenario.topology.hosts)
+    ]
+    return wan_lab.with_workers(scenario.topology, sites, module=WORKER, codec="int8", elements=elements)
 
 
 def _join(scenario: StateScenario, lab: Lab, peers: Sequence[Peer]) -> JoinSample:
