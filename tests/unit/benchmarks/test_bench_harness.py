@@ -12,7 +12,7 @@ from benchmarks.harness import WARM_UP_ROUNDS, Plan, measure
 from benchmarks.workers import BenchError
 from tests.long import LONG, long_after
 
-_TOY = "bench_toy_worker"
+_TOY = "tests.unit.benchmarks.bench_toy_worker"
 
 
 def _plan(codec: str, *, peers: int = 1, rounds: int = 1, round_timeout_s: float = 60.0) -> Plan:

@@ -7,6 +7,8 @@ from benchmarks.memory import bytes_per_parameter
 
 
 def test_what_a_peer_holds_for_each_parameter_is_found() -> None:
-    plan = Plan(module="bench_toy_worker", codec="hoarder", peers=1, elements=20_000_000, rounds=1)
+    plan = Plan(
+        module="tests.unit.benchmarks.bench_toy_worker", codec="hoarder", peers=1, elements=20_000_000, rounds=1
+    )
     # The input vector, and a float64 for each element of it.
     assert bytes_per_parameter(plan, lambda _: None) == pytest.approx(4 + 8, rel=0.05)
