@@ -43,7 +43,7 @@ from swarm.charter.signing import SignedCharter, sign_charter, verify_charter
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
-from swarm.net.dht.kademlia import KademliaDirectory
+from swarm.net.dht.kademlia import KademliaDHT
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.transport import StreamLostError, Transport
 from swarm.node.engine import Engine
@@ -81,7 +81,7 @@ class Footing:
 
     stack: AsyncExitStack
     transport: LibP2PTransport
-    directory: KademliaDirectory
+    dht: KademliaDHT
     identity: Identity
     run: Run
     charter_bytes: bytes
@@ -102,7 +102,7 @@ class Footing:
             passport=self.passport,
             charter_bytes=self.charter_bytes,
             transport=transport,
-            directory=self.directory,
+            dht=self.dht,
             ledger=ledger or Ledger(None, unix_s),
             gate=self.gate(),
             store=store,
@@ -150,7 +150,7 @@ async def meet(seat: Seat, make_charter: Callable[[Seat, "list[Card]", int], Cha
     return Footing(
         stack=stack,
         transport=transport,
-        directory=await network.join_dht(lambda: run, [card.peer for card in cards[: seat.rank]]),
+        dht=await network.join_dht(lambda: run, [card.peer for card in cards[: seat.rank]]),
         identity=identity,
         run=run,
         charter_bytes=files.encode_toml(signed).encode(),
@@ -225,7 +225,7 @@ async def _connect(transport: LibP2PTransport, card: Card) -> None:
 
 
 async def _all_connected(seat: Seat) -> None:
-    """Waits until every peer has dialled. A directory that dials back before makes libp2p back off from both."""
+    """Waits until every peer has dialled. A DHT that dials back before makes libp2p back off from both."""
     seat.rendezvous.publish(f"connected-{seat.rank}", "")
     for rank in range(seat.world):
         await seat.rendezvous.read(f"connected-{rank}")

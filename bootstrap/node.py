@@ -1,4 +1,4 @@
-"""The bootstrap node: a well-known address that serves the charter, state 0 and the directory. It may be a witness.
+"""The bootstrap node: a well-known address that serves the charter, state 0 and the DHT. It may be a witness.
 
 The node is no coordinator: it sees no update and decides nothing alone. Once two peers know each other, the run goes on
 without it. If the charter names the node a witness, it also votes, without holding any state (swarm.round.witness).
@@ -28,7 +28,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
-from swarm.net.dht.kademlia import KademliaDirectory
+from swarm.net.dht.kademlia import KademliaDHT
 from swarm.net.interfaces import bridged_hosts
 from swarm.net.offered import Offered, announced, offered
 from swarm.net.relay import Relay
@@ -109,7 +109,7 @@ class BootstrapNode:
         witnesses = self._run.charter.genesis.witnesses
         self._is_witness = self._identity.peer_id in {*witnesses, *self._witness.chain.mark.electorate.witnesses}
         self._opening = Opening.of(self._run, self._identity.peer_id, self._store, charter)
-        self._directory: KademliaDirectory | None = None
+        self._dht: KademliaDHT | None = None
         self._shelf = Shelf(self._store, sink)
         self._shelf.look(self._witness.chain.mark.rules)
         check_not_expired(self._run_now.charter, unix_s())
@@ -166,7 +166,7 @@ class BootstrapNode:
                 documents=lambda: self._shelf.held,
             )
             await audited.serve(server.handle)
-            self._directory = await network.join_dht(lambda: self._run_now, ())
+            self._dht = await network.join_dht(lambda: self._run_now, ())
             if self._opening is not None:
                 telling = partial(tell, audited, self._identity, self._run)
                 keeping = asyncio.create_task(self._opening.keep(self._present, telling))
@@ -225,9 +225,9 @@ class BootstrapNode:
                 raise ProtocolError(f"a bootstrap node does not answer {type(request).__name__}")
 
     async def _present(self) -> list[wire.Announcement]:
-        if self._directory is None:
+        if self._dht is None:
             return []
-        found = await self._directory.announcements()
+        found = await self._dht.announcements()
         return [entry for data in found if (entry := read_announcement(data, self._run_now, unix_s())) is not None]
 
     @property

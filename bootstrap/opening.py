@@ -34,7 +34,7 @@ from swarm.state.store import Store
 YOUNG_ROUNDS = 8
 """An open run takes back as many rounds by itself."""
 ARRIVING_S = 60.0
-"""Time for a named peer to appear in the directory."""
+"""Time for a named peer to appear in the DHT."""
 AWAY_S = 600.0
 """After a longer absence, the node does not let its run begin anew."""
 LOOK_EVERY_S = 5.0
@@ -42,7 +42,7 @@ _TELL_LIMIT_S = 5.0
 _PASSPORT_S = 600.0
 
 Present = Sequence[wire.Announcement]
-"""Announcements of the peers in the directory."""
+"""Announcements of the peers in the DHT."""
 
 
 @dataclass

@@ -24,6 +24,7 @@ MOVED = {
     **went("swarm.node", "swarm.observer", "observed_chain observer watcher"),
     **went("peers", "peers", "corpus:demo.text joining:running usual_recipe:founding.usual_recipe"),
     **went("peers", "peers.data", "batches ecosystem:formats fingerprint shards"),
+    **went("peers.doctor", "peers.doctor", "confinement:sandbox"),
     **went("peers", "peers.machine", "accelerator device fit inside:sandboxed needs room:resources scratch"),
     **went("peers", "peers.models", "loss model scoring shards.training:packing"),
     **went("peers", "peers.privacy", "checkpoint_score extraction"),

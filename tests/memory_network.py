@@ -386,14 +386,14 @@ class _End:
         loop.call_at(max(self._last_arrival_s, loop.time()) + self._network.link.min_latency_s, self.other.close)
 
 
-class MemoryDirectory:
+class MemoryDHT:
     """Announcements visible to all peers in one process, with expiry on the loop's clock."""
 
     def __init__(self) -> None:
         self._entries: dict[PeerId, tuple[float, bytes]] = {}
 
-    def of(self, peer: PeerId) -> "MemoryDirectoryView":
-        return MemoryDirectoryView(self, peer)
+    def of(self, peer: PeerId) -> "MemoryDHTView":
+        return MemoryDHTView(self, peer)
 
     def put(self, peer: PeerId, sealed: bytes, lifetime_s: float) -> None:
         self._entries[peer] = (asyncio.get_running_loop().time() + lifetime_s, sealed)
@@ -404,10 +404,10 @@ class MemoryDirectory:
 
 
 @dataclass(frozen=True)
-class MemoryDirectoryView:
-    """One peer's handle on a `MemoryDirectory`."""
+class MemoryDHTView:
+    """One peer's handle on a `MemoryDHT`."""
 
-    shared: MemoryDirectory
+    shared: MemoryDHT
     peer: PeerId
 
     async def announce(self, sealed: bytes, lifetime_s: float) -> None:

@@ -53,7 +53,7 @@ from swarm.state.store import MemoryStore
 from swarm.vector.digest import state_digest
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid
-from tests.memory_network import Link, MemoryDirectory, MemoryNetwork
+from tests.memory_network import Link, MemoryDHT, MemoryNetwork
 from tests.simulated.chaos.checks import check_all
 from tests.simulated.chaos.disk import Disk, Mount
 
@@ -243,7 +243,7 @@ class Simulation:
         self.run_info = Run(charter)
         self.random = random.Random(seed)
         self.network = MemoryNetwork(seed, link)
-        self.directory = MemoryDirectory()
+        self.dht = MemoryDHT()
         self.peers: dict[int, SimPeer] = {}
         self.rounds = rounds
         self.may_give_up = False
@@ -306,7 +306,7 @@ class Simulation:
             passport=passport,
             charter_bytes=b"",
             transport=self.network.transport(peer.id, dialable=dialable),
-            directory=self.directory.of(peer.id),
+            dht=self.dht.of(peer.id),
             ledger=ledger,
             gate=gate,
             store=self._mount(peer),

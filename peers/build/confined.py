@@ -22,7 +22,7 @@ from swarm.clock import process_s
 from swarm.errors import StateError, TapestryError
 from swarm.node.spawn import describe_exit, make_shared_fd, read_cause
 from swarm.sandbox.levels import NONE
-from swarm.sandbox.start import Scratch, start_confined
+from swarm.sandbox.start import Scratch, start_sandboxed
 
 STOP_LIMIT_S = 30.0
 """Seconds for a training worker to write a checkpoint after Ctrl+C; then it is killed, and the last one counts."""
@@ -82,7 +82,7 @@ def run_confined(
         command = [sys.executable, "-P", "-m", "peers.training.launcher", msgspec.json.encode(crew).decode(), *command]
     errors = scratch.path / "errors.log"
     with ours, errors.open("wb") as log:
-        process = start_confined(
+        process = start_sandboxed(
             command,
             control_fd=theirs.fileno(),
             shared_fd=shared_fd,

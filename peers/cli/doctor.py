@@ -31,7 +31,7 @@ def doctor(
     import msgspec
     from rich.console import Console
 
-    from peers.doctor import confinement, machine, network
+    from peers.doctor import machine, network, sandbox
     from peers.doctor.finding import Finding, Verdict
     from peers.doctor.needs import needs
     from peers.doctor.ports import ports
@@ -58,8 +58,8 @@ def doctor(
         say(finding)
     for finding in of_run:
         say(finding)
-    say(confinement.trainer())
-    say(confinement.node())
+    say(sandbox.trainer())
+    say(sandbox.node())
     say(ports(listens))
     if found[-1].verdict is not Verdict.WRONG:
         network.run(listens, joins, say)

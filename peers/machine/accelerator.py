@@ -1,7 +1,7 @@
 """Finds the device that this machine trains on, before anything is downloaded. Imports no torch.
 
 `tapestry peer`, `tapestry doctor` and `tapestry bench device` share `find`. Device files say whether there is an
-accelerator. Whether it starts is tried inside the walls in which the trainer will run. An accelerator that does not
+accelerator. Whether it starts is tried inside the sandbox in which the trainer will run. An accelerator that does not
 start is an error with its cause and remedy: the CPU never silently takes its place.
 """
 
@@ -110,10 +110,10 @@ def find(
     """The device that a trainer will use: `auto` is the accelerator where there is one, and else the CPU.
 
     Args:
-        shown: folders that the trainer will see besides Python; some of them weaken the walls so that drivers fail.
+        shown: folders that the trainer will see besides Python; some of them weaken the sandbox so that drivers fail.
         root: where the system's files are looked for.
         built_for: the builds of torch, as `builds` returns them.
-        attempt: starts the accelerator inside the walls.
+        attempt: starts the accelerator inside the sandbox.
 
     Raises:
         AcceleratorError: an accelerator is present, or was asked for, and cannot be used.
@@ -205,7 +205,7 @@ def _why(choice: Choice, here: Present | None, built_for: Set[str], came: Came, 
     if here.build not in built_for:
         remedy = f"install the {here.build} build of the same torch version (README, Setup)"
     elif not levels.is_enough(came.isolation or levels.NONE, levels.NAMESPACES) and sys.platform == "linux":
-        remedy = f'its driver needs the level "{levels.NAMESPACES}" of the trainer\'s walls: {came.detail}'
+        remedy = f'its driver needs the level "{levels.NAMESPACES}" of the trainer\'s sandbox: {came.detail}'
     elif levels.NO_UNIX_SOCKETS in came.detail:
         remedy = f"its driver needs unix sockets: name a folder in which nothing is mounted ({came.detail})"
     elif hidden := next((name for name in _VISIBLE if os.environ.get(name) in ("", "-1")), None):

@@ -1,4 +1,4 @@
-"""Runs one short program inside a trainer's walls, and returns its outcome."""
+"""Runs one short program inside a trainer's sandbox, and returns its outcome."""
 
 import os
 import socket
@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 
 from swarm.node.spawn import make_shared_fd
-from swarm.sandbox.start import Scratch, start_confined
+from swarm.sandbox.start import Scratch, start_sandboxed
 
 _MAX_WORD_BYTES = 65536
 
@@ -37,7 +37,7 @@ class Came:
 
 
 def run_inside(command: Sequence[str], limit_s: float, programs: Sequence[str] = (), data: Sequence[Path] = ()) -> Came:
-    """Runs a command in walls of its own, and waits for its end.
+    """Runs a command in a sandbox of its own, and waits for its end.
 
     Args:
         programs: folders and files that the command may execute, besides Python's.
@@ -47,7 +47,7 @@ def run_inside(command: Sequence[str], limit_s: float, programs: Sequence[str] =
     with node, end, tempfile.TemporaryDirectory(prefix="tapestry-inside-") as folder:
         shared_fd = make_shared_fd()
         try:
-            process = start_confined(
+            process = start_sandboxed(
                 command,
                 control_fd=end.fileno(),
                 shared_fd=shared_fd,

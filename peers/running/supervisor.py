@@ -37,7 +37,7 @@ from swarm.node.sinks.keys import HOLD_KEYS
 from swarm.node.spawn import NodeProcess, describe_exit, read_cause
 from swarm.sandbox.levels import NONE
 from swarm.sandbox.places import program
-from swarm.sandbox.start import Scratch, start_confined
+from swarm.sandbox.start import Scratch, start_sandboxed
 from swarm.sovereignty.policy import DpRules
 from swarm.state.disk import told
 from swarm.state.shared_base import EXPORT, set_aside
@@ -263,7 +263,7 @@ class Peer:
             launcher = [sys.executable, "-P", "-m", "peers.training.launcher"]
             command = [*launcher, msgspec.json.encode(crew).decode(), *command]
         with (scratch.path / OUTPUT).open("wb") as output:
-            trainer = start_confined(
+            trainer = start_sandboxed(
                 command,
                 control_fd=control_fd,
                 shared_fd=shared_fd,

@@ -1,6 +1,6 @@
 """The only way to send: a frame needs a permit for its kind and recipient, and is in the ledger before it leaves.
 
-These classes wrap any transport and any directory. The gate has decided before whether the bytes may leave.
+These classes wrap any transport and any DHT. The gate has decided before whether the bytes may leave.
 """
 
 import asyncio
@@ -12,7 +12,7 @@ from swarm import growing
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.throttle import Throttle
-from swarm.net.transport import Directory, Stream, StreamHandler, StreamLostError, Transport
+from swarm.net.transport import DHT, Stream, StreamHandler, StreamLostError, Transport
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind, Permit
 
@@ -221,17 +221,17 @@ class AuditedTransport:
         return AuditedStream(stream, self._ledger, self._standing, reads, self._throttle)
 
 
-class AuditedDirectory:
-    """A directory whose announcements are on record."""
+class AuditedDHT:
+    """A DHT whose announcements are on record."""
 
-    def __init__(self, directory: Directory, ledger: Ledger, standing: Permit) -> None:
-        self._directory = directory
+    def __init__(self, dht: DHT, ledger: Ledger, standing: Permit) -> None:
+        self._dht = dht
         self._ledger = ledger
         self._standing = standing
 
     async def announce(self, sealed: bytes, lifetime_s: float) -> None:
         self._ledger.record(DIRECTORY, Kind.ANNOUNCE, sealed, self._standing.id)
-        await self._directory.announce(sealed, lifetime_s)
+        await self._dht.announce(sealed, lifetime_s)
 
     async def announcements(self) -> Sequence[bytes]:
-        return await self._directory.announcements()
+        return await self._dht.announcements()

@@ -1,4 +1,4 @@
-"""The interfaces of a network: streams of frames between authenticated peers, and a directory of the peers.
+"""The interfaces of a network: streams of frames between authenticated peers, and a DHT of the peers.
 
 Each has two implementations: `memory.py` (seeded latency, loss of peers, partitions, virtual time) and the two adapters
 to hivemind (`libp2p.py`, `kademlia.py`). Protocol code sees only these types.
@@ -79,7 +79,7 @@ class Transport(Protocol):
         ...
 
 
-class Directory(Protocol):
+class DHT(Protocol):
     """Signed announcements that all peers can find: addresses and progress. They do not decide about admission."""
 
     async def announce(self, sealed: bytes, lifetime_s: float) -> None:

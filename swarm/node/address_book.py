@@ -16,7 +16,7 @@ from swarm.errors import StateError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
-from swarm.net.transport import Directory
+from swarm.net.transport import DHT
 from swarm.node.announcements import read_announcement, read_old_announcement
 from swarm.state.disk import read_file, write_file
 from swarm.state.run import Run
@@ -60,7 +60,7 @@ class AddressBook:
                 self._entries[entry.peer] = (entry, data)
 
     def learn(self, found: Iterable[bytes], run: Run, now_s: float) -> None:
-        """Takes new announcements from the directory. A peer that says goodbye keeps its last addresses."""
+        """Takes new announcements from the DHT. A peer that says goodbye keeps its last addresses."""
         for data in found:
             entry = read_announcement(data, run, now_s)
             if entry is None or entry.peer == self._me or not entry.addresses or entry.phase == "leaving":
@@ -96,17 +96,17 @@ class AddressBook:
 
 
 class Remembering:
-    """A directory that also hands every entry it finds to the address book."""
+    """A DHT that also hands every entry it finds to the address book."""
 
-    def __init__(self, directory: Directory, learn: Callable[[Sequence[bytes]], None]) -> None:
-        self._directory = directory
+    def __init__(self, dht: DHT, learn: Callable[[Sequence[bytes]], None]) -> None:
+        self._dht = dht
         self._learn = learn
 
     async def announce(self, sealed: bytes, lifetime_s: float) -> None:
-        await self._directory.announce(sealed, lifetime_s)
+        await self._dht.announce(sealed, lifetime_s)
 
     async def announcements(self) -> Sequence[bytes]:
-        found = await self._directory.announcements()
+        found = await self._dht.announcements()
         self._learn(found)
         return found
 

@@ -1,4 +1,4 @@
-"""Verifies announcements from the directory: signature, passport, run and age."""
+"""Verifies announcements from the DHT: signature, passport, run and age."""
 
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
@@ -28,7 +28,7 @@ def read_announcement(data: bytes, run: Run, now_s: float) -> wire.Announcement 
 
 
 def kept_until_s(data: bytes, peer: PeerId, run: Run, now_s: float) -> float | None:
-    """When the directory must drop a peer's entry, by the author's clock; None if it may not keep the entry at all."""
+    """When the DHT must drop a peer's entry, by the author's clock; None if it may not keep the entry at all."""
     entry = read_announcement(data, run, now_s)
     return None if entry is None or entry.peer != peer else entry.at + ANNOUNCEMENT_LIFETIME_S
 

@@ -1,6 +1,6 @@
-"""Keeps a peer connected: dials peers that it hears of, remembers them, and enters the directory again.
+"""Keeps a peer connected: dials peers that it hears of, remembers them, and enters the DHT again.
 
-No single peer is needed for this, not even the bootstrap node. Peers missing from the directory are dialled again and
+No single peer is needed for this, not even the bootstrap node. Peers missing from the DHT are dialled again and
 again: those typed after --join, those that vote, and those in the address book.
 """
 
@@ -22,7 +22,7 @@ from swarm.node.way_in import by_peer, connects, in_turn
 from swarm.state.electorate import few_of
 
 if TYPE_CHECKING:
-    from swarm.net.dht.kademlia import KademliaDirectory
+    from swarm.net.dht.kademlia import KademliaDHT
     from swarm.net.libp2p import LibP2PTransport
 
 _CONNECT_EVERY_S = 1.0
@@ -38,14 +38,14 @@ class Contacts:
         self,
         *,
         transport: "LibP2PTransport",
-        directory: "KademliaDirectory",
+        dht: "KademliaDHT",
         engine: Engine,
         book: AddressBook,
         joins: Sequence[Multiaddr],
         sink: Callable[[events.AnyEvent], None],
     ) -> None:
         self._transport = transport
-        self._directory = directory
+        self._dht = dht
         self._engine = engine
         self._book = book
         self._joins = joins
@@ -63,7 +63,7 @@ class Contacts:
         return True
 
     async def keep_connected(self) -> NoReturn:
-        """Dials peers that appear in the directory, so that this peer no longer needs the bootstrap node."""
+        """Dials peers that appear in the DHT, so that this peer no longer needs the bootstrap node."""
         dialled: set[tuple[PeerId, tuple[str, ...]]] = set()
         while True:
             announced = {(peer, entry.addresses) for peer, entry in self._engine.announced().items()}
@@ -76,7 +76,7 @@ class Contacts:
             await asyncio.sleep(_CONNECT_EVERY_S)
 
     async def keep_entered(self) -> NoReturn:
-        """Enters the directory again through peers missing in it: it may have split while an entry point was dead."""
+        """Enters the DHT again through peers missing in it: it may have split while an entry point was dead."""
         kept = 0
         for number in count():
             await asyncio.sleep(_ENTER_EVERY_S)
@@ -87,21 +87,21 @@ class Contacts:
                 *(connects(self._transport, [address]) for address in self._joins),
                 *(connects(self._transport, ways[peer]) for peer in met),
             )
-            await self._directory.enter([peer for peer in self._entry_points(met) if peer not in known])
-            if self._directory.records != kept:
-                kept = self._directory.records
+            await self._dht.enter([peer for peer in self._entry_points(met) if peer not in known])
+            if self._dht.records != kept:
+                kept = self._dht.records
                 self._sink(events.DirectoryKept(records=kept))
         raise AssertionError("counting has no end")
 
     async def enter_anew(self, attempt: int) -> list[PeerId]:
-        """Enters the directory before this peer takes part. Returns the peers that answered.
+        """Enters the DHT before this peer takes part. Returns the peers that answered.
 
         Dials the peers typed after --join and a few from the address book, which take turns.
         """
         ways = {**in_turn(self._book.ways(), attempt), **by_peer(self._joins)}
         answers = await asyncio.gather(*(connects(self._transport, addresses) for addresses in ways.values()))
         reached = [peer for peer, has_answered in zip(ways, answers, strict=True) if has_answered]
-        await self._directory.enter(reached)
+        await self._dht.enter(reached)
         return reached
 
     def everybody(self) -> list[PeerId]:

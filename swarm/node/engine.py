@@ -18,12 +18,12 @@ from swarm.corpora.giving import Giver
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.audited import AuditedDirectory, AuditedStream, AuditedTransport
+from swarm.net.audited import AuditedDHT, AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.relay import Relay
 from swarm.net.server import Server
 from swarm.net.throttle import Throttle
-from swarm.net.transport import Directory, Transport
+from swarm.net.transport import DHT, Transport
 from swarm.node.bytes_out import BytesOut
 from swarm.node.chains import Chains
 from swarm.node.evidence import Evidence
@@ -72,7 +72,7 @@ class Engine:
         passport: SignedPassport,
         charter_bytes: bytes,
         transport: Transport,
-        directory: Directory,
+        dht: DHT,
         ledger: Ledger,
         gate: Gate,
         store: Store,
@@ -107,7 +107,7 @@ class Engine:
         self._wall_clock = wall_clock
         self._relay = Relay()
         self._transport = AuditedTransport(transport, ledger, gate.standing, run.charter.needs, throttle)
-        audited = AuditedDirectory(directory, ledger, gate.standing)
+        audited = AuditedDHT(dht, ledger, gate.standing)
         self._shelf = Shelf(store, seen)
         self._rulebook = Rulebook(run, self._shelf)
         self._presence = Presence(self._rulebook, identity, passport, audited, wall_clock, self._open_round, self._say)

@@ -47,7 +47,7 @@ class Following:
     _tries: int = field(default=0, init=False)
 
     async def arrive(self, seeds: Sequence[PeerId], enter_anew: EnterAnew) -> Head:
-        """Returns the swarm's head, from disk or from other peers. Enters the directory again until a peer gives it.
+        """Returns the swarm's head, from disk or from other peers. Enters the DHT again until a peer gives it.
 
         Raises:
             NetworkError: no peer could give a verified state.

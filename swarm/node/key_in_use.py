@@ -1,6 +1,6 @@
 """Notices another machine that takes part with this peer's key, such as a copy of the whole machine.
 
-Each of the two machines finds directory entries under its own name that it did not write. The peer only reports this: a
+Each of the two machines finds DHT entries under its own name that it did not write. The peer only reports this: a
 person must decide which machine stops.
 """
 
@@ -11,17 +11,17 @@ from swarm.clock import WallClock
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.transport import Directory
+from swarm.net.transport import DHT
 
 _REMEMBERED = 1024
 """Entries of this process that are remembered: more than it writes before the oldest one expires."""
 
 
 class KeyInUse:
-    """A directory that reports once if another machine announces itself under this peer's name."""
+    """A DHT that reports once if another machine announces itself under this peer's name."""
 
-    def __init__(self, directory: Directory, me: PeerId, wall_clock: WallClock, say: Callable[[str], None]) -> None:
-        self._directory = directory
+    def __init__(self, dht: DHT, me: PeerId, wall_clock: WallClock, say: Callable[[str], None]) -> None:
+        self._dht = dht
         self._me = me
         self._say = say
         self._since_s = wall_clock()
@@ -30,10 +30,10 @@ class KeyInUse:
 
     async def announce(self, sealed: bytes, lifetime_s: float) -> None:
         self._written.append(hash(sealed))
-        await self._directory.announce(sealed, lifetime_s)
+        await self._dht.announce(sealed, lifetime_s)
 
     async def announcements(self) -> Sequence[bytes]:
-        found = await self._directory.announcements()
+        found = await self._dht.announcements()
         if not self._is_told:
             for other in filter(None, map(self._written_elsewhere, found)):
                 where = ", ".join(other.addresses) or "an address that nobody can dial"

@@ -177,7 +177,7 @@ class NodeEnd:
         while line := await self._control.readline():
             message = read_report(line)
             if isinstance(message, Confined) and not is_first:
-                raise ModelError("the trainer speaks of its own confinement: only what started it can")
+                raise ModelError("the trainer speaks of its own sandbox: only what started it can")
             is_first = False
             if self._private is not None:
                 message = await self._withhold(message, self._private)

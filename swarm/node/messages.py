@@ -108,7 +108,7 @@ class Begin(Message, frozen=True):
     """First message of a node."""
 
     charter: str
-    """The run's verified charter, as TOML: a confined trainer cannot open the state folder."""
+    """The run's verified charter, as TOML: a sandboxed trainer cannot open the state folder."""
 
 
 class Base(Message, frozen=True):

@@ -10,7 +10,7 @@ from multiaddr import Multiaddr
 from swarm.clock import unix_s
 from swarm.identity.peer_id import PeerId
 from swarm.net.daemon import Daemon
-from swarm.net.dht.kademlia import KademliaDirectory
+from swarm.net.dht.kademlia import KademliaDHT
 from swarm.net.libp2p import LibP2PTransport
 from swarm.node.announcements import kept_until_s
 from swarm.node.charters import quiet
@@ -28,13 +28,13 @@ class Network:
 
     async def join_dht(
         self, run_now: Callable[[], Run], seeds: Sequence[PeerId], *, is_dialable: bool = True
-    ) -> KademliaDirectory:
+    ) -> KademliaDHT:
         """Joins the run's DHT through connected peers. `run_now` gives the rules by which entries are judged."""
 
         def accept(peer: PeerId, data: bytes) -> float | None:
             return kept_until_s(data, peer, run_now(), unix_s())
 
-        dht = await KademliaDirectory.create(self.transport.p2p, run_now().id, accept, seeds, is_dialable=is_dialable)
+        dht = await KademliaDHT.create(self.transport.p2p, run_now().id, accept, seeds, is_dialable=is_dialable)
         self.stack.push_async_callback(dht.close)
         return dht
 

@@ -1,6 +1,6 @@
-"""Announces a peer in the directory and finds other peers there, until cancelled.
+"""Announces a peer in the DHT and finds other peers there, until cancelled.
 
-The directory gives addresses and progress only. The electorate is never read from it.
+The DHT gives addresses and progress only. The electorate is never read from it.
 """
 
 import asyncio
@@ -13,7 +13,7 @@ from swarm.clock import WallClock
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.audited import AuditedDirectory
+from swarm.net.audited import AuditedDHT
 from swarm.node.announcements import ANNOUNCEMENT_LIFETIME_S, MAX_CLOCK_SKEW_S, read_announcement
 from swarm.sovereignty.privacy import Spent
 from swarm.state.rulebook import Rulebook
@@ -39,14 +39,14 @@ class Standing:
 
 
 class Presence:
-    """One peer's side of the directory."""
+    """One peer's side of the DHT."""
 
     def __init__(
         self,
         rulebook: Rulebook,
         identity: Identity,
         passport: SignedPassport,
-        directory: AuditedDirectory,
+        dht: AuditedDHT,
         wall_clock: WallClock,
         open_round: Callable[[], int],
         say: Callable[[str], None],
@@ -58,7 +58,7 @@ class Presence:
         self._identity = identity
         self.region = passport.payload.region
         self._passport = passports.encode(passport)
-        self._directory = directory
+        self._dht = dht
         self._wall_clock = wall_clock
         self._open_round = open_round
         self._say = say
@@ -80,7 +80,7 @@ class Presence:
             try:
                 await self.announce()
             except (TimeoutError, OSError) as error:
-                self._say(f"the directory did not take the announcement ({error}); trying again")
+                self._say(f"the DHT did not take the announcement ({error}); trying again")
             try:
                 async with asyncio.timeout(ANNOUNCE_EVERY_S):
                     await self._announce_now.wait()
@@ -88,7 +88,7 @@ class Presence:
                 continue
 
     async def announce(self) -> None:
-        """Announces this peer now. Raises TimeoutError or OSError when the directory does not take it."""
+        """Announces this peer now. Raises TimeoutError or OSError when the DHT does not take it."""
         me, mine = self._identity.peer_id, self.mine
         entry = wire.Announcement(
             run_id=self._rulebook.run.id,
@@ -107,10 +107,10 @@ class Presence:
         )
         self.known[me] = entry
         sealed = wire.encode_sealed(wire.seal(self._identity, entry))
-        await self._directory.announce(sealed, ANNOUNCEMENT_LIFETIME_S)
+        await self._dht.announce(sealed, ANNOUNCEMENT_LIFETIME_S)
 
     async def keep_looking(self, leads: Callable[[], bool], looked: Callable[[], None]) -> None:
-        """Reads the directory again and again, and calls `looked` each time.
+        """Reads the DHT again and again, and calls `looked` each time.
 
         A leader looks often: it has to know which peers to wait for. Other peers keep a view in case they lead next.
         """
@@ -123,7 +123,7 @@ class Presence:
     async def look(self) -> None:
         """Refreshes the view of other peers. Entries that do not verify or are old are ignored."""
         try:
-            found = await self._directory.announcements()
+            found = await self._dht.announcements()
         except (TimeoutError, OSError):
             return  # the last view stays
         fresh: dict[PeerId, wire.Announcement] = {}
@@ -145,7 +145,7 @@ class Presence:
         """Reports unusable entries, once each time that they begin."""
         if count and not self._passed_over:
             self._say(
-                f"{count} of {entries} entries in the directory are passed over: not signed or admitted, or of another "
+                f"{count} of {entries} entries in the DHT are passed over: not signed or admitted, or of another "
                 f"time (more than {MAX_CLOCK_SKEW_S:.0f} s from this machine's clock)"
             )
         self._passed_over = count

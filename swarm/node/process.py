@@ -1,6 +1,6 @@
 """The node process: network and ledger, no data. `tapestry peer` and `swarm.join` start it as `python -m swarm.node`.
 
-    daemon up -> charter fetched, verified, pinned -> directory joined -> state verified -> rounds until told to stop
+    daemon up -> charter fetched, verified, pinned -> DHT joined -> state verified -> rounds until told to stop
 
 Everything that happens is an event: one JSON line each on stdout and in STATE/events.jsonl. The node stops when its
 trainer goes away or on SIGTERM, and says what was saved.
@@ -194,7 +194,7 @@ class Node:
 
         reaching = Reaching(transport, self._sink, self._announce)
         reach = await reaching.ask(seeds)
-        directory = await network.join_dht(run_now, seeds, is_dialable=reach.is_dialable)
+        dht = await network.join_dht(run_now, seeds, is_dialable=reach.is_dialable)
         self._book.use_port(port_of(await transport.addresses()))
         payload = passport.payload
         budget = None if self._private is None else self._private.budget(run.charter)
@@ -223,8 +223,8 @@ class Node:
             passport=passport,
             charter_bytes=charter_bytes,
             transport=relayed,
-            directory=KeyInUse(
-                Remembering(directory, lambda found: self._book.learn(found, run, unix_s())),
+            dht=KeyInUse(
+                Remembering(dht, lambda found: self._book.learn(found, run, unix_s())),
                 self._identity.peer_id,
                 unix_s,
                 self._say,
@@ -263,7 +263,7 @@ class Node:
         engine.stand(reach)
         contacts = Contacts(
             transport=transport,
-            directory=directory,
+            dht=dht,
             engine=engine,
             book=self._book,
             joins=self._joins,
@@ -364,7 +364,7 @@ class Node:
 
 
 async def _leave(engine: Engine) -> None:
-    """Says goodbye, but not for long: a directory that does not answer must not hold up a peer that leaves."""
+    """Says goodbye, but not for long: a DHT that does not answer must not hold up a peer that leaves."""
     leaving = asyncio.create_task(engine.leave())
     await asyncio.wait((leaving,), timeout=LEAVE_LIMIT_S)
     leaving.cancel()

@@ -6,7 +6,7 @@ Every join states how fast its peer trains, and every peer holds the same last r
 from signed statements, without a common clock. A fast peer makes more inner steps in that time than a slow one.
 
 In a run's first round no pace is known: the round then has the charter's `inner_steps`. If a plan turns out wrong, the
-progress that peers announce in the directory ends the round.
+progress that peers announce in the DHT ends the round.
 """
 
 from collections.abc import Mapping, Sequence, Set

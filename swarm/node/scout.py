@@ -1,6 +1,6 @@
 """Looks at a run before a newcomer takes part, with a few requests and two short trials of the newcomer's link.
 
-    look    daemon up -> charter fetched, verified, pinned, kept -> clock, directory and link looked at
+    look    daemon up -> charter fetched, verified, pinned, kept -> clock, DHT and link looked at
     wait    daemon up -> a passport asked for until a member has signed one -> kept
 
 Everything that is sent is on record in the peer's ledger. The scout has no data, and fetches nothing of the model.

@@ -1,7 +1,7 @@
-"""Runs an observer on the real network: an identity and daemon of its own, the charter, the directory, a `Watcher`.
+"""Runs an observer on the real network: an identity and daemon of its own, the charter, the DHT, a `Watcher`.
 
 An observer makes a fresh identity unless it is given a key; a passport needs the key that it was issued to. It enters
-the directory as a client: other peers do not find it there, and it keeps no records for them.
+the DHT as a client: other peers do not find it there, and it keeps no records for them.
 """
 
 import contextlib
@@ -90,13 +90,13 @@ async def _watch(
         if all(peer_of(address) == peer for address in parsed):
             await transport.connect(parsed)
 
-    directory = await network.join_dht(run_now, [peer_of(join)], is_dialable=False)
+    dht = await network.join_dht(run_now, [peer_of(join)], is_dialable=False)
     trust = "as --run-id asked" if run_id is not None else "trusted because it was found there: --run-id pins it"
     take(Remark(subject="charter", at=unix_s(), text=f"run {run.id[:16]}, {trust}"))
     watcher = Watcher(
         run=run,
         caller=Caller(strangers_door(relayed, ledger, run.charter.needs), hello),
-        directory=directory,
+        dht=dht,
         entries=[peer_of(join)],
         take=take,
         wall_clock=unix_s,

@@ -66,7 +66,7 @@ class TakingHome:
         """The donors that answered the last look."""
 
     async def look(self, donors: Sequence[PeerId], announced_round: int) -> None:
-        """Asks donors how far the run is. `announced_round` is the last committed round by the directory."""
+        """Asks donors how far the run is. `announced_round` is the last committed round by the DHT."""
         self.donors, self._claimed = {}, announced_round
         await asyncio.gather(*map(self._ask, donors))
 

@@ -1,6 +1,6 @@
 """Visits a run on the real network for its Shared Base and the model's files (`taking_home.py`).
 
-A visitor shows a passport and sends only requests. It reads the directory, announces nothing and joins no round, so no
+A visitor shows a passport and sends only requests. It reads the DHT, announces nothing and joins no round, so no
 peer waits for it.
 """
 
@@ -95,13 +95,13 @@ class Visit:
         hello = wire.Hello(run.id, passports.encode(self.visitor.passport(now)))
         relayed = Relayed(transport, Caller(direct, hello), Identity.load(self.visitor.key), run.id)
         network.stack.push_async_callback(relayed.close)
-        directory = await network.join_dht(lambda: now, seeds, is_dialable=False)
+        dht = await network.join_dht(lambda: now, seeds, is_dialable=False)
         known: dict[PeerId, wire.Announcement] = {}
         relayed.announced = lambda: known
         caller = Caller(strangers_door(relayed, ledger, charter.needs), hello)
         taking = TakingHome(run, caller, self.say)
         for tries_left in reversed(range(_TRIES)):
-            found = (read_announcement(entry, now, unix_s()) for entry in await directory.announcements())
+            found = (read_announcement(entry, now, unix_s()) for entry in await dht.announcements())
             known.update({entry.peer: entry for entry in found if entry is not None})
             donors = await _dial_some(transport, known, tries_left)
             announced_round = max((entry.round - 1 for entry in known.values()), default=0)

@@ -1,6 +1,6 @@
-"""Watches a swarm and takes no part: reads the directory, asks peers for what they publish, and verifies records.
+"""Watches a swarm and takes no part: reads the DHT, asks peers for what they publish, and verifies records.
 
-Works on any transport and directory; `observer.py` gives it libp2p. All that it learns goes to one sink as values for
+Works on any transport and DHT; `observer.py` gives it libp2p. All that it learns goes to one sink as values for
 the projection (swarm.telemetry). It announces nothing and keeps nothing for other peers. It asks only for `Observe`,
 and for amendments and revocations, which are as public as the charter. So no update, result or state can reach it.
 """
@@ -22,7 +22,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
-from swarm.net.transport import Directory, StreamLostError
+from swarm.net.transport import DHT, StreamLostError
 from swarm.node.announcements import read_announcement
 from swarm.node.observatory import MAX_SUMMARY_BYTES, MOST_RECORDS, TOO_OFTEN
 from swarm.observer.observed_chain import ObservedChain
@@ -55,20 +55,20 @@ class Watcher:
         *,
         run: Run,
         caller: Caller,
-        directory: Directory,
+        dht: DHT,
         entries: Sequence[PeerId],
         take: Callable[[seen.Seen], None],
         wall_clock: WallClock,
         connect: Callable[[PeerId, Sequence[str]], Awaitable[None]],
         may_relay: bool = False,
     ) -> None:
-        """`entries` are asked besides the peers in the directory; `connect` dials a peer at its announced addresses.
+        """`entries` are asked besides the peers in the DHT; `connect` dials a peer at its announced addresses.
 
         `may_relay`: whether the observer has a passport, with which relays let it through to peers behind NATs.
         """
         self._run = run
         self._caller = caller
-        self._directory = directory
+        self._dht = dht
         self._entries = tuple(entries)
         self._take = take
         self._wall_clock = wall_clock
@@ -108,11 +108,11 @@ class Watcher:
             await self.look(number)
 
     async def look(self, number: int = 0) -> None:
-        """Reads the directory and asks peers for their figures. One peer, if possible one that is ahead, gives
+        """Reads the DHT and asks peers for their figures. One peer, if possible one that is ahead, gives
         records."""
         if number % DOCUMENTS_EVERY == 0:
             await self._read_documents(number // DOCUMENTS_EVERY)
-        await self._read_directory()
+        await self._read_dht()
         few = few_of(self._doors, MOST_ASKED, f"{self._caller.peer_id}/{number}")
         hidden = [peer for peer, entry in self._known.items() if not entry.dialable and entry.relays]
         relayed = few_of(hidden, MOST_RELAYED, f"{self._caller.peer_id}/{number}") if self._may_relay else []
@@ -184,15 +184,15 @@ class Watcher:
             )
         )
 
-    # --- the directory ------------------------------------------------------------------------------------------------
+    # --- the DHT ------------------------------------------------------------------------------------------------------
 
-    async def _read_directory(self) -> None:
+    async def _read_dht(self) -> None:
         now_s, run = self._wall_clock(), self.run_now
         self._follow_rules(run, now_s)
         try:
-            found = await self._directory.announcements()
+            found = await self._dht.announcements()
         except (TimeoutError, OSError):
-            self._remark("directory", "the directory does not answer")
+            self._remark("directory", "the DHT does not answer")
             return
         self._remark("directory", "")
         for data in found:
@@ -330,7 +330,7 @@ def told_by(peer: PeerId, summary: wire.Summary, now_s: float) -> seen.Told:
 
 def _refused(reason: str) -> str:
     return (
-        f"{reason}: without one (--passport and --identity) only the charter and the directory are shown, that is "
+        f"{reason}: without one (--passport and --identity) only the charter and the DHT are shown, that is "
         "regions, peers, phases and tokens/s"
     )
 

@@ -1,1 +1,1 @@
-"""Lets the kernel confine processes: a trainer gets nothing but its data, and a node never gets the data."""
+"""Sandboxes, enforced by the kernel: a trainer gets nothing but its data, and a node never gets the data."""

@@ -145,7 +145,7 @@ def _map_own_ids(user: int, group: int) -> None:
 
 
 def _guard(spec: Spec, missing: dict[str, str], alive: int, tell: int) -> NoReturn:
-    """Process 1 of the namespace: builds the walls, starts the program inside them and waits for its end."""
+    """Process 1 of the namespace: builds the sandbox, starts the program inside it and waits for its end."""
     kernel.die_with_parent()
     if select.select([alive], [], [], 0)[0]:
         os._exit(FAILED)  # the launcher died before it was being watched
@@ -193,7 +193,7 @@ def _harden(missing: dict[str, str], *, own_sockets: bool) -> None:
 
 
 def _become_program(spec: Spec, missing: dict[str, str], uncovered: tuple[str, ...] = ()) -> NoReturn:
-    """Puts up the last wall, tells the node the level reached, and becomes the program."""
+    """Completes the sandbox, tells the node the level reached, and becomes the program."""
     done = "namespaces for users, network, mounts, processes and IPC, system calls filtered"
     if kernel.is_supported():
         _restrict_files(spec, missing)

@@ -4,14 +4,14 @@ The filter refuses io_uring, which could make refused calls unseen. It refuses a
 descriptors, to namespaces and mounts, and to the kernel's key rings. It also refuses calls that only an administrator
 needs.
 
-Sockets are allowed where other walls leave the trainer nobody to talk to. The filter cannot read addresses, only
+Sockets are allowed where other layers leave the trainer nobody to talk to. The filter cannot read addresses, only
 families:
 
 `own_network`   TCP, UDP and the list of interfaces: a network namespace of its own holds nothing but its loopback
 `own_sockets`   unix sockets too: no socket of anybody else can be seen in its files or by its abstract name
 
 Without either, only pairs of connected unix sockets are allowed. Event loops and `multiprocessing` use them, between
-processes that are all confined alike. Pairs must be streams or packets, since a datagram socket could be connected
+processes that are all in one sandbox. Pairs must be streams or packets, since a datagram socket could be connected
 anew.
 """
 

@@ -1,4 +1,4 @@
-"""Starts a confined trainer from the program that owns it."""
+"""Starts a sandboxed trainer from the program that owns it."""
 
 import os
 import shutil
@@ -15,7 +15,7 @@ from swarm.sandbox.spec import Spec
 CONTROL_VARIABLE, SHARED_VARIABLE = "TAPESTRY_CONTROL_FD", "TAPESTRY_SHARED_FD"
 """These variables tell a script in which `swarm.join` is called that it runs as a peer's trainer."""
 SCRATCH_VARIABLE = "TAPESTRY_SCRATCH"
-"""Names the one folder that a confined script can write."""
+"""Names the one folder that a sandboxed script can write."""
 
 SCRATCH_NAME = "trainer"
 """Name of that folder, below the state folder."""
@@ -47,7 +47,7 @@ class Scratch:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
 
 
-def start_confined(
+def start_sandboxed(
     command: Sequence[str],
     *,
     control_fd: int,

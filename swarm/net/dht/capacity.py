@@ -1,7 +1,7 @@
-"""Limits the entries at a directory node to as many bytes as one answer can carry, without dropping known peers.
+"""Limits the entries at a DHT node to as many bytes as one answer can carry, without dropping known peers.
 
 A passport costs a volunteer nothing, and an answer that is too long never arrives. So a flood of new identities is
-refused, while known peers can still renew their entries. Expired entries make room. `keeper.py` checks the content of
+refused, while known peers can still renew their entries. Expired entries make room. `node.py` checks the content of
 entries.
 """
 

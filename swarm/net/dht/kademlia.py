@@ -1,4 +1,4 @@
-"""The directory of a run on a Kademlia DHT: which nodes to ask, and known entries. `keeper.py` stores for others."""
+"""A run's Kademlia DHT: which nodes to ask, and known entries. `node.py` stores for others."""
 
 import asyncio
 from collections.abc import Mapping, Sequence, Set
@@ -18,7 +18,7 @@ _ASKED_IN_TURN = 3
 _CLOSE_LIMIT_S = 0.5
 
 
-class KademliaDirectory:
+class KademliaDHT:
     """Announcements of one run.
 
     The nodes nearest to the run's key keep all announcements. hivemind's `DHTNode` would search for these nodes at each
@@ -42,14 +42,14 @@ class KademliaDirectory:
         entry_points: Sequence[PeerId],
         *,
         is_dialable: bool = True,
-    ) -> "KademliaDirectory":
+    ) -> "KademliaDHT":
         """Joins the run's DHT through peers the daemon is already connected to.
 
         A peer that cannot be dialled reads and announces, but keeps no records: others could not ask for them.
         """
-        directory = cls(await Keeper.start(p2p, run_id, accept, is_dialable=is_dialable))
-        await directory.enter(entry_points)
-        return directory
+        dht = cls(await Keeper.start(p2p, run_id, accept, is_dialable=is_dialable))
+        await dht.enter(entry_points)
+        return dht
 
     async def enter(self, entry_points: Sequence[PeerId]) -> None:
         """Makes this node and the entry points know each other. Skips entry points that do not answer."""

@@ -96,7 +96,7 @@ class _Validator(RecordValidatorBase):
 
 
 class _Flat(MSGPackSerializer):
-    """Reads the values in a directory: plain ones, and dictionaries of them.
+    """Reads the values in a DHT: plain ones, and dictionaries of them.
 
     hivemind's own reader also takes nested tuples. Two hundred of them, in 700 bytes, would end the process.
     """
@@ -109,7 +109,7 @@ class _Flat(MSGPackSerializer):
 
 def _read_dictionary(code: int, data: bytes) -> DictionaryDHTValue:
     if code != _DICTIONARY:
-        raise ValueError("nothing that a directory holds")
+        raise ValueError("nothing that a DHT holds")
     _, latest_s, items = msgpack.unpackb(data, raw=False)  # nested values stay undecoded
     with DictionaryDHTValue().freeze() as found:
         for subkey, value, expires_s in items:

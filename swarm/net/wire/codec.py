@@ -54,7 +54,7 @@ def with_fields(data: bytes, **fields: object) -> bytes:
 
 
 def encode_sealed(sealed: Sealed) -> bytes:
-    """A sealed statement as bytes that stand alone, as in the directory; `decode(data, Sealed)` reads them."""
+    """A sealed statement as bytes that stand alone, as in the DHT; `decode(data, Sealed)` reads them."""
     return growing.to_msgpack(sealed)
 
 

@@ -146,7 +146,7 @@ class Proposal(Frame, frozen=True):
 
 
 class Announcement(Frame, frozen=True, forbid_unknown_fields=False):
-    """A peer's entry in the directory."""
+    """A peer's entry in the DHT."""
 
     run_id: str
     peer: PeerId

@@ -336,7 +336,7 @@ def test_a_peer_that_announces_itself_and_never_comes_costs_a_deadline_and_is_sh
                     relays=(),
                 )
                 sealed = wire.encode_sealed(wire.seal(absent, entry))
-                sim.directory.put(absent.peer_id, sealed, 30.0)
+                sim.dht.put(absent.peer_id, sealed, 30.0)
                 await asyncio.sleep(0.1)
 
         announcing = asyncio.create_task(announce())

@@ -150,7 +150,7 @@ async def boasting(sim: Simulation, rounds: int) -> None:
         engine = sim.peers[0].engine
         passport, at = peer.engine._encoded_passport, CREATED_S + 1000 + now_s
         sealed = announcement(sim, peer.identity, passport, engine.ctx.round, at)
-        sim.directory.put(peer.id, sealed, ANNOUNCEMENT_LIFETIME_S)
+        sim.dht.put(peer.id, sealed, ANNOUNCEMENT_LIFETIME_S)
         await asyncio.sleep(0.2)
 
 
@@ -171,8 +171,8 @@ def test_a_peer_that_says_it_is_ready_and_never_joins_costs_two_deadlines_and_is
 async def boasting_by_turns(sim: Simulation, rounds: int) -> None:
     """The same, but it falls silent for some rounds after every few, for so long that its word is forgotten."""
     peer = await sim.start(PEERS, training_s=lambda: 1e6)
-    put = sim.directory.put
-    sim.directory.put = lambda author, *entry: None if author == peer.id else put(author, *entry)
+    put = sim.dht.put
+    sim.dht.put = lambda author, *entry: None if author == peer.id else put(author, *entry)
     last = WARM_ROUNDS + rounds
     while sim.committed(0) < last:
         engine, now_s = sim.peers[0].engine, asyncio.get_running_loop().time()

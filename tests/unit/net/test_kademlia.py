@@ -24,7 +24,7 @@ from multiaddr import Multiaddr
 from swarm.clock import unix_s
 from swarm.identity.peer_id import PeerId
 from swarm.net.dht import node as keeper
-from swarm.net.dht.kademlia import KademliaDirectory
+from swarm.net.dht.kademlia import KademliaDHT
 from swarm.net.dht.node import COPIES, Accept, Keeper
 from tests.long import LONG
 
@@ -55,22 +55,22 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> Counter[str]:
 @asynccontextmanager
 async def directories(
     count: int, accept: Accept = lambda _peer, _sealed: math.inf
-) -> AsyncIterator[list[tuple[P2P, KademliaDirectory]]]:
+) -> AsyncIterator[list[tuple[P2P, KademliaDHT]]]:
     """So many nodes; the last one cannot be dialled."""
     daemons = [await P2P.create()]
     entry = await daemons[0].get_visible_maddrs()
     daemons += await asyncio.gather(*(P2P.create(initial_peers=entry) for _ in range(count - 1)))
-    nodes: list[tuple[P2P, KademliaDirectory]] = []
+    nodes: list[tuple[P2P, KademliaDHT]] = []
     try:
         for daemon in daemons:
             seeds = [] if daemon is daemons[0] else [PeerId(daemons[0].peer_id.to_base58())]
             is_dialable = daemon is not daemons[-1]
-            directory = await KademliaDirectory.create(daemon, "run", accept, seeds, is_dialable=is_dialable)
-            nodes.append((daemon, directory))
+            dht = await KademliaDHT.create(daemon, "run", accept, seeds, is_dialable=is_dialable)
+            nodes.append((daemon, dht))
         yield nodes
     finally:
-        for _, directory in nodes:
-            await directory.close()
+        for _, dht in nodes:
+            await dht.close()
         for daemon in daemons:
             await daemon.shutdown()
 
@@ -79,13 +79,13 @@ def test_everybody_sees_everybody_and_a_look_asks_one_node(calls: Counter[str]) 
     async def look() -> None:
         async with directories(NODES) as nodes:
             entries = {f"entry {number}".encode() for number in range(NODES)}
-            for (_, directory), entry in zip(nodes, sorted(entries), strict=True):
-                await directory.announce(entry, LIFETIME_S)
-            for _, directory in nodes:
-                assert set(await directory.announcements()) == entries
+            for (_, dht), entry in zip(nodes, sorted(entries), strict=True):
+                await dht.announce(entry, LIFETIME_S)
+            for _, dht in nodes:
+                assert set(await dht.announcements()) == entries
             calls.clear()
-            for _, directory in nodes:
-                assert set(await directory.announcements()) == entries
+            for _, dht in nodes:
+                assert set(await dht.announcements()) == entries
             assert calls == {"rpc_find": NODES}
 
     asyncio.run(look())
@@ -109,8 +109,8 @@ def test_a_newer_entry_takes_the_place_of_the_old_one_and_one_that_has_run_out_i
 def test_nodes_that_die_take_no_entry_with_them() -> None:
     async def look() -> None:
         async with directories(NODES) as nodes:
-            for number, (_, directory) in enumerate(nodes):
-                await directory.announce(b"%d" % number, LIFETIME_S)
+            for number, (_, dht) in enumerate(nodes):
+                await dht.announce(b"%d" % number, LIFETIME_S)
             for daemon, _ in nodes[1:3]:
                 await daemon.shutdown()
             fresh = nodes[-1][1]  # has never looked
@@ -128,7 +128,7 @@ def test_a_node_that_comes_back_is_no_second_one(calls: Counter[str]) -> None:
             (daemon, first), (_, other), _ = nodes
             await other.announce(b"there", LIFETIME_S)
             await first.close()
-            again = await KademliaDirectory.create(daemon, "run", lambda _peer, _sealed: math.inf, [])
+            again = await KademliaDHT.create(daemon, "run", lambda _peer, _sealed: math.inf, [])
             nodes[0] = (daemon, again)
             await other.enter([PeerId(daemon.peer_id.to_base58())])
             assert set(await again.announcements()) == {b"there"}
@@ -208,7 +208,7 @@ def test_places_made_up_by_the_dozen_push_nobody_out() -> None:
             ways = [*await first.get_visible_maddrs(), *await second.get_visible_maddrs()]
             daemon = await P2P.create(initial_peers=ways)
             seeds = [PeerId(first.peer_id.to_base58())]
-            newcomer = await KademliaDirectory.create(daemon, "run", lambda _peer, _sealed: math.inf, seeds)
+            newcomer = await KademliaDHT.create(daemon, "run", lambda _peer, _sealed: math.inf, seeds)
             await first.shutdown()  # the newcomer has only heard of others
             await honest.announce(b"there", LIFETIME_S)
             assert set(await newcomer.announcements()) == {b"there"}
@@ -221,11 +221,11 @@ def test_places_made_up_by_the_dozen_push_nobody_out() -> None:
 @LONG
 def test_an_id_that_is_none_is_no_answer() -> None:
     async def look() -> None:
-        async with directories(2) as ((first, directory), _), stranger(first) as liar:
+        async with directories(2) as ((first, dht), _), stranger(first) as liar:
             liar.protocol.node_info.node_id = bytes([1] * 21)
-            await directory.enter([PeerId(liar.peer_id.to_base58())])
-            await directory.announce(b"there", LIFETIME_S)
-            assert set(await directory.announcements()) == {b"there"}
+            await dht.enter([PeerId(liar.peer_id.to_base58())])
+            await dht.announce(b"there", LIFETIME_S)
+            assert set(await dht.announcements()) == {b"there"}
 
     asyncio.run(look())
 
@@ -258,7 +258,7 @@ def test_neighbours_that_are_none_are_not_read() -> None:
     """hivemind would write each id in base 58, for which it takes a second at 30 kB and ten at 100."""
 
     async def look() -> None:
-        async with directories(2) as ((first, directory), _), stranger(first) as liar:
+        async with directories(2) as ((first, dht), _), stranger(first) as liar:
             node_id = keeper.node_id_of(liar.peer_id).to_bytes()
             liar.protocol.node_info.node_id = node_id
 
@@ -269,9 +269,9 @@ def test_neighbours_that_are_none_are_not_read() -> None:
 
             liar.protocol.routing_table.get_nearest_neighbors = get_nearest_neighbors
             began_s = time.monotonic()
-            await directory.enter([PeerId(liar.peer_id.to_base58())])
-            await directory.announce(b"there", LIFETIME_S)
-            assert set(await directory.announcements()) == {b"there"}
+            await dht.enter([PeerId(liar.peer_id.to_base58())])
+            await dht.announce(b"there", LIFETIME_S)
+            assert set(await dht.announcements()) == {b"there"}
             assert time.monotonic() - began_s < 10.0
 
     asyncio.run(look())
@@ -289,7 +289,7 @@ def nested(depth: int) -> bytes:
 @pytest.mark.parametrize("tag", [MSGPackSerializer.dumps("subkey"), DHTProtocol.IS_DICTIONARY])
 def test_what_is_nested_deeply_is_refused_and_not_read(tag: bytes) -> None:
     async def look() -> None:
-        async with directories(2) as ((first, directory), _), stranger(first) as liar:
+        async with directories(2) as ((first, dht), _), stranger(first) as liar:
             store = StoreRequest(
                 keys=[KEY.to_bytes()],
                 subkeys=[tag],
@@ -299,8 +299,8 @@ def test_what_is_nested_deeply_is_refused_and_not_read(tag: bytes) -> None:
             )
             with suppress(P2PHandlerError):
                 assert list((await liar.protocol.get_stub(first.peer_id).rpc_store(store)).store_ok) == [False]
-            await directory.announce(b"there", LIFETIME_S)
-            assert set(await directory.announcements()) == {b"there"}
+            await dht.announce(b"there", LIFETIME_S)
+            assert set(await dht.announcements()) == {b"there"}
 
     asyncio.run(look())
 
@@ -308,8 +308,8 @@ def test_what_is_nested_deeply_is_refused_and_not_read(tag: bytes) -> None:
 @LONG
 def test_a_question_with_a_key_many_times_is_not_answered() -> None:
     async def look() -> None:
-        async with directories(2) as ((first, directory), _), stranger(first) as liar:
-            await directory.announce(b"there", LIFETIME_S)
+        async with directories(2) as ((first, dht), _), stranger(first) as liar:
+            await dht.announce(b"there", LIFETIME_S)
             assert await liar.protocol.call_find(first.peer_id, [KEY])
             assert await liar.protocol.call_find(first.peer_id, [KEY, KEY]) is None
             assert await liar.protocol.call_store(first.peer_id, [KEY] * 2, [b""] * 2, [unix_s()] * 2) is None
@@ -353,10 +353,10 @@ def test_a_node_whose_process_stood_still_goes_on_asking(monkeypatch: pytest.Mon
 
     async def answer(entry: Sequence[Multiaddr]) -> None:
         daemon = await P2P.create(initial_peers=entry)
-        directory = await KademliaDirectory.create(daemon, "run", lambda _peer, _sealed: math.inf, [])
+        dht = await KademliaDHT.create(daemon, "run", lambda _peer, _sealed: math.inf, [])
         told.set_result(daemon)
         await asyncio.to_thread(is_over.wait)
-        await directory.close()
+        await dht.close()
         await daemon.shutdown()
 
     async def look() -> None:

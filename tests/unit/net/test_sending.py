@@ -9,7 +9,7 @@ import pytest
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.audited import _KIND_OF, AuditedDirectory, AuditedStream, AuditedTransport, PermitViolationError
+from swarm.net.audited import _KIND_OF, AuditedDHT, AuditedStream, AuditedTransport, PermitViolationError
 from swarm.net.calls import Caller
 from swarm.net.transport import Stream, StreamLostError
 from swarm.sovereignty.gate import Gate
@@ -111,7 +111,7 @@ def test_with_a_ledger_that_cannot_be_written_nothing_leaves() -> None:
             return []
 
     with pytest.raises(StateError):
-        asyncio.run(AuditedDirectory(Board(), ledger, GATE.standing).announce(b"sealed", 1.0))
+        asyncio.run(AuditedDHT(Board(), ledger, GATE.standing).announce(b"sealed", 1.0))
     assert history == [] and not ledger.totals
 
 

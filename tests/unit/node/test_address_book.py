@@ -157,7 +157,7 @@ def test_entries_somebody_wrote_into_the_file_are_verified_again(tmp_path: Path)
 
 
 def test_the_book_learns_from_every_look_into_the_directory() -> None:
-    class Directory:
+    class DHT:
         async def announce(self, sealed: bytes, lifetime_s: float) -> None:
             heard.append((sealed, lifetime_s))
 
@@ -165,7 +165,7 @@ def test_the_book_learns_from_every_look_into_the_directory() -> None:
             return (b"one",)
 
     heard: list[object] = []
-    remembering = Remembering(Directory(), heard.append)
+    remembering = Remembering(DHT(), heard.append)
 
     async def main() -> None:
         await remembering.announce(b"mine", 30.0)

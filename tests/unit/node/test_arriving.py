@@ -14,7 +14,7 @@ from swarm.net.transport import StreamLostError
 from swarm.node.contacts import Contacts
 from swarm.node.following import CATCH_UP_TRIES
 from swarm.node.way_in import MAX_REMEMBERED_DIALLED
-from tests.memory_network import MemoryDirectory, run_virtual
+from tests.memory_network import MemoryDHT, run_virtual
 from tests.simulation import SimPeer, Simulation, make_charter, peer_identity
 
 UP_AFTER_S = 12.0
@@ -46,7 +46,7 @@ class Wire:
 
 def contacts_of(wire: Wire, met: Sequence[int]) -> Contacts:
     ways = {peer_identity(number).peer_id: [address(number)] for number in met}
-    parts: dict[str, Any] = {"transport": wire, "directory": wire, "engine": None, "sink": lambda event: None}
+    parts: dict[str, Any] = {"transport": wire, "dht": wire, "engine": None, "sink": lambda event: None}
     book: Any = SimpleNamespace(ways=lambda: ways)
     return Contacts(**parts, book=book, joins=[address(99)])
 
@@ -57,7 +57,7 @@ class Alone(Simulation):
     contacts: Contacts
 
     async def arrive(self, number: int) -> SimPeer:
-        self.directory = MemoryDirectory()
+        self.dht = MemoryDHT()
         peer = await self.start(number)
         assert peer.task is not None and peer.engine is not None
         peer.task.cancel()

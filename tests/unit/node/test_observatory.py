@@ -33,7 +33,7 @@ from swarm.state.run import Run
 from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Seen
 from swarm.telemetry.view import View, view
-from tests.memory_network import MemoryDirectory, run_virtual
+from tests.memory_network import MemoryDHT, run_virtual
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, peer_identity
 from tests.unit.telemetry.story import story
 
@@ -105,7 +105,7 @@ class Watched:
         watcher = Watcher(
             run=self.run,
             caller=self.caller(shown),
-            directory=MemoryDirectory().of(OBSERVER.peer_id),
+            dht=MemoryDHT().of(OBSERVER.peer_id),
             entries=[HOST.peer_id],
             take=self.take,
             wall_clock=lambda: NOW_S,

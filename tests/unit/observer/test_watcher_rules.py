@@ -18,7 +18,7 @@ from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Seen
 from swarm.telemetry.view import SILENT_AFTER_S, View, view
 from tests.governing import amendment, changed, revocation
-from tests.memory_network import MemoryDirectory, MemoryNetwork, run_virtual
+from tests.memory_network import MemoryDHT, MemoryNetwork, run_virtual
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.node.doors import NOW_S, Door, caller, wall_clock
 from tests.unit.state.samples import make_round, small_charter, zero_head
@@ -74,12 +74,12 @@ class Watch:
 
     def __init__(self, network: MemoryNetwork, run: Run, shown: bytes, *, asks_documents: bool) -> None:
         self.told: list[Seen] = []
-        self.directory = MemoryDirectory()
+        self.dht = MemoryDHT()
         self._numbers = count(0, DOCUMENTS_EVERY) if asks_documents else count(1, DOCUMENTS_EVERY)
         self.watcher = Watcher(
             run=run,
             caller=caller(network, OBSERVER, wire.Hello(run.id, shown)),
-            directory=self.directory.of(OBSERVER.peer_id),
+            dht=self.dht.of(OBSERVER.peer_id),
             entries=[HOST.peer_id],
             take=self.told.append,
             wall_clock=wall_clock,
@@ -106,7 +106,7 @@ def test_a_new_members_peer_is_listed_and_asked_until_it_is_revoked(way: str) ->
         signed = issue(MEMBER_KEYS[0], RUN.charter, OBSERVER.peer_id, "DE", FAR_S, CREATED_S, "observer")
         papers = passports.encode(signed) if way == "records" else b""
         watch = Watch(network, RUN, papers, asks_documents=way == "documents")
-        watch.directory.put(NEWCOMER.peer_id, announced_by_the_newcomer(), 10**6)
+        watch.dht.put(NEWCOMER.peer_id, announced_by_the_newcomer(), 10**6)
 
         def show(step: int) -> None:
             if way == "records":

@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 
 from swarm.sandbox import kernel, seccomp
-from swarm.sandbox.start import Scratch, start_confined
+from swarm.sandbox.start import Scratch, start_sandboxed
 
 
 def main() -> None:
@@ -22,7 +22,7 @@ def main() -> None:
     for name, code in asked["absent"].items():
         seccomp.install(seccomp.refusing([name], code))
     node, trainer = socket.socketpair()
-    process = start_confined(
+    process = start_sandboxed(
         asked["command"],
         control_fd=trainer.fileno(),
         shared_fd=os.memfd_create("shared"),

@@ -8,7 +8,7 @@ import pytest
 from multiaddr import Multiaddr
 
 from benchmarks.machine import available_memory_bytes
-from peers.doctor import answers, confinement, machine
+from peers.doctor import answers, machine, sandbox
 from peers.doctor.charters import charter_of
 from peers.doctor.finding import Finding, Verdict
 from peers.doctor.ports import ports
@@ -49,7 +49,7 @@ def test_a_bench_keeps_within_the_limit_of_its_container(monkeypatch: pytest.Mon
 def test_a_system_without_anonymous_files_is_examined_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.platform", "darwin")
     monkeypatch.delattr(os, "memfd_create")
-    assert confinement.trainer().check == "trainer"
+    assert sandbox.trainer().check == "trainer"
 
 
 def test_without_a_home_folder_the_state_folder_is_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -120,13 +120,13 @@ def test_few_open_files_are_a_note_that_says_how_to_have_more(monkeypatch: pytes
 
 @pytest.mark.parametrize("level", levels.LADDER)
 def test_every_level_below_confined_is_a_note_with_its_cause(level: str) -> None:
-    found = confinement.of_level(level, "because of this")
+    found = sandbox.of_level(level, "because of this")
     assert (found.verdict is Verdict.GOOD) == (level == levels.CONFINED)
     assert "because of this" in found.found + found.remedy
 
 
 def test_the_launcher_is_really_started_and_says_a_level() -> None:
-    found = confinement.trainer()
+    found = sandbox.trainer()
     assert found.verdict is not Verdict.WRONG and any(level in found.found for level in levels.LADDER)
 
 

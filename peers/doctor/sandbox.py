@@ -1,4 +1,4 @@
-"""How far a trainer can be confined here. The launcher starts a program that does nothing, and reports its level."""
+"""How far a trainer can be sandboxed here. The launcher starts a program that does nothing, and reports its level."""
 
 import sys
 
