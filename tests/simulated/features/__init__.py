@@ -1,0 +1,1 @@
+"""Whole simulated swarms, each of which shows one feature."""
