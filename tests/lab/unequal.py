@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from benchmarks.document import to_json
 from swarm import events
 from swarm.clock import pause_s, process_s
 from swarm.identity.key import Identity
@@ -68,7 +69,7 @@ def main() -> int:
         loop(charter, join, key, state, float(step_s), int(rounds))
         return 0
     document = run()
-    print(msgspec.json.format(msgspec.json.encode(document)).decode())
+    print(to_json(document))
     return 0 if document.cost <= BAR and document.worst_idle <= BAR else 1
 
 
