@@ -36,7 +36,7 @@ _KEPT_WIDTHS, _KEPT_INNER_WIDTHS, _KEPT_LOGITS = 10, 4, 3
 
 _CPU_TOKENS = 4096
 """Larger micro-batches make a CPU no faster."""
-_NODE_BYTES = 150 * 10**6
+_NODE_BYTES = 190 * 10**6
 """The command, the node and the daemon, without any vector."""
 _TRAINER_BYTES = 310 * 10**6
 """A trainer with torch and transformers imported."""
