@@ -10,6 +10,7 @@ import socket
 import sys
 from collections import deque
 from collections.abc import Sequence
+from importlib import import_module
 from typing import NoReturn
 
 import blake3
@@ -124,6 +125,7 @@ def main() -> None:
     settings = msgspec.json.decode(sys.argv[1], type=Settings)
     die_with_parent(settings.parent_pid)
     ignore_stop_signals()
+    import_module("httpcore2")  # httpx2 would import it in the sandbox, which lacks the temporary folder for that
     shut_in(settings.readable)
     asyncio.run(speak(settings, socket.socket(fileno=0)))
 
