@@ -116,7 +116,7 @@ ecosystem: setup #: a Trainer, an Accelerate loop, an adopted checkpoint and met
 	$(BIN)/python -m tests.lab.ecosystem
 
 continued: setup #: two real peers continue SmolLM2-135M-Instruct on German text; transformers and llama.cpp judge the export
-	$(BIN)/python -m tests.lab.continued --out benchmarks/results/continued/smollm2-135m.json
+	OMP_NUM_THREADS=$$(nproc) $(BIN)/python -m tests.lab.continued --out benchmarks/results/continued/smollm2-135m.json
 
 languages: setup #: guards on real updates of honest peers with different languages, and of broken peers
 	$(BIN)/python -m tests.lab.languages --out benchmarks/results/faults/guards-languages.json

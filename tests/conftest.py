@@ -13,7 +13,7 @@ from tests.hash_seed import hold_hash_seed
 from tests.long import LONG
 
 PROCESSES = Path(__file__).with_name("processes")
-LONGEST = ("test_continued", "test_goes_on", "test_library")
+LONGEST = ("test_continued", "test_goes_on", "test_library", "test_several_ranks")
 
 settings.register_profile("tapestry", deadline=None)
 settings.load_profile("tapestry")

@@ -111,7 +111,7 @@ def test_killing_the_supervisor_takes_everything_with_it_and_the_same_command_re
     peer.wait_for(events.RoundCommitted, lambda event: peer.id in event.contributors)
     assert peer.id == identity
     assert peer.happened(events.StateReady)[0].round >= before
-    live = r"round \d+ · [a-z ]+ · 3 peers · loss \d\.\d+ · [\d,]+ tokens/s · \d+\.\d+ MB out"
+    live = r"(?s)3 peers · loss \d\.\d+ · [\d,]+ tokens/s.*given so far"
     wait_for("the live line", lambda: re.search(live, terminal.text) is not None)
 
     terminal.type("\x03")  # Ctrl+C reaches every process of the terminal

@@ -66,7 +66,8 @@ def examples(annotation: Any) -> list[Any]:
         fields = {name: examples(hint) for name, hint in hints.items() if not name.startswith("__")}
         count = max(map(len, fields.values()))
         columns = [islice(cycle(values), count) for values in fields.values()]
-        return [dict(zip(fields, row, strict=True)) for row in zip(*columns, strict=True)]
+        rows = (zip(fields, row, strict=True) for row in zip(*columns, strict=True))
+        return [{name: value for name, value in row if value is not msgspec.UNSET} for row in rows]
     if issubclass(annotation, enum.Enum):
         return [annotation(each).value for each in annotation]
     return [None if annotation is types.NoneType else annotation()]

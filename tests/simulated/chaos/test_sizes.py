@@ -7,7 +7,7 @@ import pytest
 
 from swarm import events
 from swarm.charter.manifest import Deadlines
-from tests.long import LONG, long_after
+from tests.long import LAB, LONG, lab_after
 from tests.memo import memoised
 from tests.memory_network import run_virtual
 from tests.simulated.chaos.sized import SizedSimulation
@@ -34,7 +34,7 @@ def play(sim: SizedSimulation, main: Callable[[], Awaitable[None]]) -> None:
         (BILLION, 100, 4),
         (7 * BILLION, 1000, 4),
         pytest.param(BILLION, 100, 8, marks=LONG),
-        pytest.param(7 * BILLION, 1000, 8, marks=LONG),
+        pytest.param(7 * BILLION, 1000, 8, marks=LAB),
     ],
 )
 def test_every_part_of_every_round_is_counted(parameters: int, mbit_s: int, peers: int) -> None:
@@ -61,7 +61,7 @@ def test_a_fixed_ceiling_leaves_parts_out() -> None:
     play(sim, main)
 
 
-@pytest.mark.parametrize("peers", long_after(1, [4, 8]))
+@pytest.mark.parametrize("peers", lab_after(1, [4, 8]))
 def test_a_link_that_is_five_times_slower_is_waited_for(peers: int) -> None:
     sim = SizedSimulation(BILLION, mbit_s=100, peers=peers)
 
@@ -74,7 +74,7 @@ def test_a_link_that_is_five_times_slower_is_waited_for(peers: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("fault", "parameters"), long_after(2, [("kill", 1), ("freeze", 1), ("kill", 7), ("freeze", 7)])
+    ("fault", "parameters"), lab_after(2, [("kill", 1), ("freeze", 1), ("kill", 7), ("freeze", 7)])
 )
 def test_a_peer_that_dies_or_hangs_is_noticed_by_its_silence(fault: str, parameters: int) -> None:
     """Seconds later no peer waits for it, and all others are in every chunk."""

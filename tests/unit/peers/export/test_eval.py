@@ -13,7 +13,7 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from peers.models import hub
+from peers.models import hub, locate
 from swarm.errors import ModelError
 from swarm.state.checkpoints import Checkpoints
 from swarm.state.run import Run
@@ -75,7 +75,7 @@ def test_a_missing_round_0_is_explained_and_can_be_given(
     for place in (checkpoint, adopted, adopted.with_name("charter.state0.safetensors")):
         assert told(*words, "--round0", place)["round0"]["loss"] == pytest.approx(plain_loss(checkpoint), abs=1e-5)
     assert "gives other weights" in tapestry(*words, "--round0", exported, code=1)
-    monkeypatch.setattr(hub, "resolve", offline)
+    monkeypatch.setattr(locate, "resolve", offline)
     found = told(*words)
     assert found["round0"] is None and "out of reach): give --round0" in found["warnings"][0]
 

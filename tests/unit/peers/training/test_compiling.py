@@ -64,7 +64,7 @@ def test_a_machine_that_cannot_compile_trains_all_the_same(monkeypatch: pytest.M
     assert said.endswith("(no C++ compiler was found)") and not is_kept
 
 
-@pytest.mark.long
+@pytest.mark.lab  # tests/unit/sandbox/test_libraries.py compiles in CI
 def test_torch_compiles_inside_the_walls() -> None:
     script = (
         "import torch; f = torch.compile(lambda x: (x.sin() * 2 + x).sum()); "

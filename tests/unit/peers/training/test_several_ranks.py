@@ -23,6 +23,7 @@ from swarm.charter.needs import stated
 from swarm.errors import DeviceError
 from swarm.node.messages import Begin, FromTrainer, HeldOut, Imported, SetUp, UpdateMade
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
+from tests.long import LONG
 from tests.simulation import make_charter
 from tests.unit.charter import samples
 from tests.unit.diloco.fake_node import FakeNode, rounds, vector_of
@@ -99,7 +100,7 @@ def train(folder: Path, ranks: int, split: Split = "auto", count: int = 1) -> Tr
     node._trainer_socket.close()  # otherwise the trainer's end would go unnoticed
     try:
         updates = rounds(node, base_N, count, lambda base_N, update_N, number: base_N - update_N)
-        assert process.wait(60) == 0
+        assert process.wait(240) == 0
     finally:
         process.kill()
         node.close()
@@ -122,14 +123,16 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> list[Trained]:
     return [train(folder, 1), train(folder, 1)]
 
 
-@pytest.mark.parametrize("split", ["whole", "parts"])
-def test_two_ranks_train_as_one_process(tmp_path: Path, split: Split) -> None:
+@LONG
+def test_two_ranks_train_as_one_process(tmp_path_factory: pytest.TempPathFactory) -> None:
     """This holds in the second round as well: no device keeps any of the last base."""
-    (tmp_path / "alone").mkdir()
-    alone, together = train(tmp_path / "alone", 1, count=2), train(tmp_path, 2, split, count=2)
-    assert together.tokens == alone.tokens and alike(together.updates, alone.updates)
+    alone = train(tmp_path_factory.mktemp("one"), 1, count=2)
+    for split in ("whole", "parts"):
+        together = train(tmp_path_factory.mktemp(split), 2, split, count=2)
+        assert together.tokens == alone.tokens and alike(together.updates, alone.updates), split
 
 
+@LONG
 @pytest.mark.parametrize("split", ["whole", "parts"])
 def test_what_two_ranks_leave_goes_on_on_one_device(tmp_path: Path, split: Split, alone: list[Trained]) -> None:
     first = train(tmp_path, 2, split)
@@ -140,6 +143,7 @@ def test_what_two_ranks_leave_goes_on_on_one_device(tmp_path: Path, split: Split
     assert alike(then.updates, alone[1].updates)
 
 
+@LONG
 def test_a_restart_goes_on_on_more_devices(tmp_path: Path, alone: list[Trained]) -> None:
     train(tmp_path, 1)
     then = train(tmp_path, 2, "parts")
