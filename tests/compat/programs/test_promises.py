@@ -16,7 +16,7 @@ NEVER_EDIT = "Never edit a pinned file. Where the release itself was wrong, corr
 
 def test_programs_written_against_a_release_keep_working(tmp_path: Path) -> None:
     file = tmp_path / "now.json"
-    subprocess.run([sys.executable, "-m", "tests.compat.programs", "--now", file], check=True, cwd=FOLDER.parents[1])
+    subprocess.run([sys.executable, "-m", "tests.compat.programs", "--now", file], check=True, cwd=FOLDER.parents[2])
     now = json.loads(file.read_bytes())
     pinned = {path.stem: json.loads(path.read_bytes()) for path in sorted(FOLDER.glob("*.json"))}
     assert pinned, "the first release is pinned"

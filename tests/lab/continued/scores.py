@@ -20,7 +20,7 @@ QUESTIONS = {
 
 
 @torch.no_grad()
-def judged(name: str, unseen: Mapping[str, Sequence[str]]) -> dict[str, Any]:
+def judged(name: str, unseen: Mapping[str, Sequence[str]], tokens: int = TOKENS) -> dict[str, Any]:
     """The loss on each kind of documents, and a chat model's answers."""
     logging.disable_progress_bar()
     model, tokenizer = (
@@ -28,19 +28,19 @@ def judged(name: str, unseen: Mapping[str, Sequence[str]]) -> dict[str, Any]:
         AutoTokenizer.from_pretrained(name),
     )
     return {
-        "loss": {kind: _loss(model, tokenizer, documents) for kind, documents in unseen.items()},
+        "loss": {kind: _loss(model, tokenizer, documents, tokens) for kind, documents in unseen.items()},
         "answers": {text: _answer(model, tokenizer, text) for text in QUESTIONS if tokenizer.chat_template},
     }
 
 
-def _loss(model: Any, tokenizer: Any, documents: Sequence[str]) -> float:
-    nats, left = 0.0, TOKENS
+def _loss(model: Any, tokenizer: Any, documents: Sequence[str], tokens: int) -> float:
+    nats, left = 0.0, tokens
     for text in documents:
         ids = tokenizer(text, return_tensors="pt").input_ids[:, : min(left, _LONGEST) + 1]
         nats += model(input_ids=ids, labels=ids).loss.item() * (ids.shape[1] - 1)
         left -= ids.shape[1] - 1
         if not left:
-            return nats / TOKENS
+            return nats / tokens
     raise AssertionError(f"the documents lack {left} tokens")
 
 

@@ -22,7 +22,7 @@ from swarm.reduce.plan import Plan
 from swarm.reduce.reduction import Reduction
 from swarm.round.deadlines import Phase
 from swarm.state.head import Head
-from tests.long import long_after
+from tests.long import lab_after, long_after
 from tests.memo import memoised
 from tests.memory_network import Link, run_virtual
 from tests.simulated.chaos.test_rogue_voices import Rogue, ctx_of, until
@@ -271,7 +271,7 @@ def test_silence_costs_no_more_in_the_fortieth_round_than_in_the_first(
 
 @pytest.mark.parametrize(
     ("slower", "levels", "is_one_silent"),
-    [*long_after(0, [((0, 1, 2, 3), 1, False), ((0, 1, 2, 3), 1, True), ((0, 1, 2, 3), 2, False)]), ((2,), 1, False)],
+    lab_after(2, [((2,), 1, False), ((0, 1, 2, 3), 1, True), ((0, 1, 2, 3), 1, False), ((0, 1, 2, 3), 2, False)]),
 )
 def test_links_that_became_slower_are_learnt(
     slower: Sequence[int], levels: int, is_one_silent: bool, monkeypatch: pytest.MonkeyPatch

@@ -23,7 +23,7 @@ from swarm.charter.needs import stated
 from swarm.errors import DeviceError
 from swarm.node.messages import Begin, FromTrainer, HeldOut, Imported, SetUp, UpdateMade
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
-from tests.long import LONG
+from tests.long import LONG, lab_after
 from tests.simulation import make_charter
 from tests.unit.charter import samples
 from tests.unit.diloco.fake_node import FakeNode, rounds, vector_of
@@ -133,7 +133,7 @@ def test_two_ranks_train_as_one_process(tmp_path_factory: pytest.TempPathFactory
 
 
 @LONG
-@pytest.mark.parametrize("split", ["whole", "parts"])
+@pytest.mark.parametrize("split", lab_after(1, ["parts", "whole"]))
 def test_what_two_ranks_leave_goes_on_on_one_device(tmp_path: Path, split: Split, alone: list[Trained]) -> None:
     first = train(tmp_path, 2, split)
     assert first.tokens == alone[0].tokens and alike(first.updates, alone[0].updates)
