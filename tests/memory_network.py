@@ -415,3 +415,7 @@ class MemoryDHTView:
 
     async def announcements(self) -> Sequence[bytes]:
         return self.shared.live()
+
+
+MemoryDirectoryView = MemoryDHTView
+"""For scripts written against 0.8."""

@@ -243,7 +243,7 @@ class Simulation:
         self.run_info = Run(charter)
         self.random = random.Random(seed)
         self.network = MemoryNetwork(seed, link)
-        self.dht = MemoryDHT()
+        self.dht = self.directory = MemoryDHT()  # the second name is for scripts written against 0.8
         self.peers: dict[int, SimPeer] = {}
         self.rounds = rounds
         self.may_give_up = False

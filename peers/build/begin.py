@@ -7,10 +7,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from peers.build.confined import BuildError
 from peers.build.folder import make_folder
 from peers.build.limits import missing
 from peers.build.record import Base, BuildRecord, write_record
+from peers.build.sandboxed import BuildError
 from peers.build.sources import Ground, decide, held_out_files, own_languages, read_ground
 from peers.lineage.base import Verified, verify_base, write_base
 from peers.lineage.mark import BASE_FOLDER

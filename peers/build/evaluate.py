@@ -1,4 +1,4 @@
-"""Scores models on held-out text and on canaries. Runs inside the confined worker; `limits.py` judges the scores.
+"""Scores models on held-out text and on canaries. Runs inside the sandboxed worker; `limits.py` judges the scores.
 
 A result that is not finite is left out, so the gate finds it missing.
 """

@@ -1,4 +1,4 @@
-"""Messages between a build and its confined worker: one JSON line each.
+"""Messages between a build and its sandboxed worker: one JSON line each.
 
 A job lies in a file that only its owner can read, since it holds canaries. The worker reads and writes only the paths
 in its job. Its output lies below `out`, in its scratch folder, until the parent process takes it.

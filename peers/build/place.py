@@ -11,9 +11,9 @@ from pathlib import Path
 import msgspec
 
 from peers.build.card import model_card
-from peers.build.confined import remove
 from peers.build.jobs import ADAPTER_FOLDER, WEIGHTS_FOLDER
 from peers.build.record import BuildRecord, Method, Result, Stage, read_record, write_record
+from peers.build.sandboxed import remove
 from peers.data.digests import is_whole, weights_digest
 from peers.lineage.mark import MODEL_FOLDER
 from swarm.state.disk import replace_file, told

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import msgspec
 
-from peers.build.confined import remove, work_folder
 from peers.build.recipe import Asked
 from peers.build.record import Canaries, Method, Settings, Stage, StageName
+from peers.build.sandboxed import remove, work_folder
 from peers.privacy.extraction import Canary, new_canaries
 from swarm.clock import unix_s
 from swarm.sovereignty.artefacts import DataUsed

@@ -13,7 +13,6 @@ from pathlib import Path
 import msgspec
 
 from peers.build.begin import DISTRIBUTION, put_base
-from peers.build.confined import BuildError, Ended, remove, run_confined, work_folder
 from peers.build.folder import alone, make_folder
 from peers.build.jobs import WEIGHTS_FOLDER, FromWorker, Rebase, Score
 from peers.build.limits import judge
@@ -29,6 +28,7 @@ from peers.build.record import (
     Result,
     write_record,
 )
+from peers.build.sandboxed import BuildError, Ended, remove, run_sandboxed, work_folder
 from peers.build.scored_on import readable, scoring_of
 from peers.build.sources import read_ground, require_allowed
 from peers.data.digests import require_digest
@@ -69,7 +69,7 @@ def evaluate_build(build: Path, show: Callable[[FromWorker], None]) -> Judged:
         job = Score(base=str(base.absolute()), model=str(model.absolute()), scoring=scoring, out=str(out.absolute()))
         read = [base, model, *readable(scoring)]
         try:
-            ended = run_confined(job, work, read=read, required=ground.policy.isolation, show=show)
+            ended = run_sandboxed(job, work, read=read, required=ground.policy.isolation, show=show)
         finally:
             remove(work)
         found = ended.done.evaluation
@@ -115,7 +115,7 @@ def rebase(
                 out=str(work_folder(work).absolute()),
             )
             read = [out / BASE_FOLDER, build / MODEL_FOLDER, *(out / stage.folder for stage in record.accepted)]
-            ended = run_confined(
+            ended = run_sandboxed(
                 job, work, read=[*read, *readable(scoring)], required=ground.policy.isolation, show=show
             )
             found = ended.done.evaluation

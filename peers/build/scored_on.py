@@ -3,10 +3,10 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from peers.build.confined import BuildError
 from peers.build.jobs import Scoring
 from peers.build.limits import missing
 from peers.build.record import BuildRecord
+from peers.build.sandboxed import BuildError
 from peers.build.sources import Ground, held_out_files, own_languages
 from peers.lineage.base import longest_of
 from peers.lineage.mark import BASE_FOLDER

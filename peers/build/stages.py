@@ -1,4 +1,4 @@
-"""Runs a stage of a build: decision, plan, confined training, gate, and placing the result.
+"""Runs a stage of a build: decision, plan, sandboxed training, gate, and placing the result.
 
 A stage that is asked for again unchanged is not trained again. An accepted stage is skipped. A refused stage is scored
 and judged again, since held-out text and limits may have changed. An interrupted stage goes on from its last
@@ -11,7 +11,6 @@ from pathlib import Path
 
 import msgspec
 
-from peers.build.confined import BuildError, Ended, remove, run_confined, work_folder
 from peers.build.folder import alone
 from peers.build.jobs import WEIGHTS_FOLDER, FromWorker, Scoring, TrainStage
 from peers.build.limits import judge
@@ -19,6 +18,7 @@ from peers.build.place import mended_record, place_model, place_stage, with_stag
 from peers.build.plan import Plan, begin_or_resume, plan_behind, plan_of
 from peers.build.recipe import Asked
 from peers.build.record import WORK_FOLDER, BuildRecord, Stage, write_record
+from peers.build.sandboxed import BuildError, Ended, remove, run_sandboxed, work_folder
 from peers.build.scored_on import CANARIES_NAME, readable, scoring_of
 from peers.build.sources import Ground, data_file, read_ground, require_allowed, training_files
 from peers.data.digests import require_digest
@@ -129,7 +129,7 @@ def _train(
     )
     read = [build / BASE_FOLDER, parent, *(file.path for file in allowed.files), *readable(scoring)]
     ranks = devices_for(asked.settings.batch_size, devices)
-    ended = run_confined(job, work, read=read, required=ground.policy.isolation, show=show, ranks=ranks)
+    ended = run_sandboxed(job, work, read=read, required=ground.policy.isolation, show=show, ranks=ranks)
     stage = _stage(n, folder, allowed, plan, scoring, ended)
     return _settle(build, record, stage, out, plan)
 

@@ -1,7 +1,7 @@
 """Trains one stage: with `transformers`' Trainer for continued pre-training, with `trl`'s for instructions and
 preferences.
 
-Runs inside the confined worker, and goes on from the newest complete checkpoint below the job's folder. Weights in
+Runs inside the sandboxed worker, and goes on from the newest complete checkpoint below the job's folder. Weights in
 checkpoints are safetensors. The optimizer's state is a pickle: it stays in the build's private work folder, is read
 with `weights_only`, and is removed when the stage is accepted.
 """

@@ -215,8 +215,8 @@ def _stages(
     """Runs the stages. Returns the build's record, as a document and as text."""
     from rich.console import Console
 
-    from peers.build.confined import BuildError
     from peers.build.record import read_record
+    from peers.build.sandboxed import BuildError
     from peers.build.stages import run_stage
     from peers.build.table import record_lines, score_table, stage_line
 
@@ -251,7 +251,7 @@ def _show_judged(judged: "Judged", title: str, columns: dict[str, str], *, as_js
     import msgspec
     from rich.console import Console
 
-    from peers.build.confined import BuildError
+    from peers.build.sandboxed import BuildError
     from peers.build.table import gauges, score_table
 
     console = Console(stderr=as_json)
@@ -293,7 +293,7 @@ def _ending(build: Path, what_next: str) -> Generator[None]:
     try:
         yield
     except KeyboardInterrupt:
-        from peers.build.confined import BuildError
+        from peers.build.sandboxed import BuildError
 
         raise BuildError(f"interrupted; {build} is kept: {what_next}") from None
     finally:

@@ -1,8 +1,8 @@
 """Makes every region's own model with the commands a member types: `tapestry build new`, `build run`, `lineage verify`.
 
 Two regions build at a time. The training command runs in an empty network namespace if this machine lets an ordinary
-user create one. The trainer that the command starts is confined anyway. A stage that the gate refuses ends the region's
-build, not the pilot: the region's model is then the last accepted stage.
+user create one. The trainer that the command starts is sandboxed anyway. A stage that the gate refuses ends the
+region's build, not the pilot: the region's model is then the last accepted stage.
 """
 
 import json

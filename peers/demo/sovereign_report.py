@@ -22,7 +22,7 @@ def sovereign_section(result: Result) -> list[Html]:
         page.element(
             "p",
             "Held-out bits per byte of state 0, of the Shared Base and of each region's own model, bold in the "
-            "languages that it was trained on; lower is better. Measured by the confined processes that trained.",
+            "languages that it was trained on; lower is better. Measured by the sandboxed processes that trained.",
             "quiet",
         ),
         _scores(own),
@@ -189,7 +189,7 @@ def evidence(own: Sovereign) -> list[str]:
         "The commands that trained ran in network namespaces with nothing in them."
         if apart
         else "This machine gives nobody an empty network namespace, so the commands had its network; what they started "
-        "to train was confined all the same."
+        "to train was sandboxed all the same."
     )
     return [f"{said} {place} Levels are what each process says of itself."]
 

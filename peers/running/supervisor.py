@@ -22,7 +22,7 @@ from peers.data.tokenizer import keep_tokenizer
 from peers.lineage.subjects import STATEMENT_NAME
 from peers.machine.accelerator import Choice, Split
 from peers.terminal.figures import in_bytes
-from peers.training.launcher import NODE_GONE, Crew
+from peers.training.launcher import NODE_GONE, Launch
 from peers.training.trainer import TrainerConfig
 from peers.training.watchdog import LastWords, Movement
 from swarm import events
@@ -259,9 +259,9 @@ class Peer:
         built_in = [sys.executable, "-P", "-m", "peers.training.trainer", msgspec.json.encode(config).decode()]
         command = [*self._training.command] or built_in
         if ranks > 1:
-            crew = Crew(ranks=ranks, threads=threads, control_fd=control_fd, shared_fd=shared_fd)
+            launch = Launch(ranks=ranks, threads=threads, control_fd=control_fd, shared_fd=shared_fd)
             launcher = [sys.executable, "-P", "-m", "peers.training.launcher"]
-            command = [*launcher, msgspec.json.encode(crew).decode(), *command]
+            command = [*launcher, msgspec.json.encode(launch).decode(), *command]
         with (scratch.path / OUTPUT).open("wb") as output:
             trainer = start_sandboxed(
                 command,

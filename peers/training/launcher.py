@@ -1,6 +1,6 @@
-"""Runs a trainer of several ranks: one process for each device, inside the walls of this process.
+"""Runs a trainer of several ranks: one process for each device, inside the sandbox of this process.
 
-    python -m peers.training.launcher CREW_JSON COMMAND...
+    python -m peers.training.launcher LAUNCH_JSON COMMAND...
 
 The ranks get torch's usual variables, so `init_process_group()` finds the others. They end together: when a rank dies
 or hangs, this process reports which one and why, and ends the others. Imports nothing slow.
@@ -38,7 +38,7 @@ _SETTLE_S = 1.0
 """Time in which other ranks may end because of the first one. They may even be seen first."""
 
 
-class Crew(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class Launch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Passed as one JSON argument."""
 
     ranks: int
@@ -68,26 +68,26 @@ class _Rank:
 
 def main() -> None:
     ignore_stop_signals()
-    crew = msgspec.json.decode(sys.argv[1], type=Crew)
+    launch = msgspec.json.decode(sys.argv[1], type=Launch)
     try:
-        code = lead(crew, sys.argv[2:])
+        code = lead(launch, sys.argv[2:])
     except DeviceError as error:
         write_cause(error)
         code = 1
     sys.exit(code)
 
 
-def lead(crew: Crew, command: Sequence[str]) -> int:
+def lead(launch: Launch, command: Sequence[str]) -> int:
     """Runs the ranks to their end, and returns the trainer's exit code.
 
     Raises:
         DeviceError: a rank died or hangs.
     """
     board_fd = make_shared_fd()
-    os.ftruncate(board_fd, crew.ranks)
+    os.ftruncate(board_fd, launch.ranks)
     ended: queue.Queue[_Rank] = queue.Queue()
     port = _free_port()
-    ranks = [_start(crew, number, command, port, board_fd) for number in range(crew.ranks)]
+    ranks = [_start(launch, number, command, port, board_fd) for number in range(launch.ranks)]
     for rank in ranks:
         threading.Thread(target=_see_end, args=(rank, ended), daemon=True).start()
     try:
@@ -98,7 +98,7 @@ def lead(crew: Crew, command: Sequence[str]) -> int:
                 rank = ended.get(timeout=_LOOK_EVERY_S)
                 left -= 1
                 if rank.process.returncode != 0:
-                    return _failed([rank, *_soon(ended)], crew.ranks)
+                    return _failed([rank, *_soon(ended)], launch.ranks)
                 if rank.number == 0:
                     return 0  # rank 0 writes the model for all ranks: the others are not needed any more
             now_s = process_s()
@@ -106,10 +106,11 @@ def lead(crew: Crew, command: Sequence[str]) -> int:
                 for rank in ranks:
                     rank.worked_s = now_s
             looked_s = now_s
-            if hanging := _hanging(ranks, os.pread(board_fd, crew.ranks, 0)):
+            if hanging := _hanging(ranks, os.pread(board_fd, launch.ranks, 0)):
                 names = " and ".join(str(rank.number) for rank in hanging)
                 raise DeviceError(
-                    f"rank {names} of the trainer's {crew.ranks} hangs: it has done nothing for {HANGS_AFTER_S:.0f} s; "
+                    f"rank {names} of the trainer's {launch.ranks} hangs: it has done nothing for "
+                    f"{HANGS_AFTER_S:.0f} s; "
                     "look at that device, and type the same command"
                 )
         return 0
@@ -123,32 +124,32 @@ def _see_end(rank: _Rank, ended: "queue.Queue[_Rank]") -> None:
     ended.put(rank)
 
 
-def _start(crew: Crew, number: int, command: Sequence[str], port: int, board_fd: int) -> _Rank:
+def _start(launch: Launch, number: int, command: Sequence[str], port: int, board_fd: int) -> _Rank:
     is_first = number == 0
     environment = {
         **os.environ,
-        SHARED_VARIABLE: str(crew.shared_fd),
+        SHARED_VARIABLE: str(launch.shared_fd),
         BOARD_VARIABLE: str(board_fd),
         "RANK": str(number),
         "LOCAL_RANK": str(number),
-        "WORLD_SIZE": str(crew.ranks),
-        "LOCAL_WORLD_SIZE": str(crew.ranks),
+        "WORLD_SIZE": str(launch.ranks),
+        "LOCAL_WORLD_SIZE": str(launch.ranks),
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": str(port),
-        "OMP_NUM_THREADS": str(crew.threads),
-        # Without it gloo looks up this machine's name, which fails inside the walls.
+        "OMP_NUM_THREADS": str(launch.threads),
+        # Without it gloo looks up this machine's name, which fails inside the sandbox.
         "GLOO_SOCKET_IFNAME": "lo" if sys.platform == "linux" else "lo0",
         "NCCL_SOCKET_IFNAME": "lo",
     }
     environment.pop(CONTROL_VARIABLE, None)
     if is_first:
-        environment[CONTROL_VARIABLE] = str(crew.control_fd)
+        environment[CONTROL_VARIABLE] = str(launch.control_fd)
     process = subprocess.Popen(
         command,
         env=environment,
         stdin=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
-        pass_fds=(crew.shared_fd, board_fd, *((crew.control_fd,) if is_first else ())),
+        pass_fds=(launch.shared_fd, board_fd, *((launch.control_fd,) if is_first else ())),
     )
     assert process.stderr is not None
     return _Rank(number, process, LastWords(process.stderr))

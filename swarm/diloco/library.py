@@ -12,7 +12,7 @@ Several ranks are one peer: `torchrun --standalone --nproc-per-node 8 loop.py`. 
 before `join`, and DistributedDataParallel or `fully_shard` keeps the model together.
 
 The loop's own process is the trainer, and nothing but its author keeps it off the network: its isolation is "none". If
-`tapestry peer --trainer` starts the same script, the script is confined.
+`tapestry peer --trainer` starts the same script, the script is sandboxed.
 """
 
 import logging

@@ -204,9 +204,9 @@ class BytesOut(Event, frozen=True, kw_only=True):
     round: int
     by_kind: dict[str, int]
     peers: int
-    """Peers with an entry in the directory, this one included."""
+    """Peers with an entry in the DHT, this one included."""
     sent_to: tuple[SentTo, ...] = ()
-    """By recipient, the most bytes first. Bytes to the directory are left out."""
+    """By recipient, the most bytes first. Bytes to the DHT are left out."""
     inside_bytes: int = 0
     """To peers of this peer's region."""
     across_bytes: int = 0
@@ -214,7 +214,7 @@ class BytesOut(Event, frozen=True, kw_only=True):
 
 
 class DirectoryKept(Event, frozen=True, kw_only=True):
-    """The directory records that this node keeps or caches. Comes when their number has changed."""
+    """The DHT records that this node keeps or caches. Comes when their number has changed."""
 
     records: int
 
@@ -232,7 +232,7 @@ class FirstCounted(Event, frozen=True, kw_only=True):
     charter_s: float
     """Until the charter was fetched and verified."""
     directory_s: float
-    """Until this peer was in the directory."""
+    """Until this peer was in the DHT."""
     state_s: float
     """Until this peer had a verified Shared Base."""
     steps_s: float

@@ -4,7 +4,7 @@ Peers are unequal, and a round may take hours. A peer that is ready before a quo
 up its leader, fail attempts, or report missing peers.
 
 Nor must it wait for dead peers. So an announcement counts only for a short while unless it is renewed, whatever the
-directory still shows. A trainer that hangs looks like a slow one, so every wait has a limit.
+DHT still shows. A trainer that hangs looks like a slow one, so every wait has a limit.
 """
 
 from collections.abc import Mapping, Set
@@ -14,7 +14,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 
 RENEWED_WITHIN_S = 30.0
-"""Peers announce themselves every few seconds. The directory keeps an announcement for this long."""
+"""Peers announce themselves every few seconds. The DHT keeps an announcement for this long."""
 
 
 @dataclass

@@ -35,7 +35,7 @@ class Logged(_Seen, frozen=True, kw_only=True):
 
 
 class Announced(_Seen, frozen=True, kw_only=True):
-    """A peer's signed entry in the directory."""
+    """A peer's signed entry in the DHT."""
 
     peer: str
     at: float

@@ -46,7 +46,7 @@ class PeerRow(msgspec.Struct, frozen=True, kw_only=True):
     state: str
     """"training", "ready", "joining", "leaving", "stopped", or "silent"."""
     tells: bool
-    """Whether the peer reports more than the directory and the records show: traffic, refusals, isolation."""
+    """Whether the peer reports more than the DHT and the records show: traffic, refusals, isolation."""
     round: int
     tokens_per_s: float
     loss: float | None

@@ -10,7 +10,6 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoTokenizer, TrainingArguments
 
-from peers.build.confined import run_confined, work_folder
 from peers.build.jobs import (
     ADAPTER_FOLDER,
     DataFile,
@@ -24,6 +23,7 @@ from peers.build.jobs import (
     TrainStage,
 )
 from peers.build.record import Settings
+from peers.build.sandboxed import run_sandboxed, work_folder
 from peers.build.training import on_one_device
 from peers.build.worker import load, run
 from peers.data.digests import refuse_pickles, weights_digest
@@ -253,7 +253,7 @@ def test_two_devices_make_the_model_of_one(base: Path, member: Member, tmp_path:
     for ranks in (1, 2):
         folder = tmp_path / str(ranks)
         work = job(base, member, work_folder(folder), method="full", settings=settings)
-        run_confined(work, folder, read=[base, member.folder], required=NONE, show=lambda told: None, ranks=ranks)
+        run_sandboxed(work, folder, read=[base, member.folder], required=NONE, show=lambda told: None, ranks=ranks)
         made.append(load_file(Path(work.out, "model", "model.safetensors")))
     one, two = made
     assert one.keys() == two.keys()

@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from peers.training import launcher
-from peers.training.launcher import NODE_GONE, Crew, lead
+from peers.training.launcher import NODE_GONE, Launch, lead
 from swarm.diloco.ranks import BOARD_VARIABLE, WAITS
 from swarm.errors import DeviceError
 from swarm.node.spawn import make_shared_fd
@@ -20,7 +20,7 @@ def run(of_rank_1: str, of_rank_0: str = SLEEPS) -> int:
     shared_fd, control_fd = make_shared_fd(), make_shared_fd()
     try:
         return lead(
-            Crew(ranks=2, threads=1, control_fd=control_fd, shared_fd=shared_fd), [sys.executable, "-c", program]
+            Launch(ranks=2, threads=1, control_fd=control_fd, shared_fd=shared_fd), [sys.executable, "-c", program]
         )
     finally:
         os.close(shared_fd)

@@ -15,7 +15,7 @@ import pytest
 from peers.data.handover import hand_over
 from peers.machine.accelerator import Device, Split, devices_for, devices_to_use
 from peers.models.model import build, initial_state
-from peers.training.launcher import Crew
+from peers.training.launcher import Launch
 from peers.training.trainer import TrainerConfig
 from swarm.charter import files
 from swarm.charter.manifest import Model, Recipe, Training
@@ -93,8 +93,8 @@ def train(folder: Path, ranks: int, split: Split = "auto", count: int = 1) -> Tr
     )
     command = [sys.executable, "-m", "peers.training.trainer", msgspec.json.encode(config).decode()]
     if ranks > 1:
-        crew = Crew(ranks=ranks, threads=1, control_fd=control_fd, shared_fd=shared_fd)
-        command = [sys.executable, "-m", "peers.training.launcher", msgspec.json.encode(crew).decode(), *command]
+        launch = Launch(ranks=ranks, threads=1, control_fd=control_fd, shared_fd=shared_fd)
+        command = [sys.executable, "-m", "peers.training.launcher", msgspec.json.encode(launch).decode(), *command]
     environment = {**os.environ, CONTROL_VARIABLE: str(control_fd), SHARED_VARIABLE: str(shared_fd)}
     process = subprocess.Popen(command, env=environment, pass_fds=(control_fd, shared_fd))
     node._trainer_socket.close()  # otherwise the trainer's end would go unnoticed

@@ -1,6 +1,6 @@
-"""Runs a worker in confinement, passes its messages on, and ends it cleanly on Ctrl+C.
+"""Runs a worker in the sandbox, passes its messages on, and ends it cleanly on Ctrl+C.
 
-The worker gets the kernel's walls of a trainer (`swarm.sandbox`): no network, and only the files of its job. It
+The worker gets the sandbox of a trainer (`swarm.sandbox`): no network, and only the files of its job. It
 always dies with this process.
 """
 
@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 
 from peers.build.jobs import STOP, Confined, Doing, Done, FromWorker, Job, Step, Stopped
-from peers.training.launcher import Crew
+from peers.training.launcher import Launch
 from swarm.clock import process_s
 from swarm.errors import StateError, TapestryError
 from swarm.node.spawn import describe_exit, make_shared_fd, read_cause
@@ -52,7 +52,7 @@ def work_folder(folder: Path) -> Path:
         raise StateError(f"cannot use {folder}: {error.strerror}") from None
 
 
-def run_confined(
+def run_sandboxed(
     job: Job, folder: Path, *, read: Sequence[Path], required: str, show: Callable[[FromWorker], None], ranks: int = 1
 ) -> Ended:
     """Runs a job to its end. Ctrl+C lets a training worker write a checkpoint; a second one ends it at once.
@@ -78,8 +78,15 @@ def run_confined(
     shared_fd = make_shared_fd()
     command = [sys.executable, "-P", "-m", "peers.build.worker", str(path.absolute())]
     if ranks > 1:
-        crew = Crew(ranks=ranks, threads=1, control_fd=theirs.fileno(), shared_fd=shared_fd)
-        command = [sys.executable, "-P", "-m", "peers.training.launcher", msgspec.json.encode(crew).decode(), *command]
+        launch = Launch(ranks=ranks, threads=1, control_fd=theirs.fileno(), shared_fd=shared_fd)
+        command = [
+            sys.executable,
+            "-P",
+            "-m",
+            "peers.training.launcher",
+            msgspec.json.encode(launch).decode(),
+            *command,
+        ]
     errors = scratch.path / "errors.log"
     with ours, errors.open("wb") as log:
         process = start_sandboxed(

@@ -7,9 +7,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from peers.build import confined
-from peers.build.confined import BuildError, follow, run_confined, work_folder
+from peers.build import sandboxed
 from peers.build.jobs import STOP, Confined, Doing, Done, FromWorker, Score, Scoring, Step, Stopped
+from peers.build.sandboxed import BuildError, follow, run_sandboxed, work_folder
 from swarm.errors import StateError
 from tests.unit.peers.build.records import GOOD
 
@@ -77,7 +77,7 @@ def test_what_cannot_be_saved_is_ended_at_once(
     with pytest.raises(KeyboardInterrupt):
         follow(ours, Presses(Step))
     say(theirs, TRAINING, Step(step=1, steps=9))
-    monkeypatch.setattr(confined, "STOP_LIMIT_S", 0.0)
+    monkeypatch.setattr(sandboxed, "STOP_LIMIT_S", 0.0)
     with pytest.raises(KeyboardInterrupt):
         follow(ours, Presses(Step))
 
@@ -86,7 +86,7 @@ def test_a_worker_that_does_not_start_is_an_error_and_its_job_is_private(tmp_pat
     scoring = Scoring(held_out={}, own=frozenset(), window=64, canaries=(), alternatives=1)
     job = Score(base="none", model="none", scoring=scoring, out=str(tmp_path))
     with pytest.raises(BuildError, match="ValueError"):
-        run_confined(job, tmp_path / "work", read=[], required="no such level", show=lambda message: None)
+        run_sandboxed(job, tmp_path / "work", read=[], required="no such level", show=lambda message: None)
     assert (work_folder(tmp_path / "work") / "job.json").stat().st_mode & 0o077 == 0
     (tmp_path / "file").touch()
     with pytest.raises(StateError, match="cannot use"):
