@@ -6,6 +6,7 @@ from pathlib import Path
 import msgspec
 import typer
 
+from peers.data.shards.own import places_of
 from peers.machine.accelerator import Device
 from peers.machine.fit import Planned, check_fit
 from peers.models.brought import bring
@@ -33,7 +34,7 @@ _MOST_LISTED = 12
 def start_scout(options: Options, node: NodeConfig) -> ScoutProcess:
     """Starts the process that looks at the run, and later becomes this node."""
     assert node.run_id is not None, "an invite names its run"
-    return ScoutProcess(node, () if options.data is None else (options.data,))
+    return ScoutProcess(node, () if options.data is None else (options.data, *places_of(options.folder)))
 
 
 def enter(

@@ -49,6 +49,8 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
             first.begin()
         if scout is not None:
             node = by_invite.enter(options, node, scout, device, planned, screen)
+            if options.data is not None:  # the policy may have changed while the peer waited for an answer
+                text = configs.OwnText(options, options.data)
         elif charter.exists():
             screen.warn(check_fit(charter, planned))
         is_compared = charter.exists()

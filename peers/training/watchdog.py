@@ -66,10 +66,13 @@ class Movement:
 
 def cpu_s(pid: int) -> float:
     """Processor time of a process and all its descendants; 0 where the system does not tell."""
-    used_s = 0.0
-    with suppress(psutil.Error, OSError):
-        process = psutil.Process(pid)
-        for each in (process, *process.children(recursive=True)):
+    used_s, family = 0.0, [pid]
+    with suppress(OSError):
+        # Not `Process.children`: it fails as a whole where /proc hides other users' processes (hidepid=1).
+        parents = {each.pid: each.info["ppid"] for each in psutil.process_iter(["ppid"])}
+        for member in family:
+            parents.pop(member, None)
+            family += [child for child, parent in parents.items() if parent == member]
             with suppress(psutil.Error):
-                used_s += sum(each.cpu_times()[:2])  # user and system
+                used_s += sum(psutil.Process(member).cpu_times()[:2])  # user and system
     return used_s

@@ -50,7 +50,7 @@ READ_HERE = {
     *("ledger.jsonl", "ledger.tree", "policies", "receipts", "records", "residual", "results", "shared-base"),
     *("snapshots", "trained.jsonl", "witness"),
 }
-OF_PROCESSES = {"download", "lock", "trainer", "trainer.root"}
+OF_PROCESSES = {"download", "given.json", "lock", "rests", "trainer", "trainer.root"}
 """Files that only a running peer uses."""
 
 

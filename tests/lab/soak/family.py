@@ -4,6 +4,7 @@ Node and trainer run through the very `main` of their modules, with the same con
 their start differs: a fork instead of a fresh interpreter. The parent ends when either of them has.
 """
 
+import io
 import os
 import signal
 import socket
@@ -18,6 +19,7 @@ from peers.training import trainer
 from peers.training.trainer import TrainerConfig
 from swarm.net.lifeline import die_with_parent
 from swarm.node import __main__ as node
+from swarm.node.child import Become
 from swarm.node.config import NodeConfig
 from swarm.node.spawn import make_shared_fd
 from tests.lab.soak.attribution import trace
@@ -45,6 +47,7 @@ def run_family(
     def begin_node() -> None:
         trainer_end.close()
         node_end.detach()
+        sys.stdin = io.TextIOWrapper(io.BytesIO(msgspec.json.encode(Become(node_config)) + b"\n"))
         if traced:
             trace(folder)
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from swarm.charter.manifest import Charter, Mean
-from tests.long import LONG, long_after
+from tests.long import LONG, lab_after, long_after
 from tests.memory_network import VirtualDeadlockError, run_virtual
 from tests.simulated.chaos import schedules
 from tests.simulated.chaos.schedules import Schedule, play
@@ -19,15 +19,19 @@ from tests.simulated.chaos.seeds import Outcome, OverdueError, at_most, play_all
 from tests.summary import Spread
 
 SEEDS = 130
+IN_CI = 30
 PER_TEST = 10
-FOUND = (2664, 20004, 6000205, 1000072)
+FOUND = (*schedules.UNSTREAMED, 31)
 """Further seeds, each of which has found a fault: an owner that failed when its heir had just made its result; a value
 that was proposed again and had the votes of more electors than it has seats; a newcomer that stayed one round behind a
-quick elector that was alone; the last peer of a region, which cannot be dialled and whose sum no owner would take.
+quick elector that was alone; the last peer of a region, which cannot be dialled and whose sum no owner would take;
+a peer that never caught up with rounds that follow each other without a pause.
 """
 
 
-@pytest.mark.parametrize("first", long_after(1, range(0, SEEDS, PER_TEST)))
+@pytest.mark.parametrize(
+    "first", [*long_after(1, range(0, IN_CI, PER_TEST)), *lab_after(0, range(IN_CI, SEEDS, PER_TEST))]
+)
 def test_every_schedule_keeps_one_state_and_recovers(first: int) -> None:
     outcomes = [play(seed) for seed in range(first, first + PER_TEST)]
     assert all(outcome.rounds > 3 or outcome.faults for outcome in outcomes)

@@ -16,6 +16,7 @@ from peers.running import state_folders
 from swarm.charter import passport as passports
 from swarm.clock import unix_s
 from swarm.node.scouting import Found
+from swarm.sovereignty.policy import read_policy
 from tests.simulated.acceptance.papers import table, write_data
 from tests.unit.charter import samples
 from tests.unit.peers.machine.test_needs import written
@@ -82,3 +83,16 @@ def test_an_option_without_effect_is_named(machine: Any, way_in: str, line: str)
     result = machine.type(f"{way_in} {line}")
     assert f"{line.split()[0]} has no effect" in result.output
     assert result.exit_code == (2 if way_in == INVITE else 0), "lines that a release took still start"
+
+
+def test_a_policy_that_changes_while_the_peer_waits_counts(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    policy = Path("data/policy.toml")
+    before = read_policy(policy).digest
+
+    def wait(_options: object, node: object, *_: object) -> object:
+        policy.write_text(f'isolation = "confined"\n{policy.read_text()}')
+        return node
+
+    monkeypatch.setattr("peers.running.by_invite.enter", wait)
+    assert machine.type(INVITE).exit_code == 0
+    assert machine.node.policy == read_policy(policy).digest != before

@@ -1,5 +1,6 @@
 """A supervisor's watch over its trainer: no process hangs on a full pipe, and a trainer that makes progress goes on."""
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -116,3 +117,15 @@ def test_work_on_a_processor_counts_where_it_is_asked_for(tmp_path: Path, monkey
         for child in psutil.Process(busy.pid).children(recursive=True):
             child.kill()
         busy.wait()
+
+
+def test_a_foreign_process_that_is_hidden_does_not_hide_our_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    plain = open
+
+    def hiding(path: object, *more: object, **named: object) -> object:
+        if str(path).startswith(f"/proc/{os.getppid()}/"):
+            raise PermissionError(path)
+        return plain(path, *more, **named)
+
+    monkeypatch.setattr("builtins.open", hiding)
+    assert watchdog.cpu_s(os.getpid()) > 0
