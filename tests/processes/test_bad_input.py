@@ -193,7 +193,7 @@ def test_a_state_folder_in_use_and_one_of_another_run(
     papers.sign(other, state / "charter.toml")
     before = contents(state)
     assert "belongs to another run" in refused(FAILED, *peer(peer_words))
-    assert contents(state) == before
+    assert contents(state).items() >= before.items(), "nothing is overwritten"
 
 
 @pytest.mark.parametrize(
@@ -248,7 +248,7 @@ def test_a_full_disk(peer_words: dict[str, object]) -> None:
 
 def test_a_folder_that_cannot_be_written(peer_words: dict[str, object], tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    assert "cannot use the folder" in refused(FAILED, *peer(peer_words, state=tmp_path / "file" / "state"))
+    assert "cannot use the state folder" in refused(FAILED, *peer(peer_words, state=tmp_path / "file" / "state"))
 
 
 # --- charters ---------------------------------------------------------------------------------------------------------

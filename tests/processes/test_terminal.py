@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pyte
 
+from tests.processes.processes import LIMIT_S
 from tests.unit.telemetry.story import spent, story, write_logs
 
 COLUMNS, LINES = 150, 45
-LIMIT_S = 60
 
 
 def test_a_terminal_shows_it_and_q_leaves(tmp_path: Path) -> None:
@@ -27,14 +27,14 @@ def test_a_terminal_shows_it_and_q_leaves(tmp_path: Path) -> None:
         stdin=terminal,
         stdout=terminal,
         stderr=terminal,
-        env={**os.environ, "TERM": "xterm-256color"},
+        env={**os.environ, "TERM": "xterm-256color", "COLUMNS": str(COLUMNS), "LINES": str(LINES)},
         start_new_session=True,
     )
     os.close(terminal)
     screen = pyte.Screen(COLUMNS, LINES)
     stream = pyte.ByteStream(screen)
     try:
-        signal.alarm(LIMIT_S)  # a read that never returns fails the test
+        signal.alarm(int(LIMIT_S))  # a read that never returns fails the test
         while not all(words in "\n".join(screen.display) for words in ("round 4", "3 peers", "asia", f"{4:064x}"[:12])):
             stream.feed(os.read(controller, 65_536))
         text = "\n".join(screen.display)

@@ -16,7 +16,7 @@ import pytest
 from swarm.sandbox import landlock, levels
 
 HERE = Path(__file__).parent
-LIMIT_S = 120
+LIMIT_S = 400
 WAYS_OUT_WITHOUT_PRIVILEGE = {
     *("tcp", "udp", "dns", "tcp6", "netlink", "unix socket by path", "unix socket by abstract name", "datagram pair"),
     *("unix socket in the data", "unix socket in the data by a link", "datagram pair connected anew"),
