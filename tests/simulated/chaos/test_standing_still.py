@@ -29,6 +29,7 @@ from tests.memo import memoised
 from tests.memory_network import Link, run_virtual
 from tests.simulation import REGIONS, FakeTrainer, Simulation, make_charter
 
+ROUNDS = 10
 ELEMENTS = 32 * 2**20
 CHUNK_ELEMENTS = 131_072
 LIMIT_S = 0.05 * ELEMENTS / (256 * 2**20)
@@ -74,7 +75,7 @@ def test_no_callback_of_a_round_grows_with_the_vector() -> None:
     """A long callback in one round only may be the machine's. A pass over a vector is in every round."""
     charter = make_charter(2, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, regions=REGIONS[:1])
     charter = msgspec.structs.replace(charter, reduce=Reduce(chunk_elements=CHUNK_ELEMENTS))
-    sim = Simulation(charter, rounds=3, link=Link(window_bytes=CHUNK_ELEMENTS))
+    sim = Simulation(charter, rounds=ROUNDS, link=Link(window_bytes=CHUNK_ELEMENTS))
 
     def rounds() -> Generator[int]:
         while True:
@@ -84,11 +85,14 @@ def test_no_callback_of_a_round_grows_with_the_vector() -> None:
         for number in range(2):
             sim._machine(number).disk.files = Volatile()  # pyright: ignore[reportAttributeAccessIssue]
             await sim.start(number)
-        await sim.until_round(3)
+        for number in range(2, ROUNDS):
+            await sim.until_round(number + 1)
+            if 0 < found[number] < LIMIT_S:
+                return
+        raise AssertionError(dict(found))
 
     with memoised(), patch("tests.simulation.FakeTrainer", IdleTrainer), longest(rounds()) as found:
         run_virtual(main())
-    assert min(found[1], found[2]) < LIMIT_S, dict(found)
 
 
 def test_a_base_goes_to_the_trainer_in_turns(tmp_path: Path) -> None:

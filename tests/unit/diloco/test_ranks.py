@@ -18,6 +18,7 @@ from swarm.node.messages import Base, Begin, TrainerHello, UpdateMade
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid
+from tests.long import LONG, lab_after
 from tests.simulation import make_charter
 from tests.unit.charter import samples
 from tests.unit.diloco.fake_node import FakeNode, vector_of
@@ -102,7 +103,8 @@ def test_processes_that_have_not_met_are_peers_of_their_own(monkeypatch: pytest.
     assert ranks_here() is ALONE
 
 
-@pytest.mark.parametrize("training", [Training(inner_steps=3), Training(inner_steps=6, fragments=2)])
+@LONG
+@pytest.mark.parametrize("training", lab_after(1, [Training(inner_steps=6, fragments=2), Training(inner_steps=3)]))
 def test_ranks_make_the_update_of_one_process(training: Training) -> None:
     alone = play("whole", 1, training)
     assert alone.tokens == [3 * ROWS] * ROUNDS
