@@ -14,6 +14,7 @@ from typing import Self
 import msgspec
 
 from swarm import events
+from swarm.clock import process_s
 from swarm.errors import NetworkError, PolicyError, TapestryError
 from swarm.node.child import Child
 from swarm.node.config import NodeConfig
@@ -155,15 +156,16 @@ def wait_for_charter(node: NodeProcess, timeout_s: float) -> tuple[events.Charte
         NetworkError: the node ended first, with its cause as the message, or did not come up in time.
     """
     before: list[events.Stamped] = []
-    while True:
-        stamped = node.next_event(timeout_s)
-        if stamped is None:
-            if node.has_exited:
-                raise NetworkError(node.outcome()[1])
-            raise NetworkError(f"the node did not come up within {timeout_s:.0f} s")
-        if isinstance(stamped.event, events.CharterReady):
-            return stamped.event, before
-        before.append(stamped)
+    heard_s = process_s()
+    while process_s() - heard_s < timeout_s:
+        if stamped := node.next_event(0.1):
+            if isinstance(stamped.event, events.CharterReady):
+                return stamped.event, before
+            before.append(stamped)
+            heard_s = process_s()
+        elif node.ended:
+            raise NetworkError(node.outcome()[1])
+    raise NetworkError(f"the node did not come up within {timeout_s:.0f} s")
 
 
 def make_shared_fd() -> int:
