@@ -184,9 +184,7 @@ Mode = Annotated[
 ]
 InnerSteps = Annotated[
     int,
-    typer.Option(
-        metavar="N", min=1, rich_help_panel=_TRAINING, help="DiLoCo's H: inner steps between two outer steps."
-    ),
+    typer.Option(metavar="N", min=1, rich_help_panel=_TRAINING, help="DiLoCo's H: steps a round."),
 ]
 TargetTokens = Annotated[
     int,
@@ -211,9 +209,7 @@ SequenceLength = Annotated[
 ]
 InnerLr = Annotated[
     float,
-    typer.Option(
-        metavar="X", rich_help_panel=_TRAINING, help="Learning rate of the inner optimizer; a safe one with --adopt."
-    ),
+    typer.Option(metavar="X", rich_help_panel=_TRAINING, help="Of the inner AdamW; a safe one with --adopt."),
 ]
 InnerOptimizer = Annotated[
     Literal["adamw", "muon"],
@@ -252,7 +248,7 @@ OuterLr = Annotated[
     typer.Option(
         metavar="X",
         rich_help_panel=_ROUNDS,
-        help="Outer learning rate; chosen if left out.",
+        help="Its rate; chosen if left out.",
     ),
 ]
 OuterMomentum = Annotated[
@@ -266,18 +262,18 @@ OuterMomentum = Annotated[
 ]
 LinkMbit = Annotated[
     float,
-    typer.Option(metavar="X", min=0.1, rich_help_panel=_BESIDE, help="Speed of peers' links, in Mbit/s."),
+    typer.Option(metavar="X", min=0.1, rich_help_panel=_BESIDE, help="Peers' links, in Mbit/s."),
 ]
 PhaseSeconds = Annotated[
-    float, typer.Option(metavar="S", min=0.01, rich_help_panel=_BESIDE, help="Seconds that --inner-steps take.")
+    float, typer.Option(metavar="S", min=0.01, rich_help_panel=_BESIDE, help="Time for --inner-steps.")
 ]
 Wait = Annotated[
     bool | None,
-    typer.Option("--wait/--no-wait", rich_help_panel=_BESIDE, help="No overlap of inner steps and all-reduce."),
+    typer.Option("--wait/--no-wait", rich_help_panel=_BESIDE, help="Trainers wait: no overlap."),
 ]
 Fragments = Annotated[
     int | None,
-    typer.Option(metavar="P", min=1, rich_help_panel=_BESIDE, help="Streaming DiLoCo: fragments, one a round."),
+    typer.Option(metavar="P", min=1, rich_help_panel=_BESIDE, help="As in Streaming DiLoCo."),
 ]
 Late = Annotated[
     Literal["carry", "drop"],
@@ -303,7 +299,7 @@ Codec = Annotated[
 ]
 ResultCodec = Annotated[
     manifest.Codec | None,
-    typer.Option(metavar="CODEC", rich_help_panel=_ROUNDS, help="Codec of the means; follows --codec."),
+    typer.Option(metavar="CODEC", rich_help_panel=_ROUNDS, help="Of means; follows --codec."),
 ]
 Levels = Annotated[
     int,
@@ -325,7 +321,7 @@ MaxRms = Annotated[
 ]
 ChunkElements = Annotated[
     int,
-    typer.Option(metavar="N", min=1, rich_help_panel=_ROUNDS, help="Elements in a chunk of the all-reduce."),
+    typer.Option(metavar="N", min=1, rich_help_panel=_ROUNDS, help="Size of an all-reduce chunk."),
 ]
 
 # --- what others may see ---
@@ -357,7 +353,7 @@ Aggregation = Annotated[
 ]
 NoGuards = Annotated[
     bool,
-    typer.Option("--no-guards", rich_help_panel=_BORDERS, help="Plain mean, not robust aggregation."),
+    typer.Option("--no-guards", rich_help_panel=_BORDERS, help="No robust aggregation."),
 ]
 MaskAcrossRegions = Annotated[
     bool,

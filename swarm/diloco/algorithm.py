@@ -25,6 +25,7 @@ from swarm.charter.manifest import Training
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.judge import Judge
+from swarm.vector.bounds import Buffer
 from swarm.vector.codec import Codec
 from swarm.vector.feedback import share_in
 from swarm.vector.flatten import named_parameters, places, put, take
@@ -186,7 +187,7 @@ def all_reduce(
 
 
 def _guarded(
-    codec: Codec, parts: Sequence[bytes], own_n: Vector, judges: Mapping[PeerId, Judge]
+    codec: Codec, parts: Sequence[Buffer], own_n: Vector, judges: Mapping[PeerId, Judge]
 ) -> tuple[Vector, float]:
     """The mean of an owner with guards, and the factor by which its residual takes the error of quantising that mean.
 

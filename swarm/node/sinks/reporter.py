@@ -36,6 +36,7 @@ class Reporter:
         self._is_due = asyncio.Event()
         self._is_refused = False
         self._is_lost = False
+        self._sending: asyncio.Task[bool] | None = None
 
     def tell(self, figures: Figures) -> None:
         """Puts a round's figures in line."""
@@ -50,7 +51,9 @@ class Reporter:
             await self._next_lines()
             self._is_due.clear()
             while self._waiting and not self._is_refused:
-                if await self._send_some():
+                # `end` waits for the answer: after a cancelled request it would send the same lines a second time.
+                self._sending = asyncio.create_task(self._send_some())
+                if await asyncio.shield(self._sending):
                     pause_s = FIRST_PAUSE_S
                 else:
                     await asyncio.sleep(pause_s)
@@ -80,6 +83,8 @@ class Reporter:
         """Sends the lines that still wait and says that no more will come, unless that takes long."""
         try:
             async with asyncio.timeout(END_LIMIT_S):
+                if self._sending is not None:
+                    await self._sending
                 while self._waiting and not self._is_refused and await self._send_some():
                     pass
                 if not self._is_refused and not self._waiting:
