@@ -1,5 +1,7 @@
 """The `tapestry` command: `app.py` lists the commands, `output.py` prints results and sets exit codes."""
 
+import atexit
+import gc
 import os
 import sys
 
@@ -7,6 +9,7 @@ import sys
 def main() -> None:
     """Entry point of the installed command."""
     open_standard_streams()
+    atexit.register(gc.freeze)  # after torch was imported, the last collections would take a second
     from peers.cli.app import app  # here, so that `import peers.cli` stays fast
 
     app()

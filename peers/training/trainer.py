@@ -4,6 +4,7 @@ The trainer reads the data and has no network. Its launcher (`swarm.sandbox`) le
 folder, and the socket and shared memory from its node process.
 """
 
+import gc
 import math
 import os
 import shutil
@@ -91,6 +92,7 @@ def main() -> None:
 
 def train(config: TrainerConfig) -> None:
     """Trains until the node stops, then writes the Shared Base."""
+    gc.disable()  # until the model is built: imports make no garbage, and collections would take a second
     import torch
 
     from peers.data.gather import beginnings
@@ -122,6 +124,8 @@ def train(config: TrainerConfig) -> None:
         raise DeviceError("--inner-state 8bit is for devices that have the whole model: leave it out, or --split whole")
     with weightless() if is_cut else nullcontext():
         model: Any = build(charter.model.config_json)
+    gc.freeze()
+    gc.enable()
     packed = packed_among(given.trained)
     if packed is not None and packed.tokenizer_digest != charter.model.tokenizer_digest:
         packed = None  # packed for a run with another tokenizer: the text is used instead
