@@ -13,6 +13,8 @@ unexport PYTHONDONTWRITEBYTECODE
 WORKERS ?= 3
 PYTEST := $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 PIP := $(BIN)/pip install --quiet --no-compile --constraint constraints.txt
+# pip would compile on one core, the libraries' own tests too. Some files are for other Pythons, and fail.
+COMPILE := $(BIN)/python -W ignore -m compileall -qq -x /tests/ $(VENV)/lib
 # A target is listed by the comment behind it: `##` by `make help`, `#:` by `make lab`.
 listed = awk -F ':.* \#$(1) ' '/^[a-z]+:/ && NF == 2 { printf "  %-11s %s\n", $$1, $$2 }' Makefile
 # Only the command line names a suite: some systems have NAME in their environment.
@@ -30,9 +32,8 @@ $(READY): pyproject.toml constraints.txt $(wildcard swarm/vector/*.[ch])
 	@echo "setting up $(VENV) (a few minutes, once)"
 	@rm -f swarm/vector/_*.so
 	$(PIP) setuptools torch==2.13.0
-	$(PIP) --no-build-isolation --editable '.[dev]'
-	@# pip would compile on one core, the libraries' own tests too. Some files are for other Pythons, and fail.
-	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x /tests/ $(VENV)/lib || true
+	$(COMPILE) & $(PIP) --no-build-isolation --editable '.[dev]' && wait
+	@$(COMPILE) -j 0 || true
 	@touch $@
 
 help:
@@ -73,13 +74,13 @@ lab: $(filter $(SUITES) gpu,$(NAME)) ## NAME=suite runs a suite that is too long
 	@$(if $(NAME),,echo "make lab NAME=..."; $(call listed,:))
 	@$(if $(filter-out $(SUITES) gpu,$(NAME)),echo "there is no lab suite '$(NAME)'; these exist: $(SUITES)" >&2; exit 2)
 
-cases: setup #: the seeds and sizes of tests that CI leaves out
+cases: setup #: the seeds, sizes and variants of tests that CI leaves out
 	$(PYTEST) -m lab
 
 timing: setup #: bars on wall-clock time: joining, stopping, shaped links (needs a quiet machine)
 	$(BIN)/pytest tests/lab/timing.py
 
-chaos: setup #: 10,000 random fault schedules on the in-memory network, on all cores (two hours of one)
+chaos: setup #: 10,000 random fault schedules on the in-memory network, on all cores (six hours of one)
 	$(BIN)/python -m tests.simulated.chaos.schedules --count 10000 --processes $$(nproc)
 
 sigkills: setup #: real peers, a random process killed every ten seconds

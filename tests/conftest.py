@@ -13,7 +13,7 @@ from tests.hash_seed import hold_hash_seed
 from tests.long import LONG
 
 PROCESSES = Path(__file__).with_name("processes")
-LONGEST = ("test_continued", "test_goes_on", "test_library", "test_several_ranks")
+LONGEST = ("test_continued", "test_goes_on", "test_library", "test_several_ranks", "test_schedules")
 
 settings.register_profile("tapestry", deadline=None)
 settings.load_profile("tapestry")
@@ -47,7 +47,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: (item.path.stem not in LONGEST, item.path.parent != PROCESSES))
 
 
+def pytest_collectstart() -> None:
+    gc.disable()  # imports make no garbage
+
+
 def pytest_collection_finish() -> None:
     """Freezes the objects that imports have made, so that no garbage collection goes through those million again."""
     gc.collect()
     gc.freeze()
+    gc.enable()

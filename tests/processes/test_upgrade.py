@@ -67,7 +67,7 @@ class Mixed:
     def upgrade(self, name: str) -> None:
         """Ends a peer with Ctrl+C, and starts it with this release's command."""
         assert self.peers[name].end(signal.SIGINT) == 0, self.peers[name].stderr
-        self.start(name)
+        self.start(name, *(STAND_IN if name == "bo" else ()))
 
     def together(self) -> int:
         """Waits for a round that holds the updates of all three; returns its number."""

@@ -6,11 +6,13 @@ Where a system has no network namespaces for this user, the test asserts that th
 from benchmarks.wan import state_measure
 from benchmarks.wan.state_scenarios import StateScenario
 from benchmarks.wan.topology import Host, Topology
+from tests.long import LAB
 from tests.processes.test_wan import refusal_expected_where_impossible
 
 _MBIT, _MB = 1_000_000, 1_000_000
 
 
+@LAB
 def test_a_liar_costs_a_piece_and_never_a_wrong_byte() -> None:
     hosts = tuple(Host(rate_bps=rate * _MBIT) for rate in (40, 40, 120))
     scenario = StateScenario(name="small", about="", topology=Topology(hosts=hosts, round_trip_s=0.02), liars=1, mb=8)

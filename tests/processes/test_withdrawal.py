@@ -9,7 +9,7 @@ from swarm.identity.key import Identity
 from swarm.sovereignty.trained import read_sessions
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import MODEL, write_data
-from tests.processes.processes import Peer, Running, done, wait_for
+from tests.processes.processes import STAND_IN, Peer, Running, done, wait_for
 
 POLICY = "version = 2\n"
 DATASET = """
@@ -60,7 +60,7 @@ def test_a_run_goes_on_without_withdrawn_data_from_the_last_clean_base(tmp_path:
         words = ("--join", bootstrap.stdout.splitlines()[0], "--identity", tmp_path / "peer.key", "--data", data)
         words = (*words, "--listen", LOOPBACK, "--jurisdiction", "DE")
         label(data, "manuals", "letters")
-        assert Peer(state, *words, "--max-rounds", 3).end() == 0
+        assert Peer(state, *words, "--max-rounds", 3, *STAND_IN).end() == 0
         found = report(state)
         assert (found["rounds"], found["last_clean"]["round"], found["faults"]) == ([1, 2, 3], 0, [])
         assert str(state / "snapshots" / f"{3:09d}") in found["copies"] and found["restart"]["round"] == 0
@@ -71,7 +71,7 @@ def test_a_run_goes_on_without_withdrawn_data_from_the_last_clean_base(tmp_path:
         done(*sign, "--identity", tmp_path / "founder.key")
         label(data, "manuals")
         (data / "letters.txt").unlink()
-        peer = Peer(state, *words, "--max-rounds", 4, "--restart", tmp_path / "restart.json")
+        peer = Peer(state, *words, *STAND_IN, "--max-rounds", 4, "--restart", tmp_path / "restart.json")
         assert peer.end() == 0, peer.stderr
     finally:
         bootstrap.process.kill()

@@ -1,5 +1,6 @@
-"""All simulated peers of a test share their checks of signatures."""
+"""Makes simulated swarms cheaper: many peers in one process check the same signatures, and make many small objects."""
 
+import gc
 from collections.abc import Iterator
 
 import pytest
@@ -8,6 +9,9 @@ from tests.memo import memoised
 
 
 @pytest.fixture(autouse=True)
-def shared_signature_checks() -> Iterator[None]:
+def cheap_swarms() -> Iterator[None]:
+    usual = gc.get_threshold()
+    gc.set_threshold(20_000)
     with memoised():
         yield
+    gc.set_threshold(*usual)

@@ -87,29 +87,29 @@ def test_there_is_something_to_guard() -> None:
     assert {name_of(path) for path in SHIPPED} >= HIVEMIND_ADAPTERS
 
 
-@pytest.mark.parametrize("path", SHIPPED, ids=name_of)
-def test_hivemind_is_imported_by_the_adapters_and_the_benchmark_alone(path: Path) -> None:
-    name = name_of(path)
-    if name not in HIVEMIND_ADAPTERS and not name.startswith("benchmarks/"):
-        assert "hivemind" not in read(path).imports
+def test_hivemind_is_imported_by_the_adapters_and_the_benchmark_alone() -> None:
+    for path in SHIPPED:
+        name = name_of(path)
+        if name not in HIVEMIND_ADAPTERS and not name.startswith("benchmarks/"):
+            assert "hivemind" not in read(path).imports, name_of(path)
 
 
-@pytest.mark.parametrize("path", SHIPPED, ids=name_of)
-def test_only_swarm_clock_calls_time(path: Path) -> None:
-    if name_of(path) == "swarm/clock.py":
-        return
-    assert "time" not in read(path).imports
-    for owner, name, line in read(path).attributes:
-        assert owner not in ("time", "datetime") or name not in WAITS_AND_CLOCKS, f"{name_of(path)}:{line}"
+def test_only_swarm_clock_calls_time() -> None:
+    for path in SHIPPED:
+        if name_of(path) == "swarm/clock.py":
+            continue
+        assert "time" not in read(path).imports, name_of(path)
+        for owner, name, line in read(path).attributes:
+            assert owner not in ("time", "datetime") or name not in WAITS_AND_CLOCKS, f"{name_of(path)}:{line}"
 
 
-@pytest.mark.parametrize("path", SHIPPED, ids=name_of)
-def test_nothing_is_unpickled_or_evaluated(path: Path) -> None:
-    assert not read(path).imports & {"pickle", "marshal", "shelve", "dill"}
-    for name, line in read(path).calls:
-        assert name not in ("eval", "exec"), f"{name_of(path)}:{line}"
-    for owner, name, line in read(path).attributes:
-        assert name != "load" or owner not in ("torch", "np", "numpy"), f"{name_of(path)}:{line}"
+def test_nothing_is_unpickled_or_evaluated() -> None:
+    for path in SHIPPED:
+        assert not read(path).imports & {"pickle", "marshal", "shelve", "dill"}, name_of(path)
+        for name, line in read(path).calls:
+            assert name not in ("eval", "exec"), f"{name_of(path)}:{line}"
+        for owner, name, line in read(path).attributes:
+            assert name != "load" or owner not in ("torch", "np", "numpy"), f"{name_of(path)}:{line}"
 
 
 SECRETS = sorted(

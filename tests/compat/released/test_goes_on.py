@@ -17,7 +17,7 @@ import pytest
 from swarm import events
 from swarm.sovereignty.audit import audit
 from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, Stored, unpack
-from tests.long import LONG
+from tests.long import LONG, lab_after
 from tests.processes.conftest import Bootstrap, Crew
 from tests.processes.processes import tapestry, wait_for
 
@@ -87,6 +87,7 @@ def test_the_ledger_goes_on_under_the_heads_of_then(crew: Crew, stored: Stored) 
     assert found["peer"] == before["peer"] and found["witnessed_entries"] > before["entries"]
 
 
+@pytest.mark.parametrize("stored", lab_after(1, PUBLISHED), indirect=True)
 def test_a_build_is_put_on_the_newer_shared_base(crew: Crew, stored: Stored, tmp_path: Path) -> None:
     """The record of a build names its owner's data by absolute paths. Here the data lies elsewhere."""
     crew["state1"].end(signal.SIGINT)
@@ -101,6 +102,7 @@ def test_a_build_is_put_on_the_newer_shared_base(crew: Crew, stored: Stored, tmp
     assert made["result"] is not None and not made["refused"]
 
 
+@pytest.mark.parametrize("stored", lab_after(1, PUBLISHED), indirect=True)
 def test_a_peer_goes_on_from_the_bundle_that_it_had_left_with(stored: Stored, tmp_path: Path) -> None:
     """The peer and the witness alone are a quorum."""
     back = tmp_path / "back"

@@ -21,7 +21,7 @@ from benchmarks.document import to_json
 from benchmarks.machine import fingerprint
 from tests import llama_cpp
 from tests.lab.continued.peers import typed
-from tests.lab.continued.scores import QUESTIONS, TOKENS, judged
+from tests.lab.continued.scores import QUESTIONS, judged
 from tests.lab.continued.texts import LICENCES, write_texts
 
 ROOT = Path(__file__).parents[3]
@@ -29,9 +29,9 @@ SMALL = ("--batch-size", 2, "--sequence-length", 128)
 PROMPT = "Über 12.000 Menschen wissen: Das Leben ist"
 
 
-def play(model: str, rounds: int, scored_tokens: int, *, replays: bool) -> dict[str, Any]:
+def play(model: str, rounds: int, scored: list[str] | None, *, replays: bool) -> dict[str, Any]:
     """Does the whole job in the current folder."""
-    unseen = write_texts(Path.cwd())
+    unseen = {kind: texts for kind, texts in write_texts(Path.cwd()).items() if not scored or kind in scored}
     for name, licence in LICENCES.items():
         typed("corpus", "pack", name, "--out", f"packed-{name}", "--tokenizer", model, "--licence", licence)
     corpora = ("--corpus", "packed-german", *(("--replay", "packed-english") if replays else ()))
@@ -43,7 +43,7 @@ def play(model: str, rounds: int, scored_tokens: int, *, replays: bool) -> dict[
     run = json.loads(subprocess.check_output(command, env=environment)) | {"seconds": round(time.monotonic() - began_s)}
     typed("export", "has-nothing", "--out", "gguf", "--format", "gguf")
     print("scoring the original and the export with transformers", file=sys.stderr)
-    before, after = judged(model, unseen, scored_tokens), judged("model", unseen, scored_tokens)
+    before, after = judged(model, unseen), judged("model", unseen)
     (gguf,) = Path("gguf").absolute().glob("*.gguf")
     return {key: found[key] for key in ("origin", "recipe", "warnings")} | {
         "run": run,
@@ -82,19 +82,19 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--rounds", type=int, default=16)
-    parser.add_argument("--scored-tokens", type=int, default=TOKENS, help="of each kind of unseen text")
+    parser.add_argument("--scored", nargs="+", help="kinds of unseen text; all if left out")
     parser.add_argument("--no-replay", action="store_true", help="train on German alone")
     parser.add_argument("--folder", type=Path, help="an empty folder that keeps the run")
     parser.add_argument("--out", type=Path, help="a file for the result")
     options = parser.parse_args()
     words = f"--model {options.model} --rounds {options.rounds}{' --no-replay' * options.no_replay}"
-    words += f" --scored-tokens {options.scored_tokens}"
+    words += f" --scored {' '.join(options.scored)}" if options.scored else ""
     result = {
         "command": f"python -m tests.lab.continued {words}",
         "machine": fingerprint(),
     }
     with tempfile.TemporaryDirectory() as scratch, chdir(options.folder or scratch):
-        result |= play(options.model, options.rounds, options.scored_tokens, replays=not options.no_replay)
+        result |= play(options.model, options.rounds, options.scored, replays=not options.no_replay)
     met = bars(result)
     text = to_json(result | {"bars": met})
     print(text)

@@ -20,7 +20,7 @@ QUESTIONS = {
 
 
 @torch.no_grad()
-def judged(name: str, unseen: Mapping[str, Sequence[str]], tokens: int = TOKENS) -> dict[str, Any]:
+def judged(name: str, unseen: Mapping[str, Sequence[str]]) -> dict[str, Any]:
     """The loss on each kind of documents, and a chat model's answers."""
     logging.disable_progress_bar()
     model, tokenizer = (
@@ -28,7 +28,7 @@ def judged(name: str, unseen: Mapping[str, Sequence[str]], tokens: int = TOKENS)
         AutoTokenizer.from_pretrained(name),
     )
     return {
-        "loss": {kind: _loss(model, tokenizer, documents, tokens) for kind, documents in unseen.items()},
+        "loss": {kind: _loss(model, tokenizer, documents, TOKENS) for kind, documents in unseen.items()},
         "answers": {text: _answer(model, tokenizer, text) for text in QUESTIONS if tokenizer.chat_template},
     }
 

@@ -45,7 +45,7 @@ NOTICED_S = 0.1
 RECOVERY_LIMIT_S = 240.0
 """Virtual seconds: a few attempts that wait for their ceiling, and the catching up of those that were away."""
 TIME_LIMIT_S = 120.0
-"""Processor seconds. A schedule takes about one."""
+"""Processor seconds. A schedule takes about two."""
 
 
 @dataclass

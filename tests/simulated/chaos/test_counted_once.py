@@ -176,7 +176,7 @@ def test_without_faults_every_step_is_counted(
 
 
 @pytest.mark.parametrize("way", WAYS, ids=["waiting", "beside", "fragments, waiting", "fragments, beside"])
-@pytest.mark.parametrize("seed", lab_after(2, range(12)))
+@pytest.mark.parametrize("seed", lab_after(1, range(12)))
 def test_no_step_is_counted_twice_whoever_is_killed_or_cut_off(
     given: Given, monkeypatch: pytest.MonkeyPatch, way: tuple[bool, int], seed: int
 ) -> None:

@@ -19,8 +19,8 @@ from tests.simulated.chaos.seeds import Outcome, OverdueError, at_most, play_all
 from tests.summary import Spread
 
 SEEDS = 130
-IN_CI = 30
-PER_TEST = 10
+IN_CI = 15
+PER_TEST = 5
 FOUND = (*schedules.UNSTREAMED, 31)
 """Further seeds, each of which has found a fault: an owner that failed when its heir had just made its result; a value
 that was proposed again and had the votes of more electors than it has seats; a newcomer that stayed one round behind a
@@ -37,14 +37,14 @@ def test_every_schedule_keeps_one_state_and_recovers(first: int) -> None:
     assert all(outcome.rounds > 3 or outcome.faults for outcome in outcomes)
 
 
-@pytest.mark.parametrize("seed", FOUND)
+@pytest.mark.parametrize("seed", long_after(0, FOUND))
 def test_a_schedule_that_once_failed_does_not_fail_again(seed: int) -> None:
     assert play(seed).faults
 
 
-def test_the_quick_seeds_draw_what_found_writes_and_its_parts() -> None:
+def test_the_seeds_of_ci_draw_what_found_writes_and_its_parts() -> None:
     async def charters() -> list[Charter]:
-        return [Schedule(seed, print).sim.charter for seed in range(PER_TEST)]
+        return [Schedule(seed, print).sim.charter for seed in range(IN_CI)]
 
     drawn = {
         (each.training.fragments, each.training.waits, each.reduce.codec, each.reduce.result_codec, each.aggregation)

@@ -14,7 +14,7 @@ from benchmarks import quantise, quantise_contestants, quantise_report
 from benchmarks.cli import app
 from benchmarks.quantise_contestants import Entry, OurCodec
 from swarm.vector.grid import Vector
-from tests.long import LONG
+from tests.long import LAB
 
 OURS = ["float32", "bfloat16", "int8", "int4", "int3", "int2"]
 
@@ -93,7 +93,7 @@ def test_json_has_the_names_of_the_contract(monkeypatch: pytest.MonkeyPatch) -> 
     assert "repetition 1 of 7" in done.stderr
 
 
-@LONG
+@LAB
 def test_all_competitors_run() -> None:
     # in a process of its own: the libraries warn at import, and read the number of threads there
     command = [sys.executable, "-c", "from peers.cli import main; main()", "bench", "quantise", "--mb", "1", "--json"]

@@ -23,7 +23,7 @@ from swarm.charter.needs import stated
 from swarm.errors import DeviceError
 from swarm.node.messages import Begin, FromTrainer, HeldOut, Imported, SetUp, UpdateMade
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
-from tests.long import LONG, lab_after
+from tests.long import LAB, LONG, lab_after
 from tests.simulation import make_charter
 from tests.unit.charter import samples
 from tests.unit.diloco.fake_node import FakeNode, rounds, vector_of
@@ -143,7 +143,7 @@ def test_what_two_ranks_leave_goes_on_on_one_device(tmp_path: Path, split: Split
     assert alike(then.updates, alone[1].updates)
 
 
-@LONG
+@LAB
 def test_a_restart_goes_on_on_more_devices(tmp_path: Path, alone: list[Trained]) -> None:
     train(tmp_path, 1)
     then = train(tmp_path, 2, "parts")
