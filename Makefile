@@ -77,6 +77,9 @@ lab: $(filter $(SUITES) gpu,$(NAME)) ## NAME=suite runs a suite that is too long
 cases: setup #: the seeds, sizes and variants of tests that CI leaves out
 	$(PYTEST) -m lab
 
+properties: setup #: property and fuzz tests with three times the examples, and a new seed
+	TAPESTRY_THOROUGH=1 $(PYTEST) -m hypothesis
+
 timing: setup #: bars on wall-clock time: joining, stopping, shaped links (needs a quiet machine)
 	$(BIN)/pytest tests/lab/timing.py
 

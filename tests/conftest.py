@@ -10,12 +10,12 @@ import pytest
 from hypothesis import settings
 
 from tests.hash_seed import hold_hash_seed
-from tests.long import LONG
+from tests.long import IS_THOROUGH, LONG, example_count
 
 PROCESSES = Path(__file__).with_name("processes")
 LONGEST = ("test_continued", "test_goes_on", "test_library", "test_several_ranks", "test_schedules")
 
-settings.register_profile("tapestry", deadline=None)
+settings.register_profile("tapestry", deadline=None, derandomize=not IS_THOROUGH, max_examples=example_count(100))
 settings.load_profile("tapestry")
 
 

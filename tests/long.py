@@ -1,11 +1,19 @@
 """Marks for tests that `make test` leaves out: `make processes` runs LONG ones, `make lab NAME=cases` LAB ones."""
 
+import os
 from collections.abc import Iterable
 
 import pytest
 
 LONG = pytest.mark.long
 LAB = pytest.mark.lab
+IS_THOROUGH = os.environ.get("TAPESTRY_THOROUGH") == "1"
+"""Whether property tests draw all their examples, with a new seed: `make lab NAME=properties`."""
+
+
+def example_count(thorough: int) -> int:
+    """Examples of a property test: a third of them in CI."""
+    return thorough if IS_THOROUGH else max(10, thorough // 3)
 
 
 def long_after(count: int, cases: Iterable[object]) -> list[object]:

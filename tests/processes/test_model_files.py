@@ -10,6 +10,7 @@ from safetensors.torch import load_file
 
 from peers.data.shards.layout import Shard
 from swarm import events
+from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import MODEL, write_data
 from tests.processes.processes import Peer, Running, wait_for
@@ -55,6 +56,7 @@ def test_all_of_an_adopted_model_reaches_the_shared_base_and_the_bundle(train: T
             assert (folder / name).read_bytes() == (model / name).read_bytes()
 
 
+@LAB
 def test_weights_in_a_snapshot_of_links_are_not_downloaded(train: Train, tmp_path: Path) -> None:
     (snapshot := tmp_path / "snapshot").mkdir()
     for blob in make_model("qwen3_moe", tmp_path / "blobs").iterdir():

@@ -271,7 +271,7 @@ def test_silence_costs_no_more_in_the_fortieth_round_than_in_the_first(
 
 @pytest.mark.parametrize(
     ("slower", "levels", "is_one_silent"),
-    lab_after(2, [((2,), 1, False), ((0, 1, 2, 3), 1, True), ((0, 1, 2, 3), 1, False), ((0, 1, 2, 3), 2, False)]),
+    lab_after(1, [((2,), 1, False), ((0, 1, 2, 3), 1, True), ((0, 1, 2, 3), 1, False), ((0, 1, 2, 3), 2, False)]),
 )
 def test_links_that_became_slower_are_learnt(
     slower: Sequence[int], levels: int, is_one_silent: bool, monkeypatch: pytest.MonkeyPatch

@@ -20,7 +20,7 @@ from swarm.node.trainer import Update
 from swarm.round import shared_steps
 from swarm.state.head import Head
 from swarm.vector.fragments import Fragments
-from tests.long import lab_after
+from tests.long import LONG, lab_after
 from tests.memo import memoised
 from tests.memory_network import Link, run_virtual
 from tests.simulation import ELEMENTS, Simulation, make_charter, peer_identity
@@ -177,6 +177,7 @@ def test_without_faults_every_step_is_counted(
 
 @pytest.mark.parametrize("way", WAYS, ids=["waiting", "beside", "fragments, waiting", "fragments, beside"])
 @pytest.mark.parametrize("seed", lab_after(1, range(12)))
+@LONG
 def test_no_step_is_counted_twice_whoever_is_killed_or_cut_off(
     given: Given, monkeypatch: pytest.MonkeyPatch, way: tuple[bool, int], seed: int
 ) -> None:

@@ -57,6 +57,7 @@ def records_of(sim: Simulation, number: int) -> dict[int, bytes]:
 
 
 @pytest.mark.parametrize("first", lab_after(1, range(0, 6, 3)))
+@LONG
 def test_no_round_ever_has_two_results_whatever_is_cut_off_from_what(first: int) -> None:
     async def main(seed: int) -> None:
         rng = random.Random(seed)

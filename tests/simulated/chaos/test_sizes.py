@@ -33,10 +33,11 @@ def play(sim: SizedSimulation, main: Callable[[], Awaitable[None]]) -> None:
     [
         (BILLION, 100, 4),
         (7 * BILLION, 1000, 4),
-        pytest.param(BILLION, 100, 8, marks=LONG),
+        pytest.param(BILLION, 100, 8, marks=LAB),
         pytest.param(7 * BILLION, 1000, 8, marks=LAB),
     ],
 )
+@LONG
 def test_every_part_of_every_round_is_counted(parameters: int, mbit_s: int, peers: int) -> None:
     """The first round, before any link was measured, and those after it."""
     sim = SizedSimulation(parameters, mbit_s=mbit_s, peers=peers)
@@ -62,6 +63,7 @@ def test_a_fixed_ceiling_leaves_parts_out() -> None:
 
 
 @pytest.mark.parametrize("peers", lab_after(1, [4, 8]))
+@LONG
 def test_a_link_that_is_five_times_slower_is_waited_for(peers: int) -> None:
     sim = SizedSimulation(BILLION, mbit_s=100, peers=peers)
 

@@ -5,7 +5,7 @@ from statistics import median
 import pytest
 
 from swarm.reduce.plan import MAX_GROUP_PEERS, Plan
-from tests.long import LONG
+from tests.long import LAB
 from tests.simulated.scale.measure import Round, total_share
 from tests.simulated.scale.play import play, report
 from tests.summary import Spread
@@ -14,7 +14,7 @@ PEERS = 2 * MAX_GROUP_PEERS + 12
 ROUNDS = 5
 
 
-@LONG
+@LAB
 def test_nearly_all_who_live_are_in_the_committed_rounds_of_a_swarm_under_churn(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

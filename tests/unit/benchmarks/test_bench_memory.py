@@ -4,8 +4,10 @@ import pytest
 
 from benchmarks.harness import Plan
 from benchmarks.memory import bytes_per_parameter
+from tests.long import LONG
 
 
+@LONG
 def test_what_a_peer_holds_for_each_parameter_is_found() -> None:
     plan = Plan(
         module="tests.unit.benchmarks.bench_toy_worker", codec="hoarder", peers=1, elements=20_000_000, rounds=1

@@ -6,6 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from benchmarks import sample
+from tests.long import example_count
 
 
 def _vectors(world: int, elements: int, round_index: int) -> list[torch.Tensor]:
@@ -15,7 +16,7 @@ def _vectors(world: int, elements: int, round_index: int) -> list[torch.Tensor]:
     return vectors
 
 
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=example_count(20))
 @given(
     world=st.integers(2, 5),
     elements=st.integers(1_000, 4 * sample.PIECE_ELEMENTS),

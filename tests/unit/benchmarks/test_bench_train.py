@@ -7,8 +7,10 @@ from typer.testing import CliRunner
 
 from benchmarks import train
 from benchmarks.cli import app
+from tests.long import LONG
 
 
+@LONG
 def test_both_loops_are_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(train, "PAIRS", 1)
     monkeypatch.setattr("torch.compile", lambda loss, **_: loss)  # which takes a minute

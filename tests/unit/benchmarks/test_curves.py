@@ -23,6 +23,7 @@ from peers.demo.text.store import Corpus
 from swarm.diloco.algorithm import all_reduce
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Grid, Vector
+from tests.long import example_count
 
 COMMITTED = Path(__file__).parents[3] / "benchmarks/results/curves.json"
 TINY = Setup(
@@ -45,7 +46,7 @@ def _updates(peers: int, elements: int, seed: int) -> list[Vector]:
     return list(np.random.default_rng(seed).standard_normal((peers, elements)).astype(np.float32))
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=example_count(40))
 @given(
     codec=st.sampled_from(CODECS),
     peers=st.integers(2, 5),

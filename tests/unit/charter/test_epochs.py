@@ -14,6 +14,7 @@ from swarm.charter.manifest import Admission, Data, Genesis, Member, RateDecay, 
 from swarm.charter.passport import SignedPassport, issue, volunteer
 from swarm.errors import CharterError
 from tests.governing import amendment, changed, revocation, signed_amendment
+from tests.long import example_count
 from tests.unit.charter.samples import ADA, BO, CY, EXPIRES_S, NOW_S, PEERS, STRANGER, charter, identity
 
 CHARTER = charter()
@@ -212,7 +213,7 @@ def test_an_amendment_waits_for_its_round_and_a_revocation_does_not() -> None:
         epochs.followed(GENESIS, (held[1], held[1]), 7)
 
 
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=example_count(20))
 @given(st.permutations(range(5)))
 def test_what_is_in_force_depends_on_the_set_of_documents_and_not_on_their_order(order: list[int]) -> None:
     one = amendment(GENESIS, ALL, members=MEMBERS_WITH_DI)

@@ -8,11 +8,12 @@ from hypothesis import strategies as st
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from tests.long import example_count
 from tests.unit.fuzz.frames import EXPECTED, FRAMES, PLAIN, REQUESTS, any_frame, damaged, encoded_frames, of
 
 DEPTH = 100_000
 MISTYPED = (None, True, -1, 2**64 - 1, 1.5, float("nan"), "text", b"bytes", [], {}, [[]], {"a": 1})
-thorough = settings(max_examples=300, deadline=None)
+thorough = settings(max_examples=example_count(300))
 
 
 def required(frame: msgspec.Struct) -> list[str]:
@@ -29,7 +30,7 @@ def take(data: bytes, expected: type) -> None:
 
 
 @pytest.mark.parametrize("kind", FRAMES + PLAIN, ids=lambda kind: kind.__name__)
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=example_count(20))
 @given(data=st.data())
 def test_every_type_round_trips(kind: type[msgspec.Struct], data: st.DataObject) -> None:
     frame = data.draw(of(kind))
@@ -57,7 +58,7 @@ def test_damaged_frames_where_any_request_may_come(data: bytes) -> None:
     take(data, wire.Request)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=example_count(60))
 @given(frame=any_frame)
 def test_truncated_frames_are_refused_at_every_length(frame: msgspec.Struct) -> None:
     encoded = msgspec.msgpack.encode(frame)
@@ -66,14 +67,14 @@ def test_truncated_frames_are_refused_at_every_length(frame: msgspec.Struct) -> 
             wire.decode(encoded[:length], type(frame))
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=example_count(100))
 @given(frame=any_frame, tail=st.binary(min_size=1, max_size=3))
 def test_a_frame_with_something_after_it_is_refused(frame: msgspec.Struct, tail: bytes) -> None:
     with pytest.raises(ProtocolError):
         wire.decode(msgspec.msgpack.encode(frame) + tail, type(frame))
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=example_count(100))
 @given(frame=any_frame, name=st.text(max_size=5).map(lambda text: f"{text}?"))
 def test_a_field_too_many_is_refused_but_in_frames_that_only_inform(frame: msgspec.Struct, name: str) -> None:
     fields = msgspec.msgpack.decode(msgspec.msgpack.encode(frame))
@@ -85,7 +86,7 @@ def test_a_field_too_many_is_refused_but_in_frames_that_only_inform(frame: msgsp
             wire.decode(data, type(frame))
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=example_count(100))
 @given(frame=any_frame.filter(lambda frame: bool(required(frame))), data=st.data())
 def test_a_frame_with_a_field_too_few_is_refused(frame: msgspec.Struct, data: st.DataObject) -> None:
     fields = msgspec.msgpack.decode(msgspec.msgpack.encode(frame))
@@ -94,7 +95,7 @@ def test_a_frame_with_a_field_too_few_is_refused(frame: msgspec.Struct, data: st
         wire.decode(msgspec.msgpack.encode(fields), type(frame))
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=example_count(200))
 @given(frame=any_frame, data=st.data())
 def test_a_field_of_another_type_is_refused_or_means_the_same(frame: msgspec.Struct, data: st.DataObject) -> None:
     """msgspec reads a whole number as a real one; no other type passes for another."""
@@ -146,7 +147,7 @@ def test_a_length_that_the_bytes_do_not_bear_out_is_refused(head: bytes) -> None
             wire.decode(data, wire.Request)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=example_count(100))
 @given(inner=encoded_frames, signature=st.binary(max_size=70), author=st.text(max_size=60))
 def test_a_seal_that_does_not_hold_is_refused(inner: bytes, signature: bytes, author: str) -> None:
     with pytest.raises(ProtocolError):

@@ -17,6 +17,7 @@ from swarm.state.records import Record, Value, value_digest, verify_record
 from swarm.state.roster import read_join, read_roster
 from swarm.state.run import Run
 from swarm.state.store import MemoryStore
+from tests.long import example_count
 from tests.simulation import CREATED_S, peer_identity
 from tests.unit.fuzz.frames import of
 from tests.unit.state.samples import ballot_led_by, join_of, make_chain, passport_of, small_charter, zero_head
@@ -41,7 +42,7 @@ GOOD_ENTRY = wire.Announcement(
     dialable=True,
     relays=(),
 )
-quick = settings(max_examples=60, deadline=None)
+quick = settings(max_examples=example_count(60))
 
 
 def mixed(good: wire.Frame) -> st.SearchStrategy[wire.Frame]:

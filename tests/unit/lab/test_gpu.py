@@ -9,6 +9,7 @@ import pytest
 
 from peers.machine.accelerator import cpu
 from tests.lab.gpu import checks
+from tests.long import LONG
 
 
 def test_each_precision_computes_the_same_product() -> None:
@@ -26,6 +27,7 @@ def test_a_batch_that_does_not_fit_is_cut() -> None:
 
 
 @pytest.mark.skipif(any(Path("/dev").glob("nvidia[0-9]*")), reason="this machine may have an accelerator")
+@LONG
 def test_without_an_accelerator_the_remedy_is_said(tmp_path: Path) -> None:
     out = tmp_path / "gpu.json"
     done = subprocess.run(

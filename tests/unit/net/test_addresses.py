@@ -7,6 +7,7 @@ from multiaddr import Multiaddr
 
 from swarm.errors import UsageError
 from swarm.net.addresses import parse_join_address, parse_listen_address, peer_of, widest_first, without_peer
+from tests.long import example_count
 from tests.simulation import peer_identity
 
 PEER, RELAY = peer_identity(1).peer_id, peer_identity(2).peer_id
@@ -93,7 +94,7 @@ def test_what_is_wrong_with_an_address_is_said(text: str, cause: str) -> None:
     assert "\n" not in str(caught.value)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=example_count(300))
 @given(
     text=st.text(max_size=60) | st.lists(st.sampled_from(WORDS), max_size=9).map(lambda parts: "/" + "/".join(parts))
 )

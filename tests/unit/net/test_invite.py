@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 
 from swarm.errors import UsageError
 from swarm.net.invite import MAX_ADDRESSES, MAX_LETTERS, Invite, decode, encode
+from tests.long import example_count
 from tests.simulation import peer_identity
 
 RUN = "a5" * 32
@@ -59,7 +60,7 @@ def test_what_programs_put_into_it_does_not_matter(pasted: str) -> None:
     assert decode(pasted) == INVITE
 
 
-@settings(max_examples=60, derandomize=True, deadline=None)
+@settings(max_examples=example_count(60))
 @given(st.data())
 def test_a_cut_one_or_a_wrong_letter_is_said(data: st.DataObject) -> None:
     at = data.draw(st.integers(16, len(TEXT) - 1))
@@ -109,7 +110,7 @@ def test_limits() -> None:
     assert decode(text).addresses == (longest,) * MAX_ADDRESSES
 
 
-@settings(max_examples=200, derandomize=True, deadline=None)
+@settings(max_examples=example_count(200))
 @given(st.binary(max_size=200))
 def test_no_bytes_end_in_a_traceback(data: bytes) -> None:
     refusal(base58.b58encode_check(b"\1" + bytes(32) + data).decode())

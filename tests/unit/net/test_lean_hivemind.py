@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from swarm.vector.kernels import ARE_COMPILED
+from tests.long import LONG
 
 NETWORK = (
     "swarm.node.process, swarm.node.scout, swarm.observer.observer, bootstrap.node, peers.running.admitting, "
@@ -27,6 +28,7 @@ def test_node_scout_observer_and_bootstrap_load_no_torch() -> None:
 @pytest.mark.parametrize(
     "order", ["hivemind, swarm.net.dht.node as ours", "swarm.net.dht.node as ours, hivemind.optim"]
 )
+@LONG
 def test_all_of_hivemind_works_in_the_same_process(order: str) -> None:
     found = printed(
         f"import {order}",

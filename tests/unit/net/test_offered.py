@@ -8,6 +8,7 @@ from multiaddr import Multiaddr
 from swarm.errors import UsageError
 from swarm.net.addresses import Reaches, parse_join_address
 from swarm.net.offered import announced, offered, parse_announced
+from tests.long import example_count
 from tests.simulation import peer_identity
 
 PEER = peer_identity(1).peer_id
@@ -93,7 +94,7 @@ def test_there_is_a_limit() -> None:
         parse_announced(["example.org"] * 5)
 
 
-@settings(max_examples=300, derandomize=True, deadline=None)
+@settings(max_examples=example_count(300))
 @given(st.text(max_size=40) | st.text(alphabet="/:.[]dnsip46tcp01 -_", max_size=40))
 def test_whatever_is_typed_is_a_host_or_a_usage_error(text: str) -> None:
     try:

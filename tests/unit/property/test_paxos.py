@@ -22,6 +22,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Accepted, Ballot
 from swarm.round.acceptor import AcceptorState, accept, highest, may_be_decided, promise
 from swarm.state.electorate import Electorate
+from tests.long import example_count
 
 ROUND = 1
 NAMES = tuple(PeerId(name) for name in "abcde")
@@ -231,7 +232,7 @@ class PaxosRound(RuleBasedStateMachine):
 
 
 TestPaxosRound = PaxosRound.TestCase
-TestPaxosRound.settings = settings(max_examples=100, stateful_step_count=30, deadline=None)
+TestPaxosRound.settings = settings(max_examples=example_count(100), stateful_step_count=30)
 
 
 def walk(random_: random.Random, steps: int) -> Model:

@@ -6,6 +6,7 @@ from hypothesis import strategies as st
 
 from swarm.errors import ProtocolError
 from swarm.reduce.open_sums import OpenSums
+from tests.long import example_count
 from tests.unit.round.crew import RUN, roster_of
 
 PEERS = 4
@@ -32,7 +33,7 @@ def mean_of(
     return open_sums.take(CHUNK, 0, goes_up=False).values_n.astype(np.float64)
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=example_count(60))
 @given(
     weights=st.tuples(*[st.integers(1, 1000)] * PEERS),
     scales=st.tuples(st.floats(0, 9), st.floats(0, 9)),
@@ -51,7 +52,7 @@ def test_what_a_sender_gives_enters_with_its_own_weight_only(
     assert np.sqrt(np.mean((means[0] - means[1]) ** 2)) <= bound
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=example_count(60))
 @given(
     weights=st.tuples(*[st.integers(1, 1000)] * PEERS),
     junk=st.lists(st.binary(max_size=40) | st.integers(0, 5).map(lambda seed: RUN.codec.encode(part(seed)))),

@@ -17,6 +17,7 @@ from swarm.reduce.guarded_sum import MOST_LENGTHS, GuardedSum
 from swarm.reduce.judge import Judge
 from swarm.vector.codec import Float32Codec, make_codec
 from swarm.vector.grid import Grid, Vector
+from tests.long import example_count
 from tests.unit.round.crew import RUN, roster_of
 
 LENGTH = 4096
@@ -47,7 +48,7 @@ def merged(parts: Sequence[Vector], weights: Sequence[int] | None = None) -> Vec
     return updates.merge().values_n
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=example_count(40))
 @given(weights=st.lists(st.integers(1, 1000), min_size=1, max_size=9), common=st.floats(0, 2))
 def test_among_honest_peers_it_is_the_weighted_mean(weights: list[int], common: float) -> None:
     parts = [part(seed, 1 + seed / 20, common) for seed in range(len(weights))]
@@ -171,7 +172,7 @@ def test_nobody_is_judged_while_peers_pull_apart() -> None:
         assert not updates.merge().left_out
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=example_count(30))
 @given(weights=st.tuples(*[st.integers(1, 50)] * 5), common=st.floats(0, 1))
 def test_a_sum_of_a_group_counts_like_its_members(weights: tuple[int, ...], common: float) -> None:
     parts = [part(seed, 1 + seed / 10, common) for seed in range(5)]

@@ -11,6 +11,7 @@ from swarm.net import wire
 from swarm.reduce.open_sums import OpenSums
 from swarm.state.roster import Roster, Seat
 from swarm.state.run import Run
+from tests.long import example_count
 from tests.unit.state.samples import small_charter
 
 RUN = Run(small_charter())
@@ -31,7 +32,7 @@ def encoded(seed: int, chunk: int = 0) -> bytes:
     return bytes(RUN.codec.encode(part(seed, chunk)))
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=example_count(60))
 @given(
     weights=st.lists(st.integers(1, 1000), min_size=1, max_size=6),
     chunk=st.sampled_from((0, 2)),
@@ -64,7 +65,7 @@ def test_the_mean_is_the_dense_weighted_mean_of_those_counted(
     assert np.abs(taken.values_n - dense / (weight or 1)).max() <= 2e-6 * largest + 1e-30
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=example_count(40))
 @given(weights=st.tuples(*[st.integers(1, 50)] * 4), own_is_counted=st.booleans())
 def test_a_sum_of_a_group_counts_as_all_of_it(weights: tuple[int, int, int, int], own_is_counted: bool) -> None:
     open_sums = OpenSums(RUN, roster_with(weights))

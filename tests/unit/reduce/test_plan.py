@@ -13,6 +13,7 @@ from swarm.net import wire
 from swarm.reduce import plan as planning
 from swarm.reduce.plan import MAX_GROUP_PEERS, MAX_RATE_BPS, Group, Plan, in_turn, shares
 from swarm.state.roster import Roster, Seat
+from tests.long import example_count
 
 BALLOT = wire.Ballot(1, PeerId("p0"))
 MBIT = 1_000_000
@@ -57,7 +58,7 @@ def plans(draw: st.DrawFn) -> tuple[Plan, Roster, int, frozenset[int]]:
     return plan, roster, chunks, failed
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=example_count(200))
 @given(made=plans())
 def test_every_chunk_has_one_path_from_every_seat_to_one_root(
     made: tuple[Plan, Roster, int, frozenset[int]],
@@ -80,7 +81,7 @@ def test_every_chunk_has_one_path_from_every_seat_to_one_root(
             assert at == root
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=example_count(200))
 @given(made=plans())
 def test_who_owns_a_chunk_in_a_group_owns_it_in_its_own_child(
     made: tuple[Plan, Roster, int, frozenset[int]],
@@ -97,7 +98,7 @@ def test_who_owns_a_chunk_in_a_group_owns_it_in_its_own_child(
             assert found is not None and group.seats <= found[1].seats
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=example_count(200))
 @given(made=plans())
 def test_scope_and_branch_fit_what_is_sent(made: tuple[Plan, Roster, int, frozenset[int]]) -> None:
     """A seat's sum covers only the branch that the owner above grants it, without that owner."""
@@ -122,7 +123,7 @@ def test_scope_and_branch_fit_what_is_sent(made: tuple[Plan, Roster, int, frozen
                 assert seat == other or seat not in granted
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=example_count(100))
 @given(made=plans())
 def test_owners_that_fail_are_followed_by_everybody_who_can_be_dialled(
     made: tuple[Plan, Roster, int, frozenset[int]],
@@ -136,7 +137,7 @@ def test_owners_that_fail_are_followed_by_everybody_who_can_be_dialled(
         assert failed == able
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=example_count(100))
 @given(made=plans())
 def test_groups_hold_every_seat_once_and_no_region_is_mixed_with_another(
     made: tuple[Plan, Roster, int, frozenset[int]],
@@ -261,7 +262,7 @@ def test_whose_rate_is_not_known_counts_as_the_median_of_those_that_are() -> Non
     assert of_all([100, 100, 60, 60, 0]) == of_all([100, 100, 60, 60, 60])
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=example_count(300))
 @given(rates=st.lists(st.integers(1, 1000), min_size=3, max_size=64))
 def test_shares_are_never_worse_than_an_equal_split(rates: list[int]) -> None:
     part, equal = of_all(rates), [1 / len(rates)] * len(rates)
@@ -269,7 +270,7 @@ def test_shares_are_never_worse_than_an_equal_split(rates: list[int]) -> None:
     assert longest_s(rates, part) <= longest_s(rates, equal) * (1 + 1e-9)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=example_count(150))
 @given(rates=st.lists(st.integers(1, 1000), min_size=3, max_size=16), data=st.data())
 def test_no_split_that_moves_some_chunks_is_better(rates: list[int], data: st.DataObject) -> None:
     """The shares minimise the longest time: moving any amount from one owner to another makes nothing faster."""
@@ -282,7 +283,7 @@ def test_no_split_that_moves_some_chunks_is_better(rates: list[int], data: st.Da
     assert longest_s(rates, part) <= longest_s(rates, other) * (1 + 1e-9)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=example_count(200))
 @given(weights=st.lists(st.integers(0, 2**40), min_size=1, max_size=20).filter(any), turns=st.integers(1, 300))
 def test_turns_are_exact_to_one_and_evenly_spread(weights: list[int], turns: int) -> None:
     sequence, total = in_turn(weights, turns), sum(weights)

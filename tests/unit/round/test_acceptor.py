@@ -13,6 +13,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Ballot
 from swarm.round.acceptor import Acceptor
 from swarm.state.store import MemoryStore
+from tests.long import example_count
 from tests.memory_network import run_virtual
 
 Fate = Literal["written", "lost", "written but reported lost"]
@@ -157,7 +158,7 @@ steps = st.builds(
 )
 
 
-@settings(deadline=None, max_examples=120)
+@settings(max_examples=example_count(120))
 @given(script=st.lists(steps, max_size=12))
 def test_what_was_said_binds_whatever_fails(script: list[Step]) -> None:
     async def main() -> None:

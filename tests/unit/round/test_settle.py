@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.round.settle import settle
+from tests.long import example_count
 from tests.unit.round.crew import (
     BALLOT,
     RUN,
@@ -38,7 +39,7 @@ def result_of(seats: set[int], data: bytes, chunk: int = CHUNK) -> wire.ChunkRes
     return wire.ChunkResult(chunk, THREE.bitmap(seats), memoryview(data))
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=example_count(30))
 @given(
     seed=st.integers(0, 1000),
     weights=st.tuples(*[st.integers(1, 9)] * 6),

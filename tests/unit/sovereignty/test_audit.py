@@ -18,6 +18,7 @@ from swarm.sovereignty.heads import OwnHeads
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.signed import Signed, TreeHead
+from tests.long import example_count
 from tests.unit.sovereignty.ledgers import ADA, BO, CY, RUN_ID, Machine, forge
 
 ENTRIES = 12
@@ -103,7 +104,7 @@ def test_what_is_deleted_inserted_or_reordered_is_found(ada: Machine, has_heads:
         assert verdict == "refuted" and cause in found
 
 
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=example_count(60), suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
 def test_no_byte_can_be_changed_unnoticed(tmp_path: Path, data: st.DataObject) -> None:
     """Torn lines are the only possible addition: they claim nothing."""
@@ -234,7 +235,7 @@ def test_a_ledger_that_is_not_the_signed_one_is_never_signed_again(ada: Machine)
 
 
 @given(noise=st.binary(max_size=120))
-@settings(deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_any_file_can_be_audited(tmp_path: Path, noise: bytes) -> None:
     path, heads = tmp_path / "ledger.jsonl", tmp_path / "heads.jsonl"
     path.write_bytes(noise)

@@ -12,6 +12,7 @@ from swarm.sovereignty.audit import audit
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.export import check_export, is_export, write_export
 from swarm.sovereignty.permit import Kind
+from tests.long import example_count
 from tests.unit.sovereignty.ledgers import ADA, BO, CY, Machine, forge
 
 SIGNED = 10
@@ -47,7 +48,7 @@ def test_an_export_reveals_its_tier_and_verifies_against_the_head(
     assert all(entry["salts"][:40] not in text or tier is not Tier.PUBLIC for entry in said)
 
 
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=example_count(60), suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
 def test_no_number_or_name_in_an_export_can_be_changed(tmp_path: Path, data: st.DataObject) -> None:
     out = tmp_path / "out.jsonl"

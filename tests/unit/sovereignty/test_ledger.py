@@ -16,6 +16,7 @@ from swarm.sovereignty.entry import Entry, decode_line, event_of
 from swarm.sovereignty.ledger import Ledger, read_totals
 from swarm.sovereignty.merkle import Levels, is_extension, roots_at
 from swarm.sovereignty.permit import Kind
+from tests.long import example_count
 
 FRAMES = [("peer one", Kind.UPDATE, b"abc", "update/1"), ("directory", Kind.ANNOUNCE, b"", "protocol")]
 
@@ -75,7 +76,7 @@ def test_lines_say_what_left(tmp_path: Path) -> None:
     assert all(len(entry.salts) == 64 for entry in entries(path))
 
 
-@settings(max_examples=30, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=example_count(30), suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(lives=st.lists(st.lists(st.tuples(st.sampled_from(Kind), st.integers(0, 300)), max_size=6), max_size=4))
 def test_totals_over_restarts_are_what_was_recorded(tmp_path: Path, lives: list[list[tuple[Kind, int]]]) -> None:
     path = tmp_path / "ledger.jsonl"
@@ -173,7 +174,7 @@ def test_a_ledger_that_cannot_be_opened_or_read(tmp_path: Path) -> None:
             read_totals(path)
 
 
-@settings(max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=example_count(150), suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(noise=st.binary(max_size=80) | st.just(b'{"x":' + b"[" * 50_000))
 def test_reading_anything_is_totals_or_a_state_error(tmp_path: Path, noise: bytes) -> None:
     path = tmp_path / "ledger.jsonl"
@@ -194,7 +195,7 @@ def test_without_a_file_only_totals_are_kept() -> None:
 # --- the Merkle log ---------------------------------------------------------------------------------------------------
 
 
-@settings(max_examples=12, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=example_count(12), suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     lives=st.lists(st.tuples(st.integers(0, 9), st.booleans(), st.integers(0, 40)), min_size=1, max_size=5),
 )

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from swarm.sovereignty import merkle
 from swarm.sovereignty.merkle import Frontier, Levels, consistency_proof, includes, inclusion_proof, is_extension
+from tests.long import example_count
 
 LEAVES = [merkle.leaf_hash(bytes([number])) for number in range(70)]
 LEVELS = Levels(LEAVES)
@@ -62,7 +63,7 @@ def test_every_proof_holds() -> None:
             assert is_extension(old, defined(LEAVES[:old]), size, root, proof)
 
 
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=example_count(40))
 @given(st.data())
 def test_no_proof_holds_for_anything_else(data: st.DataObject) -> None:
     size = data.draw(st.integers(2, 70))

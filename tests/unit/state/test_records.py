@@ -25,6 +25,7 @@ from swarm.state.records import (
 )
 from swarm.state.roster import read_roster
 from swarm.state.run import Run
+from tests.long import example_count
 from tests.simulation import peer_identity
 from tests.unit.state.samples import (
     STRANGER,
@@ -172,7 +173,7 @@ def test_a_value_that_does_not_fit_is_refused_though_all_have_voted_for_it(field
         verify(with_value(field, value))
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=example_count(300))
 @given(at=TAMPERED, change=st.integers(1, 255))
 def test_a_tampered_byte_anywhere_never_changes_what_was_decided(at: int, change: int) -> None:
     """Some bytes only say how long a number is written: with those changed, the value stays the same."""
@@ -185,7 +186,7 @@ def test_a_tampered_byte_anywhere_never_changes_what_was_decided(at: int, change
     assert (decided.digest, decided.value) == (MADE.digest, MADE.value)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=example_count(100))
 @given(start=TAMPERED, length=st.integers(1, 400), patch=st.binary(max_size=40))
 def test_a_piece_replaced_anywhere_never_changes_what_was_decided(start: int, length: int, patch: bytes) -> None:
     data = MADE.record[:start] + patch + MADE.record[start + length :]

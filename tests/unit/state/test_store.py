@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from swarm.errors import StateError
 from swarm.state.run import KEPT_ROUNDS
 from swarm.state.store import KEPT_SNAPSHOTS, DiskStore, MemoryStore, Store
+from tests.long import example_count
 
 VECTORS = (np.arange(10, dtype=np.float32), np.zeros(10, np.float32))
 DIGEST = bytes(range(32))
@@ -163,7 +164,7 @@ def test_a_file_that_cannot_be_read_is_a_state_error(tmp_path: Path) -> None:
         store.load_record(1)
 
 
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=example_count(60), suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(cut=st.integers(0, 260), flip=st.integers(0, 260))
 def test_a_damaged_snapshot_is_none_or_vectors_never_an_error(tmp_path: Path, cut: int, flip: int) -> None:
     store = DiskStore(tmp_path)

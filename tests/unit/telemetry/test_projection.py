@@ -23,6 +23,7 @@ from swarm.telemetry.seen import (
     Told,
 )
 from swarm.telemetry.view import SILENT_AFTER_S, View, view
+from tests.long import example_count
 from tests.unit.telemetry.story import BEGAN_AT, PEERS, ROUNDS, spent, story
 
 ADA, BOB, CYN = PEERS
@@ -240,13 +241,13 @@ def test_a_node_that_was_started_again_may_have_sent_more_inside() -> None:
     assert [row.across_bytes for row in rounds] == [100, 30]
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=example_count(60))
 @given(order=st.permutations(EVERYTHING))
 def test_order_does_not_matter(order: list[Seen]) -> None:
     assert _view(order) == _view(EVERYTHING)
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=example_count(30))
 @given(twice=st.lists(st.sampled_from([seen for seen in EVERYTHING if not isinstance(seen, Logged)])))
 def test_what_an_observer_learns_may_come_twice(twice: list[Seen]) -> None:
     assert _view([*EVERYTHING, *twice]) == _view(EVERYTHING)

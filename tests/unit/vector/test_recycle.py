@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from swarm.vector.bounds import Buffer
 from swarm.vector.recycle import _KEPT, Recycler
+from tests.long import example_count
 
 
 def address(vector_N: np.ndarray) -> int:
@@ -75,7 +76,7 @@ def test_another_length_gets_other_memory() -> None:
     assert address(recycler.empty(501)) != where
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=example_count(100))
 @given(
     deeds=st.lists(
         st.tuples(st.sampled_from(("make", "slice", "drop")), st.integers(0, 7), st.sampled_from((16, 64))), max_size=40

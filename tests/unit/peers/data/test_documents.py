@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from peers.data.formats import compressed, lines
 from peers.data.formats.rows import documents
 from swarm.errors import DataError
+from tests.long import example_count
 
 PACK: dict[str, Callable[[bytes], bytes]] = {"": bytes, ".gz": gzip.compress, ".zst": zstd.compress}
 
@@ -61,7 +62,7 @@ def read(data: bytes, name: str, **how: str) -> list[str]:
 
 @pytest.mark.parametrize("pack", PACK)
 @pytest.mark.parametrize("name", WRITE)
-@settings(derandomize=True, max_examples=25, deadline=None, database=None)
+@settings(max_examples=example_count(25), database=None)
 @given(texts=st.lists(st.text(st.characters(exclude_categories=["Cs"])), max_size=6))
 def test_any_text_survives(name: str, pack: str, texts: list[str]) -> None:
     assert read(PACK[pack](WRITE[name](texts)), name + pack) == texts

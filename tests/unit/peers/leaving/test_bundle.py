@@ -42,7 +42,7 @@ from swarm.sovereignty.trained import read_sessions
 from swarm.state.resume import resume
 from swarm.state.run import Run
 from swarm.state.store import DiskStore
-from tests.long import LONG
+from tests.long import LONG, example_count
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.peers.lineage.folders import ME, SECRET_NAME, write_policy
 
@@ -159,7 +159,7 @@ def test_in_every_file_a_changed_byte_is_refused_by_name(left: Path) -> None:
             refused(left, place, at, 1)
 
 
-@settings(max_examples=40)
+@settings(max_examples=example_count(40))
 @given(data=st.data())
 def test_one_byte_changed_anywhere_is_refused_by_name(left: Path, data: st.DataObject) -> None:
     place = data.draw(st.sampled_from(places(left / "bundle.tar")))
