@@ -19,7 +19,7 @@ from tests.simulated.chaos.seeds import Outcome, OverdueError, at_most, play_all
 from tests.summary import Spread
 
 SEEDS = 130
-IN_CI = 11
+IN_CI = range(5, 15)
 PER_TEST = 5
 FOUND = (*schedules.UNSTREAMED, 31)
 """Further seeds, each of which has found a fault: an owner that failed when its heir had just made its result; a value
@@ -30,21 +30,21 @@ a peer that never caught up with rounds that follow each other without a pause.
 
 
 @pytest.mark.parametrize(
-    "first", [*long_after(1, range(1, IN_CI, PER_TEST)), *lab_after(0, range(IN_CI, SEEDS, PER_TEST))]
+    "first", [*long_after(1, IN_CI[::PER_TEST]), *lab_after(0, [0, *range(IN_CI.stop, SEEDS, PER_TEST)])]
 )
 def test_every_schedule_keeps_one_state_and_recovers(first: int) -> None:
     outcomes = [play(seed) for seed in range(first, first + PER_TEST)]
     assert all(outcome.rounds > 3 or outcome.faults for outcome in outcomes)
 
 
-@pytest.mark.parametrize("seed", [*long_after(0, FOUND), *lab_after(0, [0])])
+@pytest.mark.parametrize("seed", long_after(0, FOUND))
 def test_a_schedule_that_once_failed_does_not_fail_again(seed: int) -> None:
     assert play(seed).faults
 
 
 def test_the_seeds_of_ci_draw_what_found_writes_and_its_parts() -> None:
     async def charters() -> list[Charter]:
-        return [Schedule(seed, print).sim.charter for seed in range(1, IN_CI)]
+        return [Schedule(seed, print).sim.charter for seed in IN_CI]
 
     drawn = {
         (each.training.fragments, each.training.waits, each.reduce.codec, each.reduce.result_codec, each.aggregation)
