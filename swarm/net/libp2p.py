@@ -17,6 +17,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import host_of, peer_of, without_peer
 from swarm.net.circuit import Circuit
+from swarm.net.control_calls import close_failed_calls
 from swarm.net.dialback import DIAL_LIMIT_S, MAX_PORTS, MAX_QUESTION_BYTES, AskDialBack, DialledBack, answers_libp2p
 from swarm.net.lanes import MAX_TICKET_BYTES, Lanes, Ticket
 from swarm.net.lean_hivemind import without_torch
@@ -116,6 +117,7 @@ class LibP2PTransport:
             p2p = await P2P.replicate(HivemindMultiaddr(f"/unix{control}"))
         except _GONE as error:
             raise NetworkError(f"the libp2p daemon (p2pd) ended as soon as it had started: {_line(error)}") from None
+        close_failed_calls(p2p._client.control)  # pyright: ignore
         transport = cls(p2p, say)
         await transport.lanes.listen(sorted({host for address in listen if (host := host_of(address)) is not None}))
         await transport.p2p.add_binary_stream_handler(TICKET_PROTOCOL, transport._give_ticket)
