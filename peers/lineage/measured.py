@@ -33,7 +33,7 @@ _VOTED = (ACCEPTING, REJECTING, CHANGE)
 
 def voted(run: Run, steps: Sequence[Step]) -> tuple[Measure, ...]:
     """Members' votes on the base that these rounds lead to; empty if the charter asks for none."""
-    taken = next((step.decided for step in reversed(steps) if not step.decided.value.is_rejected), None)
+    taken = next((step.decided for step in reversed(steps) if not step.decided.value.keeps_base), None)
     if taken is None or not taken.value.candidate:
         return ()
     value, then = taken.value, run.under(taken.rules or run.genesis.rules)

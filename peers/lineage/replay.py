@@ -84,7 +84,7 @@ async def _replay(run: Run, state: Path, steps: Iterable[Step], head: Head | Non
 
 async def _outer_step(run: Run, archive: Archive, head: Head, step: Step) -> Head | None:
     decided, after = step.decided, step.after
-    if decided.value.is_rejected:
+    if decided.value.keeps_base:
         return replace(
             head, round=after.round, record_digest=after.digest, electorate=after.electorate, rules=after.rules
         )

@@ -5,7 +5,7 @@ counts. The run keeps its id. This file also says what an amendment may change; 
 amendments are in force.
 
 An amendment changes the members and their rules (`MAY_CHANGE`). It may add regions, but not change an existing one,
-since single updates travel inside it. It may set when the inner learning rate falls.
+since single updates travel inside it. It may set when the inner learning rate falls, and the seconds of a round.
 
 Everything else is fixed, so that earlier training stays valid: the model and its state 0, the training and outer rules,
 the layout of chunks on wire and disk, how updates are summed and kept private, founders and genesis.
@@ -33,6 +33,7 @@ MAX_REASON_CHARACTERS = 500
 _DIGEST_HEX = 64
 MAY_CHANGE: dict[str, tuple[str, ...]] = {
     "run": ("expires",),
+    "training": ("round_seconds",),
     "lr_decay": (),
     "reduce": ("min_contributors", "single_update_may_cross", "max_rms"),
     "weights": ("policy", "cap_percent"),
@@ -108,6 +109,8 @@ def check_amendment(amendment: Amendment, before: Charter) -> None:
         raise CharterError("the amendment does not name the epoch before by its digest")
     check_reason(amendment.reason)
     _check_regions(before, amendment.charter)
+    if before.is_clocked != amendment.charter.is_clocked:
+        raise CharterError("an amendment cannot change training.round_seconds from or to 0: found another run for it")
     changed = fixed_changes(before, amendment.charter)
     if changed:
         raise CharterError(

@@ -117,6 +117,8 @@ class Training(_Part, frozen=True, kw_only=True):
     """Whether every document and every sequence begins with the tokenizer's BOS token."""
     router_loss: bool = False
     """Whether the loss has the load-balancing term that the config of a mixture of experts asks for."""
+    round_seconds: float = 0.0
+    """The least time from one round of updates to the next; 0: a round is due after its steps or tokens."""
 
     @property
     def round_steps(self) -> int:
@@ -236,9 +238,10 @@ MEASURED_DEADLINES = Deadlines(slowest_bps=10_000_000)
 
 
 class Quorum(_Part, frozen=True, kw_only=True):
-    kind: Literal["majority", "available"] = "majority"
+    kind: Literal["majority", "available", "committee"] = "majority"
     """`majority`: more than half of the electorate commits, and a minority pauses. `available`: the peers that are
-    there go on, and after a partition the chain with more weight wins (runs open to all, with `open` data only)."""
+    there go on, and after a partition the chain with more weight wins (runs open to all, with `open` data only).
+    `committee`: three peers of the last roster vote, or one (`swarm.state.committee`)."""
     island: bool = True
     """Whether a peer without a quorum trains on locally until it is back. `training.late` decides about those steps."""
 
@@ -357,6 +360,11 @@ class Charter(_Part, frozen=True, kw_only=True):
     def admits_volunteers(self) -> bool:
         """Whether peers may sign their own passports."""
         return self.admission.kind != "member"
+
+    @property
+    def is_clocked(self) -> bool:
+        """Whether rounds go by the clock. Only such runs have auxiliary peers, and records without updates."""
+        return self.training.round_seconds > 0
 
     @property
     def shared(self) -> frozenset[str]:

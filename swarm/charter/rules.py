@@ -17,7 +17,8 @@ a limit, and every text is printable before a terminal shows it. The rules:
 12. a recipe for inner steps and a decay of their rate are for mode `diloco`, which has an inner optimizer;
 13. corpora have names and digests of their own, licences, and the tokens of the run's tokenizer; all or none a share;
 14. fragments have sixteen chunks and an inner step each; they, and trainers that do not wait, are for plain means of
-    mode `diloco`.
+    mode `diloco`;
+15. rounds by the clock are for trainers that do not wait; a committee needs them, one member at most, and no witness.
 """
 
 import re
@@ -63,6 +64,7 @@ MAX_UNIX_S = 253_402_300_799
 """The last second of the year 9999."""
 MAX_PARAMETERS = 1_000_000_000_000
 MAX_INNER_STEPS = 1_000_000
+MIN_ROUND_S, MAX_ROUND_S = 0.1, 86_400.0
 MAX_TARGET_TOKENS = 2**40
 MAX_BATCH_SEQUENCES = 65_536
 MAX_SEQUENCE_BYTES = 1_048_576
@@ -118,6 +120,7 @@ def check_charter(charter: Charter) -> None:
     _check_training(charter)
     _check_round(charter)
     _check_people(charter)
+    _check_clock(charter)
     _check_quorum(charter)
     check_positive("privacy.delta", charter.privacy.delta, MAX_DELTA)
     _check_aggregation(charter)
@@ -304,7 +307,23 @@ def check_electors_members(what: str, peers: Sequence[PeerId], members: Sequence
             raise CharterError(f"{what} counts a peer as {name[:MAX_NAME_CHARACTERS]!r}'s, which is no member")
 
 
+def _check_clock(charter: Charter) -> None:
+    training = charter.training
+    if training.round_seconds == 0:
+        return
+    check_number("training.round_seconds", training.round_seconds, MIN_ROUND_S, MAX_ROUND_S)
+    if training.waits or training.target_tokens:
+        raise CharterError("training.round_seconds needs training.waits = false, and no training.target_tokens")
+    if charter.quorum.kind == "available":
+        raise CharterError('training.round_seconds needs quorum.kind "committee" or "majority"')
+
+
 def _check_quorum(charter: Charter) -> None:
+    if charter.quorum.kind == "committee":
+        if not charter.is_clocked:
+            raise CharterError('quorum.kind "committee" needs training.round_seconds')
+        if len(charter.members) > 1 or charter.genesis.witnesses:
+            raise CharterError('quorum.kind "committee" is for one member, without witnesses: take "majority"')
     if charter.quorum.kind != "available":
         return
     if charter.admission.kind != "open":

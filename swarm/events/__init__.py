@@ -40,6 +40,7 @@ from swarm.events.rounds import (
     UNKNOWN_LOSS,
     AttemptStarted,
     ChunkTakenOver,
+    HardwareFault,
     HeldOutLoss,
     PeerLost,
     PolicyInForce,
@@ -50,17 +51,20 @@ from swarm.events.rounds import (
     RosterReady,
     RoundAborted,
     RoundCommitted,
+    RoundEmpty,
     RoundInDoubt,
     RoundPlanned,
     RoundRejected,
     SecureSumEnded,
     StepsSkipped,
+    TooSlow,
     TrainerReady,
     TrainerSetUp,
     TrainingProgress,
     UpdateDenied,
     UpdateLate,
     UpdateReady,
+    VotersChanged,
 )
 
 __all__ = [
@@ -104,6 +108,10 @@ __all__ = [
     "RoundPlanned",
     "SecureSumEnded",
     "RoundRejected",
+    "RoundEmpty",
+    "VotersChanged",
+    "HardwareFault",
+    "TooSlow",
     "RulesInForce",
     "SentTo",
     "Sink",
@@ -153,6 +161,10 @@ AnyEvent = (
     | RoundAborted
     | SecureSumEnded
     | RoundRejected
+    | RoundEmpty
+    | VotersChanged
+    | HardwareFault
+    | TooSlow
     | RoundInDoubt
     | CaughtUp
     | IslandBegan

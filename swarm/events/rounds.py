@@ -240,3 +240,35 @@ class RoundInDoubt(Event, frozen=True, kw_only=True):
 
     round: int
     attempt: int
+
+
+class RoundEmpty(Event, frozen=True, kw_only=True):
+    """A record without updates is committed: it replaces a voter, or carries documents. The base is unchanged."""
+
+    round: int
+    attempt: int
+    peers: tuple[str, ...]
+
+
+class VotersChanged(Event, frozen=True, kw_only=True):
+    """These peers vote from this round on. A run with one voter pauses while that peer is away."""
+
+    round: int
+    voters: tuple[str, ...]
+
+
+class HardwareFault(Event, frozen=True, kw_only=True):
+    """The memory or the processor of a peer gave wrong bits. That peer may be this one."""
+
+    round: int
+    peer: str
+    reason: str
+    is_repaired: bool
+
+
+class TooSlow(Event, frozen=True, kw_only=True):
+    """An inner step takes this machine so long that it is too old for any round."""
+
+    round: int
+    step_s: float
+    limit_s: float

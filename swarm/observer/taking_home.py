@@ -185,7 +185,7 @@ class TakingHome:
             return None  # donors give means by the passport's region, and a visitor's passport names any
         later: list[tuple[Decided, list[bytes]]] = []
         for decided in reversed(self._chain[max(0, wanted - 2 * run.kept_rounds) : wanted]):
-            results = [] if decided.value.is_rejected else await self._results(decided)
+            results = [] if decided.value.keeps_base else await self._results(decided)
             if results is None:
                 return None
             later.insert(0, (decided, results))

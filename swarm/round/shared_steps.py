@@ -102,7 +102,7 @@ async def candidate(
     digest = value_digest(encoded)
     run = ctx.run_of(value)
     check_sums(ctx, run, value, roster)
-    if value.is_rejected:
+    if value.keeps_base:
         return Candidate(encoded, digest, value, (), unchanged(ctx.head))
     if scored is not None and (scored.chunk_digests, scored.successor.state_digest, scored.successor.ranges) == (
         value.chunk_digests,
@@ -132,7 +132,7 @@ async def candidate(
 
 async def vote(ctx: Context, ballot: wire.Ballot, held: Candidate) -> wire.Sealed | None:
     """This peer's vote, or None if it has promised a later ballot. The results are on disk before the vote is."""
-    if not held.value.is_rejected:
+    if not held.value.keeps_base:
         await ctx.store.save_results(held.value.round, held.digest, held.results)
     if not await ctx.acceptor.accept(held.value.round, ballot, held.encoded):
         return None
@@ -150,7 +150,7 @@ async def commit(ctx: Context, record: bytes, held: Candidate | None, holders: S
     if held is None or held.digest != decided.digest:
         encoded = wire.decode(record, Record).value
         held = await candidate(ctx, encoded, [*holders, *decided.roster.peers])
-        if not held.value.is_rejected:
+        if not held.value.keeps_base:
             await ctx.store.save_results(held.value.round, held.digest, held.results)
     await keep(ctx.store, decided)
     return Committed(decided, held.successor)

@@ -207,7 +207,7 @@ class CatchUp:
         for at, item in enumerate(decided):
             fetched = fetched or await asyncio.gather(*map(self._results, decided[at : at + at_once]))
             results = fetched.pop(0)
-            if item.value.is_rejected:
+            if item.value.keeps_base:
                 await keep(self._store, item)
                 head, _ = await take_step(self._run, head, unchanged(head), item)
                 continue
@@ -228,7 +228,7 @@ class CatchUp:
 
     async def _results(self, item: Decided) -> list[Buffer] | None:
         """The encoded results of a round; None if some are missing. Each donor is asked only for the missing ones."""
-        if item.value.is_rejected:
+        if item.value.keeps_base:
             return []
         run, found = self._run.of_round(item.value.round), dict[int, bytes]()
         chunks = range(run.grid.chunks)

@@ -53,7 +53,7 @@ class Mark:
     @classmethod
     def after(cls, run: Run, decided: Decided) -> "Mark":
         rules = decided.rules or run.genesis.rules
-        electorate = Electorate.after(run.under(rules), decided.roster, decided.voters)
+        electorate = Electorate.after(run.under(rules), decided.roster, decided.voters, decided.value.service)
         return cls(decided.value.round, decided.digest, electorate, decided.value.state_digest, rules)
 
     def restarted(self, run: Run, documents: Sequence[bytes]) -> "Mark":
@@ -169,7 +169,7 @@ def kept_mark(run: Run, load_record: Callable[[int], bytes | None], round_number
         return None
     if (value.run_id, value.round) != (run.id, round_number) or voters is None:
         return None
-    electorate = Electorate.after(run, roster, voters)
+    electorate = Electorate.after(run, roster, voters, value.service)
     return Mark(round_number, value_digest(record.value), electorate, value.state_digest, run.rules)
 
 

@@ -14,6 +14,7 @@ from swarm.charter.epochs import GENESIS_RULES, Rules
 from swarm.charter.passport import SignedPassport
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Ballot
+from swarm.state.committee import Service, committee
 from swarm.state.roster import Roster
 from swarm.state.run import Run
 from swarm.state.voices import Voices, voices
@@ -26,7 +27,7 @@ class Electorate:
     """The voters of a round. A quorum is more than half of the voices; fewer decide only if the charter says so."""
 
     peers: frozenset[PeerId]
-    """Peers of the last committed roster, or the charter's genesis."""
+    """Peers of the last committed roster, or its committee, or the charter's genesis."""
     witnesses: frozenset[PeerId]
     """They vote and average nothing."""
     undialable: frozenset[PeerId] = frozenset()
@@ -42,6 +43,8 @@ class Electorate:
     """Peers with their members. A peer that is not listed counts by itself."""
     passports: frozenset[SignedPassport] = field(default=frozenset(), compare=False, repr=False)
     """Passports in the last record's roster. Peers that a charter or a restart names have none here."""
+    service: Service = ()
+    """As the last record states it. After a restart it is in `origin`."""
 
     @cached_property
     def voters(self) -> frozenset[PeerId]:
@@ -135,22 +138,27 @@ class Electorate:
         return cls(frozenset(genesis.peers), frozenset(genesis.witnesses), members=named)
 
     @classmethod
-    def after(cls, run: Run, roster: Roster, voters: "Electorate | None" = None) -> "Electorate":
+    def after(cls, run: Run, roster: Roster, voters: "Electorate | None" = None, service: Service = ()) -> "Electorate":
         """The electorate after a round that `voters` (the charter's, if left out) committed with this roster.
 
         Under quorum kind `available` the first round still takes a quorum, since a run begins together. If founders
         have ended the roster's term, they gave its peers up, so `voters` stay the electorate.
         """
         if voters is not None and roster.ballot.term < voters.term:
-            return cls(voters.peers, voters.witnesses, term=voters.term, members=voters.members)
+            return cls(voters.peers, voters.witnesses, term=voters.term, members=voters.members, service=service)
+        is_committee = run.charter.quorum.kind == "committee"
+        seats = committee(roster, service) if is_committee else [seat for seat in roster.seats if not seat.leaves]
+        if not any(seat.dialable for seat in seats):
+            seats = roster.seats  # the peers that stay could not lead
         return cls(
-            frozenset(roster.peers),
+            frozenset(seat.peer for seat in seats),
             frozenset(run.charter.genesis.witnesses) if voters is None else voters.witnesses,
-            frozenset(seat.peer for seat in roster.seats if not seat.dialable),
+            frozenset(seat.peer for seat in seats if not seat.dialable),
             term=0 if voters is None else voters.term,
             may_thin=run.charter.quorum.kind == "available",
-            members=frozenset((seat.peer, seat.member) for seat in roster.seats),
-            passports=frozenset(seat.passport for seat in roster.seats if seat.passport is not None),
+            members=frozenset((seat.peer, seat.member) for seat in seats if not is_committee),
+            passports=frozenset(seat.passport for seat in seats if seat.passport is not None),
+            service=service,
         )
 
 

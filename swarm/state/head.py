@@ -81,7 +81,7 @@ class Successor:
 
 
 def unchanged(head: Head) -> Successor:
-    """The successor after a rejected round, which has the same state."""
+    """The successor after a rejected or empty round, which has the same state."""
     return Successor(head.state_digest, None, head.leaves)
 
 
@@ -110,6 +110,18 @@ async def foresee(run: Run, head: Head, results: Sequence[Buffer]) -> Successor:
     cpu_s = await _by_chunk(run, head.round + 1, vectors, results, beside, note)
     packed = pack_ranges(np.concatenate(ranges)) if ranges else b""
     return Successor(root_of_state(leaves), results, tuple(leaves), cpu_s, packed)
+
+
+async def is_intact(run: Run, head: Head) -> bool:
+    """Whether the chunks that the next round changes still have the hashes of `head.leaves`. Yields between chunks."""
+    fragments, vectors = run.fragments, head.vectors.all
+    for chunk in fragments.chunks(fragments.of_round(head.round + 1)) if head.leaves else ():
+        for number, vector_N in enumerate(vectors):
+            leaf = state_leaf(number, chunk, chunk_bytes(vector_N[fragments.whole.bounds(chunk)]))
+            if leaf != head.leaves[number * fragments.whole.chunks + chunk]:
+                return False
+        await asyncio.sleep(0)
+    return True
 
 
 async def base_after(run: Run, head: Head, successor: Successor) -> Vector:
@@ -150,7 +162,7 @@ async def take_step(
     after = Head(
         decided.value.round,
         decided.digest,
-        Electorate.after(run, decided.roster, decided.voters),
+        Electorate.after(run, decided.roster, decided.voters, decided.value.service),
         vectors,
         successor.state_digest,
         decided.rules or run.genesis.rules,

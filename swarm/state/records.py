@@ -14,6 +14,7 @@ from swarm.charter.epochs import Rules, followed
 from swarm.errors import CharterError, ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.state.committee import Service, service_after
 from swarm.state.electorate import Electorate
 from swarm.state.quality import check_quality
 from swarm.state.restarts import in_force
@@ -60,6 +61,18 @@ class Value(wire.Frame, frozen=True):
     """The last round before this one whose record has documents; 0 if none has."""
     ranges: bytes = b""
     """Ranges for the secure sums of the next round, which follow from this round's mean; empty without secure sums."""
+    service: Service = ()
+    """Each peer's rounds of service, this one included (swarm.state.committee); empty unless rounds go by the clock."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether this is a record without updates, which only replaces voters or carries documents."""
+        return not self.chunk_digests
+
+    @property
+    def keeps_base(self) -> bool:
+        """Whether the round has no outer step, and so no results."""
+        return self.is_rejected or self.is_empty
 
 
 class Record(wire.Frame, frozen=True):
@@ -197,6 +210,11 @@ def _read_value(
         raise ProtocolError(f"a value whose roster is of a ballot that no attempt of round {round_number} has")
     if not closed_by.may_close(roster.peers):
         raise ProtocolError(f"a value whose roster has no quorum of round {round_number}'s electorate in it")
+    if value.service != service_after(run, electorate.origin.service, roster, value.contributors):
+        raise ProtocolError("a value with another service than follows from the last record")
+    if run.charter.is_clocked and not roster.has_updates:
+        _check_empty(value)
+        return value, roster
     if not len(value.chunk_digests) == len(value.contributors) == run.grid.chunks:
         raise ProtocolError("a value with the wrong number of chunks")
     _check_ranges(run, value)
@@ -205,6 +223,19 @@ def _read_value(
     check_contributors(run, roster, value.contributors)
     check_quality(run, roster, value)
     return value, roster
+
+
+def _check_empty(value: Value) -> None:
+    of_updates = (
+        value.chunk_digests,
+        value.contributors,
+        value.candidate,
+        value.quality,
+        value.is_rejected,
+        value.ranges,
+    )
+    if any(of_updates) or value.state_digest != value.base_digest:
+        raise ProtocolError("a value that has results or changes the base, and no update in its roster")
 
 
 def _check_ranges(run: Run, value: Value) -> None:

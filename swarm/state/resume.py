@@ -88,7 +88,7 @@ async def _replay(run: Run, store: Store, head: Head, say: Callable[[str], None]
             say(f"the record of round {head.round + 1} is damaged: it is kept aside, and the swarm is asked for it")
             store.set_aside_record(head.round + 1)
             return head
-        if decided.value.is_rejected:
+        if decided.value.keeps_base:
             head, _ = await take_step(run, head, unchanged(head), decided)
             continue
         results = archive.results(decided.value, decided.digest)

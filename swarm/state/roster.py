@@ -58,6 +58,9 @@ class Seat:
     expires_s: float = math.inf
     """When its passport ends, in Unix seconds."""
     passport: SignedPassport | None = field(default=None, repr=False)
+    is_auxiliary: bool = False
+    is_part_time: bool = False
+    leaves: bool = False
 
 
 @dataclass(frozen=True, eq=False)
@@ -84,6 +87,10 @@ class Roster:
     @cached_property
     def peers(self) -> tuple[PeerId, ...]:
         return tuple(seat.peer for seat in self.seats)
+
+    @cached_property
+    def has_updates(self) -> bool:
+        return any(seat.contributes for seat in self.seats)
 
     @cached_property
     def regions(self) -> dict[PeerId, str]:
@@ -220,6 +227,10 @@ def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Seat]:
         raise ProtocolError("a join with an impossible deadline")
     if len(join.mask_key) != (KEY_BYTES if run.secure is not None and join.contributes else 0):
         raise ProtocolError("a join without the mask key that the charter's aggregation takes, or with one too many")
+    if (join.is_auxiliary or join.is_part_time or join.leaves) and not run.charter.is_clocked:
+        raise ProtocolError("a join with a role that only rounds by the clock have")
+    if join.is_auxiliary and join.contributes:
+        raise ProtocolError("a join of an auxiliary peer with an update")
     seat = Seat(
         peer=sealed.author,
         member=passport.member,
@@ -236,6 +247,9 @@ def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Seat]:
         valid_from_s=passport.not_before,
         expires_s=passport.expires,
         passport=signed,
+        is_auxiliary=join.is_auxiliary,
+        is_part_time=join.is_part_time,
+        leaves=join.leaves,
     )
     return join, seat
 
@@ -284,13 +298,22 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
         raise ProtocolError("a roster in which nobody can be dialled")
     if max(seat.valid_from_s for seat in ordered) >= min(seat.expires_s for seat in ordered):
         raise ProtocolError("a roster with a passport that had expired before another one in it began")
-    tokens, members = [seat.tokens for seat in ordered], [seat.member for seat in ordered]
+    weights, capped = _weights(run, ordered)
+    return Roster(roster.round, roster.ballot, ordered, weights, hashlib.sha256(sealed.payload).digest(), capped)
+
+
+def _weights(run: Run, seats: tuple[Seat, ...]) -> tuple[tuple[int, ...], tuple[str, ...]]:
+    """The weight of each seat, and the members that the cap lowers. Raises ProtocolError if it cannot be kept."""
+    # Seats without an update would lower the median claim, and make room under the cap.
+    counted = [seat for seat in seats if seat.contributes or not run.charter.is_clocked]
+    if not counted:
+        return (0,) * len(seats), ()
+    tokens, members = [seat.tokens for seat in counted], [seat.member for seat in counted]
     try:
-        weights = run.weights(tokens, members)
+        by_peer = dict(zip((seat.peer for seat in counted), run.weights(tokens, members), strict=True))
     except ValueError as error:
         raise ProtocolError(f"this roster cannot keep the charter's cap: {error}") from None
-    digest = hashlib.sha256(sealed.payload).digest()
-    return Roster(roster.round, roster.ballot, ordered, weights, digest, run.capped(tokens, members))
+    return tuple(by_peer.get(seat.peer, 0) for seat in seats), run.capped(tokens, members)
 
 
 _remembered_roster = lru_cache(_REMEMBERED_ROSTERS)(_read_roster)

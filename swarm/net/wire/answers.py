@@ -48,6 +48,8 @@ class Status(Frame, frozen=True, forbid_unknown_fields=False):
     phase: str
     term: int = 0
     """Number of the founders' restart in force."""
+    due_in_s: float | None = None
+    """Seconds until the updates of the open round are due, if rounds go by the clock and the peer knows."""
 
 
 class Waiting(Frame, frozen=True):

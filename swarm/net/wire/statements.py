@@ -88,6 +88,12 @@ class Join(Frame, frozen=True):
     """Epoch and revocation list that this peer holds to in this attempt."""
     privacy: Spent | None = None
     """The cost of differential privacy for this peer's data so far, its update in this round included."""
+    is_auxiliary: bool = False
+    """Whether this peer has no trainer."""
+    is_part_time: bool = False
+    """Whether this peer runs at certain hours only."""
+    leaves: bool = False
+    """Whether this peer stops after this round, and so should not vote on the next."""
 
 
 class Promise(Frame, frozen=True):
@@ -158,7 +164,7 @@ class Announcement(Frame, frozen=True, forbid_unknown_fields=False):
     tokens: int
     tokens_per_s: float
     phase: str
-    """"joining", "training", "ready" or "leaving"."""
+    """"joining", "training", "ready", "auxiliary" or "leaving"."""
     at: float
     """Unix seconds on the author's clock."""
     dialable: bool

@@ -85,7 +85,10 @@ def _chain(sim: "Simulation", peer: "SimPeer") -> Iterator[Decided]:
         yield decided
         assert decided.rules is not None, "a verified record says under which rules it was made"
         run = run.under(decided.rules)
-        electorate, previous = Electorate.after(run, decided.roster, decided.voters), decided.digest
+        electorate, previous = (
+            Electorate.after(run, decided.roster, decided.voters, decided.value.service),
+            decided.digest,
+        )
         base_digest, number = decided.value.state_digest, number + 1
 
 
@@ -94,7 +97,7 @@ def check_replay(sim: "Simulation", chain: list[Decided]) -> None:
     vectors = (sim.base_zero(), *(np.zeros(run.grid.elements, np.float32) for _ in range(run.rule.vectors)))
     written = {digest: data for peer in sim.peers.values() for digest, data in peer.disk.results.items()}
     for decided in chain:
-        if decided.value.is_rejected:
+        if decided.value.keeps_base:
             assert decided.value.state_digest == decided.value.base_digest
             continue
         results = written.get(decided.digest)
@@ -164,7 +167,9 @@ def check_agreement(sim: "Simulation", chain: list[Decided]) -> None:
     for decided in chain:
         if decided.voters is not None:
             electorates[decided.value.round] = decided.voters
-        electorates[decided.value.round + 1] = Electorate.after(sim.run_info, decided.roster, decided.voters)
+        electorates[decided.value.round + 1] = Electorate.after(
+            sim.run_info, decided.roster, decided.voters, decided.value.service
+        )
     chosen: dict[int, wire.Ballot] = {}
     for (number, ballot, digest), peers in sorted(voters.items()):
         electorate = electorates.get(number)
