@@ -11,10 +11,24 @@ from swarm.sovereignty.privacy import fault_of
 from swarm.state.run import Run
 
 ANNOUNCEMENT_LIFETIME_S = 30.0
+_RENEWALS_A_ROUND = 5
+_LONGEST_REST_S = 60.0
+_RESTS_A_LIFETIME = 3
 MAX_CLOCK_SKEW_S = 600.0
 """An entry further from this machine's clock is ignored; its peer may still join."""
 _REMEMBERED = 2
 """Entries of one peer whose verdicts are remembered: most entries are the same bytes at the next look."""
+
+
+def rest_s(run: Run) -> float:
+    """Seconds that a peer may leave the DHT alone; 0 unless rounds go by the clock. Long rounds need little news."""
+    # By the genesis charter, so that authors and DHT nodes agree on lifetimes while an amendment spreads.
+    return min(run.genesis.charter.training.round_seconds / _RENEWALS_A_ROUND, _LONGEST_REST_S)
+
+
+def lifetime_s(run: Run) -> float:
+    """Seconds for which the DHT keeps an announcement."""
+    return max(ANNOUNCEMENT_LIFETIME_S, _RESTS_A_LIFETIME * rest_s(run))
 
 
 def read_announcement(data: bytes, run: Run, now_s: float) -> wire.Announcement | None:
@@ -30,7 +44,7 @@ def read_announcement(data: bytes, run: Run, now_s: float) -> wire.Announcement 
 def kept_until_s(data: bytes, peer: PeerId, run: Run, now_s: float) -> float | None:
     """When the DHT must drop a peer's entry, by the author's clock; None if it may not keep the entry at all."""
     entry = read_announcement(data, run, now_s)
-    return None if entry is None or entry.peer != peer else entry.at + ANNOUNCEMENT_LIFETIME_S
+    return None if entry is None or entry.peer != peer else entry.at + lifetime_s(run)
 
 
 def read_old_announcement(data: bytes, run: Run) -> wire.Announcement | None:

@@ -8,6 +8,7 @@ from swarm.charter.passport import SignedPassport
 from swarm.clock import WallClock
 from swarm.errors import PassportError
 from swarm.identity.peer_id import PeerId
+from swarm.node.announcements import rest_s
 from swarm.round.context import Context
 from swarm.state.rulebook import Rulebook
 
@@ -33,7 +34,7 @@ class Membership:
         return verdict
 
     async def keep(self, ctx: Context) -> None:
-        """Checks this peer's own passport every second.
+        """Checks this peer's own passport again and again.
 
         Raises:
             PassportError: the run no longer admits this peer, and its group has ended.
@@ -45,4 +46,4 @@ class Membership:
                     f"the run no longer admits this peer ({verdict.reason}): its Shared Base, records and ledger stay "
                     "in the state folder; to go on it needs another passport"
                 )
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await asyncio.sleep(_LOOK_EVERY_S if isinstance(verdict, Refused) else max(_LOOK_EVERY_S, rest_s(ctx.run)))

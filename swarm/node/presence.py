@@ -14,7 +14,7 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedDHT
-from swarm.node.announcements import ANNOUNCEMENT_LIFETIME_S, MAX_CLOCK_SKEW_S, read_announcement
+from swarm.node.announcements import MAX_CLOCK_SKEW_S, lifetime_s, read_announcement, rest_s
 from swarm.sovereignty.privacy import Spent
 from swarm.state.rulebook import Rulebook
 
@@ -23,6 +23,8 @@ LOOK_EVERY_S = 1.0
 LONGEST_LOOK_S = 15.0
 LOOKED_AT_PER_S = 64
 """Entries per second that a peer reads while it does not lead: in a large swarm it looks less often."""
+_LEADER_LOOKS = 4
+"""Where rounds go by the clock, a leader looks so many times as often as other peers."""
 
 
 @dataclass
@@ -77,12 +79,14 @@ class Presence:
     async def keep_announcing(self) -> None:
         while True:
             self._announce_now.clear()  # changes during this announcement go into the next one
+            pause_s = max(ANNOUNCE_EVERY_S, rest_s(self._rulebook.run))
             try:
                 await self.announce()
             except (TimeoutError, OSError) as error:
                 self._say(f"the DHT did not take the announcement ({error}); trying again")
+                pause_s = ANNOUNCE_EVERY_S
             try:
-                async with asyncio.timeout(ANNOUNCE_EVERY_S):
+                async with asyncio.timeout(pause_s):
                     await self._announce_now.wait()
             except TimeoutError:
                 continue
@@ -107,7 +111,7 @@ class Presence:
         )
         self.known[me] = entry
         sealed = wire.encode_sealed(wire.seal(self._identity, entry))
-        await self._dht.announce(sealed, ANNOUNCEMENT_LIFETIME_S)
+        await self._dht.announce(sealed, lifetime_s(self._rulebook.run))
 
     async def keep_looking(self, leads: Callable[[], bool], looked: Callable[[], None]) -> None:
         """Reads the DHT again and again, and calls `looked` each time.
@@ -116,7 +120,8 @@ class Presence:
         """
         while True:
             rare_s = min(max(LOOK_EVERY_S, len(self.known) / LOOKED_AT_PER_S), LONGEST_LOOK_S)
-            await asyncio.sleep(LOOK_EVERY_S if leads() else rare_s)
+            rest = rest_s(self._rulebook.run)
+            await asyncio.sleep(max(LOOK_EVERY_S, rest / _LEADER_LOOKS) if leads() else max(rare_s, rest))
             await self.look()
             looked()
 
