@@ -1,7 +1,7 @@
 """The only caller of `time`: wall time for documents, loop time for protocols.
 
 Protocol code measures with `monotonic_s()` and waits with asyncio's own timers. Both read the running loop's clock, so
-a test that runs the code on a `VirtualTimeLoop` (tests.memory_network) sees hours pass in milliseconds.
+a test that runs the code on a `VirtualTimeLoop` (benchmarks.memory_network) sees hours pass in milliseconds.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""All tests, and the simulated network and swarm that they share."""
+"""All tests, and the simulated swarm that they share."""
 
 from swarm.moved import keep_working, went
 
@@ -6,4 +6,5 @@ from swarm.moved import keep_working, went
 keep_working(
     went("tests", "tests.simulated", "chaos scale")
     | went("tests", "tests.lab", "canaries chaos.sigkills:sigkills continued egress gpu languages large soak unequal")
+    | went("tests", "benchmarks", "memory_network memo:shared_work scale.shared:shared_work")
 )

@@ -1,7 +1,7 @@
 """Passes over whole vectors that let the event loop run in between: a gigabyte at once would block a peer for a while.
 
 A pass yields between two slices, so other tasks may change things meanwhile. Small vectors take one slice and no pause.
-So their passes do not change the order of events in virtual time (`tests.memory_network`).
+So their passes do not change the order of events in virtual time (`benchmarks.memory_network`).
 """
 
 import asyncio

@@ -7,10 +7,10 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from benchmarks.shared_work import shared_work
 from tests.memory_network import run_virtual
 from tests.simulated.scale.churn import Churn
 from tests.simulated.scale.measure import Measure, Round, total_share
-from tests.simulated.scale.shared import shared_work
 from tests.simulated.scale.swarm import ScaleSwarm, scale_charter
 from tests.summary import Spread
 

@@ -125,7 +125,7 @@ class MemoryNetwork:
         self.releases: dict[PeerId, str] = {}
         """Releases that peers read; the first one if not listed."""
         self._handlers: dict[PeerId, StreamHandler] = {}
-        self._ends: dict[PeerId, dict[_End, None]] = {}
+        self._ends: dict[PeerId, dict[End, None]] = {}
         """Open streams in order of opening, so that a seed means the same run every time."""
         self._serving: dict[PeerId, dict[asyncio.Task[None], None]] = {}
         self._frozen: set[PeerId] = set()
@@ -214,7 +214,7 @@ class MemoryNetwork:
         return peer in self._ends
 
     async def until_thawed(self, *peers: PeerId) -> None:
-        while any(peer in self._frozen for peer in peers):
+        while self._frozen and any(peer in self._frozen for peer in peers):
             await self._thawed.wait()
 
     def latency_s(self) -> float:
@@ -224,14 +224,14 @@ class MemoryNetwork:
         slowness = max(self._slowness.get(source, 1.0), self._slowness.get(target, 1.0))
         return slowness * (self.latency_s() + size_bytes / self.link.bytes_per_s)
 
-    async def connect(self, source: PeerId, target: PeerId, *, is_bulk: bool = False) -> "_End":
+    async def connect(self, source: PeerId, target: PeerId, *, is_bulk: bool = False) -> "End":
         await self.until_thawed(source, target)
         await asyncio.sleep(self.travel_s(source, target, 0))
         handler = self._handlers.get(target)
         reachable = target in self._ends and source in self._ends and self.connected(source, target)
         if handler is None or not reachable or target in self._undialable:
             raise StreamLostError(f"{target} cannot be reached")
-        near, far = _End(self, source, target, is_bulk, _GREETINGS), _End(self, target, source, is_bulk, 0)
+        near, far = self._pair(source, target, is_bulk)
         near.other, far.other = far, near
         self._ends[source][near] = None
         self._ends[target][far] = None
@@ -240,6 +240,9 @@ class MemoryNetwork:
         serving[task] = None
         task.add_done_callback(lambda done: self._served(serving, done))
         return near
+
+    def _pair(self, source: PeerId, target: PeerId, is_bulk: bool) -> "tuple[End, End]":
+        return End(self, source, target, is_bulk, _GREETINGS), End(self, target, source, is_bulk, 0)
 
     def _served(self, serving: dict[asyncio.Task[None], None], task: asyncio.Task[None]) -> None:
         serving.pop(task, None)
@@ -250,11 +253,11 @@ class MemoryNetwork:
     def serve(self, peer: PeerId, handler: StreamHandler) -> None:
         self._handlers[peer] = handler
 
-    def forget(self, end: "_End") -> None:
+    def forget(self, end: "End") -> None:
         self._ends.get(end.local, {}).pop(end, None)
 
     @staticmethod
-    async def _serve(handler: StreamHandler, end: "_End") -> None:
+    async def _serve(handler: StreamHandler, end: "End") -> None:
         try:
             await handler(end)
         finally:
@@ -269,12 +272,12 @@ class MemoryTransport:
         self._life = network.life_of(peer)
         self.peer_id = peer
 
-    async def open(self, peer: PeerId, *, is_bulk: bool = False) -> "_End":
+    async def open(self, peer: PeerId, *, is_bulk: bool = False) -> "End":
         if self._network.life_of(self.peer_id) != self._life:
             raise StreamLostError("this process is dead")
         return await self._network.connect(self.peer_id, peer, is_bulk=is_bulk)
 
-    async def open_bulk(self, peer: PeerId) -> "_End":
+    async def open_bulk(self, peer: PeerId) -> "End":
         return await self.open(peer, is_bulk=True)
 
     def reads(self, peer: PeerId) -> str:
@@ -295,7 +298,7 @@ class MemoryTransport:
         self._network.serve(self.peer_id, handler)
 
 
-class _End:
+class End:
     """One end of a stream. Frames already on their way arrive even if the sender closes after them."""
 
     def __init__(self, network: MemoryNetwork, local: PeerId, remote: PeerId, is_bulk: bool, greetings: int) -> None:
@@ -305,7 +308,7 @@ class _End:
         """Frames still to come that only open the stream. Links with a limit take no time for them."""
         self.local = local
         self.remote = remote
-        self.other: _End = self
+        self.other: End = self
         self._inbox: deque[bytes] = deque()
         self._in_flight_bytes = 0
         self._in_pipes = 0
@@ -417,5 +420,5 @@ class MemoryDHTView:
         return self.shared.live()
 
 
-MemoryDirectoryView = MemoryDHTView
+MemoryDirectoryView, _End = MemoryDHTView, End
 """For scripts written against 0.8."""

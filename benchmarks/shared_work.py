@@ -12,7 +12,9 @@ from typing import Any
 from unittest.mock import patch
 
 from swarm import growing
+from swarm.charter import admission, passport
 from swarm.net import wire
+from swarm.net.wire import codec
 from swarm.reduce.plan import Plan
 from swarm.state import records, roster
 from swarm.state.electorate import Electorate
@@ -21,6 +23,17 @@ from swarm.state.run import Run
 
 _LONG_BYTES = 16 * 1024
 _LONG_FRAMES = (wire.RosterClosed, wire.Propose, wire.Committed, wire.PushRecord, wire.RecordIs)
+
+
+@contextmanager
+def memoised() -> Iterator[None]:
+    """Checks each signature once for all simulated peers. Otherwise these checks take two thirds of the time."""
+    with (
+        patch("swarm.net.wire.codec.verify", lru_cache(2**16)(codec.verify)),
+        patch("swarm.charter.admission.signature_holds", lru_cache(2**10)(admission.signature_holds)),
+        patch("swarm.charter.passport.decode", lru_cache(2**10)(passport.decode)),
+    ):
+        yield
 
 
 @contextmanager
