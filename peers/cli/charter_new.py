@@ -11,6 +11,7 @@ import typer
 
 from peers.cli import arguments
 from peers.cli import charter_options as options
+from peers.cli.charter_text import quorum_warnings
 from peers.cli.keys_typed import said_with_options
 from peers.cli.output import JsonFlag, show
 from peers.founding.pacing import Wish, paced
@@ -75,6 +76,7 @@ def draft(
     mode: options.Mode = "diloco",
     inner_steps: options.InnerSteps = 10,
     target_tokens: options.TargetTokens = 0,
+    round_seconds: options.RoundSeconds = None,
     batch_size: options.BatchSize = 4,
     sequence_length: options.SequenceLength = 256,
     inner_lr: options.InnerLr = 2e-3,
@@ -120,6 +122,11 @@ def draft(
         cap_percent = 100 if len(members) + (open_ or mixed) < MIN_MEMBERS_FOR_A_CAP else 50
     licences = tuple(data_licence or ())
     shared = _shared(corpus or (), licences) if share else ()
+    usual_quorum = "available" if open_ and not witness else "majority"
+    if round_seconds:
+        usual_quorum = "committee" if len(members) <= 1 and not witness else "majority"
+        weights = weights if arguments.is_typed(context, "weights") else "tokens"
+        wait = bool(wait)
     created = int(unix_s())
     outer_step = _outer(outer, outer_lr, outer_momentum)
     reduce = manifest.Reduce(
@@ -139,6 +146,8 @@ def draft(
             mode=mode,
             inner_steps=inner_steps,
             target_tokens=target_tokens,
+            round_seconds=round_seconds or 0.0,
+            waits=bool(wait) or not round_seconds,
             late=late,
             batch_size=batch_size,
             sequence_length=sequence_length,
@@ -153,10 +162,7 @@ def draft(
         else manifest.SecureSum(across_regions=mask_across_regions, initial_rms=initial_rms),
         weights=manifest.Weights(policy=weights, cap_percent=cap_percent),
         deadlines=manifest.MEASURED_DEADLINES,
-        quorum=manifest.Quorum(
-            kind=quorum or ("available" if open_ and not witness else "majority"),
-            island=island,
-        ),
+        quorum=manifest.Quorum(kind=quorum or usual_quorum, island=island),
         quality=manifest.NoFloor()
         if quality == "none"
         else manifest.QualityVotes(tolerance_percent=quality_tolerance, silence=quality_silence),
@@ -209,14 +215,16 @@ def new(*typed: Any, json: bool = False, **named: Any) -> None:
 
         charter = charter if made.sets_rate else with_safe_rate(charter, made.wish.rounds)
         try_model(charter, start.base_N, start.files, start.adopted_LV)
-    charter, pacing = write(replace(made, charter=charter), start)
+    charter, pacing = paced(stated(charter), made.wish)
+    charter = write(replace(made, charter=charter), start)
+    notes = "".join(f"note: {text}\n" for text in quorum_warnings(charter))
     founders = charter.founders
     show(
         {"file": str(made.out), "state_file": str(made.state_file), "run_id": run_id(charter)}
         | {"parameters": charter.model.parameters, "state_digest": charter.model.state_digest}
         | {"waits": charter.training.waits, "fragments": charter.training.fragments, "pacing": pacing},
         f"run {run_id(charter)}\ncharter in {made.out}, state 0 in {made.state_file} "
-        f"({charter.model.parameters:,} parameters)\n{pacing}\n"
+        f"({charter.model.parameters:,} parameters)\n{pacing}\n{notes}"
         f"next: {founders.threshold} of {len(founders.keys)} founders run "
         f"`tapestry charter sign {made.out} --identity KEY`",
         as_json=json,
@@ -232,8 +240,8 @@ def begin(made: Draft) -> "tuple[manifest.Charter, Start]":
     return start.adopted(made.charter, made.corpora, made.adopt)
 
 
-def write(made: Draft, start: "Start") -> tuple[manifest.Charter, str]:
-    """Writes the charter and state 0, or none of them. Returns the charter, and how its rounds go.
+def write(made: Draft, start: "Start") -> manifest.Charter:
+    """Writes the charter and state 0, or none of them. Returns the charter as it is written.
 
     Raises:
         CharterError: the charter breaks a rule, or the disk refuses.
@@ -241,7 +249,7 @@ def write(made: Draft, start: "Start") -> tuple[manifest.Charter, str]:
     from peers.models import model  # imports torch
     from swarm.state.run import outer_rule
 
-    charter, pacing = paced(stated(made.charter), made.wish)
+    charter = made.charter
     if outer_rule(charter.outer).vectors != outer_rule(start.outer).vectors:
         digest = model.state0_digest(start.base_N, charter.outer, charter.reduce)
         charter = msgspec.structs.replace(charter, model=msgspec.structs.replace(charter.model, state_digest=digest))
@@ -253,7 +261,7 @@ def write(made: Draft, start: "Start") -> tuple[manifest.Charter, str]:
     except CharterError:
         made.state_file.unlink()  # useless alone, and it would block the next attempt
         raise
-    return charter, pacing
+    return charter
 
 
 def _shared(folders: Sequence[Path], licences: Sequence[str]) -> tuple[manifest.Corpus, ...]:

@@ -14,6 +14,7 @@ OPTIONS = {
     "training.mode": "--mode",
     "training.inner_steps": "--inner-steps",
     "training.target_tokens": "--target-tokens",
+    "training.round_seconds": "--round-seconds",
     "training.late": "--late",
     "training.fragments": "--fragments",
     "training.waits": "--wait",
@@ -159,12 +160,11 @@ AmendThreshold = Annotated[
 # --- who commits a round ---
 
 Quorum = Annotated[
-    Literal["majority", "available"] | None,
+    Literal["majority", "committee", "available"] | None,
     typer.Option(
         metavar="RULE",
         rich_help_panel=_QUORUM,
-        help="majority: more than half of the last round's peers; available: whoever is there (open data only; "
-        "usual for open runs without witnesses).",
+        help="majority of the last round; committee of three (one member, --round-seconds); available: may fork.",
     ),
 ]
 Island = Annotated[
@@ -192,8 +192,11 @@ TargetTokens = Annotated[
         metavar="N",
         min=0,
         rich_help_panel=_TRAINING,
-        help="End rounds by the swarm's tokens, not by --inner-steps; 0: never.",
+        help="End rounds by tokens.",
     ),
+]
+RoundSeconds = Annotated[
+    float | None, typer.Option(metavar="S", min=0, rich_help_panel=_TRAINING, help="End rounds by the clock.")
 ]
 BatchSize = Annotated[
     int, typer.Option(metavar="N", min=1, rich_help_panel=_TRAINING, help="Sequences per inner step.")

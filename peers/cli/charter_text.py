@@ -32,13 +32,24 @@ def warnings(charter: Charter) -> list[str]:
         found.append("admission is mixed: anybody may take part, and all without a member's passport are one member")
     if charter.quorum.kind == "available":
         found.append("whoever is there goes on: after a partition the rounds of the lighter side are lost")
+    if charter.quorum.kind == "committee" and charter.admits_volunteers:
+        found.append("volunteers may vote, unless three admitted peers, two of them dialable, take part")
     alone = len(charter.genesis.peers) - sum(map(bool, charter.genesis.members))
     if alone and len(charter.members) + (charter.admission.kind != "member") > 1:
         found.append(f"genesis names no member for {alone} peer(s): each has a voice of its own in round 1")
-    electors = len(charter.genesis.peers) + len(charter.genesis.witnesses)
-    if electors == 2 and charter.quorum.kind == "majority":
-        found.append("two electors survive no death: add a witness or a third genesis peer")
-    return found
+    return found + quorum_warnings(charter)
+
+
+def quorum_warnings(charter: Charter) -> list[str]:
+    """Notes on majorities that the loss of one voter ends."""
+    genesis = charter.genesis
+    if charter.quorum.kind != "majority":
+        return []
+    if len(charter.members) == 2 and not genesis.witnesses:
+        return ["two members commit nothing while one of them is away: add a witness (--witness)"]
+    if len(genesis.peers) + len(genesis.witnesses) == 2:
+        return ["two electors survive no death: add a witness or a third genesis peer"]
+    return []
 
 
 def print_charter(signed: SignedCharter, cause: str | None, run: str | None = None) -> None:
@@ -158,6 +169,8 @@ def _round_rule(charter: Charter) -> str:
     training = charter.training
     fate = "goes into the next round" if training.late == "carry" else "is dropped"
     end = f"at {training.target_tokens:,} tokens of the swarm" if training.target_tokens else "after the inner steps"
+    if charter.is_clocked:
+        end = f"by the clock, after {training.round_seconds:g} s or more"
     return f"ends {end}; a late update {fate}"
 
 

@@ -36,7 +36,7 @@ def found(
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="A transformers config (JSON) of any causal LM; if left out, the largest model that suits gaming PCs.",
+            help="A transformers config (JSON) of any causal LM; if left out, the largest model that --gpu-gb holds.",
         ),
     ] = None,
     adopt: Annotated[
@@ -72,15 +72,19 @@ def found(
         int | None, _recipe("N", "Steps of warm-up; cut to a tenth of --tokens.", 0, rules.MAX_INNER_STEPS)
     ] = None,
     inner_steps: Annotated[
-        int | None, _recipe("N", "DiLoCo's H: inner steps between two outer steps.", 1, rules.MAX_INNER_STEPS)
+        int | None, _recipe("N", "DiLoCo's H: rounds leave a gaming GPU time for so many.", 1, rules.MAX_INNER_STEPS)
     ] = None,
     link_mbit: Annotated[float, _recipe("X", "The peers' uplinks, in Mbit/s.", 0.1, 1e6)] = Chosen.link_mbit,
-    codec: Annotated[Codec, _recipe("CODEC", f"Of pseudo-gradients: {', '.join(get_args(Codec))}.")] = "int2",
+    round_seconds: Annotated[
+        float | None, _recipe("S", "Least time from one round to the next.", 0.1, rules.MAX_ROUND_SECONDS)
+    ] = None,
+    codec: Annotated[Codec | None, _recipe("CODEC", f"Of pseudo-gradients: {', '.join(get_args(Codec))}.")] = None,
+    gpu_gb: Annotated[float, _recipe("G", "Memory of the smallest card, in GB.", 1, 1000)] = Chosen.gpu_gb,
     as_json: JsonFlag = False,
 ) -> None:
     """Begin a run: keys, a signed charter and the first weights in one folder. Prints the recipe and the next command.
 
-    All else is as `tapestry charter new` has it, which is for runs with several founders, or borders between regions.
+    `tapestry charter new` is for runs with several founders, or borders between regions.
     """
     from peers.cli.found_papers import Plan, write_papers
     from peers.cli.long_work import Doing, ended_by_signals
@@ -89,8 +93,9 @@ def found(
     from swarm.identity.key import Identity
 
     arguments.new_file(folder)
-    if math.isnan(link_mbit):
-        raise UsageError("--link-mbit takes a number, such as 20")
+    for option, number in (("--link-mbit", link_mbit), ("--round-seconds", round_seconds), ("--gpu-gb", gpu_gb)):
+        if number is not None and math.isnan(number):
+            raise UsageError(f"{option} takes a number, such as 20")
     if replay is not None and not corpus:
         raise UsageError("--replay is mixed into the run's new text: give that with --corpus")
     if adopt is not None and adopt.is_file():
@@ -105,10 +110,13 @@ def found(
         inner_steps=inner_steps,
         warmup_steps=warmup_steps,
         link_mbit=link_mbit,
+        round_seconds=round_seconds,
+        codec=codec,
+        gpu_gb=gpu_gb,
         replays=replay is not None,
     )
     plan = Plan(
-        name=name, config=config, adopt=adopt, corpora=texts, is_open=open_, days=days, codec=codec, chosen=chosen
+        name=name, config=config, adopt=adopt, corpora=texts, is_open=open_, days=days, chosen=chosen
     )
     key = identity or arguments.new_file(folder.with_name(f"{folder.name}-founder.key"))
     founder = Identity.generate() if identity is None else Identity.load(identity)
@@ -117,7 +125,7 @@ def found(
         if identity is None:
             founder.save(key)
     following = shlex.join(["tapestry", "bootstrap", "--charter", str(folder / "charter.toml")])
-    warnings = summary.warnings(charter, has_general_text=chosen.replays)
+    warnings = summary.warnings(charter, chosen)
     document = {
         "folder": str(folder),
         "charter": str(folder / "charter.toml"),
@@ -130,7 +138,7 @@ def found(
         "next": following,
     }
     lines = [
-        f"run {name} is in {folder}: {_size(charter, link_mbit, is_chosen=config is None and adopt is None)}",
+        f"run {name} is in {folder}: {_size(charter, chosen, is_chosen=config is None and adopt is None)}",
         *summary.lines(charter, link_mbit),
         *(f"warning: {text}" for text in warnings),
         f"your key is {key}: keep a copy of it, and never put it where a peer or a bootstrap node runs",
@@ -153,9 +161,9 @@ def _whole_or_not_at_all(folder: Path) -> Generator[Path]:
         raise
 
 
-def _size(charter: "Charter", link_mbit: float, *, is_chosen: bool) -> str:
+def _size(charter: "Charter", chosen: Chosen, *, is_chosen: bool) -> str:
     from peers.founding.first_model import needs
     from peers.machine.fit import traffic
 
-    why = "; the largest that 8 GB of GPU memory, 8 GB of memory and a home link train well" if is_chosen else ""
-    return f"a model of {charter.model.parameters:,} parameters, {traffic(needs(charter), link_mbit * 1e6)}{why}"
+    why = f"; the largest that a GPU of {chosen.gpu_gb:g} GB holds (--gpu-gb)" if is_chosen else ""
+    return f"a model of {charter.model.parameters:,} parameters, {traffic(needs(charter), chosen.link_mbit * 1e6)}{why}"

@@ -7,13 +7,15 @@ from pathlib import Path
 import msgspec
 
 from peers.cli import charter_new
-from peers.founding import corpora, first_model, recipe, world
-from swarm.charter import files
+from peers.founding import corpora, first_model, recipe, settings, world
+from swarm.charter import files, passport
+from swarm.charter.documents import write_document
+from swarm.errors import PassportError
 from swarm.charter.manifest import RESULT_CODECS, Charter, Codec, Training
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.charter.signing import sign_charter
 from swarm.identity.key import Identity
-from swarm.node.paths import BOOTSTRAP_KEY_NAME, CHARTER_NAME, OPENING_KEY_NAME
+from swarm.node.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, CHARTER_NAME, OPENING_KEY_NAME
 
 _MEMBER = "founder"
 
@@ -28,27 +30,25 @@ class Plan:
     corpora: Sequence[corpora.Named]
     is_open: bool
     days: int
-    codec: Codec
     chosen: recipe.Chosen
 
 
 def write_papers(folder: Path, founder: Identity, plan: Plan, say: Callable[[str], None]) -> Charter:
-    """Writes keys, the signed charter and state 0 into an empty folder. Raises TapestryError."""
+    """Writes keys, the signed charter, the node's passport and state 0 into an empty folder. Raises TapestryError."""
     draft = _draft(folder, founder, plan)
     charter, start = charter_new.begin(draft)
-    charter = recipe.with_recipe(charter, plan.chosen)
+    charter = settings.with_settings(charter, plan.chosen)
 
     from peers.models.trial import try_model  # imports torch
 
     say("trying a training step")
     try_model(charter, start.base_N, start.files, start.adopted_LV)
-    wish, training = replace(draft.wish, sets_codec=True), charter.training
-    if charter.model.parameters >= recipe.TINY:  # a CPU's steps on a tiny model take far longer than its rounds
-        tokens = training.inner_steps * training.batch_size * training.sequence_length
-        wish = replace(wish, phase_s=recipe.gpu_seconds(charter.model.parameters, tokens))
     say("writing state 0")
-    charter, _ = charter_new.write(replace(draft, charter=charter, wish=wish), start)
+    charter = charter_new.write(replace(draft, charter=charter), start)
     files.write_signatures(draft.out, sign_charter(files.read(draft.out), founder))
+    (node,), run = charter.genesis.peers, charter.run
+    admitted = passport.issue(founder, charter, node, UNNAMED_JURISDICTION, run.expires, run.created)
+    write_document(folder / BOOTSTRAP_PASSPORT_NAME, passport.encode(admitted), PassportError)
     corpora.note_places(draft.out, charter.data.corpora, draft.corpora)
     return charter
 
@@ -61,29 +61,25 @@ def _draft(folder: Path, founder: Identity, plan: Plan) -> charter_new.Draft:
     chooses_model = plan.config is None and plan.adopt is None
     smallest = folder / "model.json"
     smallest.write_bytes(msgspec.json.encode(first_model.config_of(first_model.SHAPES[-1], 1)))
-    codes = (*world.CODES, *([UNNAMED_JURISDICTION] if plan.is_open else []))
+    codes = (*world.CODES, UNNAMED_JURISDICTION)  # the place of the bootstrap node is not known yet
     draft = charter_new.draft(
         folder / CHARTER_NAME,
         name=plan.name,
         region=[f"world={','.join(codes)}"],
         founder=[founder.peer_id, opening.peer_id],
         threshold=1,
-        genesis=[node.peer_id],
-        member=None if plan.is_open else [f"{_MEMBER}={founder.peer_id}"],
+        genesis=[f"{_MEMBER}={node.peer_id}"],
+        member=[f"{_MEMBER}={founder.peer_id}"],
         config=smallest if chooses_model else plan.config,
         adopt=plan.adopt,
         corpus=[each.folder for each in plan.corpora],
         share=bool(plan.corpora),
         open_=plan.is_open,
         valid_days=plan.days,
-        sequence_length=plan.chosen.sequence_length or recipe.length_for(recipe.TINY),
         inner_lr=Training().inner_lr if plan.chosen.inner_lr is None else plan.chosen.inner_lr,
-        link_mbit=plan.chosen.link_mbit,
-        codec=plan.codec,
-        result_codec=RESULT_CODECS.get(plan.codec),
+        round_seconds=plan.chosen.round_seconds,
     )
     smallest.unlink()
-    charter = first_model.with_first_model(draft.charter) if chooses_model else draft.charter
-    mixed = corpora.with_shares(charter.data.corpora, [each.share for each in plan.corpora])
-    data = msgspec.structs.replace(charter.data, corpora=mixed)
-    return replace(draft, charter=msgspec.structs.replace(charter, data=data))
+    mixed = corpora.with_shares(draft.charter.data.corpora, [each.share for each in plan.corpora])
+    charter = msgspec.structs.replace(draft.charter, data=msgspec.structs.replace(draft.charter.data, corpora=mixed))
+    return replace(draft, charter=first_model.with_first_model(charter, plan.chosen) if chooses_model else charter)

@@ -1,8 +1,6 @@
-"""The first model of a run whose founder names none: the largest that a usual gaming PC at home can train.
+"""The first model of a run whose founder names none: the largest that a gaming PC can hold.
 
-GPU        8 GB
-memory     8 GB
-link       20 Mbit/s, which carries a round in at most 15 s
+The PC has a GPU of `--gpu-gb`, and as much free memory, but at least 8 GB. Links decide only the length of rounds.
 """
 
 import json
@@ -10,15 +8,14 @@ from dataclasses import dataclass
 
 import msgspec
 
+from peers.founding.recipe import Chosen, length_for
+from peers.founding.settings import with_settings
 from peers.machine.fit import Fit, compare
 from peers.machine.needs import Choices, Needs, needs_of
 from peers.machine.resources import Room
 from swarm.charter.manifest import Charter
 
-LINK_BPS = 20e6
-_LONGEST_ROUND_S = 15.0
-"""Limit for the link alone. An accelerator makes the usual inner steps in a few seconds, then waits for the link."""
-_PC = Room(memory_bytes=8 * 10**9, accelerator_bytes=8 * 10**9, link_bps=LINK_BPS)
+_LEAST_MEMORY_BYTES = 8 * 10**9
 _PEERS = 8
 """Peers in the assumed run. In a larger run a peer sends hardly more."""
 
@@ -37,6 +34,13 @@ class Shape:
 
 
 SHAPES = (
+    Shape(3072, 8192, 28),
+    Shape(2048, 5632, 32),
+    Shape(2048, 5632, 20),
+    Shape(1536, 4096, 24),
+    Shape(1280, 3456, 24),
+    Shape(1024, 2816, 24),
+    Shape(1024, 2816, 20),
     Shape(1024, 2816, 16),
     Shape(768, 2048, 12),
     Shape(640, 1728, 12),
@@ -67,10 +71,10 @@ def config_of(shape: Shape, sequence_length: int) -> dict[str, object]:
     }
 
 
-def with_first_model(charter: Charter) -> Charter:
+def with_first_model(charter: Charter, chosen: Chosen) -> Charter:
     """The draft of a charter with the largest shape that fits. The tokens of the draft's model stay as they are."""
-    drafts = (_with(charter, shape) for shape in SHAPES)
-    return next((draft for draft in drafts if _fits(needs(draft))), _with(charter, SHAPES[-1]))
+    drafts = [_with(charter, shape, chosen) for shape in SHAPES]
+    return next((draft for draft in drafts if fits(with_settings(draft, chosen), chosen.gpu_gb)), drafts[-1])
 
 
 def needs(charter: Charter) -> Needs:
@@ -79,15 +83,20 @@ def needs(charter: Charter) -> Needs:
     return needs_of(msgspec.structs.replace(charter, genesis=genesis), Choices(on_accelerator=True))
 
 
-def _with(charter: Charter, shape: Shape) -> Charter:
+def fits(charter: Charter, gpu_gb: float) -> bool:
+    """Whether a gaming PC with such a card holds the run, with room to spare."""
+    card_bytes = round(gpu_gb * 1e9)
+    pc = Room(memory_bytes=max(_LEAST_MEMORY_BYTES, card_bytes), accelerator_bytes=card_bytes)
+    return all(each.fit is Fit.GOOD for each in compare(needs(charter), pc))
+
+
+def _with(charter: Charter, shape: Shape, chosen: Chosen) -> Charter:
     tokens = ("vocab_size", "bos_token_id", "eos_token_id")
     before = json.loads(charter.model.config_json)
-    config = config_of(shape, charter.training.sequence_length) | {name: before[name] for name in tokens}
-    model = msgspec.structs.replace(
-        charter.model, config_json=json.dumps(config), parameters=shape.parameters(before["vocab_size"])
-    )
+    parameters = shape.parameters(before["vocab_size"])
+    length = chosen.sequence_length or length_for(parameters)
+    config = config_of(shape, length) | {name: before[name] for name in tokens}
+    model = msgspec.structs.replace(charter.model, config_json=json.dumps(config), parameters=parameters)
     return msgspec.structs.replace(charter, model=model)
 
 
-def _fits(needed: Needs) -> bool:
-    return needed.round_s(LINK_BPS) <= _LONGEST_ROUND_S and all(each.fit is Fit.GOOD for each in compare(needed, _PC))

@@ -53,15 +53,11 @@ def paced(charter: Charter, wish: Wish) -> tuple[Charter, str]:
     if charter.model.checkpoint_digest and charter.training.mode == "diloco" and not wish.sets_outer:
         charter, wish = msgspec.structs.replace(charter, outer=PRETRAINED), replace(wish, sets_outer=True)
     run, phase_s = Run(charter), wish.phase_s
+    if charter.is_clocked:
+        phase_s = charter.training.round_seconds * (wish.fragments or usual_fragments(charter))
     is_plain = charter.training.mode == "diloco" and isinstance(charter.aggregation, Mean)
     if is_plain and not wish.sets_codec and round_s_of(run) > _WORTH * phase_s:
-        reduce = msgspec.structs.replace(
-            charter.reduce,
-            codec="int2",
-            block_elements=BLOCK_ELEMENTS["int2"],
-            result_codec=charter.reduce.result_codec or _result_codec(charter.reduce.chunk_elements),
-        )
-        charter = msgspec.structs.replace(charter, reduce=reduce)
+        charter = with_codec(charter, "int2", charter.reduce.result_codec or None)
         run = Run(charter)
     round_s = round_s_of(run)
     why = f"at {wish.link_mbit:g} Mbit/s a round takes about {_time(round_s)}, beside {_time(phase_s)} of inner steps"
@@ -71,20 +67,34 @@ def paced(charter: Charter, wish: Wish) -> tuple[Charter, str]:
         usual = SHORT if wish.rounds is not None and wish.rounds <= _SHORT_ROUNDS else LONG
         keeps_outer = wish.sets_outer or charter.training.mode == "gradient"
         return _with(charter, charter.outer if keeps_outer else usual, waits=True, fragments=wish.fragments or 1), why
-    most = min(_FRAGMENTS, run.grid.chunks // CHUNKS_A_FRAGMENT, charter.training.inner_steps)
-    fragments = wish.fragments or max(1, most)
+    fragments = wish.fragments or usual_fragments(charter)
     why += ": trainers go on meanwhile"
     if fragments > 1:
         why += f", and the model travels in {fragments} parts"
     if round_s > phase_s:
-        why += ". Such rounds hold them up all the same: take more --inner-steps"
+        longer = "--round-seconds" if charter.is_clocked else "--inner-steps"
+        why += f". Such rounds hold them up all the same: take more {longer}"
     return _with(charter, charter.outer if wish.sets_outer else BESIDE, waits=False, fragments=fragments), why
 
 
-def _result_codec(chunk_elements: int) -> Codec:
-    """The codec that goes with int2, if chunks of this size have whole blocks of it."""
-    codec = RESULT_CODECS["int2"]
-    return "int2" if chunk_elements % BLOCK_ELEMENTS[codec] else codec
+def usual_fragments(charter: Charter) -> int:
+    """Fragments for trainers that go on during rounds."""
+    chunks = -(-charter.model.parameters // charter.reduce.chunk_elements)
+    return max(1, min(_FRAGMENTS, chunks // CHUNKS_A_FRAGMENT, charter.training.inner_steps))
+
+
+def with_codec(charter: Charter, codec: Codec, of_results: Codec | None = None) -> Charter:
+    """The charter with a codec of updates. Results take the codec that goes with it, if chunks have whole blocks."""
+    usual = RESULT_CODECS.get(codec)
+    if usual is not None and charter.reduce.chunk_elements % BLOCK_ELEMENTS[usual]:
+        usual = codec
+    reduce = msgspec.structs.replace(
+        charter.reduce,
+        codec=codec,
+        block_elements=BLOCK_ELEMENTS.get(codec, charter.reduce.block_elements),
+        result_codec=of_results or usual or "",
+    )
+    return msgspec.structs.replace(charter, reduce=reduce)
 
 
 def _with(charter: Charter, outer: Outer, *, waits: bool, fragments: int) -> Charter:

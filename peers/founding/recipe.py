@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from peers.machine.needs import part_bytes, result_bytes
-from swarm.charter.manifest import WARM_UP_SHARE, AdamW, Charter, Corpus, RateDecay, Training
+from swarm.charter.manifest import WARM_UP_SHARE, AdamW, Charter, Codec, Corpus, RateDecay, Training
 from swarm.charter.model_config import context_of
 from swarm.charter.rules import MAX_BATCH_SEQUENCES, MAX_RUN_TOKENS
 
@@ -32,7 +32,9 @@ _EPOCHS_PRETRAINED = 2
 _LEAST_STEPS = 500
 """A run with few tokens gets smaller batches, so that it has so many steps."""
 _WARM_UP, _WARM_UP_PRETRAINED = 500, 100
-_INNER_STEPS, _MOST_INNER_STEPS = 30, 100
+_INNER_STEPS = 30
+_MOST_STEP_TOKENS = 2**16
+"""With home links, a round then holds over seven steps of a gaming GPU at any model size. Slower machines make one."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,6 +48,10 @@ class Chosen:
     inner_steps: int | None = None
     warmup_steps: int | None = None
     link_mbit: float = 20.0
+    round_seconds: float | None = None
+    codec: Codec | None = None
+    gpu_gb: float = 8.0
+    """Memory of the smallest card that is to take part."""
     replays: bool = False
     """Whether the last corpus is general text, which does not decide the length of the run."""
 
@@ -65,7 +71,7 @@ def with_recipe(charter: Charter, chosen: Chosen) -> Charter:
     """The draft of a charter whose model is known, with rate, warm-up, context, batch, inner steps and decay."""
     parameters, is_pretrained = charter.model.parameters, bool(charter.model.checkpoint_digest)
     usual_length = length_for(parameters)
-    context = context_of(json.loads(charter.model.config_json)) or usual_length
+    context = context_of(json.loads(charter.model.config_json or "{}")) or usual_length
     length = chosen.sequence_length or min(usual_length, context)
     tokens = chosen.tokens or _planned_tokens(charter, charter.data.corpora[: -1 if chosen.replays else None])
     if parameters < TINY:
@@ -73,11 +79,9 @@ def with_recipe(charter: Charter, chosen: Chosen) -> Charter:
         warmup_steps = inner_steps // 5
     else:
         step_tokens = (2**19 if is_pretrained else 2**21) / PEERS * math.sqrt(min(1.0, parameters / _ANCHOR))
-        sequences = min(step_tokens, tokens / (PEERS * _LEAST_STEPS)) / length
+        sequences = min(step_tokens, _MOST_STEP_TOKENS, tokens / (PEERS * _LEAST_STEPS)) / length
         batch_size = min(MAX_BATCH_SEQUENCES, 2 ** max(0, round(math.log2(sequences))))
-        # By the full batch: a short run with more inner steps would average each weight only a few times.
-        steps_beside_link = math.ceil(link_seconds(charter, chosen.link_mbit) / gpu_seconds(parameters, step_tokens))
-        inner_steps = min(_MOST_INNER_STEPS, max(_INNER_STEPS, steps_beside_link))
+        inner_steps = _INNER_STEPS
         warmup_steps = _WARM_UP_PRETRAINED if is_pretrained else _WARM_UP
     batch_size = chosen.batch_size or batch_size
     if chosen.warmup_steps is None:
@@ -110,10 +114,9 @@ def gpu_seconds(parameters: int, tokens: float) -> float:
     return 6 * parameters * tokens / _GPU_FLOPS
 
 
-def link_seconds(charter: Charter, link_mbit: float) -> float:
-    """A link's time for averaging the whole model."""
-    sent_bytes = charter.model.parameters * (part_bytes(charter.reduce) + result_bytes(charter.reduce))
-    return 8 * sent_bytes / (link_mbit * 1e6)
+def step_seconds(charter: Charter) -> float:
+    """A gaming GPU's time for one inner step."""
+    return gpu_seconds(charter.model.parameters, charter.training.batch_size * charter.training.sequence_length)
 
 
 def epochs(corpora: Sequence[Corpus], tokens: int) -> list[float]:

@@ -3,7 +3,10 @@
 import json
 from typing import Any
 
-from peers.founding.recipe import MOST_EPOCHS, TOKENS_A_PARAMETER, epochs, gpu_seconds, link_seconds, rate_for
+from peers.founding.recipe import MOST_EPOCHS, TOKENS_A_PARAMETER, Chosen, epochs, rate_for, step_seconds
+from peers.founding.first_model import fits, needs
+from peers.founding.settings import link_round_seconds, transfer_seconds
+from peers.terminal.figures import in_bytes
 from swarm.charter.manifest import DECAY_SHARE, Charter
 from swarm.charter.model_config import text_config
 
@@ -21,6 +24,8 @@ def document(charter: Charter) -> dict[str, Any]:
         "sequence_length": training.sequence_length,
         "batch_size": training.batch_size,
         "inner_steps": training.inner_steps,
+        "round_seconds": training.round_seconds,
+        "codec": charter.reduce.codec,
         "corpora": [
             {"name": corpus.name, "share": corpus.share, "epochs": times}
             for corpus, times in zip(corpora, epochs(corpora, tokens), strict=True)
@@ -32,8 +37,7 @@ def lines(charter: Charter, link_mbit: float) -> list[str]:
     """The recipe as a table, with the option that changes each row."""
     model, training, corpora, tokens = charter.model, charter.training, charter.data.corpora, charter.lr_decay.tokens
     step_tokens = training.batch_size * training.sequence_length
-    pacing = "trainers wait for rounds" if training.waits else "trainers go on during rounds"
-    gpu_s, link_s = gpu_seconds(model.parameters, training.inner_steps * step_tokens), link_seconds(charter, link_mbit)
+    steps, link_s = int(training.round_seconds / step_seconds(charter)), transfer_seconds(charter, link_mbit)
     rows = [
         ("tokens", f"{tokens:,} by all peers together", "--tokens"),
         ("context", f"{training.sequence_length:,} tokens", "--sequence-length"),
@@ -45,9 +49,10 @@ def lines(charter: Charter, link_mbit: float) -> list[str]:
         ("rate", f"AdamW at {training.inner_lr:g}", "--inner-lr"),
         ("warm-up", f"{training.recipe.warmup_steps:,} steps", "--warmup-steps"),
         ("decay", f"linear, over the last {round(DECAY_SHARE * tokens):,} tokens", "--tokens"),
-        ("DiLoCo", f"{training.inner_steps:,} inner steps, outer rate {charter.outer.lr:g}", "--inner-steps"),
-        ("updates", f"{charter.reduce.codec}; {pacing}", "--codec"),
-        ("time", f"those steps: about {gpu_s:,.0f} s of a GPU, {link_s:,.0f} s of the link", "--link-mbit"),
+        ("DiLoCo", f"{training.inner_steps:,} inner steps or more, outer rate {charter.outer.lr:g}", "--inner-steps"),
+        ("round", f"{training.round_seconds:g} s: up to {steps:,} steps of a gaming GPU", "--round-seconds"),
+        ("updates", f"{charter.reduce.codec}; trainers go on during rounds", "--codec"),
+        ("link", f"{link_mbit:g} Mbit/s, busy for {link_s:,.1f} s a round", "--link-mbit"),
         *(
             ("corpus", f"{corpus.name}: share {100 * corpus.share:.3g}%, {times:,.1f} epochs", "DIR=SHARE")
             for corpus, times in zip(corpora, epochs(corpora, tokens), strict=True)
@@ -59,10 +64,10 @@ def lines(charter: Charter, link_mbit: float) -> list[str]:
     return [title, *(f"  {name:8} {value:{width}}  {option}" for name, value, option in rows)]
 
 
-def warnings(charter: Charter, *, has_general_text: bool) -> list[str]:
+def warnings(charter: Charter, chosen: Chosen) -> list[str]:
     """Dangers of the recipe, each with its remedy."""
     model, corpora, found = charter.model, charter.data.corpora, list[str]()
-    if model.checkpoint_digest and not has_general_text:
+    if model.checkpoint_digest and not chosen.replays:
         found.append(
             "without general text the model will forget what it knows: pack text like that of its pre-training, and "
             "give it with --replay DIR beside --corpus"
@@ -86,4 +91,22 @@ def warnings(charter: Charter, *, has_general_text: bool) -> list[str]:
         found.append(f"a rate of {charter.training.inner_lr:g} can wreck a pretrained model: take --inner-lr {safe:g}")
     if text_config(json.loads(model.config_json)).get("router_aux_loss_coef") and not charter.training.router_loss:
         found.append("the loss does not balance the experts: set output_router_logits in the model's config.json")
+    return found + _of_machines(charter, chosen)
+
+
+def _of_machines(charter: Charter, chosen: Chosen) -> list[str]:
+    round_s, found = charter.training.round_seconds, list[str]()
+    if not fits(charter, chosen.gpu_gb):
+        needed = needs(charter)
+        found.append(
+            f"a PC needs {in_bytes(needed.accelerator_bytes)} on its GPU and {in_bytes(needed.memory_bytes)} of memory, "
+            f"too much for --gpu-gb {chosen.gpu_gb:g}: take a smaller model, or plan for larger cards"
+        )
+    if round_s < (link_s := link_round_seconds(charter, chosen.link_mbit)):
+        found.append(
+            f"links of {chosen.link_mbit:g} Mbit/s need rounds of {link_s:g} s, or newcomers get little of them: raise "
+            "--round-seconds, or take a smaller model"
+        )
+    if round_s < step_seconds(charter):
+        found.append("a gaming GPU's step takes longer than a round: raise --round-seconds, or lower --batch-size")
     return found

@@ -9,7 +9,8 @@ from typer.testing import CliRunner
 
 from peers.cli import charter_new
 from peers.cli.app import app
-from swarm.charter import files
+from swarm.charter import files, passport
+from swarm.charter.admission import Admitted, admit
 from swarm.charter.signing import run_id, verify_charter
 from swarm.errors import StateError
 from swarm.identity.key import Identity
@@ -43,7 +44,9 @@ def test_an_open_run_is_one_command_away(tmp_path: Path, config: Path) -> None:
     charter = verify_charter(files.read(tmp_path / "my run" / "charter.toml"))
     assert printed["run_id"] == run_id(charter) and printed["parameters"] == charter.model.parameters
     assert printed["next"] == f"tapestry bootstrap --charter '{tmp_path}/my run/charter.toml'"
-    assert charter.admission.kind == "open" and charter.members == ()
+    assert charter.admission.kind == "open" and (charter.quorum.kind, charter.weights.policy) == ("committee", "tokens")
+    of_node = passport.decode((tmp_path / "my run" / "bootstrap.passport").read_bytes())
+    assert isinstance(admit(of_node, charter.genesis.peers[0], charter, run_id(charter), charter.run.expires - 1), Admitted)
     key = Path(printed["identity"])
     assert Identity.load(key).peer_id in charter.founders.keys
     assert key.parent == tmp_path, "a founder's key never lies where a node runs"

@@ -7,6 +7,8 @@ import pytest
 
 from peers.founding import world
 from peers.founding.first_model import SHAPES, config_of, needs, with_first_model
+from peers.founding.recipe import Chosen
+from peers.founding.settings import with_settings
 from peers.models import model
 from swarm.charter.manifest import MEASURED_DEADLINES, Charter
 from swarm.charter.rules import UNNAMED_JURISDICTION, is_jurisdiction
@@ -21,16 +23,13 @@ def _draft(words: int) -> Charter:
 
 
 @pytest.mark.parametrize("words", [256, 8_192, 32_000])
-def test_it_suits_a_gaming_pc_at_home_and_the_next_larger_one_does_not(words: int) -> None:
-    chosen = with_first_model(_draft(words))
-    config = json.loads(chosen.model.config_json)
+@pytest.mark.parametrize(("gpu_gb", "least"), [(8, 2.8e8), (12, 4.5e8), (24, 1e9)])
+def test_it_fills_the_card_of_a_gaming_pc(words: int, gpu_gb: int, least: float) -> None:
+    charter = with_settings(with_first_model(_draft(words), Chosen(gpu_gb=gpu_gb)))
+    config = json.loads(charter.model.config_json)
     assert (config["vocab_size"], config["bos_token_id"]) == (words, 3)
-    needed = needs(chosen)
-    assert needed.accelerator_bytes < 8e9 and needed.memory_bytes < 8e9 and needed.round_s(20e6) <= 15
-    (place,) = (at for at, shape in enumerate(SHAPES) if shape.width == config["hidden_size"])
-    assert 0 < place < len(SHAPES) - 1
-    larger = msgspec.structs.replace(chosen.model, parameters=SHAPES[place - 1].parameters(words))
-    assert needs(msgspec.structs.replace(chosen, model=larger)).round_s(20e6) > 15
+    needed = needs(charter)
+    assert max(needed.accelerator_bytes, needed.memory_bytes) < gpu_gb * 1e9 and needed.parameters > least
 
 
 def test_parameters_are_counted_as_transformers_makes_them() -> None:

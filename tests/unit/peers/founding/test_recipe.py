@@ -34,7 +34,7 @@ def chosen(parameters: float, *, is_pretrained: bool = False, context: int = 819
     [
         (1e6, False, (2e-3, 2, 256, 4)),
         (55e6, False, (1.4e-3, 500, 1024, 64)),
-        (1e9, False, (7e-4, 500, 2048, 128)),
+        (1e9, False, (7e-4, 500, 2048, 32)),
         (1e6, True, (3e-5, 2, 256, 4)),
         (135e6, True, (3e-5, 100, 2048, 16)),
         (1e9, True, (3e-5, 100, 2048, 32)),
@@ -50,7 +50,7 @@ def test_it_follows_size_and_origin(parameters: float, is_pretrained: bool, want
 
 def test_a_short_context_gives_more_sequences_a_step() -> None:
     training = chosen(1e9, context=512).training
-    assert (training.sequence_length, training.batch_size) == (512, 512)
+    assert (training.sequence_length, training.batch_size) == (512, 128)
 
 
 @pytest.mark.parametrize("peers", [1, 8, 50])
