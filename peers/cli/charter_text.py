@@ -46,7 +46,7 @@ def quorum_warnings(charter: Charter) -> list[str]:
     if charter.quorum.kind != "majority":
         return []
     if len(charter.members) == 2 and not genesis.witnesses:
-        return ["two members commit nothing while one of them is away: add a witness (--witness)"]
+        return ["two members commit nothing while one of them is away: add a witness"]
     if len(genesis.peers) + len(genesis.witnesses) == 2:
         return ["two electors survive no death: add a witness or a third genesis peer"]
     return []
@@ -161,7 +161,8 @@ def _recipe(charter: Charter) -> list[tuple[str, str]]:
     falls = f"falls in rounds {decay.from_round:,} to {last:,}" if decay.from_round else "stays until an amendment"
     if decay.tokens and not decay.from_round:
         falls = f"falls in the last fifth of {decay.tokens:,} tokens"
-    rate = f"the rate rises in {recipe.warmup_steps:,} steps and {falls}"
+    whose = " of all peers" if charter.is_clocked else ""
+    rate = f"the rate rises in {recipe.warmup_steps:,} steps{whose} and {falls}"
     return [("inner steps", f"{first}, betas {recipe.beta1:g} {recipe.beta2:g}{clipped}; {rate}")]
 
 

@@ -69,14 +69,14 @@ def found(
     batch_size: Annotated[int | None, _recipe("N", "Sequences a step and peer.", 1, rules.MAX_BATCH_SEQUENCES)] = None,
     inner_lr: Annotated[float | None, _recipe("X", "Peak learning rate of the inner AdamW.", 0, rules.MAX_RATE)] = None,
     warmup_steps: Annotated[
-        int | None, _recipe("N", "Steps of warm-up; cut to a tenth of --tokens.", 0, rules.MAX_INNER_STEPS)
+        int | None, _recipe("N", "Steps of all peers together; cut to a tenth of --tokens.", 0, rules.MAX_INNER_STEPS)
     ] = None,
     inner_steps: Annotated[
         int | None, _recipe("N", "DiLoCo's H: rounds leave a gaming GPU time for so many.", 1, rules.MAX_INNER_STEPS)
     ] = None,
     link_mbit: Annotated[float, _recipe("X", "The peers' uplinks, in Mbit/s.", 0.1, 1e6)] = Chosen.link_mbit,
     round_seconds: Annotated[
-        float | None, _recipe("S", "Least time from one round to the next.", 0.1, rules.MAX_ROUND_SECONDS)
+        float | None, _recipe("S", "Least time from one round to the next.", rules.MIN_ROUND_S, rules.MAX_ROUND_S)
     ] = None,
     codec: Annotated[Codec | None, _recipe("CODEC", f"Of pseudo-gradients: {', '.join(get_args(Codec))}.")] = None,
     gpu_gb: Annotated[float, _recipe("G", "Memory of the smallest card, in GB.", 1, 1000)] = Chosen.gpu_gb,
@@ -115,9 +115,7 @@ def found(
         gpu_gb=gpu_gb,
         replays=replay is not None,
     )
-    plan = Plan(
-        name=name, config=config, adopt=adopt, corpora=texts, is_open=open_, days=days, chosen=chosen
-    )
+    plan = Plan(name=name, config=config, adopt=adopt, corpora=texts, is_open=open_, days=days, chosen=chosen)
     key = identity or arguments.new_file(folder.with_name(f"{folder.name}-founder.key"))
     founder = Identity.generate() if identity is None else Identity.load(identity)
     with ended_by_signals(), _whole_or_not_at_all(folder) as papers, Doing() as doing:

@@ -10,10 +10,10 @@ from peers.cli import charter_new
 from peers.founding import corpora, first_model, recipe, settings, world
 from swarm.charter import files, passport
 from swarm.charter.documents import write_document
-from swarm.errors import PassportError
-from swarm.charter.manifest import RESULT_CODECS, Charter, Codec, Training
+from swarm.charter.manifest import Charter, Training
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.charter.signing import sign_charter
+from swarm.errors import PassportError
 from swarm.identity.key import Identity
 from swarm.node.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, CHARTER_NAME, OPENING_KEY_NAME
 

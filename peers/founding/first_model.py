@@ -98,5 +98,3 @@ def _with(charter: Charter, shape: Shape, chosen: Chosen) -> Charter:
     config = config_of(shape, length) | {name: before[name] for name in tokens}
     model = msgspec.structs.replace(charter.model, config_json=json.dumps(config), parameters=parameters)
     return msgspec.structs.replace(charter, model=model)
-
-

@@ -12,15 +12,15 @@ from peers.founding.usual_recipe import usual_recipe
 from peers.machine.needs import part_bytes, result_bytes
 from swarm.charter.manifest import MEASURED_DEADLINES, Charter, Mean, Quorum, Training, Weights
 from swarm.charter.needs import stated
-from swarm.charter.rules import MAX_ROUND_SECONDS
+from swarm.charter.rules import MAX_ROUND_S
 
 _TRANSFERS = 4.4
-"""A round's length, in `transfer_seconds`. With four of five peers behind NAT, an owner of chunks sends for 3.2 of them.
+"""A round's length, in `transfer_seconds`. With four of five peers behind NAT, a chunk owner sends for 3.2 of them.
 Newcomers download in the rest."""
 _LEAST_ROUND_S = 1.0
 
 
-def with_settings(draft: Charter, chosen: Chosen = Chosen()) -> Charter:
+def with_settings(draft: Charter, chosen: Chosen) -> Charter:
     """The draft with the settings of `found`. Its model, chunk size, corpora, dates, regions and people stay."""
     training = Training(
         waits=False,
@@ -41,7 +41,7 @@ def with_settings(draft: Charter, chosen: Chosen = Chosen()) -> Charter:
     steps_s = max(_LEAST_ROUND_S, step_seconds(charter) * training.inner_steps / training.fragments)
     if chosen.codec is None and link_round_seconds(charter, chosen.link_mbit) > (chosen.round_seconds or steps_s):
         charter = with_codec(charter, "int2")
-    usual_s = min(MAX_ROUND_SECONDS, max(_rounded(steps_s), link_round_seconds(charter, chosen.link_mbit)))
+    usual_s = min(MAX_ROUND_S, max(_rounded(steps_s), link_round_seconds(charter, chosen.link_mbit)))
     return stated(replace(charter, training=replace(training, round_seconds=chosen.round_seconds or usual_s)))
 
 

@@ -3,8 +3,8 @@
 import json
 from typing import Any
 
-from peers.founding.recipe import MOST_EPOCHS, TOKENS_A_PARAMETER, Chosen, epochs, rate_for, step_seconds
 from peers.founding.first_model import fits, needs
+from peers.founding.recipe import MOST_EPOCHS, TOKENS_A_PARAMETER, Chosen, epochs, rate_for, step_seconds
 from peers.founding.settings import link_round_seconds, transfer_seconds
 from peers.terminal.figures import in_bytes
 from swarm.charter.manifest import DECAY_SHARE, Charter
@@ -47,7 +47,7 @@ def lines(charter: Charter, link_mbit: float) -> list[str]:
             "--batch-size",
         ),
         ("rate", f"AdamW at {training.inner_lr:g}", "--inner-lr"),
-        ("warm-up", f"{training.recipe.warmup_steps:,} steps", "--warmup-steps"),
+        ("warm-up", f"{training.recipe.warmup_steps:,} steps of all peers together", "--warmup-steps"),
         ("decay", f"linear, over the last {round(DECAY_SHARE * tokens):,} tokens", "--tokens"),
         ("DiLoCo", f"{training.inner_steps:,} inner steps or more, outer rate {charter.outer.lr:g}", "--inner-steps"),
         ("round", f"{training.round_seconds:g} s: up to {steps:,} steps of a gaming GPU", "--round-seconds"),
@@ -99,8 +99,8 @@ def _of_machines(charter: Charter, chosen: Chosen) -> list[str]:
     if not fits(charter, chosen.gpu_gb):
         needed = needs(charter)
         found.append(
-            f"a PC needs {in_bytes(needed.accelerator_bytes)} on its GPU and {in_bytes(needed.memory_bytes)} of memory, "
-            f"too much for --gpu-gb {chosen.gpu_gb:g}: take a smaller model, or plan for larger cards"
+            f"a PC needs {in_bytes(needed.accelerator_bytes)} on its GPU and {in_bytes(needed.memory_bytes)} of "
+            f"memory, too much for --gpu-gb {chosen.gpu_gb:g}: take a smaller model, or plan for larger cards"
         )
     if round_s < (link_s := link_round_seconds(charter, chosen.link_mbit)):
         found.append(

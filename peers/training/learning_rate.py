@@ -1,6 +1,6 @@
 """Computes the learning rate of an inner step, as a share of the charter's `inner_lr`.
 
-The rate is a pure function of the commit records and inner steps. So a newcomer has the same rate as all other peers.
+The rate follows the commit records and the inner steps since. So a newcomer has the rate of all other peers.
 
     share = warm-up x decay      each rises or falls in a straight line, and is 1 where the charter has none
 """
@@ -14,13 +14,28 @@ LEAST = 0.01
 
 def set_rate(optimizer: SwarmOptimizer, training: Training) -> None:
     """Gives the optimizer the rate of its next inner step."""
-    share = share_at(training, optimizer.lr_decay, optimizer.round, optimizer.steps, optimizer.tokens_on_record)
+    if training.round_seconds:
+        share = share_by_tokens(training, optimizer.lr_decay, optimizer.round, optimizer.tokens_of_run)
+    else:
+        share = share_at(training, optimizer.lr_decay, optimizer.round, optimizer.steps, optimizer.tokens_on_record)
     for group in optimizer.param_groups:
         group["lr"] = training.inner_lr * share
 
 
+def share_by_tokens(training: Training, decay: RateDecay, round_number: int, tokens: int) -> float:
+    """The share of `inner_lr` after so many tokens of all peers, where rounds go by the clock.
+
+    Such a round holds any number of steps, or none. Its number matters only if members name a round for the decay.
+    """
+    step_tokens = training.batch_size * training.sequence_length
+    rising, left = training.recipe.warmup_steps * step_tokens, _left(decay, round_number)
+    if decay.tokens:
+        rising, left = min(rising, WARM_UP_SHARE * decay.tokens), min(left, (1 - tokens / decay.tokens) / DECAY_SHARE)
+    return min(1.0, (tokens + step_tokens) / max(1, rising)) * max(LEAST, left)
+
+
 def share_at(training: Training, decay: RateDecay, round_number: int, step: int, tokens: int = 0) -> float:
-    """The share of `inner_lr` in a step: above 0, and at most 1.
+    """The share of `inner_lr` in a step of a run without a clock: above 0, and at most 1.
 
     Args:
         round_number: the round that is being trained for, 1 for the first.

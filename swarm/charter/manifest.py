@@ -71,7 +71,8 @@ class Recipe(_Part, frozen=True, kw_only=True):
     max_grad_norm: float = 0.0
     """A gradient with a larger norm, over all parameters, is scaled down to it; 0: never."""
     warmup_steps: int = 0
-    """Inner steps, from the run's first on, in which the learning rate rises to `training.inner_lr`."""
+    """Inner steps, from the run's first on, in which the learning rate rises to `training.inner_lr`. Where rounds go
+    by the clock, the steps of all peers count together."""
 
 
 WARM_UP_SHARE, DECAY_SHARE = 0.1, 0.2

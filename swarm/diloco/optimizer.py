@@ -3,8 +3,8 @@
 `diloco`    the inner optimizer steps; the update is base - weights (the pseudo-gradient)
 `gradient`  gradients are accumulated; the update is their mean, and the outer rule is the optimizer
 
-A round has a planned length, in which the swarm meets the charter's token target. It is due when that time is over,
-however many steps this machine has made. Without a token target it is due after H steps.
+A round has a planned length, by the charter's clock or its token target. It is due when no further step fits,
+however many steps this machine has made. Without either it is due after H steps.
 
 Both modes then wait for the new Shared Base and go on from it. Where the charter says that nobody waits, the loop goes
 on at once, and takes the new base under its steps later. Only floating-point parameters are shared; buffers are not.
@@ -24,6 +24,7 @@ from swarm.charter.manifest import RateDecay, Reduce, Training
 from swarm.clock import process_s
 from swarm.diloco.inner_steps import InnerSteps
 from swarm.diloco.ranks import ALONE, Ranks
+from swarm.diloco.token_count import TokenCount
 from swarm.errors import ModelError
 from swarm.node.link import TrainerEnd
 from swarm.node.messages import (
@@ -155,8 +156,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self.is_finished = False
         """True once the node has stopped: the model then holds the final Shared Base."""
         self.final_round = 0
-        self.tokens_on_record = 0
-        """Of all peers before this round, if the decay follows them."""
+        self._count = TokenCount()
         self.lr_decay = RateDecay()
         """How the built-in trainer's learning rate falls, by the rules in force."""
         self.is_interrupted = False
@@ -183,9 +183,19 @@ class SwarmOptimizer(torch.optim.Optimizer):
         return self._steps
 
     @property
+    def tokens_on_record(self) -> int:
+        """Tokens of all peers before this round, if the schedule follows them."""
+        return self._count.on_record
+
+    @property
+    def tokens_of_run(self) -> int:
+        """The tokens on record, and an estimate of those that all peers have trained on since."""
+        return self._count.estimate(self._counted)
+
+    @property
     def tokens_left(self) -> int | None:
         """Tokens that fit into the rest of this round at the latest pace; None if nothing limits the next step."""
-        if self._seconds is None or not self._token_s:
+        if self._seconds is None or not self._token_s or not self._is_awaited or self._training.round_seconds:
             return None
         return self._ranks.agree(max(0, int((self._seconds - (process_s() - self._based_s)) / self._token_s)))
 
@@ -315,7 +325,9 @@ class SwarmOptimizer(torch.optim.Optimizer):
 
     @property
     def _shortest_step_s(self) -> float:
-        return (self.least_tokens or self._full_step_tokens) * (self._token_s or 0.0)
+        # By the clock no batch is cut: a step that does not fit counts in the next round.
+        least = None if self._training.round_seconds else self.least_tokens
+        return (least or self._full_step_tokens) * (self._token_s or 0.0)
 
     def _accumulate(self, gradient_N: np.ndarray) -> None:
         gradients = {
@@ -343,7 +355,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             step_s=self._shortest_step_s,
             receipt=None if self.receipt is None else self.receipt(self._steps),
         )
-        self._is_awaited = False
+        self._is_awaited, self._count.handed_over = False, self._counted
         self._ranks.wait()  # until every rank has written its part
         self._end.send(made)
         if self.handed_over is not None:
@@ -435,8 +447,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         if not (base.keeps and self._steps):
             self._start_counting()
         self._round, self._seconds, self.lr_decay = base.round, base.seconds, base.lr_decay
-        self.tokens_on_record = base.tokens
-        self._based_s = process_s()
+        self._count.follow(base.round, base.tokens)
+        self._based_s = process_s() if base.since_s is None else min(base.since_s, process_s())
         self._is_awaited, self._is_called = True, False
         if base.seconds == 0.0 or (self._steps and self._is_due()):
             self._hand_over()

@@ -18,6 +18,7 @@ from contextlib import suppress
 import msgspec
 import numpy as np
 
+from swarm.clock import process_s
 from swarm.errors import ModelError, NetworkError
 from swarm.node.bases import Bases
 from swarm.node.control import ControlSocket
@@ -231,12 +232,16 @@ class NodeEnd:
     ) -> "asyncio.Future[Update]":
         self._round, self._handed_over = head.round + 1, 0
         self._update = asyncio.get_running_loop().create_future()
-        order = Base(self._round, seconds, head.rules.charter.lr_decay, keeps, is_fresh)
-        self._giving = asyncio.create_task(self._give_base(order, head.record_digest, head.vectors, head.base_N))
+        charter = head.rules.charter
+        since_s = None if seconds is None or charter.training.waits else process_s()
+        order = Base(self._round, seconds, charter.lr_decay, keeps, is_fresh, since_s=since_s)
+        record = head.record_digest if charter.lr_decay.tokens or charter.is_clocked else None
+        self._giving = asyncio.create_task(self._give_base(order, record, head.vectors, head.base_N))
         return self._update
 
-    async def _give_base(self, order: Base, record: bytes, vectors: StateVectors, base_N: Vector) -> None:
-        if order.lr_decay.tokens:  # in a thread, since the first count reads all records
+    async def _give_base(self, order: Base, record: bytes | None, vectors: StateVectors, base_N: Vector) -> None:
+        """`record` is the digest of the base's record, if the schedule follows tokens."""
+        if record is not None:  # in a thread, since the first count reads all records
             tokens = await asyncio.to_thread(self.tokens_at, order.round - 1, record)
             order = msgspec.structs.replace(order, tokens=tokens)
         await self._give(order, vectors, base_N)

@@ -125,7 +125,9 @@ class Base(Message, frozen=True):
     """Whether the inner optimizer forgets its state."""
     place: int = 0
     tokens: int = 0
-    """Tokens on record before this round, if the decay follows them."""
+    """Tokens on record before this round, if the schedule follows them."""
+    since_s: float | None = None
+    """When `seconds` began, by `process_s`. A trainer that does not wait reads this message only after its step."""
 
 
 class Release(Message, frozen=True):

@@ -19,6 +19,8 @@ DEFAULT_DISK_GB = 10.0
 BOOTSTRAP_KEY_NAME = "bootstrap.key"
 OPENING_KEY_NAME = "opening.key"
 """Keys beside the charter that `tapestry found` made: the bootstrap node's, and the one that begins the run."""
+BOOTSTRAP_PASSPORT_NAME = "bootstrap.passport"
+"""Beside them: the passport with which the bootstrap node is an auxiliary peer."""
 
 
 def default_state() -> Path:

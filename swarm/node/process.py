@@ -343,7 +343,7 @@ class Node:
         await asyncio.gather(stopping, return_exceptions=True)
 
     async def _rounds(self, engine: Engine, link: NodeEnd) -> None:
-        link.tokens_at = TokensOnRecord(engine.run_info.charter.training, engine.load_record).at
+        link.tokens_at = TokensOnRecord(engine.run_info.genesis.charter, engine.load_record).at
         await link.hello
         await engine.come_up()
         if self._private is not None:

@@ -1,5 +1,7 @@
 """The tokens on record, counted on the records of real runs."""
 
+from msgspec.structs import replace
+
 from swarm.charter.manifest import Training
 from swarm.state.archive import Archive
 from swarm.state.store import DiskStore
@@ -8,17 +10,19 @@ from tests.compat.released.stored import Stored
 
 
 def test_a_newcomer_counts_what_a_peer_counted_round_by_round(stored: Stored) -> None:
-    store, training, read = DiskStore(stored.folder / "state1"), stored.run.charter.training, list[int]()
+    store, charter, read = DiskStore(stored.folder / "state1"), stored.run.charter, list[int]()
     rounds = [Archive(stored.run, store).committed(number) for number in range(1, max(stored.committed("state1")) + 1)]
-    along = TokensOnRecord(training, lambda number: read.append(number) or store.load_record(number))
+    along = TokensOnRecord(charter, lambda number: read.append(number) or store.load_record(number))
     totals, updates = [0], 0
     for number, decided in enumerate(rounds, 1):
         given = [seat.tokens for seat in decided.roster.seats if seat.contributes and not decided.value.is_rejected]
         totals.append(totals[-1] + sum(given))
         updates += len(given)
-        newcomer = TokensOnRecord(training, store.load_record)
+        newcomer = TokensOnRecord(charter, store.load_record)
         assert along.at(number, decided.digest) == newcomer.at(number, decided.digest) == totals[-1]
     assert totals[-1] > 0 and len(read) == len(rounds), "each record is read once"
     assert along.at(1, rounds[0].digest) == totals[1], "after a rollback"
-    one_token = TokensOnRecord(Training(inner_steps=1, batch_size=1, sequence_length=1), store.load_record)
+    one_token = TokensOnRecord(
+        replace(charter, training=Training(inner_steps=1, batch_size=1, sequence_length=1)), store.load_record
+    )
     assert one_token.at(len(rounds), rounds[-1].digest) == 16 * updates, "claims are capped"

@@ -1,4 +1,4 @@
-"""The length of a round and the codec that `found` chooses."""
+"""The length of a round and the codec that `found` chooses, and the schedule in such rounds."""
 
 import pytest
 from msgspec.structs import replace
@@ -6,12 +6,15 @@ from msgspec.structs import replace
 from peers.founding import summary
 from peers.founding.recipe import Chosen, step_seconds
 from peers.founding.settings import with_settings
+from peers.training.learning_rate import LEAST, share_by_tokens
 from swarm.charter.manifest import Charter, Genesis, Reduce
 from swarm.charter.rules import check_charter
+from swarm.diloco.token_count import TokenCount
+from swarm.state.tokens import counted
 from tests.unit.charter import samples
 
 
-def founded(parameters: float, chosen: Chosen = Chosen()) -> Charter:
+def founded(parameters: float, chosen: Chosen) -> Charter:
     draft = samples.charter()
     draft = replace(
         draft,
@@ -50,3 +53,29 @@ def test_a_founder_is_warned_of_small_cards_and_short_rounds() -> None:
     assert "--gpu-gb 8" in card and "need rounds of 300 s" in link and "lower --batch-size" in step
     chosen = Chosen(gpu_gb=24, tokens=20 * 10**9)
     assert not summary.warnings(founded(1e9, chosen), chosen)
+
+
+@pytest.mark.parametrize("parameters", [1e6, 135e6, 1e9])
+def test_claims_of_speeds_one_to_ten_count_in_full_and_impossible_ones_do_not(parameters: float) -> None:
+    charter = founded(parameters, Chosen())
+    training = charter.training
+    slow = int(training.round_seconds / step_seconds(charter)) * training.batch_size * training.sequence_length
+    assert counted(charter, [slow, slow, 10 * slow]) == 12 * slow
+    assert counted(charter, [slow, slow, 2**40]) == 34 * slow
+    assert counted(charter, [2**40]) < 250 * slow
+
+
+@pytest.mark.parametrize(("peers", "round_steps"), [(1, 5000), (8, 100), (50, 3)])
+def test_the_decay_ends_with_the_planned_tokens_however_many_steps_a_round_has(peers: int, round_steps: int) -> None:
+    charter = founded(135e6, Chosen(tokens=2_000_000, batch_size=1, sequence_length=1000))
+    count, shares = TokenCount(), dict[int, float]()
+    for step in range(2400 // peers):
+        rounds, made = divmod(step, round_steps)
+        if not made:
+            count.handed_over = 1000 * round_steps if rounds else 0
+            count.follow(rounds + 1, 1000 * peers * step)
+        shares[peers * step] = share_by_tokens(
+            charter.training, charter.lr_decay, rounds + 1, count.estimate(1000 * made)
+        )
+    assert [shares[steps] for steps in (0, 800, 1600, 1800, 2000)] == pytest.approx([1 / 200, 1, 1, 0.5, LEAST])
+    assert share_by_tokens(charter.training, charter.lr_decay, 10**6, 0) == shares[0], "records without updates"
