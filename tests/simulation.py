@@ -10,11 +10,13 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+import msgspec
 import numpy as np
 
 from swarm import events
 from swarm.charter.manifest import (
     CROSSING_MEMBERS,
+    Admission,
     Aggregation,
     Charter,
     Deadlines,
@@ -24,11 +26,13 @@ from swarm.charter.manifest import (
     Member,
     Model,
     Nesterov,
+    Quorum,
     Reduce,
     Region,
     RunTable,
     Weights,
 )
+from swarm.charter.needs import stated
 from swarm.charter.passport import Passport, issue, volunteer
 from swarm.errors import NetworkError
 from swarm.identity.key import Identity
@@ -110,6 +114,17 @@ def make_charter(
     )
 
 
+def clocked(charter: Charter, round_seconds: float = 5.0, *, kind: str = "committee") -> Charter:
+    """The charter with rounds by the clock. A committee has one member, which has the genesis peers, and volunteers."""
+    training = msgspec.structs.replace(charter.training, round_seconds=round_seconds, waits=False)
+    made = msgspec.structs.replace(
+        charter, training=training, weights=Weights(policy="tokens"), quorum=Quorum(kind=kind)
+    )
+    if kind == "committee":
+        made = msgspec.structs.replace(made, members=made.members[:1], admission=Admission(kind="mixed"))
+    return stated(made)
+
+
 def base_zero(elements: int) -> np.ndarray:
     return np.random.default_rng(7).standard_normal(elements).astype(np.float32)
 
@@ -121,6 +136,7 @@ class FakeTrainer:
         self._random = np.random.default_rng(seed)
         self._seconds = seconds
         self._step: asyncio.Task[None] | None = None
+        self._step_s = 0.0
         self._has_stepped = False
         """Whether there is a step that no update has."""
         self._head: Head | None = None
@@ -150,7 +166,8 @@ class FakeTrainer:
         return self._step is not None and not self._step.done() and self._step is not asyncio.current_task()
 
     async def _make_step(self) -> None:
-        await asyncio.sleep(self._seconds())
+        self._step_s = self._seconds()
+        await asyncio.sleep(self._step_s)
         self._has_stepped = True
         self._hand_over()
 
@@ -172,13 +189,15 @@ class FakeTrainer:
             fragments = Fragments(Grid(update_N.size, charter.reduce.chunk_elements), charter.training.fragments)
             for there, here in fragments.places(fragments.of_round(head.round + 1)):
                 update_N[here] = update_N[there]
-        return Update(update_N, 1000)
+        return Update(update_N, 1000, step_s=self._step_s if charter.is_clocked else 0.0)
 
     def reads(self, round_number: int) -> bool:
         return self._handed_over != round_number
 
     async def release(self) -> None:
-        is_beside, self._coming = self.goes_on and not self.is_at_work, None
+        is_beside = self.goes_on and not self.is_at_work
+        if self._head is None or not self._head.rules.charter.is_clocked:
+            self._coming = None  # by the clock an update is overdue, and is handed over at the end of the step
         if is_beside:
             return  # like `NodeEnd`, which does not wait for a trainer that has handed over
         if self._step is not None and self.is_prompt and not self._step.done():
@@ -217,6 +236,7 @@ class SimPeer:
     task: asyncio.Task[None] | None = None
     seen: list[events.AnyEvent] = field(default_factory=list)
     show: Callable[[events.AnyEvent], None] | None = None
+    trains: bool = True
 
     @property
     def id(self) -> PeerId:
@@ -261,7 +281,7 @@ class Simulation:
         self.scoring_s: Callable[[], float] = lambda: 0.0
         """How long a trainer takes to score a base."""
         self.prompt_trainers = False
-        self.trainers_go_on = False
+        self.trainers_go_on = charter.is_clocked
         self.training_s: Callable[[], float] = lambda: self.random.uniform(0.5, 1.5)
 
     async def start(
@@ -275,6 +295,8 @@ class Simulation:
         policy: InForce | None = None,
         ledger: Ledger | None = None,
         expires_in_s: float = 10**7,
+        trains: bool = True,
+        is_part_time: bool = False,
     ) -> SimPeer:
         """Starts (or restarts, with its old disk) a peer. Genesis peers hold state 0 already.
 
@@ -288,7 +310,8 @@ class Simulation:
             assert head is not None
             await peer.store.save_snapshot(0, (head.base_N, *head.outer_VN))
         expires_s = CREATED_S + expires_in_s
-        if self.charter.members:
+        is_volunteer = self.charter.quorum.kind == "committee" and number >= len(self.charter.genesis.peers)
+        if self.charter.members and not is_volunteer:
             member = MEMBER_KEYS[number % len(self.charter.members)]
             passport = issue(member, self.charter, peer.id, jurisdiction, expires_s, float(CREATED_S))
         else:
@@ -313,7 +336,9 @@ class Simulation:
             sink=peer.see,
             wall_clock=lambda: CREATED_S + 1000 + skew_s + asyncio.get_running_loop().time(),
             is_dialable=dialable,
+            is_part_time=is_part_time,
         )
+        peer.trains = trains
         peer.task = asyncio.create_task(self._live(peer, training_s or self.training_s))
         peer.task.add_done_callback(self._ended)
         return peer
@@ -381,6 +406,9 @@ class Simulation:
             if not self.may_give_up:
                 raise
             self.kill(peer.number)
+            return
+        if not peer.trains:
+            await peer.engine.run(None, self.rounds)
             return
         trainer = FakeTrainer(peer.number, training_s)
         trainer.scores = self.scores.get(peer.number)

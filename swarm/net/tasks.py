@@ -70,3 +70,8 @@ async def _set_within(event: asyncio.Event, seconds: float) -> bool:
     except TimeoutError:
         return False
     return True
+
+
+async def ended(future: "asyncio.Future[Any]") -> None:
+    """Returns when `future` has ended, however; its result or error stays in it."""
+    await asyncio.wait([future])

@@ -15,6 +15,7 @@ from swarm.charter import passport as passports
 from swarm.charter.passport import Passport, SignedPassport
 from swarm.clock import WallClock
 from swarm.corpora.giving import Giver
+from swarm.errors import UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -22,6 +23,7 @@ from swarm.net.audited import AuditedDHT, AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.relay import Relay
 from swarm.net.server import Server
+from swarm.net.tasks import first_of
 from swarm.net.throttle import Throttle
 from swarm.net.transport import DHT, Transport
 from swarm.node.bytes_out import BytesOut
@@ -35,7 +37,9 @@ from swarm.node.reach import Reach
 from swarm.node.round_length import is_round_over
 from swarm.node.trainer import Trainer
 from swarm.node.work import SPENT, TOO_OLD, Work, most_missed
+from swarm.round import handover
 from swarm.round.acceptor import Acceptor
+from swarm.round.asking import keep_polling
 from swarm.round.context import Context
 from swarm.round.outcome import Offer
 from swarm.round.round import Behind, run_round
@@ -80,6 +84,7 @@ class Engine:
         wall_clock: WallClock,
         addresses: Sequence[str] = (),
         is_dialable: bool = True,
+        is_part_time: bool = False,
         downloads: Path | None = None,
         evidence: Evidence | None = None,
         observatory: Observatory | None = None,
@@ -88,6 +93,7 @@ class Engine:
         """Puts the peer's parts together; nothing is sent before `start`.
 
         Args:
+            is_part_time: whether this peer runs at certain hours only; other peers then vote before it.
             downloads: folder in which unfinished downloads survive a restart; without it, none do.
             evidence: shows this peer's ledger to other peers; without it, nobody witnesses the ledger.
             observatory: answers observers; without it, nobody may watch this peer.
@@ -95,6 +101,9 @@ class Engine:
         """
         self.run_info = run
         self._identity = identity
+        self._is_part_time = is_part_time
+        self._is_running = False
+        self._voters: frozenset[PeerId] = frozenset()
         self._store = store
         store.kept_rounds = run.kept_rounds
         self._upload = Upload(lambda: self._transport.rates_bps[0])
@@ -177,6 +186,7 @@ class Engine:
             wall_clock=self._wall_clock,
             link=self._transport,
             seeds=tuple(seeds),
+            is_part_time=self._is_part_time,
         )
         self._membership.ctx = self.ctx
         taken = load_restarts(self._store)
@@ -197,8 +207,40 @@ class Engine:
         """Follows rounds committed since `start`: trainers import for seconds, and steps on an old base are wasted."""
         await self._following.follow(self._context, self._chains)
 
-    async def run(self, trainer: Trainer, max_rounds: int | None) -> None:
-        """Takes part in rounds until the head has reached `max_rounds`, or for ever."""
+    async def run(self, trainer: Trainer | None, max_rounds: int | None) -> None:
+        """Takes part in rounds until the head has reached `max_rounds`, or for ever.
+
+        Without a trainer this is an auxiliary peer. Raises UsageError if the run has no such peers.
+        """
+        if not self.run_info.charter.is_clocked:
+            if trainer is None:
+                raise UsageError("every peer of this run needs a trainer: its charter has no training.round_seconds")
+            await self._train(trainer, max_rounds)
+            return
+        self._is_running = True
+        try:
+            rounds = self._assist(max_rounds) if trainer is None else self._train(trainer, max_rounds)
+            await first_of(rounds, keep_polling(self._context))
+        finally:
+            self._is_running = False
+
+    async def hand_over(self) -> None:
+        """Stays until a record has replaced this peer as a voter, if one can. Call it while `run` is running."""
+        if self._is_running:
+            await handover.hand_over(self._context)
+
+    async def _assist(self, max_rounds: int | None) -> None:
+        ctx = self._context
+        ctx.is_auxiliary = True
+        self._pending: asyncio.Future[Offer] = asyncio.get_running_loop().create_future()
+        while max_rounds is None or ctx.head.round < max_rounds:
+            read_documents(ctx)
+            self._enter("auxiliary")
+            await self.checkpoints.keep_head(ctx.head)
+            await self._round()
+            self._report_round()
+
+    async def _train(self, trainer: Trainer, max_rounds: int | None) -> None:
         ctx = self._context
         left = await self.checkpoints.left_over_at(ctx.head)
         is_spent = ctx.masks.spent_before >= ctx.round  # the residual was in a secure sum that may have been opened
@@ -212,35 +254,48 @@ class Engine:
         work = self._work = Work(self._rulebook, ctx.me, trainer, residual, self._sink, left.carried_tokens)
         work.spent_round = ctx.masks.spent_before
         ctx.trainer.scorer, ctx.trainer.reads_base = Scorer(trainer.score), trainer.reads
+        ctx.trainer.hurry = work.hurry
         while max_rounds is None or ctx.head.round < max_rounds:
             read_documents(ctx)
             ctx.trainer.train_on = partial(self._train_on, work) if ctx.run.charter.quorum.island else None
             ctx.trainer.start_over = partial(self._start_over, work)
             last = ctx.archive.committed(ctx.head.round)
-            work.begin(ctx.head, None if last is None else last.roster)
+            work.begin(ctx.head, None if last is None else last.roster, ctx.timer.left_s)
             self._presence.mine.tokens = 0
             self._enter("training")
             await self.checkpoints.keep(ctx.head, residual, work.carried_tokens)
             self._pending = asyncio.ensure_future(self._offer(work.bring(ctx.head)))
             opened = ctx.round
             try:
-                end = await run_round(ctx, self._pending)
-                # Other peers claim to be ahead. The inner steps go on until records prove it.
-                while isinstance(end, Behind) and not await self._following.follow(ctx, self._chains):
-                    ctx.news.doubt_claims()
-                    end = await run_round(ctx, self._pending)
-                offer = await work.ended(self._pending, end.offer)
-                del end  # it holds the round's results
+                given = await self._round()
+                offer = await work.ended(self._pending, given)
             finally:
                 self._pending.cancel()
             decided = ctx.archive.committed(opened)
             await work.end(opened, offer, decided, ctx.reduction, self._presence.mine.tokens)
-            last = ctx.archive.committed(ctx.head.round)
-            self._bytes_out.report(ctx.head.round, self._presence.known, last)
-            if self._evidence is not None:
-                peers = (ctx.electorate.voters | self._presence.known.keys()) - ctx.electorate.undialable
-                self._evidence.round_ended(ctx.head.round, peers)
+            self._report_round()
         await self.checkpoints.keep(ctx.head, residual, work.carried_tokens)
+
+    async def _round(self) -> Offer | None:
+        """Returns when the head has moved, with the offer that the open round was given."""
+        ctx = self._context
+        if ctx.run.charter.is_clocked and ctx.electorate.voters != self._voters:
+            self._voters = ctx.electorate.voters
+            self._sink(events.VotersChanged(round=ctx.round, voters=tuple(sorted(self._voters))))
+        end = await run_round(ctx, self._pending)
+        # Other peers claim to be ahead. The inner steps go on until records prove it.
+        while isinstance(end, Behind) and not await self._following.follow(ctx, self._chains):
+            ctx.news.doubt_claims()
+            end = await run_round(ctx, self._pending)
+        return end.offer
+
+    def _report_round(self) -> None:
+        ctx = self._context
+        last = ctx.archive.committed(ctx.head.round)
+        self._bytes_out.report(ctx.head.round, self._presence.known, last)
+        if self._evidence is not None:
+            peers = (ctx.electorate.voters | self._presence.known.keys()) - ctx.electorate.undialable
+            self._evidence.round_ended(ctx.head.round, peers if last is None else peers - last.roster.undialable)
 
     def restart(self, documents: tuple[bytes, ...]) -> None:
         """Follows the founders' restarts that this peer's user gave it.

@@ -49,6 +49,8 @@ LEFT = "this peer left before the next round"
 UNKNOWN = "rounds went by without this peer, and nobody can say what they counted"
 
 MOST_MISSED = 3
+_ONE_STEP_S = 0.001
+"""Asks for an update as soon as it has one step. With 0 seconds, a trainer hands over even none."""
 
 
 def most_missed(run: Run) -> int:
@@ -122,15 +124,17 @@ class Work:
         """Seconds that the trainer's shortest step takes."""
         self._state: Asked | Unasked = Unasked.HANDED_OVER
         self._steps = Steps.KEPT
+        self._is_too_slow = False
         self._at_rest = asyncio.Event()
         """Cleared while vectors are added up: a task that is cancelled in the middle would leave half a sum."""
         self._at_rest.set()
 
-    def begin(self, head: Head, last: Roster | None) -> None:
+    def begin(self, head: Head, last: Roster | None, due_in_s: float = 0.0) -> None:
         """Plans the round after a head.
 
         Args:
             last: the last committed roster, if there is one.
+            due_in_s: seconds until the update is due, if rounds go by the clock.
         """
         self._rounds += 1
         self._carried[self._fragment(head.round + 1)] += self._carried_before
@@ -138,6 +142,8 @@ class Work:
         if self.run.charter.training.waits or self._rounds == 1:
             self._began_s = monotonic_s()
         self._seconds = self._plan(head.round + 1, last)
+        if self.run.charter.is_clocked:
+            self._began_s, self._seconds = monotonic_s(), due_in_s
 
     async def bring(self, head: Head) -> Offer:
         """Returns this peer's offer for the round after `head`, once the trainer has made its update."""
@@ -148,11 +154,14 @@ class Work:
         left_s = self._left_s()
         # A late update would stay late for ever if it were given as many steps again.
         seconds = 0.0 if is_late and (left_s is None or left_s < self._step_s) else left_s
+        is_clocked = self.run.charter.is_clocked
+        if is_clocked and not (seconds or (is_late and self._carried[self._fragment(head.round + 1)])):
+            seconds = _ONE_STEP_S
         round_number = head.round + 1
         coming = self._trainer.begin(head, seconds, keeps=keeps, is_fresh=self._steps is Steps.DIVERGED)
         self._state, self._steps = Asked(round_number, coming), Steps.KEPT
         update = await asyncio.shield(coming)
-        if is_late and left_s is not None:
+        if is_late and left_s is not None and not is_clocked:
             # An early join starts the leader's clock, and would make the other peers late.
             await asyncio.sleep(self._left_s() or 0.0)
         self._state, self._began_s, self._step_s = Unasked.HANDED_OVER, monotonic_s(), update.step_s
@@ -168,7 +177,10 @@ class Work:
         if not (isinstance(self._state, Asked) and self._state.update.done()):
             return
         round_number, update, self._state = self._state.round, self._state.update.result(), Unasked.HANDED_OVER
+        if self.run.charter.is_clocked:
+            self._step_s = update.step_s
         if self._steps is not Steps.KEPT:
+            self._say_if_too_slow(round_number, update.step_s)
             return
         fragment, x_F = self._fragment(round_number), self._part(update, round_number)
         with self._adding():
@@ -179,6 +191,13 @@ class Work:
             else:
                 self._drop(round_number, self._carried[fragment], TOO_LARGE)
                 self._steps = Steps.DIVERGED
+
+    def _say_if_too_slow(self, round_number: int, step_s: float) -> None:
+        """Tells the user, one time, of steps that are dropped because each outlasts the rounds that could count it."""
+        limit_s = (most_missed(self.run) - 1) * self.run.charter.training.round_seconds
+        if 0 < limit_s < step_s and not self._is_too_slow:
+            self._is_too_slow = True
+            self._sink(events.TooSlow(round=round_number, step_s=step_s, limit_s=limit_s))
 
     def train_on(self) -> bool:
         """Lets a trainer make more steps while no round can come. Returns False if the trainer is at work already."""
@@ -219,6 +238,8 @@ class Work:
             decided: the round's outcome; None if nobody can say what the round counted.
             tokens: of the steps since the last update.
         """
+        if decided is not None and decided.value.is_empty and offer is None:
+            return  # the round has asked for no update, so none is late
         if decided is not None and self._has_counted_earlier(offer, decided):
             if not await self._take_residual_out(round_number, offer):
                 self._end_island(round_number, tokens)

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from swarm.reduce.rounding import Rounding
 from swarm.sovereignty.permit import Permit
 from swarm.state.run import Run
 from swarm.vector.codec import Codec, Encoded
@@ -35,6 +36,8 @@ class Delivery:
         """Losses from quantising the means that this peer made with its own part in them, by chunk."""
         self._means: dict[int, bytes] = {}
         """For the same chunks, the digest of the result or the bitmap of the sum."""
+        self.rounding: Rounding | None = None
+        """Takes the losses of results, if this is an auxiliary peer."""
         self.is_over = False
         """Whether the round is committed. From then on `x_N` is only used to settle it."""
 

@@ -240,10 +240,13 @@ class Owner:
         taken = self._open_sums.take(chunk, attempt.seat, goes_up=False)
         if not attempt.roster.may_cross(taken.counted, attempt.run.least_members):
             taken = Taken(frozenset(), np.zeros_like(taken.values_n))
-        data = self._encode(chunk, taken, attempt.run.result_codec)
+        codec, rounding = attempt.run.result_codec, attempt.delivery.rounding if taken.counted else None
+        data = self._encode(chunk, taken, codec) if rounding is None else rounding.encode(chunk, taken.values_n, codec)
         digest = attempt.results.put(wire.ChunkResult(chunk, attempt.roster.bitmap(taken.counted), memoryview(data)))
         if attempt.seat in taken.counted:
             attempt.delivery.made(chunk, digest)
+        elif rounding is not None:
+            rounding.digests[chunk] = digest
 
     def _pass_up(self, chunk: int) -> None:
         """Quantises the group's mean and gives it to the lane above, as an owner below the root."""

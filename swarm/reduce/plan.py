@@ -19,13 +19,48 @@ from dataclasses import dataclass
 from functools import cached_property
 from statistics import median_low
 
+from swarm.identity.peer_id import PeerId
 from swarm.state.roster import Roster
+from swarm.state.run import Run
 
 MAX_GROUP_PEERS = 64
 MAX_RATE_BPS = 1_000_000_000
 """Faster links count as this fast, because then processors are the limit."""
 _SAME_PERCENT = 115
 """Rates within 15 % of each other count as equal. Smaller differences are measurement noise."""
+_BUSY_MS_PER_S = 750
+"""The part of a clocked round that owners may need for their chunks."""
+
+
+@dataclass(frozen=True)
+class Owning:
+    """Limits on the owners of chunks, in runs whose rounds go by the clock. Integers, so that all peers agree."""
+
+    unproven: frozenset[PeerId]
+    """Peers that own chunks only if no other peer can."""
+    vector_bps: int
+    """The rate that carries one encoded vector within a round."""
+    unknown_bps: int
+    """Stands for a rate that is not measured yet."""
+
+    @classmethod
+    def of(cls, run: Run, unproven: frozenset[PeerId]) -> "Owning":
+        bits = 8 * max(run.encoded_bytes_total, run.part_bytes_total)
+        busy_ms = int(run.charter.training.round_seconds * _BUSY_MS_PER_S)
+        return cls(unproven, 1000 * bits // busy_ms + 1, run.charter.deadlines.slowest_bps or MAX_RATE_BPS)
+
+    def halved(self, weights: list[int], rates_bps: Sequence[int], peers: int) -> list[int]:
+        """Shares in which no owner has more than half, if the other owners can carry the rest within the round.
+
+        Otherwise a server among home PCs would own every chunk, and be their parameter server.
+        """
+        largest = weights.index(max(weights))
+        spare_bps = [max(0, min(rate or self.unknown_bps, MAX_RATE_BPS) - self.vector_bps) for rate in rates_bps]
+        spare_bps[largest] = 0
+        if 2 * weights[largest] <= sum(weights) or 2 * sum(spare_bps) < max(1, (peers - 2) * self.vector_bps):
+            return weights
+        spare_bps[largest] = sum(spare_bps)
+        return spare_bps
 
 
 @dataclass(frozen=True, eq=False)
@@ -55,10 +90,13 @@ class Group:
 class Plan:
     """The tree of groups for one roster and a number of chunks."""
 
-    def __init__(self, roster: Roster, chunks: int, levels: int, least_members: int = 1) -> None:
+    def __init__(
+        self, roster: Roster, chunks: int, levels: int, least_members: int = 1, owning: Owning | None = None
+    ) -> None:
         """`least_members` is the number of members that a region's sum needs before it may cross a border."""
         self._roster = roster
         self._chunks = chunks
+        self._owning = owning
         by_region: dict[str, list[int]] = {}
         for number, seat in enumerate(roster.seats):
             by_region.setdefault(seat.region if levels > 1 else "", []).append(number)
@@ -194,14 +232,18 @@ class Plan:
     def _peers(self, numbers: Sequence[int]) -> Group:
         seats = self._roster.seats
         dialable = [number for number in numbers if seats[number].dialable]
-        # A peer that gives nothing has no residual for the loss from quantising a mean. So it owns chunks only if no
-        # giver can. A peer that is alone in its group owns the group's chunks, even if it cannot be dialled.
+        # A trainer that gives nothing has no residual for the loss from quantising a mean. So it owns chunks only if no
+        # other can. A peer that is alone in its group owns the group's chunks, even if it cannot be dialled.
         alone = numbers if len(numbers) == 1 else ()
-        able = tuple([number for number in dialable if seats[number].contributes] or dialable or alone)
+        fit = [number for number in dialable if seats[number].contributes or seats[number].is_auxiliary]
+        proven = [number for number in fit if self._owning is None or seats[number].peer not in self._owning.unproven]
+        able = tuple(proven or fit or dialable or alone)
         if not able:
             return Group(frozenset(numbers))
         rates_bps = [min(seats[number].up_bps, seats[number].down_bps) for number in able]
         weights = shares(rates_bps, len(numbers))
+        if self._owning is not None and (halves := self._owning.halved(weights, rates_bps, len(numbers))) != weights:
+            weights = _whole_chunks(halves, self._chunks)
         turns = in_turn(weights, self._chunks)
         begin = self._roster.round
         first = tuple(able[turns[(chunk + begin) % self._chunks]] for chunk in range(self._chunks))
@@ -236,6 +278,14 @@ def shares(rates_bps: Sequence[int], peers: int) -> list[int]:
             break
         total, owning = total + rate, owning + 1
     return [max(0, (peers - 2 + owning) * rate - total) for rate in rates]
+
+
+def _whole_chunks(halves: Sequence[int], chunks: int) -> list[int]:
+    """Numbers of chunks for shares of which the largest is a half. That one is rounded down."""
+    largest = halves.index(max(halves))
+    rest = [0 if index == largest else share for index, share in enumerate(halves)]
+    counts = Counter(in_turn(rest, chunks - chunks // 2))
+    return [chunks // 2 if index == largest else counts[index] for index in range(len(halves))]
 
 
 def in_turn(weights: Sequence[int], turns: int) -> list[int]:

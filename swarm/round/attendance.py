@@ -18,7 +18,8 @@ from swarm.state.roster import Roster
 _LONG_CEILINGS = 10
 _LONG_ROUNDS = 3
 """A leader waits for peers at their inner steps for so many of the charter's ceilings, or usual rounds if longer."""
-_WORKING_PHASES = ("training", "ready")
+_TRAINING_PHASES = ("training", "ready")
+_WORKING_PHASES = (*_TRAINING_PHASES, "auxiliary")
 """Phases that peers announce while they are about to join a round."""
 
 
@@ -45,6 +46,8 @@ class Attendance:
         self.absences = Absences()
         self._rounds_s = deque[float](maxlen=5)
         self._still_training = StillTraining()
+        self.seated: frozenset[PeerId] = frozenset()
+        """The peers of the last roster that stay. Announcements lag behind short rounds."""
 
     def at_inner_steps(self, here: Set[PeerId] = frozenset(), dead: Set[PeerId] = frozenset()) -> frozenset[PeerId]:
         """The electors that say they are still at their inner steps, if a quorum needs them.
@@ -88,9 +91,18 @@ class Attendance:
             and (entry.round == number or (entry.round == number - 1 and not self.absences[peer]))
         }
 
+    def have_trainer(self) -> bool:
+        return any(entry.phase in _TRAINING_PHASES for entry in self._ctx.announced().values())
+
+    def have_dialable(self) -> bool:
+        """Whether a peer other than this one could lead."""
+        others = (entry for peer, entry in self._ctx.announced().items() if peer != self._ctx.me)
+        return any(entry.dialable and entry.phase in _WORKING_PHASES for entry in others)
+
     def saw_roster(self, roster: Roster) -> None:
         """Remembers the peers that announced work on this round and are not in its roster."""
         self._still_training.doubted -= {seat.peer for seat in roster.seats if seat.contributes}
+        self.seated = frozenset(seat.peer for seat in roster.seats if not seat.leaves)
         self.absences.saw(roster.round, roster.index.keys(), self.at_work() - roster.index.keys())
 
     def round_took(self, seconds: float) -> None:

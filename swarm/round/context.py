@@ -20,13 +20,15 @@ from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.reduce.judge import Judge
 from swarm.reduce.reduction import Reduction
+from swarm.reduce.rounding import Rounding
 from swarm.reduce.secure.standing import Standing
 from swarm.round.acceptor import Acceptor
 from swarm.round.attendance import Attendance
 from swarm.round.deadlines import DeadlineBook, Phase, with_size
-from swarm.round.news import MAX_STEP, News
+from swarm.round.news import FORMING, MAX_CLOCKED_STEP, MAX_STEP, News
 from swarm.round.open_round import OpenRound
 from swarm.round.seats import Seats
+from swarm.round.timer import Timer
 from swarm.round.told_votes import ToldVotes
 from swarm.round.trainer import TrainerSide
 from swarm.sovereignty.gate import Gate
@@ -70,6 +72,13 @@ class Context:
     link: AuditedTransport
     seeds: tuple[PeerId, ...] = ()
     """Peers through which this one joined. It sends new rules to them as well, for newcomers that join there later."""
+    is_part_time: bool = False
+    is_auxiliary: bool = False
+    rounding: Rounding = field(default_factory=Rounding)
+    """An auxiliary peer's error feedback."""
+    leaves_from: int | None = None
+    """The open round in which this peer began to hand over its vote."""
+    timer: Timer = field(init=False)
     book: DeadlineBook = field(default_factory=DeadlineBook)
     vectors: Recycler = field(default_factory=Recycler)
     seats: Seats = field(default_factory=Seats)
@@ -98,6 +107,7 @@ class Context:
         self.others = Attendance(self)
         self.has_whole_state.set()
         self.adopt_rules()
+        self.timer = Timer(self.run.charter.training.round_seconds)
 
     @property
     def run(self) -> Run:
@@ -117,6 +127,24 @@ class Context:
     def electorate(self) -> Electorate:
         return self.head.electorate
 
+    @property
+    def is_voter(self) -> bool:
+        return self.me in self.electorate.peers
+
+    @property
+    def keeps_promises(self) -> bool:
+        """Whether this peer is a Paxos acceptor. In clocked runs other peers just go to the attempt of the voters."""
+        return self.is_voter or not self.run.charter.is_clocked
+
+    @property
+    def is_leaving(self) -> bool:
+        return self.leaves_from is not None
+
+    @property
+    def has_news(self) -> bool:
+        """Whether the open round is over elsewhere, or its term is."""
+        return self.news.record is not None or self.is_behind or self.is_restart_due
+
     def half_here_s(self, ballot: wire.Ballot) -> float | None:
         """When half of the electorate had joined this leader: from then on it waits for the others.
 
@@ -134,6 +162,8 @@ class Context:
 
     def limit_s(self, phase: Phase, attempt: int) -> float:
         rule, sized = self.run.charter.deadlines, with_size(self.run, phase)
+        if phase is Phase.VOTE and self.run.charter.is_clocked:
+            return sized.ceiling_s  # trainers go on meanwhile, and a quick leader's usual time is too short for others
         guess_s = None
         if phase not in (Phase.JOIN, Phase.SCORE):  # the time to score a model cannot be guessed
             both_ways_s = 2 * self.run.encoded_bytes_total / SLOWEST_BYTES_PER_S
@@ -144,8 +174,8 @@ class Context:
         return wire.seal(self.identity, statement)
 
     def call_to(self, attempt: int) -> None:
-        """Follows another peer to an attempt of the open round, at most `MAX_STEP` attempts at a time."""
-        reached = min(attempt, self.open.attempt + MAX_STEP)
+        """Follows another peer to an attempt of the open round, at most one step at a time."""
+        reached = min(attempt, self.open.attempt + (MAX_CLOCKED_STEP if self.run.charter.is_clocked else MAX_STEP))
         if reached > self.news.called_attempt:
             self.news.called_attempt = reached
             self.news.changed.fire()
@@ -167,6 +197,14 @@ class Context:
             self.sink(events.IslandEnded(round=self.head.round, updates=ended.island.updates))
         self.seats.clear_before(self.round, 0)
         self.adopt_rules()
+        if self.run.charter.is_clocked:
+            self._set_timer(ended)
+
+    def _set_timer(self, ended: OpenRound) -> None:
+        last = self.archive.committed(self.head.round)
+        was_seated = ended.roster is not None and ended.roster.round == self.head.round
+        if not (was_seated and last is not None and last.value.is_empty):
+            self.timer = Timer(self.run.charter.training.round_seconds, ended.roster_s if was_seated else None)
 
     def adopt_rules(self) -> None:
         """Puts the held documents in force that govern the open round. Joins made under other rules are sent back."""
@@ -206,6 +244,14 @@ class Context:
         else:
             self.end_reduction()
 
+    def status(self) -> wire.Status:
+        attempt = max(self.open.attempt, self.news.called_attempt)
+        phase, due_in_s = "", None
+        if self.run.charter.is_clocked:
+            phase = FORMING if self.open.is_forming and self.ballot(attempt).leader == self.me else ""
+            due_in_s = self.timer.left_s if self.timer.is_known else None
+        return wire.Status(self.head.round, self.head.record_digest, attempt, phase, self.electorate.term, due_in_s)
+
     def told_status(self, peer: PeerId, status: wire.Status) -> None:
         if status.term > self.electorate.term:
             self.in_background(self._ask_restarts(peer))
@@ -215,6 +261,17 @@ class Context:
             self.news.told_ahead(status.head)
         elif status.head == self.head.round and peer in self.electorate.peers - self.open.outlaws:
             self.call_to(status.attempt)
+            if self.run.charter.is_clocked and status.term == self.electorate.term:
+                self._told_time(peer, status)
+
+    def _told_time(self, voter: PeerId, status: wire.Status) -> None:
+        if status.due_in_s is not None:
+            self.timer.told(status.due_in_s)
+        if status.phase == FORMING:
+            self.open.want()
+        if not self.is_voter and voter == self.ballot(max(1, self.news.called_attempt)).leader:
+            self.news.called_attempt = min(self.news.called_attempt, status.attempt)  # it may have started again
+        self.news.changed.fire()
 
     def told_record(self, record: bytes) -> None:
         """Takes a record from another peer. Raises ProtocolError if it is for the open round and not valid."""
@@ -278,8 +335,11 @@ class Context:
     def value_with(self, round_number: int, digest: bytes) -> tuple[Value, Roster] | None:
         """A value, by its digest, that this peer has voted for in the open round or seen committed."""
         accepted = self.acceptor.accepted_in(round_number)
-        if accepted is not None and value_digest(accepted.value) == digest:
-            value = wire.decode(accepted.value, Value)
+        proposed = self.open.proposed if round_number == self.round else None
+        for encoded in (None if accepted is None else accepted.value, proposed):
+            if encoded is None or value_digest(encoded) != digest:
+                continue
+            value = wire.decode(encoded, Value)
             run = self.run.under(kept_rules(self.run, self.store.load_record, value))
             return value, read_roster(value.roster, run, value.base_digest)
         kept = self.archive.committed(round_number)

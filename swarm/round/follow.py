@@ -16,6 +16,7 @@ from swarm.reduce.reduction import Reduction
 from swarm.round.aggregation import weigh
 from swarm.round.context import SHORT_CALL_S, Context
 from swarm.round.deadlines import Phase
+from swarm.round.handover import NOT_NEEDED, rest
 from swarm.round.joining import sealed_join
 from swarm.round.objecting import hear_members
 from swarm.round.outcome import Aborted, InDoubt, Offer, Outcome
@@ -23,6 +24,7 @@ from swarm.round.quality import own_word, recompute, spread
 from swarm.round.ruling import ask_documents, told_documents
 from swarm.round.seats import HEARTBEAT_S
 from swarm.round.shared_steps import Candidate, ComputedState, begin_reduction, candidate, commit, reduce, vote
+from swarm.round.timer import grace_s
 from swarm.state.records import VALUE_LEFT_OUT, Record, value_digest, with_roster
 from swarm.state.roster import read_roster
 
@@ -35,7 +37,7 @@ async def follow(ctx: Context, ballot: wire.Ballot, offer: Offer | None) -> Outc
     """Takes part in an attempt that another peer leads."""
     if ballot.leader in ctx.open.outlaws:
         return Aborted("the leader's passport has expired, is revoked, or of no member in force")
-    if not await ctx.acceptor.promise(ctx.round, ballot):
+    if ctx.keeps_promises and not await ctx.acceptor.promise(ctx.round, ballot):
         return Aborted("this peer has promised a later attempt")
     await weigh(ctx, offer)
     join = sealed_join(ctx, ballot, offer)
@@ -72,6 +74,8 @@ class _Follower:
         # A leader waits at most a ceiling before it begins, and another one for its quorum. A follower that left
         # earlier would also be too early for the next leader.
         self._patience_s = 2 * ctx.ceiling_s(Phase.JOIN) + self._silence_s
+        if ctx.run.charter.is_clocked:
+            self._patience_s += 3 * grace_s(ctx.run)
         self._until_s = self._joined_s + self._patience_s
         self._early_s = self._joined_s
         """Until this time, too many electors were at their inner steps for this attempt to succeed."""
@@ -110,7 +114,8 @@ class _Follower:
                 if joined > self._joined:
                     self._joined, self._last_join_s = joined, monotonic_s()
                 gone = self._ctx.others.unheard() - {self._ballot.leader}
-                if self._ctx.open.is_forming and self._ctx.others.at_inner_steps(dead=gone):
+                may_wait = self._ctx.open.is_forming and not self._ctx.run.charter.is_clocked
+                if may_wait and self._ctx.others.at_inner_steps(dead=gone):
                     self._until_s = monotonic_s() + self._patience_s
                     if joined <= len(self._ctx.electorate.peers) // 2:  # whatever those guests still announce
                         self._early_s = monotonic_s()
@@ -138,6 +143,8 @@ class _Follower:
             case wire.Refusal(code, reason):
                 if code == "ahead":
                     self._ctx.news.told_ahead(self._ctx.round)
+                elif code == NOT_NEEDED:
+                    rest(self._ctx)
                 return self._without(f"the leader refused: {reason}")
 
     async def _reduce(self, sealed: wire.Sealed) -> Outcome | None:
@@ -145,7 +152,7 @@ class _Follower:
         roster = read_roster(sealed, ctx.run, ctx.head.state_digest)
         if (roster.round, roster.ballot) != (ctx.round, self._ballot) or ctx.me not in roster.index:
             raise ProtocolError("a roster for another attempt, or without this peer")
-        if self._reducing is not None:
+        if self._roster is not None:
             raise ProtocolError("a second roster in one attempt")
         now_unix_s = ctx.wall_clock()
         for seat in roster.seats:
@@ -153,6 +160,9 @@ class _Follower:
                 raise ProtocolError(f"a roster with {seat.peer}, whose passport has expired")
         self._roster = sealed, roster.weights
         ctx.open.is_forming = False
+        ctx.open.seated(roster)
+        if ctx.run.charter.is_clocked and not roster.has_updates:
+            return None
         now_s = monotonic_s()
         # The time from this peer's join to the last one. The leader's wait for peers that never came does not count,
         # nor does the time by which this peer came too early.

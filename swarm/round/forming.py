@@ -13,11 +13,13 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
+from swarm.round.clocked import is_about_due
 from swarm.round.closing import Close, decide
 from swarm.round.context import SHORT_CALL_S, Context
 from swarm.round.deadlines import Phase
 from swarm.round.outcome import Aborted
 from swarm.round.seats import LOOK_S_PER_GUEST, Guest
+from swarm.round.timer import grace_s
 from swarm.round.witnesses import ask_promise
 
 _PROBE_EVERY_S = 1.0
@@ -51,23 +53,29 @@ class Forming:
         ctx, electorate = self._ctx, self._ctx.electorate
         self._helpers.append(asyncio.create_task(self._ask_witnesses()))
         self._helpers.append(asyncio.create_task(self._probe()))
-        if self._ballot.attempt > 1:
+        is_clocked = ctx.run.charter.is_clocked
+        if is_clocked:
+            self._helpers.append(asyncio.create_task(self._call()))
+        elif self._ballot.attempt > 1:
             others = electorate.peers - {ctx.me}
             ctx.in_background(ctx.push(others, wire.CallToAttempt(ctx.round, self._ballot)))
         limit_s = ctx.limit_s(Phase.JOIN, self._ballot.attempt)
         give_up_s = ctx.ceiling_s(Phase.JOIN)
+        if is_clocked:
+            limit_s = grace_s(ctx.run) + 2 * _PROBE_EVERY_S  # slow trainers come at the end of their grace time
+            give_up_s += limit_s
         has_said_so = False
         while True:
             guests = self.guests
             joined = {ctx.me, *(guest.peer for guest in guests)}
             promised = (joined | self.promises.keys()) & electorate.voters
             expected = self._expected()
-            training = ctx.others.awaited(joined, self._dead() - joined)
+            training = None if is_clocked else ctx.others.awaited(joined, self._dead() - joined)
             if training:
                 self._say_who_trains(training)
             for guest in guests:
                 guest.waiting = wire.Waiting(len(joined), len(expected | joined))
-            half_s = ctx.half_here_s(self._ballot)
+            half_s = None if is_clocked else ctx.half_here_s(self._ballot)
             waited_s = self._tried_s if half_s is None else monotonic_s() - max(half_s, ctx.open.early_s)
             match decide(
                 joined=joined,
@@ -123,9 +131,24 @@ class Forming:
         ctx = self._ctx
         announced = {peer for peer in ctx.others.at_work() if ctx.others.absences[peer] <= _ABSENCES_FORGIVEN}
         wanted = set(ctx.electorate.peers) | announced
+        if ctx.run.charter.is_clocked:
+            wanted |= ctx.others.seated & ctx.announced().keys()
         if ctx.round > 1 or self._ballot.attempt > 1:
             wanted -= self._dead()
         return wanted - ctx.open.outlaws | {ctx.me}
+
+    async def _call(self) -> None:
+        """Calls the expected peers of a clocked round. Trainers whose updates are due mostly come by themselves."""
+        ctx, call = self._ctx, wire.CallToAttempt(self._ctx.round, self._ballot)
+        first = self._missing()
+        if is_about_due(ctx) and self._ballot.attempt == 1:
+            first &= {peer for peer, entry in ctx.announced().items() if entry.phase == "auxiliary"}
+        ctx.in_background(ctx.push(sorted(first), call))
+        await asyncio.sleep(_PROBE_EVERY_S)
+        await ctx.push(sorted(self._missing() - first), call)
+
+    def _missing(self) -> set[PeerId]:
+        return self._expected() - {self._ctx.me, *(guest.peer for guest in self.guests)}
 
     async def _probe(self) -> None:
         """Asks missing peers whether they live, so that the leader does not wait for dead ones."""
@@ -134,14 +157,14 @@ class Forming:
         while True:
             ctx.seats.changed.fire()
             await asyncio.sleep(_PROBE_EVERY_S)
-            here = {ctx.me, *(guest.peer for guest in self.guests)}
-            missing = sorted(self._expected() - here, key=lambda peer: (self._probes[peer], peer))[:_PROBED_AT_ONCE]
+            missing = sorted(self._missing(), key=lambda peer: (self._probes[peer], peer))[:_PROBED_AT_ONCE]
             self._probes.update(missing)
             await asyncio.gather(*(self._probe_one(peer) for peer in missing))
 
     async def _probe_one(self, peer: PeerId) -> None:
         ctx = self._ctx
-        if peer in ctx.electorate.undialable:
+        entry = ctx.announced().get(peer) if ctx.run.charter.is_clocked else None
+        if peer in ctx.electorate.undialable or (entry is not None and not entry.dialable):
             return
         try:
             status = await ctx.caller.ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S)

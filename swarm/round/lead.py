@@ -8,6 +8,8 @@ import asyncio
 import math
 from collections.abc import Iterable
 
+import msgspec
+
 from swarm import events
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
@@ -15,20 +17,23 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.reduce.silence import Silence
+from swarm.round import hardware
 from swarm.round.aggregation import check_counted, current_ranges, weigh
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.forming import Forming
+from swarm.round.handover import NOT_NEEDED, is_record_needed, rest
 from swarm.round.joining import sealed_join
 from swarm.round.objecting import objection
 from swarm.round.outcome import Aborted, InDoubt, Offer, Outcome
 from swarm.round.quality import put_to_members
 from swarm.round.reproposing import to_propose_again
 from swarm.round.seats import LOOK_S_PER_GUEST, Guest
-from swarm.round.shared_steps import Candidate, ComputedState, begin_reduction, candidate, commit, reduce, vote
+from swarm.round.shared_steps import Candidate, ComputedState, begin_reduction, candidate, commit, hold, reduce, vote
 from swarm.round.witnesses import ask_vote
+from swarm.state.committee import Service, service_after
 from swarm.state.electorate import Electorate
-from swarm.state.head import foresee
+from swarm.state.head import foresee, unchanged
 from swarm.state.records import (
     VALUE_LEFT_OUT,
     Record,
@@ -40,10 +45,15 @@ from swarm.state.records import (
 )
 from swarm.state.roster import Roster, read_roster
 
+_NO_UPDATE = "nobody gave an update"
+
 
 async def lead(ctx: Context, ballot: wire.Ballot, offer: Offer | None) -> Outcome:
     if not ctx.is_dialable:
         return Aborted("this peer cannot be dialled, so nobody can join it")
+    if ctx.run.charter.is_clocked and ctx.acceptor.promised_in(ctx.round) == ballot:
+        # It may have proposed a value without voting for it, and one ballot must never carry two.
+        return Aborted("this peer has led this attempt before")
     if not await ctx.acceptor.promise(ctx.round, ballot):
         return Aborted("this peer has promised a later attempt")
     await weigh(ctx, offer)
@@ -67,7 +77,6 @@ class _Leader:
         self._told: set[Guest] = set()
         """Guests that have this attempt's roster, so that a proposal need not repeat it."""
         self.has_voted = False
-        self._silence = Silence(ctx.caller, ctx.electorate.undialable, self._give_up)
         self._watching: asyncio.Task[None] | None = None
 
     async def run(self) -> Outcome:
@@ -79,7 +88,7 @@ class _Leader:
         guests = {guest.peer for guest in self._forming.guests}
         accepted = to_propose_again(self._ctx, self._accepted(), {self._ctx.me, *guests}, self._forming.promises.keys())
         if accepted is None:
-            return await self._decide(await self._reduce())
+            return await self._decide(await self._make_value())
         reason = objection(self._ctx, self._ballot, accepted.value)
         if reason is not None:
             return Aborted(f"{reason}, and too few electors are here to tell that it was not decided")
@@ -107,7 +116,9 @@ class _Leader:
     def _watch(self) -> None:
         """Begins to watch the guests, which owe their votes now: a silent one is given up before the deadline."""
         if self._watching is None and self._ctx.run.charter.deadlines.slowest_bps:
-            self._watching = asyncio.create_task(self._silence.watch(self._owing))
+            hidden = {guest.peer for guest in self._forming.guests if not guest.seat.dialable}
+            silence = Silence(self._ctx.caller, self._ctx.electorate.undialable | hidden, self._give_up)
+            self._watching = asyncio.create_task(silence.watch(self._owing))
 
     def _owing(self) -> dict[PeerId, float]:
         return {guest.peer: math.inf for guest in self._forming.guests if guest.vote is None}
@@ -126,12 +137,49 @@ class _Leader:
 
     # --- reducing -----------------------------------------------------------------------------------------------------
 
-    async def _reduce(self) -> Candidate:
-        """Closes the roster, reduces under it, and makes the value to vote on."""
+    async def _make_value(self) -> Candidate:
+        """Closes the roster, and makes the value to vote on."""
         ctx = self._ctx
         joins = (self._own_join, *(guest.sealed for guest in self._forming.guests))
         sealed = ctx.seal(wire.Roster(ctx.run.id, ctx.round, self._ballot, joins, ctx.run.rules.in_force))
         roster = read_roster(sealed, ctx.run, ctx.head.state_digest)
+        empty = Value(
+            run_id=ctx.run.id,
+            epoch=ctx.run.rules.epoch,
+            round=ctx.round,
+            previous=ctx.head.record_digest,
+            base_digest=ctx.head.state_digest,
+            roster=sealed,
+            weights=roster.weights,
+            chunk_digests=(),
+            contributors=(),
+            state_digest=ctx.head.state_digest,
+            documents=ctx.rulebook.brings,
+            amended_in=ctx.head.rules.since,
+            service=ctx.electorate.origin.service,
+        )
+        if roster.has_updates or not ctx.run.charter.is_clocked:
+            return await self._reduce(roster, empty)
+        if not is_record_needed(ctx, roster):
+            rest(ctx)
+            for guest in self._forming.guests:
+                guest.tell(wire.Refusal(NOT_NEEDED, _NO_UPDATE))
+            raise ProtocolError(_NO_UPDATE)
+        self._tell_roster(roster, sealed)
+        data = wire.encode(empty)
+        return Candidate(data, value_digest(data), empty, (), unchanged(ctx.head))
+
+    def _tell_roster(self, roster: Roster, sealed: wire.Sealed) -> None:
+        self._ctx.open.seated(roster)
+        closed = wire.RosterClosed(sealed)
+        for guest in self._forming.guests:
+            if guest.peer in roster.index:
+                guest.tell(closed)
+                self._told.add(guest)
+
+    async def _reduce(self, roster: Roster, empty: Value) -> Candidate:
+        """Reduces under the roster, and puts the outcome into its value."""
+        ctx = self._ctx
         ctx.sink(
             events.RosterReady(
                 round=ctx.round,
@@ -143,55 +191,47 @@ class _Leader:
             )
         )
         reduction = await begin_reduction(ctx, roster, self._offer)
-        closed = wire.RosterClosed(sealed)
-        for guest in self._forming.guests:
-            guest.tell(closed)
-            self._told.add(guest)
+        self._tell_roster(roster, empty.roster)
         await reduce(ctx, reduction)
         self._watch()
         chunks = range(ctx.run.grid.chunks)
         results = [reduction.results[chunk] for chunk in chunks]
         contributors = tuple(result.contributors for result in results)
         if not any(any(bitmap) for bitmap in contributors):
-            raise ProtocolError("nobody gave an update")
+            raise ProtocolError(_NO_UPDATE)
         check_contributors(ctx.run, roster, contributors)
         check_counted(ctx, ctx.run, roster, contributors)
-        if not self._could_go_on(roster):
+        service = service_after(ctx.run, empty.service, roster, contributors)
+        if not self._could_go_on(roster, service):
             raise ProtocolError("too many of this roster were lost on the way to commit anything after it")
         encoded = [result.data for result in results]
         digests = tuple(digest for chunk in chunks if (digest := reduction.results.digest(chunk)) is not None)
+        await hardware.ensure_intact(ctx)
         scored = ComputedState(digests, encoded, await foresee(ctx.run, ctx.head, encoded))
         verdict = await put_to_members(ctx, roster, self._forming.guests, scored)
-        value = Value(
-            run_id=ctx.run.id,
-            epoch=ctx.run.rules.epoch,
-            round=ctx.round,
-            previous=ctx.head.record_digest,
-            base_digest=ctx.head.state_digest,
-            roster=sealed,
-            weights=roster.weights,
+        value = msgspec.structs.replace(
+            empty,
             chunk_digests=digests,
             contributors=contributors,
             state_digest=verdict.successor.state_digest,
             candidate=verdict.candidate,
             quality=verdict.votes,
             is_rejected=verdict.is_rejected,
-            documents=ctx.rulebook.brings,
-            amended_in=ctx.head.rules.since,
+            service=service,
             ranges=current_ranges(ctx) if verdict.is_rejected else verdict.successor.ranges,
         )
         data = wire.encode(value)
         results = () if verdict.is_rejected else encoded
         return Candidate(data, value_digest(data), value, results, verdict.successor)
 
-    def _could_go_on(self, roster: Roster) -> bool:
+    def _could_go_on(self, roster: Roster, service: Service) -> bool:
         """Whether enough of the roster is still here to be the next round's quorum. If not, a new roster is formed.
 
         A committed value makes its roster the electorate, and an electorate without a quorum is stuck. A peer that
         withheld its update counts as here while its stream is open.
         """
         present = {self._ctx.me, *(guest.peer for guest in self._forming.guests)}
-        after = Electorate.after(self._ctx.run, roster, self._ctx.electorate)
+        after = Electorate.after(self._ctx.run, roster, self._ctx.electorate, service)
         return after.may_thin or after.has_quorum(present | self._forming.promises.keys())
 
     # --- deciding -----------------------------------------------------------------------------------------------------
@@ -201,18 +241,20 @@ class _Leader:
         ctx = self._ctx
         began_s = monotonic_s()
         self._watch()
+        until_s = began_s + ctx.limit_s(Phase.VOTE, self._ballot.attempt)
+        electorate = ctx.electorate
+        _, roster = ctx.head.mark.read(ctx.run, held.encoded)
+        proposal = ctx.seal(wire.Proposal(ctx.run.id, ctx.round, self._ballot, held.digest))
+        guests: list[Guest] = []
+        if ctx.run.charter.is_clocked and roster.ballot == self._ballot:
+            await hold(ctx, held)
+            guests = self._propose(proposal, held)
+            await self._confirm(held, guests, until_s)
         own_vote = await vote(ctx, self._ballot, held)
         if own_vote is None:
             return Aborted("this peer has promised a later attempt")
         self.has_voted = True
-        proposal = ctx.seal(wire.Proposal(ctx.run.id, ctx.round, self._ballot, held.digest))
-        whole, brief = wire.Propose(proposal, held.encoded), wire.Propose(proposal, without_roster(held.value))
-        guests = self._forming.guests
-        for guest in guests:
-            guest.tell(brief if guest in self._told else whole)
-        until_s = began_s + ctx.limit_s(Phase.VOTE, self._ballot.attempt)
-        electorate = ctx.electorate
-        _, roster = ctx.head.mark.read(ctx.run, held.encoded)
+        guests = guests or self._propose(proposal, held)
         members = frozenset(roster.peers)
         # If the value withdraws a voter's passport, that voter counts only if its roster seats it on another one.
         silent = electorate.withdrawn(rules_after(ctx.head.rules, held.value)) - members
@@ -250,11 +292,41 @@ class _Leader:
             wire.Committed(wire.encode(Record(VALUE_LEFT_OUT, certificate, electorate.restarts))),
         )
         for guest in guests:
-            guest.tell(whole if guest.vote is None or guest.vote is not votes.get(guest.peer) else brief)
+            # A committee decides before most guests have answered. They read the proposal first.
+            has_value = ctx.run.charter.is_clocked or (guest.vote is not None and guest.vote is votes.get(guest.peer))
+            guest.tell(brief if has_value else whole)
         told = {ctx.me, *(guest.peer for guest in guests)}
         others = (electorate.voters | ctx.announced().keys()) - told
         ctx.in_background(ctx.push(sorted(others), wire.PushRecord(record)))
         return outcome
+
+    def _propose(self, proposal: wire.Sealed, held: Candidate) -> list[Guest]:
+        """Sends the proposal to the guests that are here, and returns them."""
+        whole, brief = wire.Propose(proposal, held.encoded), wire.Propose(proposal, without_roster(held.value))
+        guests = self._forming.guests
+        for guest in guests:
+            guest.tell(brief if guest in self._told else whole)
+        return guests
+
+    async def _confirm(self, held: Candidate, guests: list[Guest], until_s: float) -> None:
+        """Waits until a guest has computed the same digest. A leader without guests computes it a second time.
+
+        Later leaders must propose a value with votes again. If no other machine can compute it, the run stands still.
+
+        Raises:
+            ProtocolError: the digest is not confirmed.
+        """
+        ctx = self._ctx
+        while not any(self._is_vote(guest, held.digest) for guest in guests):
+            is_awaited = any(not guest.is_lost and guest.vote is None for guest in guests)
+            if is_awaited and await ctx.seats.changed.wait_within(until_s - monotonic_s()):
+                continue
+            again = held.successor
+            if not held.value.keeps_base:
+                again = await hardware.compute_again(ctx, held.value, held.results, held.successor)
+            if guests or again.state_digest != held.value.state_digest:
+                raise ProtocolError("the state that this leader has computed was not confirmed")
+            return
 
     def _is_vote(self, guest: Guest, digest: bytes) -> bool:
         sealed = guest.vote

@@ -7,9 +7,13 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.tasks import Signal
 
 MAX_ATTEMPT = 2**40
-"""Never reached: no claim raises an attempt by more than `MAX_STEP`, and each such step takes an attempt."""
+"""Never reached: no claim raises an attempt by more than a step, and each such step takes an attempt."""
 MAX_STEP = 8
 """Attempts by which a peer follows others at once. It follows a larger lead in several steps."""
+MAX_CLOCKED_STEP = 2**16
+"""The same where rounds go by the clock. Idle voters make no attempts, so they cannot follow in steps."""
+FORMING = "forming"
+"""The phase in the status of a leader that collects joins for a clocked round."""
 DOUBT_S = 5.0
 """How long this peer ignores claims of later rounds after one that no record proved."""
 

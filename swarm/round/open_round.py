@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.round.island import Island
+from swarm.state.roster import Roster
 
 
 @dataclass
@@ -24,3 +25,20 @@ class OpenRound:
     early_s: float = 0.0
     """Until this time, too many electors were at their inner steps for a quorum; 0 if never."""
     began_s: float = field(default_factory=monotonic_s)
+    roster: Roster | None = None
+    """The last roster with this peer in it."""
+    roster_s: float | None = None
+    """When that roster came."""
+    proposed: bytes | None = None
+    """The last value whose results this peer has saved, with or without a vote."""
+    wanted_s: float | None = None
+    """Since when this peer knows that a clocked round wants an attempt."""
+    rests_until_s: float = 0.0
+    """Until this time, this voter asks for no record without updates."""
+
+    def want(self) -> None:
+        if self.wanted_s is None:
+            self.wanted_s = monotonic_s()
+
+    def seated(self, roster: Roster) -> None:
+        self.roster, self.roster_s = roster, monotonic_s()

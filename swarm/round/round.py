@@ -1,6 +1,6 @@
 """The recipe of a round. Read this first.
 
-    wait for this peer's update, or for a reason to act without it
+    wait for this peer's update, or for a reason to act without it   clocked.py
     attempt 1, 2, ...   lead it or follow its leader           lead.py, follow.py
         form                signed joins -> one signed roster    closing.py, seats.py, witnesses.py
         reduce              all-reduce with error feedback       swarm.reduce
@@ -15,24 +15,23 @@ next attempt. A record from another peer, or a later attempt that others are in,
 import asyncio
 import hashlib
 from dataclasses import dataclass
-from typing import Any
 
 from swarm import events
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
-from swarm.net import wire
-from swarm.net.tasks import first_of, to_the_end
+from swarm.net.tasks import ended, first_of, to_the_end
 from swarm.net.transport import StreamLostError
 from swarm.round.aggregation import crossed
-from swarm.round.context import SHORT_CALL_S, Context
+from swarm.round.asking import ask_around
+from swarm.round.clocked import is_about_due, until_due
+from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.follow import follow
 from swarm.round.lead import lead
 from swarm.round.outcome import Aborted, Committed, InDoubt, Offer, Outcome
 from swarm.round.restart import take_restart
 from swarm.round.shared_steps import commit
-from swarm.state.electorate import few_of
 from swarm.state.head import take_step
 from swarm.state.quality import tally_of
 from swarm.state.records import Decided
@@ -41,8 +40,6 @@ _EARLY_LOOK_S = 0.5
 """Seconds between two looks of a leader that trains, whether too many electors still train for a quorum."""
 _FIRST_BACKOFF_S = 0.1
 _LONGEST_BACKOFF_S = 2.0
-_MOST_ASKED = 32
-"""Peers that are asked after a failed attempt, others each time. Questions to all would make the next one fail."""
 
 
 @dataclass(frozen=True)
@@ -65,10 +62,13 @@ class Behind:
 async def run_round(ctx: Context, pending: "asyncio.Future[Offer]") -> Finished | Behind:
     """Takes the open round to its commit. `pending` becomes this peer's update, possibly too late."""
     began_s = monotonic_s()
-    attempt = _first_attempt(ctx)
+    attempt, failures = _first_attempt(ctx), 0
+    is_clocked = ctx.run.charter.is_clocked
     while True:
-        await _until_needed(ctx, pending, attempt)
-        if pending.done() and attempt == 1:
+        if not ctx.keeps_promises:
+            attempt = 1  # the voters call this peer to theirs
+        await (until_due if is_clocked else _until_needed)(ctx, pending, attempt)
+        if (not failures) if is_clocked else (pending.done() and attempt == 1):
             began_s = monotonic_s()
         offer = pending.result() if pending.done() else None
         if ctx.is_restart_due:
@@ -81,7 +81,8 @@ async def run_round(ctx: Context, pending: "asyncio.Future[Offer]") -> Finished 
             return Behind(offer)
         attempt = max(attempt, ctx.news.called_attempt)
         ctx.enter_attempt(attempt)
-        outcome = await _from_news(ctx) or await _attempt(ctx, attempt, offer)
+        given = None if is_clocked and not is_about_due(ctx) else offer
+        outcome = await _from_news(ctx) or await _attempt(ctx, attempt, given)
         match outcome:
             case Committed():
                 await _advance(ctx, outcome, attempt, began_s)
@@ -92,10 +93,11 @@ async def run_round(ctx: Context, pending: "asyncio.Future[Offer]") -> Finished 
                 ctx.sink(events.RoundInDoubt(round=ctx.round, attempt=attempt))
             case None:
                 continue  # called away, or told of a record: look again
-        await _ask_around(ctx)
+        ctx.open.wanted_s, failures = None, failures + 1
+        await ask_around(ctx)
         pending = _replaced(ctx, pending, outcome)
         _look_for_quorum(ctx, pending)
-        await asyncio.sleep(_backoff_s(ctx.me, attempt))
+        await asyncio.sleep(_backoff_s(ctx.me, failures if is_clocked else attempt))
         attempt += 1
 
 
@@ -110,7 +112,7 @@ async def _until_needed(ctx: Context, pending: "asyncio.Future[Offer]", attempt:
 
     A guest that comes much too early calls no leader away from its inner steps, since others are at theirs too.
     """
-    while not (pending.done() or ctx.news.record is not None or ctx.is_behind or ctx.is_restart_due):
+    while not (pending.done() or ctx.has_news):
         called = max(attempt, ctx.news.called_attempt)
         ballot = ctx.ballot(called)
         since_s = ctx.half_here_s(ballot)
@@ -123,12 +125,7 @@ async def _until_needed(ctx: Context, pending: "asyncio.Future[Offer]", attempt:
                 left_s = max(since_s, ctx.open.early_s) + ctx.limit_s(Phase.JOIN, called) - monotonic_s()
                 if left_s <= 0:
                     return
-        await first_of(_ended(pending), ctx.news.changed.wait(), ctx.seats.changed.wait(), asyncio.sleep(left_s))
-
-
-async def _ended(future: "asyncio.Future[Any]") -> None:
-    """Returns when `future` has ended, however; its result or error stays in it."""
-    await asyncio.wait([future])
+        await first_of(ended(pending), ctx.news.changed.wait(), ctx.seats.changed.wait(), asyncio.sleep(left_s))
 
 
 async def _attempt(ctx: Context, attempt: int, offer: Offer | None) -> Outcome | None:
@@ -148,7 +145,7 @@ async def _attempt(ctx: Context, attempt: int, offer: Offer | None) -> Outcome |
                 return None
             if ctx.open.is_forming and ctx.run.rules.in_force != rules:
                 return None
-            await first_of(_ended(task), ctx.news.changed.wait())
+            await first_of(ended(task), ctx.news.changed.wait())
         return task.result()
     finally:
         ctx.open.is_attempting = ctx.open.is_forming = False
@@ -176,6 +173,9 @@ async def _advance(ctx: Context, outcome: Committed, attempt: int, began_s: floa
     decided = outcome.decided
     await to_the_end(_take_step(ctx, outcome))
     seconds = monotonic_s() - began_s
+    if decided.value.is_empty:
+        ctx.sink(events.RoundEmpty(round=ctx.head.round, attempt=attempt, peers=decided.roster.peers))
+        return
     if decided.value.is_rejected:
         ctx.sink(_rejection(ctx, decided, attempt, seconds))
         return
@@ -199,6 +199,8 @@ async def _take_step(ctx: Context, outcome: Committed) -> None:
     successor, memory = outcome.successor, None
     if successor.results is not None:
         memory = ctx.head.vectors.hand_on(is_base_read=ctx.trainer.reads_base(ctx.round))
+    if ctx.is_auxiliary and successor.results is not None:
+        ctx.rounding.settle(outcome.decided.value.chunk_digests)
     ctx.has_whole_state.clear()
     ctx.head, cpu_s = await take_step(ctx.run, ctx.head, successor, outcome.decided, memory)
     ctx.step_cpu_s = successor.step_cpu_s + cpu_s
@@ -219,40 +221,6 @@ def _rejection(ctx: Context, decided: Decided, attempt: int, seconds: float) -> 
         state_digest=value.state_digest.hex(),
         seconds=seconds,
     )
-
-
-async def _ask_around(ctx: Context) -> None:
-    """After a failed attempt, asks other peers for this round's record and their attempt."""
-    announced, undialable = ctx.announced().keys(), ctx.electorate.undialable
-    peers = (ctx.electorate.voters | announced) - undialable - {ctx.me}
-    few = few_of(sorted(peers), _MOST_ASKED, f"{ctx.me}/{ctx.round}/{ctx.open.attempt}")
-    answers = await asyncio.gather(*(_ask_one(ctx, peer) for peer in few))
-    answered = {peer for peer, has_answered in zip(few, answers, strict=True) if has_answered}
-    hidden = (ctx.electorate.voters & undialable) - {ctx.me}
-    ctx.open.island.learn(hidden | frozenset(few), answered | hidden & announced)
-
-
-async def _ask_one(ctx: Context, peer: PeerId) -> bool:
-    """Whether the peer answers at all."""
-    try:
-        status = await ctx.caller.ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S)
-        ctx.told_status(peer, status)
-        if status.head < ctx.round:
-            return True
-        answer = await ctx.caller.ask(
-            peer,
-            wire.GetRecords(ctx.round),
-            wire.RecordIs | wire.Missing,
-            wire.MAX_CONTROL_BYTES,
-            SHORT_CALL_S,
-        )
-        if isinstance(answer, wire.RecordIs):
-            ctx.told_record(answer.record)
-    except StreamLostError:
-        return False
-    except ProtocolError:
-        return True  # the peer lives, but its answer does not help
-    return True
 
 
 def _look_for_quorum(ctx: Context, pending: "asyncio.Future[Offer]") -> None:

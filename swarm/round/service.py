@@ -28,10 +28,7 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
     """Serves one request of the round protocol from an admitted peer of `region`, until its stream ends."""
     match request:
         case wire.GetStatus():
-            attempt = max(ctx.open.attempt, ctx.news.called_attempt)
-            await stream.send(
-                wire.Status(ctx.head.round, ctx.head.record_digest, attempt, "", term=ctx.electorate.term)
-            )
+            await stream.send(ctx.status())
         case wire.JoinRound(sealed):
             await _seat(ctx, stream, sealed)
         case wire.OpenReduce(round_number, ballot):
@@ -56,6 +53,9 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
                 if stream.remote != ballot.leader:
                     raise ProtocolError("a call to an attempt by another peer than its leader")
                 ctx.call_to(ballot.attempt)
+                if ctx.run.charter.is_clocked:
+                    ctx.open.want()
+                    ctx.news.changed.fire()
         case wire.CastQuality() | wire.NoQuality():
             told_quality(ctx, stream.remote, request)
         case wire.PushRecord(record):
@@ -176,7 +176,7 @@ async def _give_results(ctx: Context, stream: AuditedStream, request: wire.GetRe
     for chunk in request.chunks:
         if not 0 <= chunk < ctx.run.of_round(request.round).grid.chunks:
             raise ProtocolError(f"there is no chunk {chunk}")
-        data = None if found is None else ctx.archive.result(found[0], request.value_digest, chunk)
+        data = None if found is None or found[0].is_empty else ctx.archive.result(found[0], request.value_digest, chunk)
         if found is None or data is None:
             await stream.send(wire.Missing())
             continue

@@ -10,14 +10,16 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import Buffer
-from swarm.reduce.plan import Plan
+from swarm.reduce.plan import Owning, Plan
 from swarm.reduce.reduction import Reduction
+from swarm.round import hardware
 from swarm.round.aggregation import check_sums, sums_of
 from swarm.round.context import Context
 from swarm.round.deadlines import reduce_limit_s
 from swarm.round.outcome import Committed, Offer
 from swarm.round.results import complete
 from swarm.state.chain import keep
+from swarm.state.committee import unproven
 from swarm.state.head import Successor, foresee, unchanged
 from swarm.state.records import Record, Value, value_digest
 from swarm.state.roster import Roster
@@ -49,9 +51,13 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None) -> 
     Raises:
         ProtocolError: this roster's updates cannot be summed as the charter demands.
     """
-    plan = Plan(roster, ctx.run.grid.chunks, ctx.run.charter.reduce.levels, ctx.run.least_members)
+    run = ctx.run
+    owning = Owning.of(run, unproven(roster, ctx.electorate.origin.service)) if run.charter.is_clocked else None
+    plan = Plan(roster, run.grid.chunks, run.charter.reduce.levels, run.least_members, owning)
     sums = await sums_of(ctx, roster, plan, offer)
     ctx.end_reduction()
+    if ctx.is_auxiliary:
+        sums.delivery.rounding = ctx.rounding.begin(run.fragments, roster.round)
     reduction = Reduction(
         run=ctx.run,
         roster=roster,
@@ -92,7 +98,7 @@ async def candidate(
 ) -> Candidate:
     """Checks a value, gets its missing results, and computes the state that it leads to.
 
-    A rejected value needs no results and leaves the state as it is. `scored` was computed for scoring.
+    A rejected or empty value needs no results and leaves the state as it is. `scored` was computed for scoring.
 
     Raises:
         ProtocolError: the value does not follow this head, or leads to another state than it says.
@@ -121,6 +127,12 @@ async def candidate(
     )
     successor = await foresee(ctx.run, ctx.head, results)
     if successor.state_digest != value.state_digest:
+        successor = await hardware.compute_again(ctx, value, results, successor)
+    if successor.state_digest != value.state_digest:
+        reason = (
+            "it leads to another state than this peer has computed twice; if no other peer says so, suspect this one"
+        )
+        hardware.name(ctx, roster.ballot.leader, reason, is_repaired=False)
         raise ProtocolError(
             f"round {value.round} leads to state {successor.state_digest.hex()[:16]} here and to "
             f"{value.state_digest.hex()[:16]} at its leader: one of the two machines does not compute as it should"
@@ -130,11 +142,20 @@ async def candidate(
     return Candidate(encoded, digest, value, results, successor)
 
 
-async def vote(ctx: Context, ballot: wire.Ballot, held: Candidate) -> wire.Sealed | None:
-    """This peer's vote, or None if it has promised a later ballot. The results are on disk before the vote is."""
-    if not held.value.keeps_base:
+async def hold(ctx: Context, held: Candidate) -> None:
+    """Saves the results of a value, and gives them to peers that ask."""
+    if not held.value.keeps_base and ctx.open.proposed is not held.encoded:
         await ctx.store.save_results(held.value.round, held.digest, held.results)
-    if not await ctx.acceptor.accept(held.value.round, ballot, held.encoded):
+    ctx.open.proposed = held.encoded
+
+
+async def vote(ctx: Context, ballot: wire.Ballot, held: Candidate) -> wire.Sealed | None:
+    """This peer's vote, or None if it has promised a later ballot. The results are on disk before the vote is.
+
+    The vote of a peer outside the electorate counts for no quorum. It tells the leader that both got the same digest.
+    """
+    await hold(ctx, held)
+    if ctx.keeps_promises and not await ctx.acceptor.accept(held.value.round, ballot, held.encoded):
         return None
     return ctx.seal(wire.Vote(run_id=ctx.run.id, round=held.value.round, ballot=ballot, value_digest=held.digest))
 

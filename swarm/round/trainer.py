@@ -20,3 +20,5 @@ class TrainerSide:
     """Sends the trainer on if it waits for a round's result; None if the charter lets no island train."""
     start_over: "Callable[[], asyncio.Future[Offer]] | None" = None
     """Trains anew from the head, with other batches, after an update has diverged or was spent in vain."""
+    hurry: Callable[[], None] = lambda: None
+    """Asks for the update after the current step."""

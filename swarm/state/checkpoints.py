@@ -25,6 +25,7 @@ from swarm.state.residual import LeftOver, Residual, read_left_over
 from swarm.state.run import Run
 from swarm.state.store import Store
 from swarm.vector.bounds import Buffer
+from swarm.vector.digest import leaves_by_turns
 from swarm.vector.grid import Vector
 
 _MARGIN_ROUNDS = 2
@@ -70,6 +71,7 @@ class _State:
 
     round: int
     vectors: tuple[Vector, ...]
+    leaves: tuple[bytes, ...]
 
 
 class Checkpoints:
@@ -94,6 +96,10 @@ class Checkpoints:
         """Hands over the residual after a round, and the head if a checkpoint is due; `run` writes them."""
         if self._store.keeps_residual:
             self._residuals.put(residual.parts(head.round, carried_tokens))
+        await self.keep_head(head)
+
+    async def keep_head(self, head: Head) -> None:
+        """Hands over the head if a checkpoint is due."""
         if self._unwritten(head) >= self._run.kept_rounds:
             await self._states.at_rest.wait()
         if self._unwritten(head) >= self._run.kept_rounds - _MARGIN_ROUNDS and self._states.at_rest.is_set():
@@ -101,7 +107,7 @@ class Checkpoints:
 
     def keep_state(self, head: Head) -> None:
         """Hands over a head, however new the last checkpoint is."""
-        self._states.put(_State(head.round, head.vectors.all))
+        self._states.put(_State(head.round, head.vectors.all, head.leaves))
 
     async def finish(self) -> None:
         """Waits until everything handed over is on disk, or was refused by the disk."""
@@ -135,11 +141,19 @@ class Checkpoints:
         began_s = monotonic_s()
         try:
             if state.round not in self._store.snapshots():
+                await self._check(state)
                 await self._store.save_snapshot(state.round, state.vectors)
         except StateError as error:
             self._sink(events.CheckpointFailed(round=state.round, reason=str(error), newest=self._newest))
             return
         self._sink(events.CheckpointSaved(round=state.round, seconds=monotonic_s() - began_s))
+
+    async def _check(self, state: _State) -> None:
+        """Raises StateError for a flipped bit. A round checks its own fragment only; repairs read checkpoints."""
+        if self._run.fragments.count == 1 or not state.leaves:
+            return
+        if tuple(await leaves_by_turns(self._run.fragments.whole, state.vectors)) != state.leaves:
+            raise StateError("a bit of the state has flipped in memory; the next round of its fragment repairs it")
 
     async def _write_residual(self, parts: Iterator[Buffer]) -> None:
         try:

@@ -18,7 +18,8 @@ def electorate_after(sim: Simulation, number: int, head: int) -> Electorate:
     """The electorate after round `head`, by the record on a machine's disk."""
     if head == 0:
         return Electorate.genesis(sim.run_info)
-    return Electorate.after(sim.run_info, sim.decided(number, head).roster)
+    decided = sim.decided(number, head)
+    return Electorate.after(sim.run_info, decided.roster, service=decided.value.service)
 
 
 def is_whole(sim: Simulation, since: int, live: Sequence[int]) -> bool:

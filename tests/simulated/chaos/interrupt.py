@@ -23,3 +23,12 @@ async def interrupt(sim: Simulation, number: int) -> None:
     finally:
         if sim.network.life_of(peer.id) == life:
             sim.kill(number)
+
+
+async def say_goodbye(sim: Simulation, number: int) -> None:
+    """A clean stop: the peer hands over its vote first."""
+    engine = sim.peers[number].engine
+    if engine is not None:
+        await engine.hand_over()
+    if sim.peers[number].engine is engine and sim.is_alive(number):
+        await interrupt(sim, number)

@@ -1,0 +1,52 @@
+"""Error feedback for an auxiliary peer, which has no update to carry the loss from quantising its results.
+
+It keeps that loss, and adds it to the next result that it makes for the same chunk. The loss is kept in memory only: a
+restart drops at most one quantising error of each chunk.
+"""
+
+from collections.abc import Sequence
+
+import numpy as np
+
+from swarm.vector.codec import Codec, Encoded
+from swarm.vector.fragments import Fragments
+from swarm.vector.grid import Vector
+from swarm.vector.int8 import Int8Block
+
+_BLOCK_ELEMENTS = 128
+
+
+class Rounding:
+    """One auxiliary peer's losses, in int8."""
+
+    def __init__(self) -> None:
+        self._codec = Int8Block(_BLOCK_ELEMENTS)
+        self._kept: dict[tuple[int, int], bytes] = {}
+        """Losses of committed results, by fragment and chunk."""
+        self._fragment = 0
+        self._lost: dict[int, bytes] = {}
+        """Losses of the latest attempt's results, by chunk."""
+        self.digests: dict[int, bytes] = {}
+        """The digests of those results."""
+
+    def begin(self, fragments: Fragments, round_number: int) -> "Rounding":
+        """Begins an attempt, and forgets the results of one that was not committed."""
+        self._fragment, self._lost, self.digests = fragments.of_round(round_number), {}, {}
+        return self
+
+    def encode(self, chunk: int, mean_n: Vector, codec: Codec) -> Encoded:
+        """Adds the chunk's earlier loss to a mean, float32 [n], in place, and encodes it."""
+        kept = self._kept.get((self._fragment, chunk))
+        if kept is not None:
+            self._codec.accumulate(kept, mean_n.size, 1.0, mean_n, is_checked=True)
+        lost_n = np.empty_like(mean_n)
+        data = codec.encode(mean_n, lost_n)
+        self._lost[chunk] = bytes(self._codec.encode(lost_n))
+        return data
+
+    def settle(self, committed: Sequence[bytes]) -> None:
+        """Keeps the losses of the results with these digests, by chunk."""
+        for chunk, digest in enumerate(committed):
+            if self.digests.get(chunk) == digest:
+                self._kept[self._fragment, chunk] = self._lost[chunk]
+        self._lost, self.digests = {}, {}

@@ -1,0 +1,63 @@
+"""Finds flipped bits before they stop a run, names the machine, and repairs its state.
+
+    a leader     checks its state against the Merkle leaves of the head before it computes the next state
+    a follower   does so if it gets another digest than the leader, and computes again
+    a repair     takes the last checkpoint, and replays the rounds after it
+
+In runs whose rounds go by the clock, a leader also votes only after another peer got the same digest (`lead.py`).
+"""
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
+
+from swarm import events
+from swarm.errors import ProtocolError
+from swarm.identity.peer_id import PeerId
+from swarm.net.transport import Buffer
+from swarm.round.context import Context
+from swarm.state.head import Successor, foresee, is_intact
+from swarm.state.records import Value
+from swarm.state.resume import resume
+from swarm.state.roster import result_digest
+
+
+async def ensure_intact(ctx: Context) -> bool:
+    """Repairs the head if the chunks of the open round are damaged. Returns whether they were intact.
+
+    Raises:
+        ProtocolError: they are damaged, and the state folder cannot restore them.
+    """
+    if await is_intact(ctx.run, ctx.head):
+        return True
+    reason = "a bit of the Shared Base has flipped in its memory"
+    good = await resume(ctx.run.whole, ctx.store, lambda text: ctx.sink(events.Note(text=text)), until=ctx.head.round)
+    if good is None or good.state_digest != ctx.head.state_digest:
+        name(ctx, ctx.me, reason, is_repaired=False)
+        raise ProtocolError("this peer's state is damaged in memory and on disk: start it again to download the state")
+    ctx.head = replace(ctx.head, vectors=good.vectors, leaves=good.leaves)
+    name(ctx, ctx.me, reason, is_repaired=True)
+    return False
+
+
+async def compute_again(ctx: Context, value: Value, results: Sequence[Buffer], first: Successor) -> Successor:
+    """The successor of a value, from checked inputs. Names this peer if `first` was another one.
+
+    Raises:
+        ProtocolError: an input is damaged, and the attempt must end.
+    """
+    for bitmap, data, digest in zip(value.contributors, results, value.chunk_digests, strict=True):
+        if result_digest(bitmap, data) != digest:
+            ctx.end_reduction()  # the next try fetches the results, or reduces anew
+            name(ctx, ctx.me, "a bit of a result has flipped in its memory", is_repaired=True)
+            raise ProtocolError(f"a result of round {value.round} is damaged here")
+        await asyncio.sleep(0)
+    was_intact = await ensure_intact(ctx)
+    second = await foresee(ctx.run, ctx.head, results)
+    if was_intact and second.state_digest != first.state_digest:
+        name(ctx, ctx.me, "it computed one outer step twice, with two outcomes", is_repaired=True)
+    return second
+
+
+def name(ctx: Context, peer: PeerId, reason: str, *, is_repaired: bool) -> None:
+    ctx.sink(events.HardwareFault(round=ctx.round, peer=peer, reason=reason, is_repaired=is_repaired))

@@ -1,0 +1,194 @@
+"""Rounds by the clock, auxiliary peers and the committee, while PCs come and go."""
+
+import asyncio
+from dataclasses import replace
+from itertools import pairwise
+from collections.abc import Sequence
+
+import pytest
+
+from swarm import events
+from swarm.clock import monotonic_s
+from swarm.state.head import Head, Successor, foresee
+from swarm.state.run import Run
+from tests.governing import amendment
+from tests.memory_network import run_virtual
+from tests.simulated.chaos.interrupt import interrupt, say_goodbye
+from tests.simulated.home import ROUND_S, context, counted, end, flip_bit, home_run, more_rounds, until, voters
+from tests.simulation import MEMBER_KEYS, Simulation, clocked, make_charter
+
+
+def test_trainers_behind_nat_train_together_by_the_clock_and_a_run_without_them_rests() -> None:
+    async def main() -> None:
+        sim = await home_run(3, behind_nat={1, 2, 3}, rounds=1)
+        times: list[float] = []
+        sim.peers[0].show = lambda event: times.append(monotonic_s()) if isinstance(event, events.RosterReady) else None
+        await more_rounds(sim, 4)
+        assert len(times) == 4 and all(ROUND_S <= later - before < ROUND_S + 0.5 for before, later in pairwise(times))
+        assert (counted(sim, 0), voters(sim, 0)) == ({1, 2, 3}, {0})
+        assert sorted(sim.decided(0, 5).roster.weights) == [0, 1000, 1000, 1000]
+        for number in (1, 2, 3):
+            await say_goodbye(sim, number)
+        await asyncio.sleep(10 * ROUND_S)
+        assert sim.committed(0) == 5 and not sim.peers[0].of(events.RoundAborted)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_volunteers_who_take_turns_train_one_model() -> None:
+    async def main() -> None:
+        sim = await home_run(2)
+        assert voters(sim, 0) == {0, 1, 2}
+        await say_goodbye(sim, 2)
+        assert voters(sim, 0) == {0} and sim.decided(0, 4).value.is_empty
+        await more_rounds(sim, 10)
+        await say_goodbye(sim, 1)
+        await sim.start(2)
+        await more_rounds(sim, 2)
+        assert counted(sim, 0) == {2}
+        await sim.start(1)
+        await more_rounds(sim, 3)
+        assert counted(sim, 0) == {1, 2}
+        assert not [event for peer in sim.peers.values() for event in peer.of(events.ChainSwitched)]
+        await end(sim)
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("says_goodbye", [True, False])
+def test_rounds_go_on_without_the_server_which_votes_again_when_it_is_back(says_goodbye: bool) -> None:
+    async def main() -> None:
+        sim = await home_run(4, behind_nat={3, 4})
+        await say_goodbye(sim, 0) if says_goodbye else sim.kill(0)
+        await more_rounds(sim, 4)
+        assert counted(sim, 1) == {1, 2, 3, 4} and {1, 2} < voters(sim, 1) <= {1, 2, 3, 4}
+        await sim.start(0, trains=False)
+        await more_rounds(sim, 3)
+        assert 0 in voters(sim, 1)
+        await end(sim)
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("in_round", [True, False])
+def test_all_pcs_may_leave_at_the_same_moment(in_round: bool) -> None:
+    async def main() -> None:
+        sim = await home_run(4, behind_nat={4})
+        if in_round:
+            await until(lambda: context(sim, 0).is_in_group, 0.001)
+        await asyncio.gather(*(say_goodbye(sim, number) for number in (1, 2, 3, 4)))
+        assert voters(sim, 0) == {0}
+        await sim.start(5, dialable=False)
+        await more_rounds(sim, 2)
+        assert counted(sim, 0) == {5}
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_records_replace_a_dead_voter_and_carry_an_amendment_while_nobody_trains() -> None:
+    async def main() -> None:
+        sim = await home_run(1)
+        await sim.start(2, trains=False)
+        await until(lambda: voters(sim, 0) == {0, 1, 2})
+        state, head = context(sim, 0).head.state_digest, sim.committed(0)
+        sim.kill(1)
+        await until(lambda: voters(sim, 0) == {0})
+        slower = amendment(sim.run_info.rules, MEMBER_KEYS[:1], from_round=1, training={"round_seconds": 9.0})
+        await sim.peers[2].store.save_document("slower.json", slower)
+        await asyncio.sleep(60)
+        assert sim.committed(0) == head + 2 and sim.decided(0, head + 2).value.documents == (slower,)
+        assert context(sim, 0).head.state_digest == state
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_pc_that_is_cut_off_commits_nothing_and_comes_back() -> None:
+    async def main() -> None:
+        sim = await home_run(3)
+        alone = max(voters(sim, 0))
+        sim.network.partition([sim.peers[alone].id], [peer.id for peer in sim.peers.values() if peer.number != alone])
+        await asyncio.sleep(60)
+        assert sim.committed(alone) == 3 and sim.committed(0) >= 9
+        sim.network.heal()
+        await more_rounds(sim, 3)
+        assert counted(sim, 0) == {1, 2, 3}
+        await end(sim)
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize(("step_s", "helps"), [(1.5 * ROUND_S, True), (5 * ROUND_S, False)])
+def test_a_slow_machine_counts_now_and_then_or_is_told_that_it_cannot_help(step_s: float, helps: bool) -> None:
+    async def main() -> None:
+        sim = await home_run(1, rounds=1)
+        await sim.start(2, training_s=lambda: step_s)
+        await sim.until_round(13, 0, within_s=12 * (ROUND_S + 2.5))
+        rounds = [counted(sim, 0, number) for number in range(2, 14)]
+        assert all(1 in each for each in rounds)
+        assert any(2 in each for each in rounds) == helps
+        assert len(sim.peers[2].of(events.TooSlow)) == (not helps)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_laptop_that_sleeps_in_a_vote_is_named_and_counts_again_when_it_wakes() -> None:
+    async def main() -> None:
+        sim = await home_run(3)
+        await until(lambda: any(context(sim, n).open.proposed for n in voters(sim, 0) - {0}), 0.001)
+        laptop = next(n for n in voters(sim, 0) - {0} if context(sim, n).open.proposed)
+        sim.network.freeze(sim.peers[laptop].id)
+        await more_rounds(sim, 4, 0)
+        assert laptop not in voters(sim, 0)
+        assert any(lost.peer == sim.peers[laptop].id for peer in sim.peers.values() for lost in peer.of(events.PeerLost))
+        sim.network.thaw(sim.peers[laptop].id)
+        await more_rounds(sim, 3)
+        assert counted(sim, 0) == {1, 2, 3}
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_goodbye_that_is_cut_off_is_said_and_the_others_go_on() -> None:
+    async def main() -> None:
+        sim = await home_run(2)
+        engine = sim.peers[2].engine
+        assert engine is not None
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(engine.hand_over(), 0.001)
+        await interrupt(sim, 2)
+        assert any("before its vote is handed over" in note.text for note in sim.peers[2].of(events.Note))
+        await more_rounds(sim, 3)
+        assert (counted(sim, 0), voters(sim, 0)) == ({1}, {0})
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_clock_that_is_hours_off_is_said_and_changes_no_round() -> None:
+    async def main() -> None:
+        sim = await home_run(1)
+        await sim.start(2, skew_s=5 * 3600.0)
+        await more_rounds(sim, 8)
+        assert counted(sim, 0) == {1, 2} and not sim.peers[0].of(events.RoundEmpty)
+        assert any("this machine's clock" in note.text for note in sim.peers[2].of(events.Note))
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_members_under_a_majority_hand_over_too() -> None:
+    async def main() -> None:
+        sim = Simulation(clocked(make_charter(5), ROUND_S, kind="majority"))
+        for number in range(5):
+            await sim.start(number)
+        await sim.until_round(2)
+        await asyncio.gather(*(say_goodbye(sim, number) for number in (2, 3, 4)))
+        await more_rounds(sim, 2)
+        assert voters(sim, 0) == counted(sim, 0) == {0, 1}
+        await end(sim)
+
+    run_virtual(main())

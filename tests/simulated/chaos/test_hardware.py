@@ -1,0 +1,99 @@
+"""A flipped bit in a leader or a follower stops nobody: the machine is named, and repairs itself."""
+
+import asyncio
+from dataclasses import replace
+from itertools import pairwise
+from collections.abc import Sequence
+
+import pytest
+
+from swarm import events
+from swarm.clock import monotonic_s
+from swarm.state.head import Head, Successor, foresee
+from swarm.state.run import Run
+from tests.governing import amendment
+from tests.memory_network import run_virtual
+from tests.simulated.chaos.interrupt import interrupt, say_goodbye
+from tests.simulated.home import ROUND_S, context, counted, end, flip_bit, home_run, more_rounds, until, voters
+from tests.simulation import MEMBER_KEYS, Simulation, clocked, make_charter
+
+
+def victim(sim: Simulation, *, leads: bool) -> int:
+    leader = context(sim, 0).ballot(1).leader
+    return next(number for number, peer in sim.peers.items() if (peer.id == leader) == leads)
+
+
+def named(sim: Simulation) -> set[str]:
+    return {fault.peer for peer in sim.peers.values() for fault in peer.of(events.HardwareFault)}
+
+
+def miscompute(monkeypatch: pytest.MonkeyPatch, sim: Simulation, number: int, times: int) -> None:
+    """Makes one peer's next outer steps come out wrong."""
+    left = iter(range(times))
+
+    async def faulty(run: Run, head: Head, results: Sequence[bytes]) -> Successor:
+        made = await foresee(run, head, results)
+        is_wrong = head is context(sim, number).head and next(left, None) is not None
+        return replace(made, state_digest=bytes(32)) if is_wrong else made
+
+    for module in ("lead", "shared_steps", "hardware"):
+        monkeypatch.setattr(f"swarm.round.{module}.foresee", faulty)
+
+
+@pytest.mark.parametrize("where", ["memory", "processor"])
+@pytest.mark.parametrize("leads", [True, False])
+@pytest.mark.parametrize("voting", [1, 3])
+def test_a_flipped_bit_is_named_and_repaired(voting: int, leads: bool, where: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        sim = await home_run(2, behind_nat={1, 2} if voting == 1 else ())
+        assert len(voters(sim, 0)) == voting
+        number = victim(sim, leads=leads)
+        flip_bit(sim, number) if where == "memory" else miscompute(monkeypatch, sim, number, 1)
+        await sim.until_round(5, within_s=3 * ROUND_S)
+        assert named(sim) == {sim.peers[number].id}
+        assert [fault.is_repaired for fault in sim.peers[number].of(events.HardwareFault)] == [True]
+        assert counted(sim, 0, 4) == counted(sim, 0, 5) == {1, 2}
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_leader_that_is_always_wrong_stops_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        sim = await home_run(3)
+        number = victim(sim, leads=True)
+        miscompute(monkeypatch, sim, number, 10**6)
+        others = sorted(sim.peers.keys() - {number})
+        await more_rounds(sim, 4, *others)
+        assert {fault.peer for fault in sim.peers[others[0]].of(events.HardwareFault)} == {sim.peers[number].id}
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_lone_peer_computes_twice(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        sim = Simulation(clocked(make_charter(1), ROUND_S))
+        await sim.start(0)
+        await sim.until_round(1)
+        miscompute(monkeypatch, sim, 0, 1)
+        await more_rounds(sim, 2)
+        assert named(sim) == {sim.peers[0].id}
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_leader_under_a_released_charter_repairs_its_memory_too() -> None:
+    async def main() -> None:
+        sim = Simulation(make_charter(3))
+        for number in range(3):
+            await sim.start(number)
+        await sim.until_round(2)
+        number = victim(sim, leads=True)
+        flip_bit(sim, number)
+        await more_rounds(sim, 2)
+        assert named(sim) == {sim.peers[number].id}
+        await end(sim)
+
+    run_virtual(main())

@@ -1,0 +1,56 @@
+"""A small run by the clock: peer 0 is the member's auxiliary peer, and all others are volunteers."""
+
+import asyncio
+from collections.abc import Callable, Collection
+
+import numpy as np
+
+from swarm.round.context import Context
+from tests.simulation import Simulation, clocked, make_charter
+
+ROUND_S = 6.0
+
+
+async def home_run(trainers: int, *, behind_nat: Collection[int] = (), rounds: int = 3) -> Simulation:
+    sim = Simulation(clocked(make_charter(1, ceiling_s=10.0), ROUND_S))
+    await sim.start(0, trains=False)
+    for number in range(1, trainers + 1):
+        await sim.start(number, dialable=number not in behind_nat)
+    await sim.until_round(rounds)
+    return sim
+
+
+def context(sim: Simulation, number: int) -> Context:
+    engine = sim.peers[number].engine
+    assert engine is not None and engine.ctx is not None
+    return engine.ctx
+
+
+def voters(sim: Simulation, number: int) -> set[int]:
+    return {each for each, peer in sim.peers.items() if peer.id in context(sim, number).electorate.voters}
+
+
+def counted(sim: Simulation, number: int, round_number: int | None = None) -> set[int]:
+    """The peers whose updates a round has counted, by one peer's record; its last one if left out."""
+    decided = sim.decided(number, round_number or sim.committed(number))
+    ids = {decided.roster.peers[seat] for seat in decided.counted}
+    return {each for each, peer in sim.peers.items() if peer.id in ids}
+
+
+async def more_rounds(sim: Simulation, count: int, *numbers: int) -> None:
+    await sim.until_round(max(map(sim.committed, sim.peers)) + count, *numbers, within_s=count * ROUND_S + 60)
+
+
+async def until(is_so: Callable[[], object], every_s: float = 0.1) -> None:
+    async with asyncio.timeout(120):
+        while not is_so():  # noqa: ASYNC110 - virtual time
+            await asyncio.sleep(every_s)
+
+
+def flip_bit(sim: Simulation, number: int, element: int = 5) -> None:
+    context(sim, number).head.base_N.view(np.uint32)[element] ^= 1 << 20
+
+
+async def end(sim: Simulation) -> None:
+    await sim.finish()
+    sim.check()
