@@ -266,6 +266,8 @@ class Simulation:
         self.dht = self.directory = MemoryDHT()  # the second name is for scripts written against 0.8
         self.peers: dict[int, SimPeer] = {}
         self.rounds = rounds
+        self.flipped: set[int] = set()
+        """Peers in whose memory a test has flipped a bit. It stays there until a round reads it."""
         self.may_give_up = False
         """Whether a newcomer may end because no peer could give it a state, as after half a minute of trying."""
         self.errors: list[BaseException] = []

@@ -311,6 +311,8 @@ class Work:
         if self._state is Unasked.ISLAND:
             self._state = Unasked.HANDED_OVER
         is_old = self._carries and self._is_too_old
+        # One step may outlast many clocked rounds. It stays too old until the trainer has heard so.
+        is_old |= self._carries and self._steps is Steps.DROPPED and self.run.charter.is_clocked
         if self._steps is not Steps.DIVERGED:
             self._steps = Steps.KEPT if self._carries and not is_old else Steps.DROPPED
         if is_old and self.carried_tokens:

@@ -54,7 +54,9 @@ def check_heads(sim: "Simulation") -> None:
             head = peer.engine.ctx.head
             by_round.setdefault(head.round, set()).add(head.state_digest.hex())
             actual = state_digest(sim.run_info.grid, head.base_N, head.outer_VN)
-            assert actual == head.state_digest, f"peer {peer.number} does not hold what it says it holds"
+            assert actual == head.state_digest or peer.number in sim.flipped, (
+                f"peer {peer.number} does not hold what it says it holds"
+            )
     split = {number: digests for number, digests in by_round.items() if len(digests) > 1}
     assert not split, f"rounds with more than one committed state: {split}"
 

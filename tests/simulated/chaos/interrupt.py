@@ -28,7 +28,11 @@ async def interrupt(sim: Simulation, number: int) -> None:
 async def say_goodbye(sim: Simulation, number: int) -> None:
     """A clean stop: the peer hands over its vote first."""
     engine = sim.peers[number].engine
-    if engine is not None:
-        await engine.hand_over()
-    if sim.peers[number].engine is engine and sim.is_alive(number):
-        await interrupt(sim, number)
+    try:
+        if engine is not None:
+            await engine.hand_over()
+        if sim.peers[number].engine is engine and sim.is_alive(number):
+            await interrupt(sim, number)
+    finally:
+        if sim.peers[number].engine is engine and sim.is_alive(number):
+            sim.kill(number)  # the goodbye was cut off

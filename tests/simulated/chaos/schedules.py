@@ -16,12 +16,14 @@ import random
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
 from benchmarks.machine import fingerprint
 from swarm import events
+from swarm.charter.manifest import Charter
+from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.state.records import Electorate, Value, value_digest
 from swarm.state.roster import read_roster
@@ -29,13 +31,16 @@ from tests.hash_seed import hold_hash_seed, replay
 from tests.memo import memoised
 from tests.memory_network import Link, run_virtual
 from tests.simulated.chaos.chains import electorate_after, is_whole, last_round
-from tests.simulated.chaos.interrupt import interrupt
+from tests.simulated.chaos.interrupt import interrupt, say_goodbye
 from tests.simulated.chaos.seeds import Outcome, OverdueError, at_most, chained, play_all
 from tests.simulated.chaos.shapes import JURISDICTIONS, Shape
-from tests.simulation import Simulation, peer_identity
+from tests.simulated.home import flip_bit
+from tests.simulation import Simulation, clocked, peer_identity
 from tests.summary import write_summary
 
 WITNESS = 9
+CLOCKED = 10_000_000
+"""Seeds from here on have rounds by the clock."""
 UNSTREAMED = (2664, 20004, 6000205, 1000072)
 """Seeds that are regression tests for rounds of the whole model, with trainers that wait."""
 FAULTS_END_S = 40.0
@@ -66,12 +71,12 @@ class Schedule:
     faults: list[str] = field(default_factory=list[str])
     kinds: Counter[str] = field(default_factory=Counter[str])
     events_digest: str = ""
+    auxiliary: set[int] = field(default_factory=set[int])
+    part_time: set[int] = field(default_factory=set[int])
 
     def __post_init__(self) -> None:
         self.random = random.Random(self.seed)
-        self.shape = Shape.draw(self.random)
-        if self.seed not in UNSTREAMED:
-            self.shape = self.shape.streamed(random.Random(f"streamed {self.seed}"))
+        self.shape = self.draw_shape()
         self.genesis = self.random.randint(2, 5 if self.shape.group_peers is None else 6)
         most = 6 if self.shape.group_peers is None else 8
         self.newcomers = list(range(self.genesis, self.random.randint(max(3, self.genesis), most)))
@@ -82,7 +87,7 @@ class Schedule:
         witnesses = (peer_identity(WITNESS).peer_id,) if self.has_witness else ()
         latency_s = self.random.choice((0.002, 0.02, 0.15))
         self.sim = Simulation(
-            self.shape.charter(self.genesis, witnesses),
+            self.charter(witnesses),
             seed=self.seed,
             link=Link(min_latency_s=latency_s / 4, max_latency_s=latency_s, bytes_per_s=1e6, window_bytes=4096),
         )
@@ -97,6 +102,13 @@ class Schedule:
         self.numbers = {peer_identity(number).peer_id: number for number in range(WITNESS + 1)}
         self.sim.network.on_send = lambda source, _target: self._count(self.at_frame, self.numbers[source])
         self.sim.on_write = lambda number: self._count(self.at_write, number)
+
+    def draw_shape(self) -> Shape:
+        shape = Shape.draw(self.random)
+        return shape if self.seed in UNSTREAMED else shape.streamed(random.Random(f"streamed {self.seed}"))
+
+    def charter(self, witnesses: tuple[PeerId, ...]) -> Charter:
+        return self.shape.charter(self.genesis, witnesses)
 
     # --- one run ------------------------------------------------------------------------------------------------------
 
@@ -174,6 +186,8 @@ class Schedule:
             dialable=number not in self.undialable,
             jurisdiction=jurisdiction,
             training_s=lambda: self.random.uniform(0.3, 1.0) * self.slow_trainers.get(number, 1.0),
+            trains=number not in self.auxiliary,
+            is_part_time=number in self.part_time,
         )
         peer.show = lambda event: self._tell(f"{asyncio.get_running_loop().time():8.3f}    {number} {event}")
 
@@ -356,20 +370,75 @@ class Schedule:
                 if state.round == head + 1 and state.accepted is not None:
                     value = wire.decode(state.accepted.value, Value)
                     roster = read_roster(value.roster, sim.run_info, value.base_digest)
-                    electorates.append(Electorate.after(sim.run_info, roster))
-                    if not any(value_digest(state.accepted.value) in giver.disk.results for giver in givers):
+                    electorates.append(Electorate.after(sim.run_info, roster, service=value.service))
+                    is_held = any(value_digest(state.accepted.value) in giver.disk.results for giver in givers)
+                    if not (is_held or value.is_empty):
                         return False
-        return all(
-            electorate.has_quorum(ids) and electorate.peers & {giver.id for giver in givers}
-            for electorate in electorates
-        ) and any(last_round(sim, giver.number) == head for giver in givers)
+        return (
+            bool(alive - self.auxiliary - {WITNESS})
+            and all(
+                electorate.has_quorum(ids) and electorate.peers & {giver.id for giver in givers}
+                for electorate in electorates
+            )
+            and any(last_round(sim, giver.number) == head for giver in givers)
+        )
+
+
+class ClockedSchedule(Schedule):
+    """Rounds by the clock, mostly under a committee. Adds auxiliary peers, goodbyes and flipped bits."""
+
+    def draw_shape(self) -> Shape:
+        shape = Shape.draw(self.random)
+        # Fragments have many chunks, and such a schedule costs as much as five others.
+        return replace(shape.streamed(self.random) if self.random.random() < 0.15 else shape, waits=False)
+
+    def charter(self, witnesses: tuple[PeerId, ...]) -> Charter:
+        peers, kind = self.genesis + len(self.newcomers), self.random.choice(("committee",) * 4 + ("majority",))
+        self.auxiliary = {n for n in range(peers) if n != 1 and self.random.random() < (0.15 if n else 0.7)}
+        self.part_time = {n for n in range(peers) if self.random.random() < 0.3}
+        self.undialable |= {n for n in range(1, peers) if self.random.random() < 0.2}
+        self.has_witness &= kind == "majority"
+        genesis = self.genesis if kind == "majority" else self.random.choice((1, 1, self.genesis))
+        made = self.shape.charter(genesis, witnesses if self.has_witness else ())
+        return clocked(made, self.random.choice((1.0, 3.0, 6.0, 6.0)), kind=kind)
+
+    def deeds(self) -> list[Callable[[], Awaitable[None]]]:
+        return [*super().deeds(), *[self.goodbye] * 4, self.flip]
+
+    async def goodbye(self) -> None:
+        numbers = sorted({self.anyone() for _ in range(self.random.choice((1, 1, 4)))})
+        caught = asyncio.Event()
+        self.at_frame.append(Trap(numbers[0], self.random.randint(1, 200), caught.set))
+        await caught.wait()
+        await asyncio.gather(*map(self._goodbye, numbers))
+
+    async def _goodbye(self, number: int) -> None:
+        if number not in self.sim.peers or not self.sim.is_alive(number):
+            return
+        self.strike("goodbye", str(number))
+        await say_goodbye(self.sim, number)
+        await asyncio.sleep(self._duration_s(20.0))
+        if not self.sim.is_alive(number):
+            self.note(f"restart {number}")
+            await self.start(number)
+
+    async def flip(self) -> None:
+        """Flips a bit in the fragment of the open round."""
+        number = self.anyone()
+        await asyncio.sleep(self._duration_s(20.0))
+        engine = self.sim.peers[number].engine if number in self.sim.peers and self.sim.is_alive(number) else None
+        ctx = None if engine is None else engine.ctx
+        if ctx is not None and ctx.has_whole_state.is_set():
+            self.strike("flip", str(number))
+            flip_bit(self.sim, number, ctx.run.fragments.of_round(ctx.round) * ctx.run.grid.chunk_elements)
+            self.sim.flipped.add(number)
 
 
 def play(seed: int, say: Callable[[str], None] = lambda text: None) -> Outcome:
     """Runs one schedule. If a check fails, the AssertionError says how to replay it."""
     try:
         with memoised(), at_most(TIME_LIMIT_S):
-            return run_virtual(Schedule(seed, say).run())
+            return run_virtual((ClockedSchedule if seed >= CLOCKED else Schedule)(seed, say).run())
     except (Exception, OverdueError) as error:
         raise AssertionError(f"seed {seed}: {error}\nreplay: {command(seed)} -v") from error
 

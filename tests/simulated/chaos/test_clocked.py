@@ -1,20 +1,16 @@
 """Rounds by the clock, auxiliary peers and the committee, while PCs come and go."""
 
 import asyncio
-from dataclasses import replace
 from itertools import pairwise
-from collections.abc import Sequence
 
 import pytest
 
 from swarm import events
 from swarm.clock import monotonic_s
-from swarm.state.head import Head, Successor, foresee
-from swarm.state.run import Run
 from tests.governing import amendment
 from tests.memory_network import run_virtual
 from tests.simulated.chaos.interrupt import interrupt, say_goodbye
-from tests.simulated.home import ROUND_S, context, counted, end, flip_bit, home_run, more_rounds, until, voters
+from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until, voters
 from tests.simulation import MEMBER_KEYS, Simulation, clocked, make_charter
 
 
@@ -143,7 +139,9 @@ def test_a_laptop_that_sleeps_in_a_vote_is_named_and_counts_again_when_it_wakes(
         sim.network.freeze(sim.peers[laptop].id)
         await more_rounds(sim, 4, 0)
         assert laptop not in voters(sim, 0)
-        assert any(lost.peer == sim.peers[laptop].id for peer in sim.peers.values() for lost in peer.of(events.PeerLost))
+        assert any(
+            lost.peer == sim.peers[laptop].id for peer in sim.peers.values() for lost in peer.of(events.PeerLost)
+        )
         sim.network.thaw(sim.peers[laptop].id)
         await more_rounds(sim, 3)
         assert counted(sim, 0) == {1, 2, 3}

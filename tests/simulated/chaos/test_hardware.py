@@ -1,21 +1,16 @@
 """A flipped bit in a leader or a follower stops nobody: the machine is named, and repairs itself."""
 
-import asyncio
-from dataclasses import replace
-from itertools import pairwise
 from collections.abc import Sequence
+from dataclasses import replace
 
 import pytest
 
 from swarm import events
-from swarm.clock import monotonic_s
 from swarm.state.head import Head, Successor, foresee
 from swarm.state.run import Run
-from tests.governing import amendment
 from tests.memory_network import run_virtual
-from tests.simulated.chaos.interrupt import interrupt, say_goodbye
-from tests.simulated.home import ROUND_S, context, counted, end, flip_bit, home_run, more_rounds, until, voters
-from tests.simulation import MEMBER_KEYS, Simulation, clocked, make_charter
+from tests.simulated.home import ROUND_S, context, counted, end, flip_bit, home_run, more_rounds, voters
+from tests.simulation import Simulation, clocked, make_charter
 
 
 def victim(sim: Simulation, *, leads: bool) -> int:
@@ -43,7 +38,9 @@ def miscompute(monkeypatch: pytest.MonkeyPatch, sim: Simulation, number: int, ti
 @pytest.mark.parametrize("where", ["memory", "processor"])
 @pytest.mark.parametrize("leads", [True, False])
 @pytest.mark.parametrize("voting", [1, 3])
-def test_a_flipped_bit_is_named_and_repaired(voting: int, leads: bool, where: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_flipped_bit_is_named_and_repaired(
+    voting: int, leads: bool, where: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def main() -> None:
         sim = await home_run(2, behind_nat={1, 2} if voting == 1 else ())
         assert len(voters(sim, 0)) == voting
