@@ -65,7 +65,7 @@ def needed(value: object) -> str:
     if isinstance(value, msgspec.Struct):
         if not _may_need(type(value)):
             return FIRST
-        return max((_needed_by(value, field) for field in msgspec.structs.fields(value)), key=_rank, default=FIRST)
+        return max((_needed_by(value, field) for field in _fields(type(value))), key=_rank, default=FIRST)
     if isinstance(value, tuple | list):
         return max(map(needed, cast(list[object], value)), key=_rank, default=FIRST)
     return FIRST
@@ -113,6 +113,12 @@ def _release_of_word(kind: type[msgspec.Struct], field: str, held: object) -> st
     return next((release for release, known in listed if word in known.get("words", ())), THIS)
 
 
+@cache
+def _fields(kind: type[msgspec.Struct]) -> tuple[msgspec.structs.FieldInfo, ...]:
+    """Cached, since msgspec evaluates a type's annotations at every call."""
+    return msgspec.structs.fields(kind)
+
+
 def _name(kind: type[msgspec.Struct]) -> str:
     return f"{kind.__module__}.{kind.__qualname__}"
 
@@ -133,7 +139,7 @@ def _thinned(value: Any, reader: str) -> Any:
 def _written(value: msgspec.Struct, reader: str) -> dict[str, Any]:
     config = value.__struct_config__
     found: dict[str, Any] = {} if config.tag is None else {cast(str, config.tag_field): config.tag}
-    for field in msgspec.structs.fields(value):
+    for field in _fields(type(value)):
         held = getattr(value, field.name)
         release = release_of(type(value), field.encode_name)
         if release != FIRST and is_newer(release, reader):
@@ -153,11 +159,7 @@ def _is_default(held: object, field: msgspec.structs.FieldInfo) -> bool:
 @cache
 def _grows(kind: type[msgspec.Struct]) -> bool:
     """Whether this type, or a type inside it, has a field that the first release does not have."""
-    return any(
-        release_of(each, field.encode_name) != FIRST
-        for each in _types_in(kind)
-        for field in msgspec.structs.fields(each)
-    )
+    return any(release_of(each, field.encode_name) != FIRST for each in _types_in(kind) for field in _fields(each))
 
 
 def _types_in(kind: type[msgspec.Struct]) -> set[type[msgspec.Struct]]:
