@@ -20,18 +20,34 @@ from swarm.state import records, roster
 from swarm.state.electorate import Electorate
 from swarm.state.records import Record, Value
 from swarm.state.run import Run
+from swarm.vector.bounds import Buffer
+from swarm.vector.topped import ToppedCodec
 
+_SMALL_BYTES = 4096
 _LONG_BYTES = 16 * 1024
 _LONG_FRAMES = (wire.RosterClosed, wire.Propose, wire.Committed, wire.PushRecord, wire.RecordIs)
 
 
 @contextmanager
 def memoised() -> Iterator[None]:
-    """Checks each signature once for all simulated peers. Otherwise these checks take two thirds of the time."""
+    """Caches the checks of signatures and small chunks. Otherwise these checks take two thirds of the time."""
+    check = ToppedCodec.check
+
+    @lru_cache(2**12)
+    def check_small(kind: type[ToppedCodec], block_elements: int, data: bytes, elements: int) -> None:
+        check(kind(block_elements), data, elements)
+
+    def check_chunk(self: ToppedCodec, data: Buffer, elements: int) -> None:
+        if len(data) <= _SMALL_BYTES:
+            check_small(type(self), self._block, bytes(data), elements)
+        else:
+            check(self, data, elements)
+
     with (
         patch("swarm.net.wire.codec.verify", lru_cache(2**16)(codec.verify)),
         patch("swarm.charter.admission.signature_holds", lru_cache(2**10)(admission.signature_holds)),
         patch("swarm.charter.passport.decode", lru_cache(2**10)(passport.decode)),
+        patch.object(ToppedCodec, "check", check_chunk),
     ):
         yield
 
