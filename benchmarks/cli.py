@@ -1,12 +1,14 @@
 """The `bench` commands of `tapestry`. Heavy imports stay inside the commands, so that `--help` is instant."""
 
+import math
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Literal
 
 import typer
 
-from benchmarks.document import say, show
+from benchmarks.document import say, show, to_json
+from swarm.errors import UsageError
 
 app = typer.Typer(name="bench", help="Measure this machine and the engine.", no_args_is_help=True)
 
@@ -130,6 +132,73 @@ def overlap(json: Json = False) -> None:
     document = run(ROWS, say)
     say(str(document.machine))
     show(document, report.table(document.results), as_json=json)
+
+
+@app.command()
+def home(
+    peers: Annotated[int, typer.Option(min=1, max=1000, help="Home PCs, beside the founder's server.")] = 50,
+    parameters: Annotated[
+        str | None, typer.Option(metavar="N", help="Size of the model, such as 300M. Default: 1B.")
+    ] = None,
+    days: Annotated[float, typer.Option(min=0.001, max=90, help="Simulated time; 0.2 has every kind of event.")] = 1.0,
+    seed: Annotated[int, typer.Option(min=0, max=2**32, help="Draws keys, speeds, routers and times.")] = 0,
+    charter: Annotated[
+        Path | None,
+        typer.Option(exists=True, dir_okay=False, help="Play this charter. Default: that of `tapestry found --open`."),
+    ] = None,
+    rules: Annotated[
+        Literal["today", "0.8"], typer.Option(help="0.8: the charter that `found` wrote in that release.")
+    ] = "today",
+    link_mbit: Annotated[float, typer.Option(min=1, max=1e5, help="The PCs' uplinks, in Mbit/s.")] = 20.0,
+    down_mbit: Annotated[float, typer.Option(min=1, max=1e5, help="The PCs' downlinks.")] = 100.0,
+    server_mbit: Annotated[float, typer.Option(min=1, max=1e5, help="The server's link, each way.")] = 1000.0,
+    nat_share: Annotated[float, typer.Option(min=0, max=1, help="Share of the PCs that nobody can dial.")] = 0.8,
+    night_share: Annotated[float, typer.Option(min=0, max=1, help="Share of the PCs that are on only at night.")] = 0.8,
+    out: Annotated[
+        Path | None, typer.Option(file_okay=False, help="Write home.json and the plot home.png into this folder.")
+    ] = None,
+    json: Json = False,
+) -> None:
+    """Simulate a run of home PCs that come and go, with real engines in virtual time, and judge it.
+
+    A simulated day of the default run takes one core for about ten minutes. Smaller models have more rounds a day, and
+    take longer.
+    """
+    from benchmarks.home import charters, report
+    from benchmarks.home.day import Setup
+    from benchmarks.home.play import play
+
+    if math.isnan(days + link_mbit + down_mbit + server_mbit + nat_share + night_share):
+        raise UsageError("days, rates and shares must be numbers, not nan")
+    played = charters.chosen(charter, parameters, rules, link_mbit)
+    setup = Setup(
+        peers=peers,
+        days=days,
+        seed=seed,
+        up_mbit=link_mbit,
+        down_mbit=down_mbit,
+        server_mbit=server_mbit,
+        nat_share=nat_share,
+        night_share=night_share,
+    )
+    if out is not None:
+        _write(out, {})  # a bad folder must not cost a whole simulation
+    document = play(played, setup, say)
+    show(document, *report.lines(document), as_json=json)
+    if out is not None:
+        from benchmarks.home.plot import draw
+
+        _write(out, {"home.json": f"{to_json(document)}\n".encode(), "home.png": draw(document)})
+    say("--out FOLDER writes a plot" if out is None else f"the plot is {out / 'home.png'}")
+
+
+def _write(folder: Path, files: dict[str, bytes]) -> None:
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        for name, data in files.items():
+            (folder / name).write_bytes(data)
+    except OSError as error:
+        raise UsageError(f"--out: cannot write into {folder} ({error.strerror}): name another folder") from None
 
 
 @app.command()

@@ -17,18 +17,19 @@ from matplotlib.figure import Figure
 
 from benchmarks.curves_report import Curve, Document
 from benchmarks.curves_setup import BAR_PERCENT, NUDGED, REFERENCE
+from benchmarks.plot_style import INK, MUTED, STYLE
 
 _WIDTH_IN, _HEIGHT_IN, _DPI = 7.2, 7.6, 160
-_INK, _MUTED, _GRID, _SPREAD = "#1c1f24", "#5d6470", "#e3e6ea", "#eef0f2"
+_SPREAD = "#eef0f2"
 # Okabe and Ito's hues, which the colour-blind can tell apart. A codec without feedback has a dashed line.
-_HUES = {"float32": _INK, "bfloat16": "#009e73", "int8": "#0072b2", "int4": "#d55e00", "int2": "#cc79a7"}
+_HUES = {"float32": INK, "bfloat16": "#009e73", "int8": "#0072b2", "int4": "#d55e00", "int2": "#cc79a7"}
 _LINEAR_PERCENT = 0.1
 """Smaller differences are drawn to scale and larger ones by their logarithm, so that the bars fit in."""
 _TICKS_PERCENT = (0.05, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0)
 
 
 def draw(document: Document) -> bytes:
-    with mpl.rc_context(_STYLE):
+    with mpl.rc_context(STYLE):
         figure = Figure(figsize=(_WIDTH_IN, _HEIGHT_IN), layout="constrained")
         losses, differences = figure.subplots(2, 1, sharex=True, height_ratios=(1, 1.25))
         _draw_losses(losses, document)
@@ -69,7 +70,7 @@ def _draw_differences(axes: Axes, document: Document) -> None:
     axes.fill_between(
         rounds, _lowest(spread_SR), _highest(spread_SR), color=_SPREAD, linewidth=0, label="float32's seeds"
     )
-    axes.fill_between(rounds, [-value for value in reach], reach, color=_MUTED, label="float32 after one ulp")
+    axes.fill_between(rounds, [-value for value in reach], reach, color=MUTED, label="float32 after one ulp")
     for one in document.results:
         if one.variant.codec == REFERENCE:
             continue
@@ -123,20 +124,3 @@ def _highest(values_SR: list[list[float]]) -> list[float]:
 
 def _line(codec: str, has_feedback: bool) -> dict[str, Any]:
     return {"color": _HUES[codec], "linewidth": 1.7, "linestyle": "-" if has_feedback else (0, (4, 1.5))}
-
-
-_STYLE: dict[Any, Any] = {
-    "axes.edgecolor": _GRID,
-    "axes.labelcolor": _MUTED,
-    "axes.spines.top": False,
-    "axes.spines.right": False,
-    "axes.axisbelow": True,
-    "axes.grid": True,
-    "grid.color": _GRID,
-    "text.color": _INK,
-    "xtick.color": _MUTED,
-    "ytick.color": _MUTED,
-    "font.size": 9.5,
-    "legend.frameon": False,
-    "text.parse_math": False,
-}

@@ -338,10 +338,13 @@ class End:
             self._in_pipes += 1
             self._pass(frame, pipes)
             return
+        self._arrive_at(loop.time() + took_s, frame)
+
+    def _arrive_at(self, at_s: float, frame: bytes) -> None:
         # Strictly later than the frame before: timers of equal times fire in no order.
-        self._last_arrival_s = max(self._last_arrival_s + _TICK_S, loop.time() + took_s)
+        self._last_arrival_s = max(self._last_arrival_s + _TICK_S, at_s)
         self._in_flight_bytes += len(frame)
-        loop.call_at(self._last_arrival_s, self._arrive, frame)
+        asyncio.get_running_loop().call_at(self._last_arrival_s, self._arrive, frame)
 
     def _pass(self, frame: bytes, pipes: list[_Pipe]) -> None:
         """Sends a frame through the limited links, one after the other."""

@@ -1,0 +1,99 @@
+"""The charter of a simulated run, at its real size, with keys that the simulation holds."""
+
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from peers.cli.arguments import count
+from peers.founding.recipe import Chosen
+from peers.founding.settings import with_settings
+from swarm.charter import files, manifest
+from swarm.charter.manifest import Charter
+from swarm.charter.needs import stated
+from swarm.errors import UsageError
+from swarm.identity.key import Identity
+
+CREATED_S = 1_750_000_000
+JURISDICTION = "DE"
+FOUNDER = Identity.from_seed(bytes(32))
+_MEMBER = "founder"
+_LARGE = 110_000_000
+"""From this size on, release 0.8 let trainers go on during rounds."""
+_MOST_PARAMETERS = 10**11
+_VALID_S = 91 * 86_400
+
+
+def identity(host: int, seed: int) -> Identity:
+    """The key of a machine; the server is host 0."""
+    return Identity.from_seed(seed.to_bytes(16) + (host + 1).to_bytes(16))
+
+
+def chosen(path: Path | None, parameters: str | None, rules: str, link_mbit: float) -> Charter:
+    """The charter that the command's options name. Raises TapestryError."""
+    if path is not None:
+        if parameters is not None or rules != "today":
+            raise UsageError("--charter has its own model and rules: leave out --parameters and --rules")
+        return of_file(path)
+    size = count("1B" if parameters is None else parameters, "--parameters", _MOST_PARAMETERS)
+    return of_found(size, link_mbit) if rules == "today" else of_release_0_8(size)
+
+
+def of_found(parameters: int, link_mbit: float) -> Charter:
+    """The charter of `tapestry found --open`."""
+    return with_settings(_draft(parameters), Chosen(link_mbit=link_mbit))
+
+
+def of_release_0_8(parameters: int) -> Charter:
+    """The charter that `tapestry found --open` of release 0.8 wrote for a large model. Raises UsageError."""
+    if parameters < _LARGE:
+        raise UsageError(f"--rules 0.8 knows the settings for large models: take --parameters {_LARGE} or more")
+    return replace(
+        _draft(parameters),
+        training=manifest.Training(waits=False, fragments=4),
+        outer=manifest.Nesterov(lr=1.4, momentum=0.0),
+        reduce=manifest.Reduce(codec="int2", result_codec="int3"),
+        aggregation=manifest.Mean(guarded=True),
+        deadlines=manifest.MEASURED_DEADLINES,
+        quorum=manifest.Quorum(kind="available"),
+        members=(),
+    )
+
+
+def of_file(path: Path) -> Charter:
+    """A founder's own charter. Raises CharterError, or UsageError for rules that the simulation cannot play."""
+    charter = files.read(path).charter
+    beyond = {
+        "several members": len(charter.members) > 1,
+        "several regions": len(charter.regions) > 1,
+        "secure sums": isinstance(charter.aggregation, manifest.SecureSum),
+        "quality votes": isinstance(charter.quality, manifest.QualityVotes),
+        "the mode gradient": charter.training.mode == "gradient",
+    }
+    if found := [name for name, is_so in beyond.items() if is_so]:
+        raise UsageError(f"{path} has {' and '.join(found)}: bench home plays charters like those of `tapestry found`")
+    return charter
+
+
+def with_our_keys(charter: Charter, seed: int) -> Charter:
+    """The same rules with the simulation's people and dates.
+
+    Without the clock the server takes no seat. The first PC then begins the run, as after the server's opening restart.
+    """
+    ours = _draft(charter.model.parameters)
+    members = ours.members[: len(charter.members)]
+    first = identity(0 if charter.is_clocked else 1, seed).peer_id
+    genesis = manifest.Genesis(peers=(first,), members=tuple(member.name for member in members))
+    charter = replace(charter, run=ours.run, regions=ours.regions, founders=ours.founders, data=manifest.Data())
+    return stated(replace(charter, members=members, genesis=genesis))
+
+
+def _draft(parameters: int) -> Charter:
+    return Charter(
+        run=manifest.RunTable(name="home", created=CREATED_S, expires=CREATED_S + _VALID_S),
+        model=manifest.Model(parameters=parameters, schema_digest="0" * 64, state_digest="0" * 64),
+        admission=manifest.Admission(kind="open"),
+        regions=(manifest.Region(name="world", jurisdictions=(JURISDICTION,)),),
+        members=(manifest.Member(name=_MEMBER, key=FOUNDER.peer_id),),
+        founders=manifest.Founders(keys=(FOUNDER.peer_id,), threshold=1),
+        genesis=manifest.Genesis(peers=()),
+    )

@@ -1,0 +1,127 @@
+"""The machines of a simulated run, and when each is on. Pure.
+
+The run is founded four hours before its first morning, so that a short simulation has every kind of event:
+
+    0:00   the server starts, then a lone PC; other PCs that stay on follow one by one
+    1:00   the night PCs come together, without any state
+    2:10   a newcomer
+    2:40   the server loses power for an hour
+    4:00   the night PCs leave, a quarter of them without a goodbye
+
+From then on nights last from 19:00 to 4:00. Every day the server is off from 12:00 to 13:00, and three PCs lose power
+for some minutes. The last newcomer comes at 17:00.
+"""
+
+import math
+import random
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Literal
+
+import msgspec
+
+MINUTE_S, HOUR_S, DAY_S = 60.0, 3600.0, 86_400.0
+_STEADY_DIALABLE = 2
+_WITHOUT_GOODBYE = 0.25
+_FASTEST = 10.0
+_KEEPS_PORTS = 0.7
+"""Assumed share of the routers that allow hole punching. Two peers behind NAT both need such a router."""
+
+
+class Setup(msgspec.Struct, frozen=True, kw_only=True):
+    """The options of a simulation."""
+
+    peers: int
+    days: float
+    seed: int
+    up_mbit: float
+    down_mbit: float
+    server_mbit: float
+    nat_share: float
+    night_share: float
+
+
+@dataclass(frozen=True)
+class Stay:
+    """A time in which a machine is on."""
+
+    from_s: float
+    to_s: float
+    says_goodbye: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class Host:
+    """One machine."""
+
+    kind: Literal["server", "steady", "night"]
+    up_bps: float
+    down_bps: float
+    is_dialable: bool = True
+    keeps_ports: bool = True
+    speed: float = 0.0
+    """In the gaming GPUs that `tapestry found` plans for."""
+    stays: tuple[Stay, ...] = ()
+
+
+def outages(setup: Setup) -> list[tuple[float, float]]:
+    """Start and end of each hour without the server."""
+    starts_s = (160 * MINUTE_S, *(day_s + 12 * HOUR_S for day_s in _days_s(setup)))
+    return [(start_s, start_s + HOUR_S) for start_s in starts_s if start_s < setup.days * DAY_S]
+
+
+def hosts(setup: Setup) -> list[Host]:
+    """The server, the PCs that stay on, and the night PCs. The first PC is dialable, if any is."""
+    draw = random.Random(setup.seed)
+    steady = max(1, setup.peers - round(setup.peers * setup.night_share))
+    # The second PC and the late newcomers are the last to be dialable.
+    order = [0, *range(2, steady), *range(1, min(2, steady))]
+    order[_STEADY_DIALABLE:_STEADY_DIALABLE] = range(steady, setup.peers)
+    dialable = order[: setup.peers - round(setup.peers * setup.nat_share)]
+    stays = [*_steady_stays(setup, steady, draw), *(_nights(setup, draw) for _ in range(steady, setup.peers))]
+    server_bps = setup.server_mbit * 1e6
+    return [
+        Host(kind="server", up_bps=server_bps, down_bps=server_bps, stays=_between(0.0, outages(setup))),
+        *(
+            Host(
+                kind="steady" if number < steady else "night",
+                up_bps=setup.up_mbit * 1e6,
+                down_bps=setup.down_mbit * 1e6,
+                is_dialable=number in dialable,
+                keeps_ports=draw.random() < _KEEPS_PORTS,
+                speed=_FASTEST ** draw.random(),
+                stays=stays[number],
+            )
+            for number in range(setup.peers)
+        ),
+    ]
+
+
+def _steady_stays(setup: Setup, count: int, draw: random.Random) -> list[tuple[Stay, ...]]:
+    late_s = [130 * MINUTE_S, 17 * HOUR_S][: max(0, count - 3)]
+    early_s = [MINUTE_S, 15 * MINUTE_S, *(draw.uniform(20, 35) * MINUTE_S for _ in range(count))][: count - len(late_s)]
+    cuts: list[list[tuple[float, float]]] = [[] for _ in range(count)]
+    for day_s in _days_s(setup):
+        for hour in (6, 9, 22):
+            at_s = day_s + (hour + draw.random()) * HOUR_S
+            # The first cut of a day hits the PC with the longest service, which is likely to vote.
+            hit = 0 if hour == 6 else draw.randrange(len(early_s))
+            cuts[hit].append((at_s, at_s + draw.uniform(1, 10) * MINUTE_S))
+    return [_between(from_s, its) for from_s, its in zip(early_s + late_s, cuts, strict=True)]
+
+
+def _nights(setup: Setup, draw: random.Random) -> tuple[Stay, ...]:
+    nights = [(HOUR_S, 4 * HOUR_S), *((day_s + 19 * HOUR_S, day_s + 28 * HOUR_S) for day_s in _days_s(setup))]
+    return tuple(
+        Stay(from_s + draw.uniform(0, MINUTE_S), to_s + draw.uniform(0, MINUTE_S), draw.random() >= _WITHOUT_GOODBYE)
+        for from_s, to_s in nights
+    )
+
+
+def _between(from_s: float, cuts: Iterable[tuple[float, float]]) -> tuple[Stay, ...]:
+    edges_s = [from_s, *(edge_s for cut in cuts for edge_s in cut), math.inf]
+    return tuple(map(Stay, edges_s[::2], edges_s[1::2]))
+
+
+def _days_s(setup: Setup) -> list[float]:
+    return [day * DAY_S for day in range(math.ceil(setup.days))]

@@ -1,0 +1,163 @@
+"""Makes the result of a simulation from its log, and judges it by the bars. Pure."""
+
+from collections.abc import Sequence
+from itertools import pairwise
+from statistics import median
+
+import msgspec
+
+from benchmarks import machine as computers
+from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S, Setup, outages
+from benchmarks.home.log import Log, Round, Session
+from benchmarks.home.machine import Machine
+from benchmarks.home.network import DHT
+from swarm.charter.manifest import Charter
+
+_COMPUTE_SHARE, _COUNTED_SHARE = 0.95, 0.90
+_NEWCOMER_S, _RETURN_S = 25 * MINUTE_S, HOUR_S
+_PAUSE_ROUNDS, _USUAL_ROUND_S = 3, 300.0
+"""Rounds go on if no pause is longer than three rounds. Shorter rounds than the usual one get as much time."""
+_OPEN_ROUNDS = 2
+_KEPT_FRAME_BYTES = 405 + 2 * 47
+"""A sent frame's entry in the ledger and its tree, and its lines in receipts."""
+_SAMPLES = 300
+
+
+class Bar(msgspec.Struct, frozen=True):
+    """`met` is None if the simulation was too short to tell."""
+
+    name: str
+    limit: float
+    met: bool | None
+
+
+class Sample(msgspec.Struct, frozen=True, array_like=True):
+    """A round with updates, or the worst figures of several in a row."""
+
+    at_s: int
+    counted: int
+    pause_s: int
+
+
+class Document(msgspec.Struct, frozen=True, kw_only=True):
+    """The result. docs/performance.md defines each figure; None means that the simulation had no such case."""
+
+    machine: computers.Machine
+    cpu_s: float
+    setup: Setup
+    parameters: int
+    round_seconds: float
+    quorum: str
+    rounds: int
+    forks: int
+    compute_share: float | None
+    counted_share: float | None
+    newcomer_s: float | None
+    return_s: float | None
+    never_counted: int
+    longest_pause_s: float
+    outage_pause_s: float | None
+    largest_owner_share: float | None
+    leader_bytes_per_round: int
+    disk_bytes_per_day: int
+    written_bytes_per_day: int
+    sent_bytes_per_day: int
+    server_bytes_per_day: int
+    dht_bytes_per_day: int
+    errors: list[str]
+    bars: list[Bar]
+    samples: list[Sample]
+
+
+def document(
+    charter: Charter, setup: Setup, log: Log, machines: Sequence[Machine], computer: computers.Machine, cpu_s: float
+) -> Document:
+    end_s, rounds, (server, *pcs) = setup.days * DAY_S, log.rounds(), machines
+    round_s = max(_USUAL_ROUND_S, charter.training.round_seconds)
+    sessions = [session for session in log.sessions if session.host]
+    nightly = [session for session in sessions if machines[session.host].link.host.kind == "night"]
+    single = [session for session in sessions if machines[session.host].link.host.kind == "steady"]
+    seated_s = sum((session.to_s or end_s) - session.seated_s for session in sessions if session.seated_s)
+    compute_share = _share(sum(session.computing_s for session in sessions), seated_s)
+    tokens = sum(session.tokens - _open_tokens(session, log.head, round_s) for session in sessions)
+    counted_share = _share(sum(one.tokens for one in rounds), tokens)
+    pauses = list(pairwise([*([one.at_s for one in rounds] or [0.0]), end_s]))
+    without = [b - a for a, b in pauses for from_s, to_s in outages(setup) if a < to_s <= end_s and b > from_s]
+    outage_pause_s = round(max(without)) if without else None
+    fullest = max((one.counted for one in rounds), default=0)
+
+    def daily(size_bytes: float) -> int:
+        return round(size_bytes / setup.days)
+
+    return Document(
+        machine=computer,
+        cpu_s=round(cpu_s, 1),
+        setup=setup,
+        parameters=charter.model.parameters,
+        round_seconds=charter.training.round_seconds,
+        quorum=charter.quorum.kind,
+        rounds=len(rounds),
+        forks=log.forks,
+        compute_share=compute_share,
+        counted_share=counted_share,
+        newcomer_s=_longest_wait_s(single, end_s),
+        return_s=_longest_wait_s(nightly, end_s),
+        never_counted=sum(session.counted_s is None for session in sessions),
+        longest_pause_s=round(max(b - a for a, b in pauses)),
+        outage_pause_s=outage_pause_s,
+        largest_owner_share=max((one.owner_share for one in rounds if one.dialable >= 3), default=None),
+        leader_bytes_per_round=round(median([one.leader_bytes for one in rounds if one.counted == fullest] or [0])),
+        disk_bytes_per_day=daily(max(pc.disk.record_bytes + _KEPT_FRAME_BYTES * pc.link.frames for pc in pcs)),
+        written_bytes_per_day=daily(max(pc.disk.written_bytes + _KEPT_FRAME_BYTES * pc.link.frames for pc in pcs)),
+        sent_bytes_per_day=daily(max(pc.link.sent_bytes.total() for pc in pcs)),
+        server_bytes_per_day=daily(server.link.sent_bytes.total()),
+        dht_bytes_per_day=daily(max(pc.link.sent_bytes[DHT] for pc in pcs)),
+        errors=log.errors,
+        bars=[
+            Bar("forks", 0, not log.forks),
+            Bar("compute_share", _COMPUTE_SHARE, None if compute_share is None else compute_share >= _COMPUTE_SHARE),
+            Bar("counted_share", _COUNTED_SHARE, None if counted_share is None else counted_share >= _COUNTED_SHARE),
+            Bar("newcomer_s", _NEWCOMER_S, all_count_within(single, _NEWCOMER_S, end_s)),
+            Bar("return_s", _RETURN_S, all_count_within(nightly, _RETURN_S, end_s)),
+            Bar(
+                "outage_pause_s", _PAUSE_ROUNDS * round_s, max(without) <= _PAUSE_ROUNDS * round_s if without else None
+            ),
+            Bar("errors", 0, not log.errors),
+        ],
+        samples=_samples(rounds),
+    )
+
+
+def all_count_within(sessions: Sequence[Session], limit_s: float, end_s: float) -> bool | None:
+    """Whether every PC was counted in time; None while one may still be."""
+    longest_s = _longest_wait_s(sessions, end_s)
+    if longest_s is not None and longest_s > limit_s:
+        return False
+    return True if sessions and all(session.counted_s for session in sessions) else None
+
+
+def _longest_wait_s(sessions: Sequence[Session], end_s: float) -> float | None:
+    """A PC that was never counted has waited for as long as it was on."""
+    return max((round((one.counted_s or one.to_s or end_s) - one.from_s) for one in sessions), default=None)
+
+
+def _open_tokens(session: Session, head: int, round_s: float) -> float:
+    """Tokens whose round was still to come when the simulation ended. Those of a stuck trainer count as lost."""
+    if session.to_s is not None:
+        return 0.0
+    round_number, handed_over = session.handed_over
+    waiting = session.open_tokens + (handed_over if round_number > head else 0)
+    return min(waiting, _OPEN_ROUNDS * round_s * session.tokens_per_s)
+
+
+def _samples(rounds: Sequence[Round]) -> list[Sample]:
+    pauses_s = [0.0, *(after.at_s - before.at_s for before, after in pairwise(rounds))]
+    size = 1 + len(rounds) // _SAMPLES
+    return [
+        Sample(round(rounds[some][-1].at_s), min(one.counted for one in rounds[some]), round(max(pauses_s[some])))
+        for some in (slice(first, first + size) for first in range(0, len(rounds), size))
+    ]
+
+
+def _share(part: float, whole: float) -> float | None:
+    return round(part / whole, 4) if whole >= 1 else None

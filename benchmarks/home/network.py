@@ -1,0 +1,240 @@
+"""The in-memory network with home links: every frame takes time at its real size, on each link of its way.
+
+Peers behind NAT keep connections to dialable ones, so those reach them. Two peers behind NAT talk through a relay; bulk
+streams go directly if both routers allow hole punching. A machine without power closes nothing, and only falls silent.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from benchmarks.home.links import Direction, HostLink
+from benchmarks.home.scale import Scale
+from benchmarks.memory_network import End, Link, MemoryDHT, MemoryNetwork, MemoryTransport
+from swarm.clock import monotonic_s
+from swarm.identity.peer_id import PeerId
+from swarm.net.audited import SEND_LIMIT_S
+from swarm.net.transport import StreamLostError
+from swarm.reduce.plan import MAX_RATE_BPS
+
+DHT, RELAYED = b"DHT", b"RelayData"
+_LATENCY = Link(min_latency_s=0.01, max_latency_s=0.05)
+_FRAMING_BYTES = 150
+"""For each frame: its encryption, its last packet's headers, and its line in a receipt."""
+_SHORT_BYTES = 4096
+_BUFFER_BYTES = 256 * 1024
+_DIAL_LIMIT_S = 15.0
+_KEEPALIVE_S = 60.0
+"""Assumed time after which a connection to a silent machine breaks."""
+_DHT_COPIES = 20
+_ADDRESS_BYTES = 300
+"""Addresses or relays in a real announcement."""
+
+
+class HomeNetwork(MemoryNetwork):
+    """The links of all machines, and the DHT."""
+
+    def __init__(self, seed: int, scale: Scale, links: Mapping[PeerId, HostLink]) -> None:
+        super().__init__(seed, _LATENCY)
+        self.scale = scale
+        self.links = links
+        self.dht = MemoryDHT()
+        self._dialable = [peer for peer, link in links.items() if link.host.is_dialable]
+
+    def plug_in(self, peer: PeerId) -> "HomeTransport":
+        """The transport of a new process, which has measured nothing."""
+        self._ends[peer] = {}
+        self.links[peer].peaks_bps.clear()
+        return HomeTransport(self, peer)
+
+    def unplug(self, peer: PeerId, *, is_silent: bool) -> None:
+        """Ends a machine's process, and the streams that it relays."""
+        for end in [end for ends in self._ends.values() for end in ends]:
+            if isinstance(end, HomeEnd) and (peer == end.relay or (is_silent and peer in (end.local, end.remote))):
+                end.cut(_KEEPALIVE_S if is_silent else self.latency_s())
+        self.kill(peer)
+
+    def dialable(self) -> list[PeerId]:
+        return [peer for peer in self._dialable if self.is_alive(peer)]
+
+    async def connect(self, source: PeerId, target: PeerId, *, is_bulk: bool = False) -> End:
+        if not self.is_alive(target) and self.links[target].host.is_dialable:
+            await asyncio.sleep(_DIAL_LIMIT_S)  # a machine that is off refuses nothing
+        return await super().connect(source, target, is_bulk=is_bulk)
+
+    def _pair(self, source: PeerId, target: PeerId, is_bulk: bool) -> tuple[End, End]:
+        near, far, relay = self.links[source].host, self.links[target].host, None
+        if not (near.is_dialable or far.is_dialable):
+            if not (relays := self.dialable()):
+                raise StreamLostError(f"{target} has no relay")
+            if not (is_bulk and near.keeps_ports and far.keeps_ports):
+                relay = self.random.choice(relays)
+        return HomeEnd(self, source, target, relay), HomeEnd(self, target, source, relay)
+
+
+class HomeTransport(MemoryTransport):
+    """Reports the rates that its rounds have measured."""
+
+    _network: HomeNetwork
+
+    @property
+    def rates_bps(self) -> tuple[int, int]:
+        peaks_bps = self._network.links[self.peer_id].peaks_bps or [(0.0, 0.0)]
+        up, down = (self._network.scale.shrunk(min(MAX_RATE_BPS, max(way))) for way in zip(*peaks_bps, strict=True))
+        return up, down
+
+    async def measure(self) -> None:
+        await self._network.links[self.peer_id].measure()
+
+
+class HomeEnd(End):
+    """Sends one frame at a time, through all links of its way at once. The slowest of them sets the pace."""
+
+    def __init__(self, network: HomeNetwork, local: PeerId, remote: PeerId, relay: PeerId | None) -> None:
+        super().__init__(network, local, remote, False, 0)
+        self.relay = relay
+        self._scale = network.scale
+        self._link = network.links[local]
+        self._via = None if relay is None else network.links[relay]
+        self._way: list[Direction] = [self._link.up, network.links[remote].down]
+        self._latency_s = network.latency_s()
+        if self._via is not None:
+            self._way += self._via.down, self._via.up
+            self._latency_s += network.latency_s()
+        self._queue = deque[tuple[bytes, float]]()
+        self._queued_bytes = self._began_s = 0.0
+        self._links_left = 0
+        self._is_cut = False
+
+    async def send(self, frame: bytes) -> None:
+        if self._closed:
+            raise StreamLostError(f"stream to {self.remote} is closed")
+        kind = kind_of(frame)
+        size_bytes, frames = self._scale.of_frame(kind, len(frame))
+        size_bytes += frames * _FRAMING_BYTES
+        self._link.frames += frames
+        self._link.sent_bytes[kind] += size_bytes
+        if self._via is not None:
+            self._via.frames += frames
+            self._via.sent_bytes[RELAYED] += size_bytes
+        self._queue.append((frame, size_bytes))
+        self._queued_bytes += size_bytes
+        if len(self._queue) == 1 and not self._is_cut:
+            self._send_next()
+        if self._queued_bytes > _BUFFER_BYTES:
+            await self._drain()
+
+    async def _drain(self) -> None:
+        # A frame stands for many real ones, and each of those would have the whole time limit.
+        until_s = monotonic_s() + SEND_LIMIT_S - 1
+        try:
+            while self._queued_bytes > _BUFFER_BYTES and await self._changed.wait_within(until_s - monotonic_s()):
+                pass
+        except asyncio.CancelledError:
+            self._drop_queue()
+            self.close()
+            raise
+
+    def _send_next(self) -> None:
+        now_s = monotonic_s()
+        while self._queue:
+            size_bytes = self._queue[0][1]
+            if size_bytes > _SHORT_BYTES:
+                self._links_left, self._began_s = len(self._way), now_s
+                for direction in self._way:
+                    direction.begin(size_bytes, self._link_done)
+                return
+            self._deliver(max([direction.short(now_s, size_bytes) for direction in self._way]))
+        if self._closed:
+            self._tell_closed()
+
+    def _link_done(self) -> None:
+        self._links_left -= 1
+        if self._links_left:
+            return
+        now_s = monotonic_s()
+        for direction in self._way:
+            if direction.carried is not None:
+                direction.carried.append((self._began_s, now_s, self._queue[0][1]))
+        self._deliver(now_s)
+        self._changed.fire()
+        self._send_next()
+
+    def _deliver(self, through_s: float) -> None:
+        frame, size_bytes = self._queue.popleft()
+        self._queued_bytes -= size_bytes
+        self._arrive_at(through_s + self._latency_s, frame)
+
+    def _drop_queue(self) -> None:
+        if not self._queue:
+            return
+        for direction in self._way:
+            direction.drop(self._link_done)
+        self._queue.clear()
+        self._queued_bytes = 0.0
+        self._changed.fire()
+        if self._closed:
+            self._tell_closed()
+
+    def cut(self, after_s: float) -> None:
+        """Lets nothing through from now on, and breaks the stream after a while."""
+        self._is_cut = True
+        self._drop_queue()
+        asyncio.get_running_loop().call_later(after_s, self.close)
+
+    def close(self) -> None:
+        if self._closed:
+            return
+        if self.other._closed or self._is_cut or not self._network.is_alive(self.local):
+            self._drop_queue()
+        self._closed = True
+        self._network.forget(self)
+        self._changed.fire()
+        if isinstance(self.other, HomeEnd) and self.other._closed:
+            self.other._drop_queue()
+        elif not self._queue:
+            self._tell_closed()
+
+    def _tell_closed(self) -> None:
+        if not (self._is_cut or self.other._closed):
+            at_s = max(self._last_arrival_s, monotonic_s()) + self._latency_s
+            asyncio.get_running_loop().call_at(at_s, self.other.close)
+
+
+@dataclass
+class HomeDHT:
+    """One peer's use of the DHT, with the bytes of `KademliaDHT`: it stores at all nodes, and reads from one."""
+
+    network: HomeNetwork
+    peer: PeerId
+
+    async def announce(self, sealed: bytes, lifetime_s: float) -> None:
+        await self._exchange(self._nodes(), len(sealed) + _ADDRESS_BYTES, 0)
+        self.network.dht.put(self.peer, sealed, lifetime_s)
+
+    async def announcements(self) -> Sequence[bytes]:
+        found = self.network.dht.live()
+        size_bytes = sum(map(len, found)) + len(found) * _ADDRESS_BYTES
+        await self._exchange([self.network.random.choice(self._nodes())], 0, size_bytes)
+        return found
+
+    def _nodes(self) -> list[PeerId]:
+        if not (nodes := self.network.dialable()[:_DHT_COPIES]):
+            raise TimeoutError("no node of the DHT answers")
+        return nodes
+
+    async def _exchange(self, nodes: Sequence[PeerId], asked_bytes: int, answer_bytes: int) -> None:
+        mine, now_s = self.network.links[self.peer], monotonic_s()
+        until_s = now_s
+        for node in (self.network.links[peer] for peer in nodes if peer != self.peer):
+            for source, target, payload in ((mine, node, asked_bytes), (node, mine, answer_bytes)):
+                size_bytes = payload + _FRAMING_BYTES
+                source.sent_bytes[DHT] += size_bytes
+                until_s = max(until_s, source.up.short(now_s, size_bytes), target.down.short(now_s, size_bytes))
+        await asyncio.sleep(until_s - now_s + 2 * self.network.latency_s())
+
+
+def kind_of(frame: bytes) -> bytes:
+    """The class name of an encoded frame: a short msgpack map that begins with the key "t" and a short string."""
+    return frame[4 : 4 + (frame[3] & 0x1F)]

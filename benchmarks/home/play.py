@@ -1,0 +1,60 @@
+"""Plays a run of home PCs in virtual time.
+
+day.py       the machines, and when they are on       scale.py     the small vector that stands for the model
+machine.py   one machine with its real engine         network.py   links, NATs, relays and the DHT
+log.py       notes from records and trainers          figures.py   the result, and its bars
+"""
+
+import asyncio
+from collections.abc import Callable
+
+from benchmarks.document import commit
+from benchmarks.home import charters, day
+from benchmarks.home.figures import Document, document
+from benchmarks.home.links import HostLink
+from benchmarks.home.local_work import local_work
+from benchmarks.home.log import Log
+from benchmarks.home.machine import Machine, See, World
+from benchmarks.home.network import HomeNetwork
+from benchmarks.home.scale import Scale
+from benchmarks.machine import fingerprint
+from benchmarks.memory_network import run_virtual
+from swarm.charter.manifest import Charter
+from swarm.clock import monotonic_s, process_s, thread_cpu_s
+
+_SAY_EVERY_S = 10.0
+_LOOK_EVERY_S = 10.0
+
+
+def play(charter: Charter, setup: day.Setup, say: Callable[[str], None], see: See = lambda *_: None) -> Document:
+    """Simulates a run with the rules of a charter."""
+    commit()  # the code may change during a long simulation
+    computer, began_s = fingerprint(), thread_cpu_s()
+    scale = Scale(charters.with_our_keys(charter, setup.seed), setup.peers)
+    identities = [charters.identity(number, setup.seed) for number in range(1 + setup.peers)]
+    links = {identity.peer_id: HostLink(host) for identity, host in zip(identities, day.hosts(setup), strict=True)}
+    world = World(HomeNetwork(setup.seed, scale, links), Log(links), see, {})
+    machines = [Machine(world, number, identity) for number, identity in enumerate(identities)]
+    with local_work(scale):
+        run_virtual(_live(machines, world.log, setup.days * day.DAY_S, say))
+    world.log.errors += map(repr, world.network.errors)
+    return document(charter, setup, world.log, machines, computer, thread_cpu_s() - began_s)
+
+
+async def _live(machines: list[Machine], log: Log, end_s: float, say: Callable[[str], None]) -> None:
+    said_s = process_s()
+    async with asyncio.TaskGroup() as group:
+        lives = [group.create_task(machine.live()) for machine in machines]
+        while (left_s := end_s - monotonic_s()) > 1e-6:
+            await asyncio.sleep(min(left_s, _LOOK_EVERY_S))
+            if process_s() - said_s >= _SAY_EVERY_S:
+                said_s = process_s()
+                say(f"hour {monotonic_s() / day.HOUR_S:.1f} of {end_s / day.HOUR_S:.1f}: {_progress(log)}")
+        for life in lives:
+            life.cancel()
+
+
+def _progress(log: Log) -> str:
+    on = sum(session.host > 0 and session.to_s is None for session in log.sessions)
+    counted = sum(last.counted for last in log.rounds()[-1:])
+    return f"round {log.head} counted {counted} PCs; {on} are on"
