@@ -29,6 +29,7 @@ from peers.cli import (
     passport,
     pause,
     peer,
+    run,
     sample,
     watch,
 )
@@ -46,6 +47,7 @@ _GROUPS: dict[str, dict[str, typer.Typer | Callable[..., None]]] = {
         "found": found.found,
         "bootstrap": bootstrap.bootstrap,
         "invite": invite.invite,
+        "run": run.app,
         "corpus": corpus.app,
     },
     "For members": {"admit": admit.admit, "keys": keys.app, "charter": charter.app, "passport": passport.app},

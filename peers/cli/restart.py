@@ -11,9 +11,9 @@ from swarm.charter import files
 from swarm.charter import restart as restarts
 from swarm.charter.documents import read_document, write_document
 from swarm.charter.manifest import Charter as CharterPayload
-from swarm.charter.restart import Restart, SignedRestart
+from swarm.charter.restart import SignedRestart
 from swarm.charter.rules import check_electors_members
-from swarm.charter.signing import check_not_expired, run_id, verify_charter
+from swarm.charter.signing import check_not_expired, verify_charter
 from swarm.clock import unix_s
 from swarm.errors import CharterError, StateError, UsageError
 from swarm.identity.key import Identity
@@ -64,23 +64,20 @@ def new(
     known: dict[PeerId, str] = {}
     in_force = rules
     if state is not None:
-        mark, last_term = _mark(rules, arguments.existing_file(state, "--state"), round_number)
+        mark, usual_term = _mark(rules, arguments.existing_file(state, "--state"), round_number)
         number, digest = mark.round, mark.digest.hex()
         known, in_force = dict(mark.electorate.members), mark.rules.charter
     else:
-        number, digest, last_term = round_number or 0, record, 0
+        number, digest, usual_term = round_number or 0, record, 1
     electors = [arguments.elector(text, "--peer") for text in peer]
-    members = tuple(name or known.get(one, "") for name, one in electors)
-    document = Restart(
-        run_id=run_id(rules),
-        term=term or last_term + 1,
-        round=number,
+    document = restarts.new_restart(
+        rules,
+        term=term or usual_term,
+        round_number=number,
         record=digest,
-        peers=tuple(one for _, one in electors),
-        members=members if any(members) else (),
-        witnesses=tuple(arguments.peer_id(text, "--witness") for text in witness or []),
+        electors=[(name or known.get(one, ""), one) for name, one in electors],
+        witnesses=[arguments.peer_id(text, "--witness") for text in witness or []],
     )
-    restarts.check_restart(document, rules)
     check_electors_members("--peer", document.peers, document.members, in_force)
     write_document(out, restarts.encode(SignedRestart(restart=document)), CharterError)
     needed, founders = rules.founders.threshold, len(rules.founders.keys)
@@ -139,11 +136,12 @@ def _read(file: Path) -> SignedRestart:
 def _mark(rules: CharterPayload, state: Path, round_number: int | None) -> "tuple[Mark, int]":
     """Verifies the chain in a state folder from the charter on. Returns the point after a round (None: the last one).
 
-    Also returns the newest term there: a restart that takes rounds back needs a later term than all of them. Raises
+    Also returns the next term: a restart that takes rounds back needs a later term than all of them. Raises
     CharterError if the run is over by the newest charter in the folder, since an amendment may have moved its end.
     """
     from swarm.charter.holdings import newest_of
     from swarm.state.chain import Mark, kept_chain
+    from swarm.state.restarts import next_term
     from swarm.state.run import Run
     from swarm.state.shelf import Shelf
     from swarm.state.store import DiskStore
@@ -160,4 +158,4 @@ def _mark(rules: CharterPayload, state: Path, round_number: int | None) -> "tupl
     if (state / "governance").is_dir():
         shelf.look(last.rules)
     check_not_expired(newest_of(last.rules, shelf.held).charter, unix_s())
-    return found, last.electorate.term
+    return found, next_term(Run(rules), last.electorate.term)

@@ -33,7 +33,7 @@ from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.state.run import Run
 
 if TYPE_CHECKING:
-    from swarm.observer.visit import Visitor
+    from swarm.observer.entrance import Visitor
 
 _PASSPORT_S = 86_400
 _SHORTEST_INVITE = 40
@@ -87,15 +87,15 @@ class Fetcher:
     def as_stranger(self, invite: Invite, round_number: int | None) -> Verified:
         """Visits a run with a throw-away key."""
         from swarm.node.outside import fresh_identity
-        from swarm.observer.visit import Visitor
+        from swarm.observer.entrance import Visitor
 
         member = None if self.identity is None else Identity.load(self.identity)
         with fresh_identity() as key:
-            visitor = Visitor(key, lambda run: self._admitted(run, _new_passport(run, Identity.load(key), member)))
+            visitor = Visitor(key, lambda run: self._admitted(run, new_passport(run, Identity.load(key), member)))
             return self._visit(invite, visitor, round_number)
 
     def _as_peer(self, invite: Invite, round_number: int | None, state: Path) -> Verified:
-        from swarm.observer.visit import Visitor
+        from swarm.observer.entrance import Visitor
 
         kept = passports.decode(read_document(state / PASSPORT_NAME, passports.MAX_PASSPORT_BYTES, PassportError))
         visitor = Visitor(state / IDENTITY_NAME, lambda run: self._admitted(run, kept), state / LEDGER_NAME)
@@ -157,7 +157,7 @@ def _joined(run_id: str) -> Path | None:
     return state
 
 
-def _new_passport(run: Run, visitor: Identity, member: Identity | None) -> SignedPassport:
+def new_passport(run: Run, visitor: Identity, member: Identity | None) -> SignedPassport:
     charter, now_s = run.charter, unix_s()
     # Any jurisdiction will do: a visitor has no data, and asks for nothing that a border stops.
     guess = jurisdiction.guess(charter, ())

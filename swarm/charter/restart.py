@@ -4,6 +4,8 @@ A restart names the last record that counts, the voters of the next round, and a
 founders as a charter needs sign it, and it verifies from the charter alone. `swarm.state.restarts` applies it.
 """
 
+import hashlib
+from collections.abc import Sequence
 from functools import lru_cache
 
 import msgspec
@@ -51,6 +53,30 @@ class SignedRestart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
     restart: Restart
     signatures: tuple[Signature, ...] = ()
+
+
+def new_restart(
+    charter: Charter,
+    *,
+    term: int,
+    round_number: int,
+    record: str,
+    electors: Sequence[tuple[str, PeerId]],
+    witnesses: Sequence[PeerId],
+) -> Restart:
+    """An unsigned restart. Each elector comes after its member's name, which may be empty. Raises CharterError."""
+    members = tuple(name for name, _ in electors)
+    restart = Restart(
+        run_id=run_id(charter),
+        term=term,
+        round=round_number,
+        record=record,
+        peers=tuple(peer for _, peer in electors),
+        members=members if any(members) else (),
+        witnesses=tuple(witnesses),
+    )
+    check_restart(restart, charter)
+    return restart
 
 
 def encode(signed: SignedRestart) -> bytes:
@@ -125,8 +151,15 @@ def check_restart(restart: Restart, charter: Charter) -> None:
     for peer in voters:
         check_peer_id("the restart's electorate", peer)
     check_electors_names("the restart", restart.peers, restart.members)
-    if restart.witnesses and charter.quorum.kind == "available":
-        raise CharterError('quorum.kind "available" has no witnesses, and neither has a restart of such a run')
+    if restart.witnesses and charter.quorum.kind != "majority":
+        raise CharterError(
+            f'quorum.kind "{charter.quorum.kind}" has no witnesses, and neither has a restart of such a run'
+        )
+
+
+def restart_digest(restart: Restart) -> bytes:
+    """SHA-256 of the payload, without signatures."""
+    return hashlib.sha256(_canonical(restart)).digest()
 
 
 def _canonical(document: Restart | SignedRestart) -> bytes:

@@ -6,10 +6,12 @@ chain, from which the peer catches up as usual.
 """
 
 import asyncio
+import itertools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from swarm import events
+from swarm.charter.restart import Restart
 from swarm.errors import NetworkError, ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -17,13 +19,13 @@ from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.round.context import SHORT_CALL_S, Context
 from swarm.state.catchup import CatchUp
-from swarm.state.chain import Mark, encode_restarts, kept_mark
+from swarm.state.chain import Mark, encode_restarts, kept_digest, kept_mark, load_restarts
 from swarm.state.checkpoints import Checkpoints
 from swarm.state.electorate import few_of
 from swarm.state.forks import Fork, find_fork
 from swarm.state.head import Head
 from swarm.state.partial import Partials
-from swarm.state.restarts import read_restarts
+from swarm.state.restarts import ballot_term, read_restarts
 from swarm.state.resume import resume
 from swarm.state.store import MemoryStore
 
@@ -55,6 +57,8 @@ class Chains:
         On an island, silent electors are asked as well: the first that answers says how far the swarm has got.
         """
         ctx, look = self.ctx, 0
+        if ctx.run.charter.is_clocked:
+            return await self._keep_comparing_terms()
         while True:
             await asyncio.sleep(COMPARE_EVERY_S)
             look += 1
@@ -63,12 +67,27 @@ class Chains:
             chosen = few_of(sorted((strangers | missing) - {ctx.me}), _COMPARED_AT_ONCE, f"{ctx.me}/{look}")
             await asyncio.gather(*(self._compare(peer) for peer in chosen))
 
-    async def _compare(self, peer: PeerId) -> None:
+    async def _keep_comparing_terms(self) -> None:
+        """Finds restarts that this peer or another has missed. Nothing else parts the chains of such a run."""
         ctx = self.ctx
+        for look in itertools.count():
+            # A lost bootstrap node returns with an empty DHT: only its former peers can tell it.
+            peers = sorted({*ctx.announced(), *(ctx.seeds if ctx.electorate.term else ())} - {ctx.me})
+            await asyncio.gather(*map(self._compare, few_of(peers, _COMPARED_AT_ONCE, f"{ctx.me}/{look}")))
+            await asyncio.sleep(max(COMPARE_EVERY_S, ctx.run.charter.training.round_seconds))
+
+    async def _status(self, peer: PeerId) -> wire.Status | None:
         try:
-            status = await ctx.caller.ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S)
+            return await self.ctx.caller.ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S)
         except (StreamLostError, ProtocolError):
+            return None
+
+    async def _compare(self, peer: PeerId) -> None:
+        ctx, status = self.ctx, await self._status(peer)
+        if status is None:
             return
+        if ctx.run.charter.is_clocked and status.term < ctx.electorate.term and status.phase != "bootstrap":
+            await ctx.push([peer], wire.PushRestarts(load_restarts(ctx.store)))
         ctx.told_status(peer, status)
         if not self.may_part or ctx.news.better is not None or self._is_ours(status):
             return
@@ -80,8 +99,7 @@ class Chains:
         """Whether a peer stands on this chain, at this round or an earlier one."""
         if status.head > self.ctx.head.round:
             return False
-        mark = kept_mark(self.ctx.run, self.ctx.store.load_record, status.head)
-        return mark is not None and mark.digest == status.head_digest
+        return kept_digest(self.ctx.store.load_record, status.head) == status.head_digest
 
     async def _fork(self, peer: PeerId, their_round: int) -> Fork | None:
         ctx = self.ctx
@@ -109,8 +127,11 @@ class Chains:
         """Goes back to the record that a restart names; the next round puts the restart in force."""
         ctx = self.ctx
         newest = read_restarts(ctx.news.restarts, ctx.run)
+        if ballot_term(ctx.run, newest) <= ctx.electorate.term:
+            ctx.news.restarts = ()  # a record has brought it meanwhile
+            return False
         mark = kept_mark(ctx.run, ctx.store.load_record, newest.round)
-        if mark is None or mark.digest.hex() != newest.record:
+        if mark is None or mark.digest.hex() != newest.record or mark.round > ctx.head.round:
             return await self._follow_unknown(donors)
         lost = ctx.head.round - mark.round
         if not await self._switch(mark, mark.restarted(ctx.run, ctx.news.restarts), donors):
@@ -125,8 +146,11 @@ class Chains:
     async def _follow_unknown(self, donors: Sequence[PeerId]) -> bool:
         """Handles a restart that names an unknown record: a donor may have a better chain to switch to."""
         ctx = self.ctx
-        newest, ctx.news.restarts = read_restarts(ctx.news.restarts, ctx.run), ()
-        for donor in donors:
+        newest = read_restarts(ctx.news.restarts, ctx.run)
+        if ctx.run.charter.is_clocked and await self._go_towards(newest, donors):
+            return True
+        ctx.news.restarts = ()
+        for donor in () if ctx.run.charter.is_clocked else donors:
             fork = await self._fork(donor, ctx.head.round)
             if fork is not None and fork.ours and fork.is_theirs_better:
                 return await self._follow_better(donor)
@@ -134,6 +158,27 @@ class Chains:
         here = "none" if known is None else known.digest.hex()[:16] or "state 0"
         reason = f"it names an unknown record, {newest.record[:16]} of round {newest.round}; the one here is {here}"
         self.sink(events.RestartRefused(term=newest.term, reason=reason))
+        return False
+
+    async def _go_towards(self, restart: Restart, donors: Sequence[PeerId]) -> bool:
+        """Goes to the chain of the donors that follow a restart, however long ago it parted from this one."""
+        ctx, term = self.ctx, ballot_term(self.ctx.run, restart)
+        asked = [peer for peer in dict.fromkeys((*restart.peers[:_COMPARED_AT_ONCE], *donors)) if peer != ctx.me]
+        statuses = zip(asked, await asyncio.gather(*map(self._status, asked)), strict=True)
+        heads = {peer: status.head for peer, status in statuses if status is not None and status.term >= term}
+        for donor, their_round in heads.items():
+            fork = await self._fork(donor, their_round)
+            if fork is None or not fork.theirs:
+                continue
+            # A status proves nothing, so the records must: they hold the named one, or give up no later term.
+            is_named = any(each.digest.hex() == restart.record for each in fork.theirs)
+            if not is_named and Mark.after(ctx.run, fork.theirs[-1]).electorate.term < ctx.electorate.term:
+                continue
+            before = ctx.head.record_digest
+            if await self._switch(fork.at, fork.at, list(heads)) and ctx.head.record_digest != before:
+                if fork.ours:
+                    self._report(fork.at, len(fork.ours), 0, 0, f"the chain of the founders' term {restart.term}")
+                return True
         return False
 
     async def _follow_better(self, peer: PeerId) -> bool:
@@ -203,6 +248,8 @@ class Chains:
             record = staged.load_record(round_number)
             assert record is not None, "a head has every record before it"
             await store.save_record(round_number, record)
+        if (carried := staged.load_restarts()) is not None:
+            await store.save_restarts(carried)
         await store.save_snapshot(head.round, (head.base_N, *head.outer_VN))
 
     def _report(self, at: Mark, lost: int, weight_lost: int, weight_won: int, reason: str) -> None:

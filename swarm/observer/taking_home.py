@@ -26,12 +26,12 @@ from swarm.state.forks import Fork
 from swarm.state.head import Head, foresee, take_step, unchanged
 from swarm.state.partial import Partials, Target
 from swarm.state.records import Decided
-from swarm.state.restarts import read_restarts
+from swarm.state.restarts import ballot_term, read_restarts
 from swarm.state.run import Run
 from swarm.state.vectors import StateVectors
 
 _ASK_LIMIT_S = 5.0
-_BOOTSTRAP = "bootstrap"
+BOOTSTRAP = "bootstrap"
 """The phase in a bootstrap node's status."""
 
 
@@ -56,7 +56,8 @@ class TakingHome:
         self._say = say
         self._partials = Partials(run, None, say)
         self._chain: list[Decided] = []
-        self._restart: Restart | None = None
+        self.restart: Restart | None = None
+        """The newest restart that a donor has shown."""
         self._claimed = 0
         self._witnessed = 0
         self._proven = 0
@@ -79,7 +80,7 @@ class TakingHome:
         if not self.donors:
             raise NetworkError(f"no node of the run gives its model ({self._refusal}): try again later")
         if round_number != 0:
-            await self._follow()
+            await self.follow()
         doubt = self._doubt() if round_number is None else ""
         wanted = len(self._chain) if round_number is None else round_number
         if wanted > len(self._chain):
@@ -87,7 +88,7 @@ class TakingHome:
         vectors = await self._download(wanted, 1)
         base_N = await self._replayed(wanted) if vectors is None else vectors[0]
         if base_N is not None:
-            return Taken(self._mark(wanted), base_N, doubt)
+            return Taken(self.mark(wanted), base_N, doubt)
         remedy = "take the newest round, or the state folder of a `tapestry peer --archive`"
         if wanted == len(self._chain):
             remedy = "try again" if wanted else "try again while the run's bootstrap node is online"
@@ -107,28 +108,27 @@ class TakingHome:
         with suppress(StreamLostError, ProtocolError):
             told = await ask(donor, wire.GetRestarts(), wire.RestartsAre, wire.MAX_CONTROL_BYTES, _ASK_LIMIT_S)
             restart = read_restarts(told.documents, self._run)
-            if self._restart is None or restart.term > self._restart.term:
-                self._restart = restart
-        if status.phase == _BOOTSTRAP:  # its status always says round 0, but as a witness it knows better
+            if self.restart is None or ballot_term(self._run, restart) > ballot_term(self._run, self.restart):
+                self.restart = restart
+        if status.phase == BOOTSTRAP:  # its status always says round 0, but as a witness it knows better
             with suppress(StreamLostError, ProtocolError):
                 seen = await ask(donor, wire.Observe(0), wire.Observed, MAX_SUMMARY_BYTES, _ASK_LIMIT_S)
                 self._witnessed = seen.head
 
-    async def _follow(self) -> None:
+    async def follow(self) -> None:
         """Goes to the end of the best chain that a donor proves."""
         self._say("verifying the run's records, from the charter on")
         for donor, status in sorted(self.donors.items(), key=lambda each: -each[1].head):
-            is_known = status.head <= len(self._chain) and self._mark(status.head).digest == status.head_digest
-            if is_known:
+            if self.has(status):
                 continue
-            more = await self._records(donor, self._mark(len(self._chain)))
-            theirs = self._chain + more if more else await self._records(donor, self._mark(0))
+            more = await self._records(donor, self.end)
+            theirs = self._chain + more if more else await self._records(donor, self.mark(0))
             self._proven = max(self._proven, len(theirs))
             shared = sum(one.digest == other.digest for one, other in zip(self._chain, theirs, strict=False))
-            if Fork(self._run, self._mark(shared), (*self._chain[shared:],), (*theirs[shared:],)).is_theirs_better:
+            if Fork(self._run, self.mark(shared), (*self._chain[shared:],), (*theirs[shared:],)).is_theirs_better:
                 self._chain = theirs
-        if self._restart is not None and self._restart.term > self._mark(len(self._chain)).electorate.term:
-            del self._chain[self._restart.round :]  # the founders have taken the later rounds back
+        if self.restart is not None and ballot_term(self._run, self.restart) > self.end.electorate.term:
+            del self._chain[self.restart.round :]  # the founders have taken the later rounds back
 
     async def _records(self, donor: PeerId, mark: Mark) -> list[Decided]:
         """All of a donor's records after a point. A long chain takes more time than one fetch allows."""
@@ -144,8 +144,8 @@ class TakingHome:
         """Why the chain's end may not be the run's. Raises NetworkError rather than pass off state 0 as trained."""
         claimed = max(self._claimed, self._witnessed)
         is_behind = claimed > self._proven
-        is_alone = all(status.phase == _BOOTSTRAP for status in self.donors.values())
-        if not self._chain and (is_behind or (is_alone and self._restart is not None)):
+        is_alone = all(status.phase == BOOTSTRAP for status in self.donors.values())
+        if not self._chain and (is_behind or (is_alone and self.restart is not None)):
             raise NetworkError(
                 "the run has begun, but no peer with its rounds answers: try again while one is online, "
                 "or give --round 0 for the model before training"
@@ -154,14 +154,22 @@ class TakingHome:
             return f"a node speaks of round {claimed}, but those that answer prove only round {len(self._chain)}"
         return "no peer is online, and the bootstrap node knows of no round: this is round 0" if is_alone else ""
 
-    def _mark(self, round_number: int) -> Mark:
+    def has(self, status: wire.Status) -> bool:
+        """Whether a peer with this status stands on the verified chain."""
+        return 0 <= status.head <= len(self._chain) and self.mark(status.head).digest == status.head_digest
+
+    @property
+    def end(self) -> Mark:
+        return self.mark(len(self._chain))
+
+    def mark(self, round_number: int) -> Mark:
         return Mark.after(self._run, self._chain[round_number - 1]) if round_number > 0 else Mark.genesis(self._run)
 
     # --- the state ----------------------------------------------------------------------------------------------------
 
     async def _download(self, round_number: int, count: int) -> tuple[np.ndarray, ...] | None:
         """The first `count` vectors of a state, float32 [N] each; None if the donors do not give them."""
-        run, target = self._run, Target(round_number, self._mark(round_number).state_digest)
+        run, target = self._run, Target(round_number, self.mark(round_number).state_digest)
         wanted = count * run.grid.chunks
         unwanted = range(wanted, (1 + run.rule.vectors) * run.grid.chunks)
 
@@ -181,7 +189,7 @@ class TakingHome:
     async def _replayed(self, wanted: int) -> np.ndarray | None:
         """The base of a round from an earlier checkpoint and the means since, float32 [N]; None if they are gone."""
         run = self._run
-        if len(run.under(self._mark(len(self._chain)).rules).charter.regions) > 1:
+        if len(run.under(self.end.rules).charter.regions) > 1:
             return None  # donors give means by the passport's region, and a visitor's passport names any
         later: list[tuple[Decided, list[bytes]]] = []
         for decided in reversed(self._chain[max(0, wanted - 2 * run.kept_rounds) : wanted]):
@@ -189,7 +197,7 @@ class TakingHome:
             if results is None:
                 return None
             later.insert(0, (decided, results))
-            mark = self._mark(decided.value.round - 1)
+            mark = self.mark(decided.value.round - 1)
             vectors = await self._download(mark.round, 1 + run.rule.vectors)
             if vectors is not None:
                 break
@@ -209,6 +217,6 @@ class TakingHome:
         chunks, found = range(len(decided.value.chunk_digests)), dict[int, bytes]()
         for donor in self.donors:
             missing = [chunk for chunk in chunks if chunk not in found]
-            if self.donors[donor].phase != _BOOTSTRAP:
+            if self.donors[donor].phase != BOOTSTRAP:
                 found |= await fetch_results(self._run, self._caller, donor, decided.value, decided.digest, missing)
         return [found[chunk] for chunk in chunks] if len(found) == len(chunks) else None

@@ -10,48 +10,25 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from swarm.charter import passport as passports
-from swarm.charter.passport import SignedPassport
-from swarm.clock import unix_s
 from swarm.corpora import model_files
 from swarm.errors import ModelError, NetworkError
-from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.calls import Caller
 from swarm.net.invite import Invite
-from swarm.net.libp2p import LibP2PTransport
-from swarm.net.relayed import Relayed
-from swarm.node.address_book import addresses_of
-from swarm.node.announcements import read_announcement
-from swarm.node.charters import ask_charter, ask_documents, governed
 from swarm.node.following import MOST_DONORS
 from swarm.node.network import Network
-from swarm.node.outside import from_outside, strangers_door
+from swarm.node.outside import from_outside
 from swarm.node.paths import CHARTER_NAME
-from swarm.node.way_in import by_peer, connects, reach
+from swarm.observer.entrance import Visitor, enter
 from swarm.observer.taking_home import Taken, TakingHome
-from swarm.sovereignty.ledger import Ledger
 from swarm.state.disk import replace_file
 from swarm.state.electorate import few_of
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore
 
 _TRIES = 5
 """A round may end between the look and the download. Every try asks other donors."""
 _PAUSE_S = 0.5
-
-
-@dataclass(frozen=True)
-class Visitor:
-    """The papers of a visit."""
-
-    key: Path
-    passport: Callable[[Run], SignedPassport]
-    """Gives the key's passport for the run under the rules in force, or raises the reason not to go on."""
-    ledger: Path | None = None
-    """The ledger of a key that also runs a peer: every frame under that key is on its record."""
 
 
 @dataclass(frozen=True)
@@ -77,35 +54,18 @@ class Visit:
         return await from_outside(self.visitor.key, partial(self._over, round_number))
 
     async def _over(self, round_number: int | None, network: Network) -> tuple[Run, Taken]:
-        transport = network.transport
-        entries = await reach(transport, by_peer([parse_join_address(text) for text in self.invite.addresses]))
-        if not entries:
-            raise NetworkError(
-                f"nobody answers at {' or '.join(self.invite.addresses)}: is the run's bootstrap node running?"
-            )
-        seeds = [peer_of(address) for address in entries]
-        ledger = network.stack.enter_context(Ledger(self.visitor.ledger, unix_s))
-        direct = strangers_door(transport, ledger)
-        data, charter = await ask_charter(Caller(direct), entries, self.invite.run_id)
-        replace_file(self.folder / CHARTER_NAME, [data])
-        run = Run(charter)
-        now = await governed(run, await ask_documents(Caller(direct), entries), MemoryStore())
-        if charter.model.tokenizer_digest and not model_files.digest_of(now.charter):
+        entrance = await enter(network, self.invite, self.visitor)
+        replace_file(self.folder / CHARTER_NAME, [entrance.charter_bytes])
+        run, now, caller, known = entrance.run.genesis, entrance.run, entrance.caller, entrance.known
+        if run.charter.model.tokenizer_digest and not model_files.digest_of(now.charter):
             raise ModelError("this run's nodes do not pass its tokenizer on: give a peer's state folder instead")
-        hello = wire.Hello(run.id, passports.encode(self.visitor.passport(now)))
-        relayed = Relayed(transport, Caller(direct, hello), Identity.load(self.visitor.key), run.id)
-        network.stack.push_async_callback(relayed.close)
-        dht = await network.join_dht(lambda: now, seeds, is_dialable=False)
-        known: dict[PeerId, wire.Announcement] = {}
-        relayed.announced = lambda: known
-        caller = Caller(strangers_door(relayed, ledger, charter.needs), hello)
         taking = TakingHome(run, caller, self.say)
         for tries_left in reversed(range(_TRIES)):
-            found = (read_announcement(entry, now, unix_s()) for entry in await dht.announcements())
-            known.update({entry.peer: entry for entry in found if entry is not None})
-            donors = await _dial_some(transport, known, tries_left)
+            await entrance.look()
+            donors = _some_donors(caller.peer_id, known, tries_left)
+            await entrance.dial(donors)
             announced_round = max((entry.round - 1 for entry in known.values()), default=0)
-            await taking.look(list(dict.fromkeys([*donors, *seeds])), announced_round)
+            await taking.look(list(dict.fromkeys([*donors, *entrance.seeds])), announced_round)
             try:
                 taken = await taking.take(round_number)
             except NetworkError:
@@ -126,12 +86,8 @@ class Visit:
             raise NetworkError("no node that answers gave the tokenizer: try again while the bootstrap node is online")
 
 
-async def _dial_some(transport: LibP2PTransport, known: dict[PeerId, wire.Announcement], salt: int) -> list[PeerId]:
-    """Picks donors, the furthest peer among them, and connects to them or to their relays."""
-    present = [peer for peer, entry in known.items() if entry.phase != "leaving" and peer != transport.peer_id]
+def _some_donors(me: PeerId, known: dict[PeerId, wire.Announcement], salt: int) -> list[PeerId]:
+    """Picks donors, the furthest peer among them."""
+    present = [peer for peer, entry in known.items() if entry.phase != "leaving" and peer != me]
     furthest = sorted(present, key=lambda peer: known[peer].round)[-1:]
-    donors = [*furthest, *few_of(present, MOST_DONORS, f"{transport.peer_id}/{salt}")]
-    dialled = {peer for donor in donors for peer in ([donor] if known[donor].dialable else known[donor].relays)}
-    ways = (addresses_of(known[peer]) for peer in dialled if peer in known)
-    await asyncio.gather(*(connects(transport, addresses) for addresses in ways if addresses))
-    return donors
+    return [*furthest, *few_of(present, MOST_DONORS, f"{me}/{salt}")]

@@ -38,7 +38,7 @@ from swarm.state.chain import load_restarts, news_of
 from swarm.state.electorate import Electorate
 from swarm.state.head import Head
 from swarm.state.records import Value, carried_documents, kept_rules, round_of, rules_after, value_digest
-from swarm.state.restarts import read_restarts
+from swarm.state.restarts import ballot_term, read_restarts
 from swarm.state.roster import Roster, is_still_admitted, read_roster
 from swarm.state.rulebook import Rulebook
 from swarm.state.run import Run
@@ -290,7 +290,8 @@ class Context:
             ProtocolError: they are not valid, or another restart of the same term was taken.
         """
         newest = news_of(self.run, documents, self.electorate.term, load_restarts(self.store))
-        if newest is None or (self.news.restarts and newest.term <= self._told_restart.term):
+        told_term = ballot_term(self.run, self._told_restart) if self.news.restarts else 0
+        if newest is None or ballot_term(self.run, newest) <= told_term:
             return
         self.news.restarts = documents
         if newest.round > self.head.round:
@@ -303,8 +304,11 @@ class Context:
 
     @property
     def is_restart_due(self) -> bool:
-        """Whether this peer knows of a restart from a round that it has reached, on its chain or on another."""
-        return bool(self.news.restarts) and self._told_restart.round <= self.head.round
+        """Whether this peer knows of a restart from a round that it has reached, on its chain or on another.
+
+        Where rounds go by the clock, every restart is due: this peer's chain may never reach its round.
+        """
+        return bool(self.news.restarts) and (self.run.charter.is_clocked or self._told_restart.round <= self.head.round)
 
     # --- rules --------------------------------------------------------------------------------------------------------
 

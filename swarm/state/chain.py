@@ -13,7 +13,7 @@ from swarm.charter.epochs import Rules
 from swarm.charter.restart import Restart
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
-from swarm.state.electorate import Electorate, named_members
+from swarm.state.electorate import Electorate
 from swarm.state.records import (
     NO_RECORD,
     Decided,
@@ -25,7 +25,7 @@ from swarm.state.records import (
     value_digest,
     verify_record,
 )
-from swarm.state.restarts import read_restart, read_restarts, restarted
+from swarm.state.restarts import ballot_term, named_by, read_restart, read_restarts, restarted
 from swarm.state.roster import Roster, read_roster
 from swarm.state.run import Run
 from swarm.state.store import Store
@@ -91,7 +91,8 @@ def is_named(run: Run, documents: Sequence[bytes], mark: Mark) -> bool:
         ProtocolError: a restart is not valid.
     """
     newest = read_restarts(documents, run)
-    return (newest.round, newest.record) == (mark.round, mark.digest.hex()) and newest.term > mark.electorate.term
+    is_here = (newest.round, newest.record) == (mark.round, mark.digest.hex())
+    return is_here and ballot_term(run, newest) > mark.electorate.term
 
 
 def news_of(run: Run, documents: Sequence[bytes], term: int, known: Sequence[bytes]) -> Restart | None:
@@ -102,12 +103,12 @@ def news_of(run: Run, documents: Sequence[bytes], term: int, known: Sequence[byt
     """
     newest = read_restarts(documents, run)
     taken = read_restarts(known, run) if known else None
-    if taken is not None and taken.term == newest.term and taken != newest:
+    if taken is not None and ballot_term(run, taken) == ballot_term(run, newest) and taken != newest:
         raise ProtocolError(
             f"a second restart of term {newest.term}: the first names round {taken.round} and "
             f"{len(taken.peers)} peers, this one round {newest.round} and {len(newest.peers)}"
         )
-    return newest if newest.term > term else None
+    return newest if ballot_term(run, newest) > term else None
 
 
 async def keep(store: Store, decided: Decided) -> None:
@@ -173,6 +174,17 @@ def kept_mark(run: Run, load_record: Callable[[int], bytes | None], round_number
     return Mark(round_number, value_digest(record.value), electorate, value.state_digest, run.rules)
 
 
+def kept_digest(load_record: Callable[[int], bytes | None], round_number: int) -> bytes | None:
+    """The digest of a round's record; None without one."""
+    if round_number == 0:
+        return NO_RECORD
+    data = load_record(round_number)
+    try:
+        return None if data is None else value_digest(wire.decode(data, Record).value)
+    except ProtocolError:
+        return None
+
+
 def kept_state(run: Run, load_record: Callable[[int], bytes | None], round_number: int) -> bytes | None:
     """The digest of the state after a round, by a record that was verified before it was saved; None without one."""
     if round_number == 0:
@@ -188,24 +200,27 @@ def _kept_voters(
     run: Run, load_record: Callable[[int], bytes | None], round_number: int, record: Record
 ) -> Electorate | None:
     """The part of a kept record's electorate that decides the next one: its term, and the peers that founders named."""
-    term = max((wire.decode(sealed.payload, wire.Vote).ballot.term for sealed in record.votes), default=0)
-    genesis = Electorate.genesis(run)
+    term = _term_of(record)
     if term == 0:
-        return genesis
+        return Electorate.genesis(run)
+    if not record.restarts and run.charter.quorum.kind != "majority":
+        return Electorate(frozenset(), frozenset(), term=term)  # only witnesses outlast a term's first record
+    # Terms only rise along a chain, so bisection finds the first record of this one.
+    before, first = 0, round_number
     while not record.restarts:
-        round_number -= 1
-        data = load_record(round_number)
+        middle = (before + first) // 2
+        data = load_record(middle) if middle > before else None
         if data is None:
             return None
-        record = wire.decode(data, Record)
-    restart = read_restart(record.restarts[-1], run)
-    return replace(
-        genesis,
-        peers=frozenset(restart.peers),
-        witnesses=frozenset(restart.witnesses),
-        term=restart.term,
-        members=named_members(restart.peers, restart.members),
-    )
+        if _term_of(earlier := wire.decode(data, Record)) < term:
+            before = middle
+        else:
+            first, record = middle, earlier
+    return named_by(run, read_restart(record.restarts[-1], run))
+
+
+def _term_of(record: Record) -> int:
+    return max((wire.decode(sealed.payload, wire.Vote).ballot.term for sealed in record.votes), default=0)
 
 
 class Chain:
@@ -247,7 +262,7 @@ class Chain:
             named = self.mark if newest.round >= self.mark.round else self._kept(newest.round)
             mark = named.restarted(self._run, documents)
             await self._store.save_restarts(encode_restarts(mark.electorate.restarts))
-            if mark.round < self.mark.round:
+            if mark.round < self.mark.round or self._run.charter.is_clocked:
                 await going_back(mark)
             for round_number in range(self.mark.round, mark.round, -1):
                 self._store.set_aside_record(round_number)

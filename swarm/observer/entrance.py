@@ -1,0 +1,91 @@
+"""Enters a run by its invite, for a program that only sends requests: it announces nothing and joins no round."""
+
+import asyncio
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from pathlib import Path
+
+from swarm.charter import passport as passports
+from swarm.charter.passport import SignedPassport
+from swarm.clock import unix_s
+from swarm.errors import NetworkError
+from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.addresses import parse_join_address, peer_of
+from swarm.net.calls import Caller
+from swarm.net.invite import Invite
+from swarm.net.libp2p import LibP2PTransport
+from swarm.net.relayed import Relayed
+from swarm.net.transport import DHT
+from swarm.node.address_book import addresses_of
+from swarm.node.announcements import read_announcement
+from swarm.node.charters import ask_charter, ask_documents, governed
+from swarm.node.network import Network
+from swarm.node.outside import strangers_door
+from swarm.node.way_in import by_peer, connects, reach
+from swarm.sovereignty.ledger import Ledger
+from swarm.state.run import Run
+from swarm.state.store import MemoryStore
+
+
+@dataclass(frozen=True)
+class Visitor:
+    """The papers of a visit."""
+
+    key: Path
+    passport: Callable[[Run], SignedPassport]
+    """Gives the key's passport for the run under the rules in force, or raises the reason not to go on."""
+    ledger: Path | None = None
+    """The ledger of a key that also runs a peer: every frame under that key is on its record."""
+
+
+@dataclass(frozen=True)
+class Entrance:
+    """A visitor's connection to a run."""
+
+    run: Run
+    """Under the newest rules."""
+    charter_bytes: bytes
+    seeds: list[PeerId]
+    """The invite's nodes that answered."""
+    caller: Caller
+    known: dict[PeerId, wire.Announcement]
+    _transport: LibP2PTransport
+    _dht: DHT
+
+    async def look(self) -> None:
+        """Adds the DHT's announcements to `known`."""
+        found = (read_announcement(entry, self.run, unix_s()) for entry in await self._dht.announcements())
+        self.known.update({entry.peer: entry for entry in found if entry is not None})
+
+    async def dial(self, peers: Collection[PeerId]) -> None:
+        """Connects to those of the peers that are known, or to their relays."""
+        entries = [self.known[peer] for peer in peers if peer in self.known]
+        dialled = {peer for entry in entries for peer in ([entry.peer] if entry.dialable else entry.relays)}
+        ways = (addresses_of(self.known[peer]) for peer in dialled if peer in self.known)
+        await asyncio.gather(*(connects(self._transport, addresses) for addresses in ways if addresses))
+
+
+async def enter(network: Network, invite: Invite, visitor: Visitor) -> Entrance:
+    """Raises NetworkError if no node answers, and CharterError if the charter is not that of the invite."""
+    transport = network.transport
+    entries = await reach(transport, by_peer([parse_join_address(text) for text in invite.addresses]))
+    if not entries:
+        raise NetworkError(
+            f"nobody answers at {' or '.join(invite.addresses)}: is the run's bootstrap node running? If it is lost, "
+            "`tapestry invite` makes an invite to any other peer with an open port"
+        )
+    seeds = [peer_of(address) for address in entries]
+    ledger = network.stack.enter_context(Ledger(visitor.ledger, unix_s))
+    direct = strangers_door(transport, ledger)
+    data, charter = await ask_charter(Caller(direct), entries, invite.run_id)
+    run = await governed(Run(charter), await ask_documents(Caller(direct), entries), MemoryStore())
+    hello = wire.Hello(run.id, passports.encode(visitor.passport(run)))
+    relayed = Relayed(transport, Caller(direct, hello), Identity.load(visitor.key), run.id)
+    network.stack.push_async_callback(relayed.close)
+    dht = await network.join_dht(lambda: run, seeds, is_dialable=False)
+    known: dict[PeerId, wire.Announcement] = {}
+    relayed.announced = lambda: known
+    caller = Caller(strangers_door(relayed, ledger, charter.needs), hello)
+    return Entrance(run, data, seeds, caller, known, transport, dht)
