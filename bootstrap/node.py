@@ -1,33 +1,38 @@
-"""The bootstrap node: a well-known address that serves the charter, state 0 and the DHT. It may be a witness.
+"""The plain bootstrap node: a well-known address that serves the charter, state 0 and the DHT. It may be a witness.
 
 The node is no coordinator: it sees no update and decides nothing alone. Once two peers know each other, the run goes on
 without it. If the charter names the node a witness, it also votes, without holding any state (swarm.round.witness).
+In a run that `tapestry found` makes, the node is an auxiliary peer instead, if its machine suffices (`auxiliary.py`).
 """
 
 import asyncio
 import signal
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
+from itertools import count
 from pathlib import Path
 
 from multiaddr import Multiaddr
 
-from bootstrap.opening import Opening, tell
+from bootstrap import records
+from bootstrap.opening import LOOK_EVERY_S, Opening, tell
 from swarm import events
 from swarm.charter import files
+from swarm.charter import passport as passports
+from swarm.charter.documents import read_document
 from swarm.charter.holdings import in_force_now
-from swarm.charter.manifest import Charter
 from swarm.charter.passport import Passport
 from swarm.charter.signing import check_not_expired, verify_charter
 from swarm.clock import unix_s
 from swarm.corpora import model_files
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
-from swarm.errors import ProtocolError
+from swarm.errors import PassportError, ProtocolError
 from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
+from swarm.net.calls import Caller
 from swarm.net.dht.kademlia import KademliaDHT
 from swarm.net.interfaces import bridged_hosts
 from swarm.net.offered import Offered, announced, offered
@@ -37,6 +42,7 @@ from swarm.node.announcements import read_announcement
 from swarm.node.evidence import Evidence
 from swarm.node.network import open_network
 from swarm.node.observatory import Observatory
+from swarm.node.paths import BOOTSTRAP_PASSPORT_NAME
 from swarm.node.way_in import port_of
 from swarm.round.acceptor import Acceptor
 from swarm.round.witness import Witness
@@ -53,6 +59,8 @@ from swarm.state.shelf import Shelf
 from swarm.state.store import DiskStore
 from swarm.state.upload import free_upload
 
+_PASSPORT_S = 600.0
+
 
 @dataclass(frozen=True, kw_only=True)
 class Entrance:
@@ -65,6 +73,11 @@ class Entrance:
 
 
 Announce = Callable[[Entrance], None]
+
+
+def offered_by(me: PeerId, own: Sequence[Multiaddr], chosen: Sequence[Multiaddr]) -> Offered:
+    """The addresses for a node's invite: the chosen ones, or else its own."""
+    return offered(announced(chosen, port_of(own), me) or map(str, own), bridged_hosts())
 
 
 class BootstrapNode:
@@ -109,15 +122,12 @@ class BootstrapNode:
         witnesses = self._run.charter.genesis.witnesses
         self._is_witness = self._identity.peer_id in {*witnesses, *self._witness.chain.mark.electorate.witnesses}
         self._opening = Opening.of(self._run, self._identity.peer_id, self._store, charter)
+        issued = charter.with_name(BOOTSTRAP_PASSPORT_NAME)
+        self._issued = read_document(issued, passports.MAX_PASSPORT_BYTES, PassportError) if issued.exists() else b""
         self._dht: KademliaDHT | None = None
         self._shelf = Shelf(self._store, sink)
         self._shelf.look(self._witness.chain.mark.rules)
         check_not_expired(self._run_now.charter, unix_s())
-
-    @property
-    def charter_now(self) -> Charter:
-        """The charter after all known amendments."""
-        return self._run_now.charter
 
     def serve(self, corpus: CorpusFolder) -> None:
         """Gives a corpus to peers as long as the charter names it. Call this before `run`."""
@@ -168,17 +178,38 @@ class BootstrapNode:
             await audited.serve(server.handle)
             self._dht = await network.join_dht(lambda: self._run_now, ())
             if self._opening is not None:
-                telling = partial(tell, audited, self._identity, self._run)
-                keeping = asyncio.create_task(self._opening.keep(self._present, telling))
-                stack.callback(keeping.cancel)
+                keeping = self._opening.keep(self._present, lambda peer, told: tell(self._caller(audited), peer, told))
+                stack.callback(asyncio.create_task(keeping).cancel)
+                if self._issued or self._run.charter.admits_volunteers:
+                    stack.callback(asyncio.create_task(self._keep_records(audited, self._opening)).cancel)
             announce(self._entrance(await transport.addresses()))
             await network.daemon.during(stopping.wait())
 
+    def _caller(self, door: AuditedTransport) -> Caller:
+        """Calls with the passport that the founder issued, or else with a volunteer's."""
+        run, now_s = self._run, unix_s()
+        code = run.charter.regions[0].jurisdictions[0]
+        passport = self._issued or passports.encode(
+            passports.volunteer(self._identity, run.charter, code, now_s + _PASSPORT_S, now_s, run=run.id)
+        )
+        return Caller(door, wire.Hello(run.id, passport))
+
+    async def _keep_records(self, door: AuditedTransport, opening: Opening) -> None:
+        """Asks the peers in turn for their records. A witness gets them from leaders instead."""
+        chain = self._witness.chain
+        for turn in count():
+            await asyncio.sleep(LOOK_EVERY_S)
+            peers = sorted(entry.peer for entry in await self._present() if entry.phase != "leaving")
+            # Without the clock a young run may begin anew, which would void its records.
+            if peers and not self._is_witness and (opening.is_over or self._run.charter.is_clocked):
+                await records.follow(self._run, chain, self._store, self._caller(door), peers[turn % len(peers)])
+                if chain.mark.round:
+                    opening.end()
+
     def _entrance(self, own: Sequence[Multiaddr]) -> Entrance:
-        chosen = announced(self._chosen, port_of(own), self._identity.peer_id)
         return Entrance(
             run_id=self._run.id,
-            offered=offered(chosen or map(str, own), bridged_hosts()),
+            offered=offered_by(self._identity.peer_id, own, self._chosen),
             serves_state_0=self._head is not None,
             is_witness=self._is_witness,
         )
@@ -189,6 +220,12 @@ class BootstrapNode:
                 await self._relay.attend(stream, request, is_observer=passport.role == "observer")
             case wire.ShowHead() if self._evidence is not None:
                 await self._evidence.serve(stream, request)
+            # Peers of older releases give up if they get records and no state, so they learn the round as observers.
+            case wire.GetRecords() if self._run.charter.is_clocked:
+                await self._donor.give_records(stream, request)
+            case wire.GetStatus() if self._run.charter.is_clocked:
+                mark = self._witness.chain.mark
+                await stream.send(wire.Status(mark.round, mark.digest, 0, "bootstrap", term=mark.electorate.term))
             case wire.GetStatus():
                 await stream.send(wire.Status(0, b"", 0, "bootstrap"))
             case wire.JoinRound() if self._opening is not None:
@@ -199,7 +236,7 @@ class BootstrapNode:
             case wire.GetState() if self._head is not None:
                 await self._donor.give_state(stream, request, self._head)
             case wire.GetCorpus() | wire.GetCorpusPieces() if self._giver is not None:
-                await self._giver.answer(stream, request, self.charter_now.shared)
+                await self._giver.answer(stream, request, self._run_now.charter.shared)
             case wire.GetRecords() | wire.GetState() | wire.GetResults():
                 await stream.send(wire.Missing())
             case wire.Prepare() if self._is_witness:

@@ -1,4 +1,4 @@
-"""Begins a run that `tapestry found` made: the first peer that others can dial votes on round 1, and leads it.
+"""Begins a run of `tapestry found` at a plain bootstrap node: the first dialable peer votes on round 1, and leads it.
 
 The charter of such a run names its bootstrap node as the only elector of round 1. It also names a founder whose key
 lies beside the charter. When a peer joins, the node signs a founders' restart that names this peer as elector instead.
@@ -22,7 +22,6 @@ from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.node.paths import OPENING_KEY_NAME
@@ -39,7 +38,6 @@ AWAY_S = 600.0
 """After a longer absence, the node does not let its run begin anew."""
 LOOK_EVERY_S = 5.0
 _TELL_LIMIT_S = 5.0
-_PASSPORT_S = 600.0
 
 Present = Sequence[wire.Announcement]
 """Announcements of the peers in the DHT."""
@@ -53,7 +51,7 @@ class Opening:
     store: Store
     key: Path
     _named_s: float = float("-inf")
-    _is_over: bool = False
+    is_over: bool = False
     """Whether the run cannot begin anew any more. Needed if the key lies in a folder that cannot be written."""
 
     @classmethod
@@ -69,7 +67,7 @@ class Opening:
 
     def end(self) -> None:
         """Removes the key, since the run is under way."""
-        self._is_over = True
+        self.is_over = True
         with suppress(OSError):
             self.key.unlink(missing_ok=True)
 
@@ -99,7 +97,7 @@ class Opening:
 
         Raises as `hand_over`.
         """
-        while not self._is_over:
+        while not self.is_over:
             await asyncio.sleep(LOOK_EVERY_S)
             present = await look()
             if not _is_young(present):
@@ -116,7 +114,7 @@ class Opening:
 
     def _may_begin(self, documents: tuple[bytes, ...], present: Present) -> bool:
         """Whether a new peer may begin the run: no named peer is there, and no peer has gone on to a later round."""
-        if self._is_over or not self.key.exists() or not _is_young(present):
+        if self.is_over or not self.key.exists() or not _is_young(present):
             return False
         if any(entry.round > 1 and entry.phase != "leaving" for entry in present):
             return False
@@ -129,14 +127,8 @@ class Opening:
         return monotonic_s() - self._named_s > ARRIVING_S
 
 
-async def tell(
-    door: AuditedTransport, identity: Identity, run: Run, peer: PeerId, documents: tuple[bytes, ...]
-) -> None:
-    """Hands a restart to a peer of a run that admits volunteers. The node calls with a volunteer's passport."""
-    now_s = unix_s()
-    code = run.charter.regions[0].jurisdictions[0]
-    passport = passports.volunteer(identity, run.charter, code, now_s + _PASSPORT_S, now_s, run=run.id)
-    caller = Caller(door, wire.Hello(run.id, passports.encode(passport)))
+async def tell(caller: Caller, peer: PeerId, documents: tuple[bytes, ...]) -> None:
+    """Hands a restart to a peer."""
     with suppress(StreamLostError, ProtocolError):  # a peer that misses the restart gets it again soon
         await caller.ask(peer, wire.PushRestarts(documents), wire.Missing, wire.MAX_REQUEST_BYTES, _TELL_LIMIT_S)
 

@@ -1,6 +1,8 @@
 """`tapestry bootstrap`: the well-known address of a run."""
 
 import sys
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -8,10 +10,12 @@ import typer
 
 from peers.cli.output import JsonFlag, show
 from peers.running.options import ANNOUNCE_HELP
-from swarm.node.paths import BOOTSTRAP_KEY_NAME, IDENTITY_NAME
+from swarm.node.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, IDENTITY_NAME
 
 if TYPE_CHECKING:
-    from bootstrap.node import BootstrapNode
+    from swarm import events
+    from swarm.charter.manifest import Corpus
+    from swarm.corpora.folder import CorpusFolder
     from swarm.net.offered import Offered
 
 _EVERYWHERE = "/ip4/0.0.0.0/tcp/31337"
@@ -31,7 +35,7 @@ def bootstrap(
     state: Annotated[
         Path | None,
         typer.Option(
-            help="Folder for the key, the votes of a witness and the ledger; one per run in ~/.local/state/tapestry if "
+            help="Folder for the key, the model, votes and the ledger; one per run in ~/.local/state/tapestry if "
             "left out."
         ),
     ] = None,
@@ -42,10 +46,19 @@ def bootstrap(
             help="A corpus of the charter to give to peers, unless it is where `found` saw it. Repeat for more.",
         ),
     ] = None,
+    join: Annotated[
+        list[str] | None,
+        typer.Option(metavar="MULTIADDR", help="A running peer that gives the model, if the state folder was lost."),
+    ] = None,
+    plain: Annotated[bool, typer.Option("--plain", help="Only let peers in: keep no model, and do not vote.")] = False,
+    anyway: Annotated[
+        bool, typer.Option("--anyway", help="Be an auxiliary peer even on a small machine, or with a new state folder.")
+    ] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Run a bootstrap node: the way into a run's DHT. It serves the charter and coordinates nothing.
+    """Run a bootstrap node: the way into a run's DHT. It serves the charter, the corpora and the model.
 
+    In a run of `tapestry found` it is an auxiliary peer: it averages, votes, and keeps the model while all others rest.
     Prints its multiaddr, and the line with which others join. Then serves until Ctrl+C.
     """
     import asyncio
@@ -54,13 +67,20 @@ def bootstrap(
 
     from bootstrap.node import BootstrapNode, Entrance
     from peers.cli.bootstrap_place import place_of
+    from peers.cli.bootstrap_role import Start, is_auxiliary
     from peers.cli.invite import invite_to
-    from swarm import events
     from swarm.charter import files
+    from swarm.charter.signing import verify_charter
+    from swarm.errors import UsageError
     from swarm.identity.key import Identity
     from swarm.net.addresses import parse_listen_address
     from swarm.net.offered import parse_announced
+    from swarm.node.charters import governed
+    from swarm.node.config import NodeConfig
     from swarm.node.heap import keep_freed_chunks, leave_imports_out_of_collections
+    from swarm.node.state_lock import StateLock
+    from swarm.state.run import Run
+    from swarm.state.store import DiskStore
 
     keep_freed_chunks()
     leave_imports_out_of_collections()
@@ -71,19 +91,16 @@ def bootstrap(
     folder.mkdir(parents=True, exist_ok=True)
     founded = charter.with_name(BOOTSTRAP_KEY_NAME)
     key = identity or (founded if founded.exists() else folder / IDENTITY_NAME)
-    if identity is None:
-        Identity.load_or_make(key)
-
-    def log(event: events.AnyEvent) -> None:
-        match event:
-            case events.FrameRefused():
-                print(f"refused a frame of {event.peer}: {event.reason}", file=sys.stderr, flush=True)
-            case events.LedgerForked():
-                print(f"the ledger of {event.peer} is not the one it had signed: {event.reason}", file=sys.stderr)
-            case events.Note():
-                print(event.text, file=sys.stderr, flush=True)
-            case _:
-                pass
+    me = (Identity.load_or_make(key) if identity is None else Identity.load(key)).peer_id
+    run, log = Run(verify_charter(signed)), partial(_log, me)
+    start = Start(path=charter, charter=run.charter, me=me, state=folder, plain=plain, anyway=anyway, joins=bool(join))
+    is_peer = is_auxiliary(start, _say)
+    if join and not is_peer:
+        raise UsageError("--join is for an auxiliary peer, and this node only lets peers in: leave it out")
+    # A second start must not touch the files that a running peer is writing.
+    lock_fd = StateLock(folder).descriptor if is_peer else -1
+    named = asyncio.run(governed(run, (), DiskStore(folder))).charter.data.corpora
+    served = _read_corpora(named, charter, corpus or [])
 
     def open_door(entrance: Entrance) -> None:
         offered = entrance.offered
@@ -93,6 +110,9 @@ def bootstrap(
             "serves the charter" + (" and state 0" if entrance.serves_state_0 else "; no state 0 file lies beside it")
         ]
         notes += [f"gives the shards of {each.name}" for each in served]
+        if is_peer:
+            notes.append("keeps the model as an auxiliary peer")
+        document["auxiliary"] = is_peer
         if entrance.is_witness:
             notes.append("votes as a witness")
         if offered.limits:
@@ -104,25 +124,61 @@ def bootstrap(
             as_json=as_json,
         )
 
-    node = BootstrapNode(charter=charter, identity=key, state=folder, listen=address, chosen=chosen, sink=log)
-    served = _serve_corpora(node, charter, corpus or [])
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(node.run(open_door))
+    if is_peer:
+        from bootstrap.auxiliary import serve
+
+        config = NodeConfig(
+            join=tuple(join or ()),
+            state=str(folder),
+            listen=(listen,),
+            announce=tuple(announce or ()),
+            identity=str(key),
+            passport=str(charter.with_name(BOOTSTRAP_PASSPORT_NAME)),
+            charter=str(charter),
+            run_id=run.id,
+            has_trainer=False,
+            lock_fd=lock_fd,
+        )
+        uvloop.run(serve(config, list(served.values()), open_door, log))
+    else:
+        node = BootstrapNode(charter=charter, identity=key, state=folder, listen=address, chosen=chosen, sink=log)
+        for each in served.values():
+            node.serve(each)
+        uvloop.run(node.run(open_door))
 
 
-def _serve_corpora(node: "BootstrapNode", charter: Path, typed: list[Path]) -> list[Path]:
-    """Hands the node the typed corpora, and the others that `found` has noted. Returns their folders."""
+def _say(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+def _log(me: str, event: "events.AnyEvent") -> None:
+    from peers.running.messages import as_seen_by, sentences
+    from swarm import events
+
+    match event:
+        case events.NodeStarted() | events.CharterReady():
+            pass  # the invite follows
+        case events.FrameRefused():  # with the whole id, which a ban needs
+            _say(f"refused a frame of {event.peer}: {event.reason}")
+        case events.LedgerForked():
+            _say(f"the ledger of {event.peer} is not the one it had signed: {event.reason}")
+        case _:
+            for text, _ in sentences(event):
+                _say(as_seen_by(me, text))
+
+
+def _read_corpora(named: "Sequence[Corpus]", charter: Path, typed: list[Path]) -> "dict[Path, CorpusFolder]":
+    """The typed corpora, and the others that `found` has noted, by their folders."""
     from peers.data.progress import shown_reading
     from peers.data.shards.sharing import as_served
     from peers.founding.corpora import noted_place
 
-    named, served = node.charter_now.data.corpora, dict[str, Path]()
+    served: dict[str, tuple[Path, CorpusFolder]] = {}
 
     def serve(folder: Path) -> None:
         with shown_reading(folder) as progress:
             corpus = as_served(folder, named, progress)
-        node.serve(corpus)
-        served[corpus.digest] = folder
+        served[corpus.digest] = folder, corpus
 
     for folder in typed:
         serve(folder)
@@ -131,7 +187,7 @@ def _serve_corpora(node: "BootstrapNode", charter: Path, typed: list[Path]) -> l
             serve(folder)
         if corpus.digest not in served:
             print(f"corpus {corpus.name} is not here, and peers may wait for it: give --corpus DIR", file=sys.stderr)
-    return list(served.values())
+    return dict(served.values())
 
 
 def _remedy(offered: "Offered") -> str:

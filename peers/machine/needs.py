@@ -85,6 +85,8 @@ class Choices:
     devices: int = 1
     """Each device has a rank of the trainer."""
     on_accelerator: bool = False
+    has_trainer: bool = True
+    """False for an auxiliary peer."""
     own_trainer: bool = False
     """Whether the peer's own script trains: only the size of its weights is known."""
     inner_state: Literal["full", "8bit"] = "full"
@@ -110,6 +112,9 @@ def needs_of(charter: Charter, choices: Choices = Choices()) -> Needs:
     states = choices.checkpoints + 1 + charter.model.is_from_folder
     disk = states * state + KEPT_RESULTS * result + _KEPT_BYTES + FLOAT_BYTES + inner
     trainer_bytes, accelerator_bytes = _trainer(charter, choices, inner)
+    if not choices.has_trainer:
+        trainer_bytes = accelerator_bytes = 0
+        disk -= inner  # a bootstrap node has state 0 in place of the exported model
     round_bytes = _round_bytes(charter, result)
     rule = charter.deadlines
     return Needs(

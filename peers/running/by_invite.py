@@ -21,6 +21,7 @@ from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.clock import unix_s
 from swarm.errors import UsageError
 from swarm.net.invite import encode
+from swarm.node.auxiliary import require_clock
 from swarm.node.config import NodeConfig
 from swarm.node.paths import CHARTER_NAME
 from swarm.node.scouting import PASSPORT_NAME, ScoutProcess
@@ -47,7 +48,9 @@ def enter(
     """
     found = scout.found()
     charter = files.read(options.folder / CHARTER_NAME).charter
-    if options.data is None and not charter.data.corpora:
+    if options.no_trainer:
+        require_clock(charter)
+    elif options.data is None and not charter.data.corpora:
         raise UsageError(f"the run {charter.run.name} brings no text of its own: give --data, a folder with your text")
     if measured := [rate for rate in (found.up_bps, found.down_bps, node.upload_bps) if rate]:
         plan = replace(plan, room=replace(plan.room, link_bps=min(measured)))

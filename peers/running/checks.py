@@ -23,6 +23,11 @@ from swarm.net.addresses import parse_join_address, parse_listen_address
 from swarm.net.offered import parse_announced
 from swarm.sovereignty.policy import POLICY_NAME
 
+_OF_TRAINERS = (
+    *("data", "policy", "seed", "data_disk", "sink"),
+    *("trainer", "device", "devices", "split", "inner_state", "threads"),
+)
+
 
 def check_ready(typed: Options) -> list[str]:
     """Refuses options with which no peer can start. Returns warnings.
@@ -30,6 +35,7 @@ def check_ready(typed: Options) -> list[str]:
     Raises:
         TapestryError: the first cause's type, with all causes in the message. Text to paste is in the notes.
     """
+    _check_no_trainer(typed)
     causes = [*_addresses(typed), *_papers(typed), *_data(typed)]
     if not causes:
         script_words(typed.trainer)
@@ -44,6 +50,13 @@ def check_ready(typed: Options) -> list[str]:
         first.args = (f"{len(causes)} things are missing or wrong: {'; '.join(numbered)}",)
     first.__notes__ = notes
     raise first
+
+
+def _check_no_trainer(typed: Options) -> None:
+    names = [name for name in _OF_TRAINERS if getattr(typed, name) not in (getattr(Options, name), [])]
+    if typed.no_trainer and names:
+        given = ", ".join(f"--{name.replace('_', '-')}" for name in names)
+        raise UsageError(f"--no-trainer trains nothing: leave out {given}")
 
 
 def _check_together(typed: Options) -> list[str]:
@@ -71,7 +84,7 @@ def _likely_next(typed: Options) -> Iterator[TapestryError]:
         yield UsageError(
             "a members' run wants --passport as well, and an open one of several jurisdictions --jurisdiction"
         )
-    if typed.data is None:
+    if typed.data is None and not typed.no_trainer:
         error = UsageError(
             f"a run that provides no text wants --data, a folder of text with a {POLICY_NAME}: that above is one to "
             "begin with"

@@ -45,6 +45,8 @@ def for_node(options: Options, lock_fd: int) -> NodeConfig:
         jurisdiction=options.country,
         run_id=options.invited.run_id if options.invited else options.run_id,
         began_s=process_began_s(),
+        has_trainer=not options.no_trainer,
+        is_part_time=options.hours is not None,
         max_rounds=options.max_rounds,
         checkpoints=options.checkpoints,
         archive=options.archive,
@@ -52,7 +54,7 @@ def for_node(options: Options, lock_fd: int) -> NodeConfig:
         announce=tuple(options.announce or ()),
         lock_fd=lock_fd,
         upload_bps=options.upload_bps,
-        corpora_bytes=0 if options.data else round(options.data_disk * 1e9),
+        corpora_bytes=0 if options.data or options.no_trainer else round(options.data_disk * 1e9),
     )
 
 
@@ -60,7 +62,8 @@ def for_trainer(options: Options, me: PeerId) -> tuple[Training, Device, Planned
     """The trainer's settings, its device, and the machine's room. Raises DeviceError if the device does not start."""
     command = script_words(options.trainer)
     adopted = options.adopt and resolve(options.adopt, weights=False).folder.absolute()
-    device = find(options.device, [*filter(None, (options.data, adopted)), *map(Path, program(command))])
+    kind = "cpu" if options.no_trainer else options.device
+    device = find(kind, [*filter(None, (options.data, adopted)), *map(Path, program(command))])
     ranks = devices_to_use(device, options.devices, is_own_script=bool(command))
     training = Training(
         given=Given(trained=()),
@@ -77,6 +80,7 @@ def for_trainer(options: Options, me: PeerId) -> tuple[Training, Device, Planned
     choices = Choices(
         devices=ranks,
         on_accelerator=device.kind != "cpu",
+        has_trainer=not options.no_trainer,
         own_trainer=bool(command),
         inner_state=options.inner_state,
         checkpoints=options.checkpoints,

@@ -11,6 +11,7 @@ from peers.terminal.figures import in_bytes, in_mbit_s
 from swarm.charter.manifest import Charter, Training
 from swarm.node.scouting import Found
 
+_AUXILIARY = "this machine will be an auxiliary peer: it averages, may vote and keeps the model, and trains nothing"
 _HOUR_S = 3600.0
 _FAST_BPS = 1e9
 """A short trial cannot measure links faster than this."""
@@ -24,11 +25,15 @@ def lines(options: Options, charter: Charter, found: Found, device: Device, plan
     text = "your text, which never leaves it" if options.data else "text that the run brings"
     several = "" if planned.choices.devices == 1 else f"{planned.choices.devices} x "
     gpu = f", {in_bytes(needs.accelerator_bytes)} of the GPU's" if needs.accelerator_bytes else ""
-    text_bytes = 0 if options.data else min(sum(each.bytes for each in charter.data.corpora), options.data_disk * 1e9)
+    text_bytes = (
+        0
+        if options.data or options.no_trainer
+        else min(sum(each.bytes for each in charter.data.corpora), options.data_disk * 1e9)
+    )
     disk = f"{in_bytes(needs.disk_bytes + text_bytes)} of disk in {options.folder}"
     return (
         f"{charter.run.name}: a shared model of {_count(needs.parameters)} parameters; {_others(found)}",
-        f"this machine will train on {text}, with {several}{device.name}",
+        _AUXILIARY if options.no_trainer else f"this machine will train on {text}, with {several}{device.name}",
         f"it takes up to {in_bytes(needs.memory_bytes)} of memory{gpu}, and {disk}",
         f"it sends and receives {_traffic(charter.training, needs, found, planned.room.link_bps)}",
         *(text for text, _ in ([] if found.clock is None else sentences(found.clock))),
@@ -38,7 +43,7 @@ def lines(options: Options, charter: Charter, found: Found, device: Device, plan
 
 def _others(found: Found) -> str:
     if not found.peers:
-        return "nobody trains at the moment"
+        return "nobody trains at the moment" + (f"; the run is at round {found.round}" if found.round > 1 else "")
     trains = "1 peer trains" if found.peers == 1 else f"{found.peers} peers train"
     return f"{trains} it, at round {found.round}"
 

@@ -1,6 +1,7 @@
 """Puts a peer's events into words. `screen.py` decides which of them are shown."""
 
 from swarm import events
+from swarm.telemetry import warnings
 
 _VOTERS_THAT_SURVIVE_NO_DEATH = 2
 MANY_SKIPPED = 10
@@ -41,6 +42,23 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
             text = (
                 f"round {event.round} rejected: of the members' voices {event.rejecting:.3g} found the new base worse, "
                 f"{event.accepting:.3g} did not, {event.silent} said nothing; the base stays {event.state_digest[:16]}"
+            )
+            return [(text, "yellow")]
+        case events.RoundEmpty():
+            return [(f"round {event.round} committed without updates: it changes only voters or rules", "")]
+        case events.VotersChanged(voters=(voter,)):
+            return [(warnings.one_voter(voter), "yellow")]
+        case events.VotersChanged():
+            named = ", ".join(f"…{voter[-8:]}" for voter in event.voters)
+            return [(f"from round {event.round} on, {len(event.voters)} peers vote: {named}", "")]
+        case events.HardwareFault():
+            return [(warnings.hardware_fault(event), "yellow" if event.is_repaired else "red")]
+        case events.TooSlow():
+            return [(warnings.too_slow(event, "this machine"), "bold yellow")]
+        case events.HandOverBegan():
+            text = (
+                f"this peer hands its vote over before it leaves, for at most {event.limit_s:,.0f} s: a second Ctrl+C "
+                "cuts that off"
             )
             return [(text, "yellow")]
         case events.HeldOutLoss():
@@ -149,6 +167,11 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
             return []
 
 
+def as_seen_by(peer: str | None, text: str) -> str:
+    """A sentence for a peer's own screen: few people know their peer id."""
+    return text if peer is None else text.replace(f"…{peer[-8:]}", "this machine")
+
+
 def _skipped(event: events.StepsSkipped) -> tuple[str, str]:
     """Adds a remedy if there are too many for chance."""
     if event.in_a_row < MANY_SKIPPED:
@@ -172,9 +195,8 @@ def _island(event: events.IslandBegan) -> list[tuple[str, str]]:
             "yellow",
         ),
         (
-            "If they are gone for good, founders run `tapestry charter restart new FILE --charter C --state FOLDER "
-            "--peer ID...` with a survivor's state folder and the survivors' ids, sign it, and every survivor is "
-            "started again with --restart FILE",
+            "If they are gone for good, the founder types `tapestry run recover INVITE --identity KEY`. Where several "
+            "founders must sign, they use `tapestry charter restart new`",
             "yellow",
         ),
     ]
@@ -232,15 +254,18 @@ def _startup(event: events.FirstCounted) -> str:
 def _clock(event: events.ClockWrong) -> str:
     side = "ahead of" if event.ahead_s > 0 else "behind"
     whose = f"the median of {event.peers} peers'" if event.peers > 1 else "the one peer's that was asked"
+    minutes = abs(event.ahead_s) / 60
+    error = f"{minutes:.1f} minutes" if minutes < 90 else f"{minutes / 60:,.1f} hours"
     return (
-        f"this machine's clock is {abs(event.ahead_s) / 60:.1f} minutes {side} {whose}: set it (with NTP: "
+        f"this machine's clock is {error} {side} {whose}: set it (with NTP: "
         "`timedatectl set-ntp true`); until then peers may not find each other, and passports look expired or not yet "
         "valid"
     )
 
 
-def activity(event: events.AnyEvent) -> str | None:
+def activity(event: events.AnyEvent, *, has_trainer: bool = True) -> str | None:
     """The peer's work after an event; None if the event does not change it."""
+    work = "training" if has_trainer else "keeping the model until updates are due"
     match event:
         case events.CharterReady():
             return "looking for the Shared Base"
@@ -250,9 +275,9 @@ def activity(event: events.AnyEvent) -> str | None:
             rate = f"{event.bytes_per_s / 1e6:.1f} MB/s from {event.donors} peers"
             return f"downloading the Shared Base of round {event.round}: {done}, {rate}"
         case events.StateReady():
-            return f"has the Shared Base of round {event.round}; the trainer starts"
+            return f"has the Shared Base of round {event.round}; {'the trainer starts' if has_trainer else work}"
         case events.TrainerReady() | events.CaughtUp():
-            return "training"
+            return work
         case events.TrainingProgress():
             return f"round {event.round}: training, {event.tokens:,} tokens so far"
         case events.UpdateReady():
@@ -265,8 +290,8 @@ def activity(event: events.AnyEvent) -> str | None:
             return f"round {event.round}: voting"
         case events.RoundInDoubt():
             return f"round {event.round}: asking how the round ended"
-        case events.RoundCommitted() | events.RoundRejected():
-            return f"round {event.round + 1}: training"
+        case events.RoundCommitted() | events.RoundRejected() | events.RoundEmpty():
+            return f"round {event.round + 1}: {work}"
         case events.QuorumMissing() | events.IslandBegan():
             return f"round {event.round}: waiting until enough of the others are back"
         case _:

@@ -59,6 +59,9 @@ class Options:
     inner_state: Annotated[Literal["full", "8bit"], _trainer("Precision of the inner AdamW's state.")] = "full"
     threads: Annotated[int, _trainer("CPU threads of the trainer.", min=1)] = 1
     trainer: Annotated[str | None, _trainer("Command of your own script that calls swarm.join(); sandboxed.")] = None
+    no_trainer: Annotated[
+        bool, _trainer("Be an auxiliary peer: average, vote and keep the model, and train nothing.", "--no-trainer")
+    ] = False
 
     hours: Annotated[str | None, _limits("Train at these local hours only, such as 22-7.", metavar="FROM-TO")] = None
     max_rounds: Annotated[int | None, _limits("Stop when the Shared Base has reached this round.", min=1)] = None

@@ -55,10 +55,13 @@ class Schedule:
         self._hours = None if hours is None else parse_hours(hours)
         self._peer: Peer | None = None
         self._is_stopped = False
+        self._leaves_to_rest = False
 
     def stop(self) -> None:
+        # The peer would take a first Ctrl+C for a second one, and cut its hand-over off.
+        is_leaving = self._leaves_to_rest and not self._is_stopped
         self._is_stopped = True
-        if self._peer is not None:
+        if self._peer is not None and not is_leaving:
             self._peer.stop()
 
     def reason_to_rest(self) -> str:
@@ -89,18 +92,22 @@ class Schedule:
 
     def _ends_for_a_rest(self, peer: Peer) -> bool:
         """Runs one peer to its end."""
-        has_ended, is_resting = threading.Event(), threading.Event()
+        has_ended = threading.Event()
 
         def watch() -> None:
-            while not has_ended.wait(_LOOK_EVERY_S):
-                if self.reason_to_rest():
-                    is_resting.set()
-                    peer.stop(FREE_WITHIN_S if pausing.is_paused(self._state) else None)
+            while not self.reason_to_rest() or self._is_stopped:
+                if has_ended.wait(_LOOK_EVERY_S):
                     return
+            self._leaves_to_rest, is_paused = True, pausing.is_paused(self._state)
+            peer.stop(FREE_WITHIN_S if is_paused else None)
+            # The trainer is gone by then, while a voter's node may still hand over.
+            if is_paused and not has_ended.wait(2 * FREE_WITHIN_S):
+                pausing.say_rests(self._state, rests=True)
 
         threading.Thread(target=watch, daemon=True).start()
         try:
             peer.run()
         finally:
             has_ended.set()
-        return is_resting.is_set()
+        rests, self._leaves_to_rest = self._leaves_to_rest, False
+        return rests

@@ -11,7 +11,7 @@ from math import isfinite
 from rich.console import Console, Group
 from rich.text import Text
 
-from peers.running.messages import HOW_TO_STOP, activity, sentences
+from peers.running.messages import HOW_TO_STOP, activity, as_seen_by, sentences
 from peers.running.totals import Totals
 from peers.terminal.in_place import InPlace
 from swarm import events
@@ -25,6 +25,8 @@ class Screen(InPlace):
     """Use as a context manager around the peer's work, after all questions."""
 
     def __init__(self, console: Console, totals: Totals, *, is_detailed: bool, may_ask: bool = False) -> None:
+        self._has_trainer = True
+        self._is_told_voters = False
         self.asks = may_ask and console.is_terminal and sys.stdin is not None and sys.stdin.isatty()
         self._totals, self._is_detailed = totals, is_detailed
         self._doing = "starting"
@@ -47,15 +49,20 @@ class Screen(InPlace):
 
     def see(self, stamped: events.Stamped) -> None:
         event = stamped.event
+        is_wanted = self._is_detailed or (isinstance(event, events.VotersChanged) and self._voters == 1)
         for text, style in sentences(event):
-            if self._is_detailed or (style.endswith(("yellow", "red")) and not isinstance(event, _FOR_OPERATORS)):
-                self.say(text, style)
+            if is_wanted or (style.endswith(("yellow", "red")) and not isinstance(event, _FOR_OPERATORS)):
+                self.say(as_seen_by(self._totals.fields["peer_id"], text), style)
         is_news = not self._is_detailed and isinstance(event, _MILESTONES)
         match event:
             case events.StateProgress():
                 tenth = 10 * event.pieces // max(1, event.pieces_total)
                 is_news, self._tenth = tenth != self._tenth, tenth
-            case events.RoundCommitted() if event.voters != self._voters:
+            case events.NodeStarted():
+                self._has_trainer = not event.is_auxiliary
+            case events.VotersChanged():
+                self._voters, self._is_told_voters = len(event.voters), True
+            case events.RoundCommitted() if event.voters != self._voters and not self._is_told_voters:
                 self._voters = event.voters
                 if event.is_thin and self._is_detailed:
                     whom = "the only voter" if event.voters == 1 else f"one of the {event.voters} voters"
@@ -75,7 +82,7 @@ class Screen(InPlace):
                 self._figures["refused"] = f"{self._refused} frames refused"
             case _:
                 pass
-        self.do(activity(event) or self._doing, says_so=is_news)
+        self.do(activity(event, has_trainer=self._has_trainer) or self._doing, says_so=is_news)
         if not self._is_detailed and not self.console.is_terminal:
             for text in self._brief_log(event, stamped.at):
                 self.say(text)

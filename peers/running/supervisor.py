@@ -34,7 +34,7 @@ from swarm.node.config import TRAINER_STOP_LIMIT_S, NodeConfig
 from swarm.node.paths import CORPORA_NAME
 from swarm.node.scouting import ScoutProcess
 from swarm.node.sinks.keys import HOLD_KEYS
-from swarm.node.spawn import NodeProcess, describe_exit, read_cause
+from swarm.node.spawn import AGAIN_AFTER_S, CUT_OFF, NodeProcess, describe_exit, read_cause
 from swarm.sandbox.levels import NONE
 from swarm.sandbox.places import program
 from swarm.sandbox.start import Scratch, start_sandboxed
@@ -52,8 +52,6 @@ EXPORT_QUIET_ON_STOP_S = 3.0
 """The same after Ctrl+C: a person should not wait, and the state folder holds the Shared Base anyway."""
 EXPORT_LIMIT_S = 3600.0
 """For the whole export, even if it makes progress."""
-AGAIN_AFTER_S = 1.0
-"""A second Ctrl+C after so long ends everything at once. An earlier one is the same signal by another way."""
 _TICK_S = 0.2
 OUTPUT = "output.log"
 """The output of a user's own script, in its scratch folder."""
@@ -153,7 +151,8 @@ class Peer:
         Raises the errors of `run`. Call `run` or `abandon` next; `settings` may change until then.
         """
         assert self._scout is not None, "its sockets are the trainer's too"
-        self._trainer = self._start_trainer(self._scout.control, self._scout.shared_fd)
+        if self.settings.has_trainer:
+            self._trainer = self._start_trainer(self._scout.control, self._scout.shared_fd)
 
     def abandon(self) -> None:
         """Ends a trainer that `begin` has started, if `run` has not taken it over."""
@@ -170,7 +169,9 @@ class Peer:
             PeerError: the node or the trainer failed; the message is its cause.
         """
         with NodeProcess(self.settings, self._training.hidden, self._training.required, self._scout) as node:
-            trainer, self._trainer = self._trainer or self._start_trainer(node.control, node.shared_fd), None
+            trainer, self._trainer = self._trainer, None
+            if trainer is None and self.settings.has_trainer:
+                trainer = self._start_trainer(node.control, node.shared_fd)
             # The trainer holds its end now. Ours must close, so that the node sees the trainer's death.
             node.release_control()
             try:
@@ -179,7 +180,7 @@ class Peer:
             finally:
                 # A node that was asked to stop before it could listen dies of the signal. That is no failure.
                 obeyed = self._asked_s is not None and node.exit_code == -signal.SIGTERM
-                complaint = self._end_trainer(trainer, failed=node.exit_code != 0 and not obeyed)
+                complaint = trainer and self._end_trainer(trainer, failed=node.exit_code != 0 and not obeyed)
                 if self._scratch is not None:
                     clear(self._scratch.path)
         if complaint:
@@ -188,7 +189,7 @@ class Peer:
             return
         raise UsageError(cause) if code == 2 else PeerError(cause)
 
-    def _follow(self, node: NodeProcess, trainer: subprocess.Popen[bytes]) -> None:
+    def _follow(self, node: NodeProcess, trainer: subprocess.Popen[bytes] | None) -> None:
         """Passes the node's events on until the node has ended. If the trainer fails, the node is asked to stop."""
         read = None if self._scratch is None else ReadSoFar(self._scratch.path)
         while not node.ended:
@@ -200,13 +201,16 @@ class Peer:
             if read is not None and (count := read.hear()) is not None:
                 note = events.Note(text=f"the trainer has packed {in_bytes(count)} of text so far")
                 self._on_event(events.Stamped(at=unix_s(), event=note))
-            if self._is_trainer_overdue and trainer.poll() is None:
+            if trainer is not None and self._is_trainer_overdue and trainer.poll() is None:
                 trainer.kill()
-            if self._asked_s is None and (self._stopping or trainer.poll() not in (None, 0)):
+            has_failed = trainer is not None and trainer.poll() not in (None, 0)
+            if self._asked_s is None and (self._stopping or has_failed):
                 self._asked_s = process_s()
                 node.ask_to_stop()
-            if self._asked_s is not None and self._is_too_long(process_s() - self._asked_s):
+            if self._asked_s is not None and self._is_too_long(process_s() - self._asked_s - node.hand_over_s):
                 node.kill()
+        if self._asked_s is not None and node.is_handing_over:
+            self._on_event(events.Stamped(at=unix_s(), event=CUT_OFF))
 
     @property
     def _is_trainer_overdue(self) -> bool:

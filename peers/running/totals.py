@@ -53,6 +53,8 @@ class Totals:
                 self.fields.update(reachable=event.how, relays=list(event.relays))
             case events.StateReady():
                 self.fields.update(rounds_committed=event.round, base_digest=event.digest)
+            case events.RoundEmpty():
+                self.fields.update(rounds_committed=event.round)
             case events.UpdateReady():
                 self._made += event.tokens
             case events.UpdateLate(kept=False):

@@ -20,7 +20,14 @@ DRAWN_EVERY_S = 5.0
 LEAST_BETWEEN_S = 0.25
 _MOST_CODES = 8
 """A region with more jurisdictions shows only their number."""
-_STYLES = {"training": "green", "ready": "green", "joining": "yellow", "leaving": "yellow", "silent": "bold red"}
+_STYLES = {
+    "training": "green",
+    "ready": "green",
+    "auxiliary": "green",
+    "joining": "yellow",
+    "leaving": "yellow",
+    "silent": "bold red",
+}
 
 PEER_COLUMNS = (
     "peer",
@@ -195,6 +202,8 @@ def round_cells(row: RoundRow) -> list[Text]:
     record = Text("bases differ", "bold red") if row.apart else Text("verified", "green")
     if not row.apart and row.rejecting is not None:
         record = Text(f"rejected, {row.rejecting:g} to {row.accepting or 0:g}", "yellow")
+    elif not row.apart and row.is_empty:
+        record = Text("no updates", "green" if row.verified else "dim")
     elif not row.apart and not row.verified:
         record = Text("reported" if row.committed else "open", "dim")
     votes = UNKNOWN if row.votes is None else f"{row.votes} of {row.voters}"

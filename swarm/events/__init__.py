@@ -22,6 +22,8 @@ from swarm.events.peers import (
     DirectoryKept,
     FirstCounted,
     FrameRefused,
+    HandOverBegan,
+    HandOverEnded,
     IslandBegan,
     IslandEnded,
     LedgerForked,
@@ -85,6 +87,8 @@ __all__ = [
     "Event",
     "FirstCounted",
     "FrameRefused",
+    "HandOverBegan",
+    "HandOverEnded",
     "HeldOutLoss",
     "IslandBegan",
     "IslandEnded",
@@ -186,6 +190,8 @@ AnyEvent = (
     | DirectoryKept
     | FirstCounted
     | Note
+    | HandOverBegan
+    | HandOverEnded
     | NodeStopped
 )
 

@@ -16,6 +16,7 @@ class NodeStarted(Event, frozen=True, kw_only=True):
     electors: int
     witnesses: int
     admission: str
+    is_auxiliary: bool = False
 
 
 class CharterReady(Event, frozen=True, kw_only=True):
@@ -249,6 +250,18 @@ class Note(Event, frozen=True, kw_only=True, omit_defaults=True):
     text: str
     is_warning: bool = False
     """Whether the peer cannot go on until somebody acts."""
+
+
+class HandOverBegan(Event, frozen=True, kw_only=True):
+    """This peer is stopping, and votes on until a record has replaced it."""
+
+    limit_s: float
+
+
+class HandOverEnded(Event, frozen=True, kw_only=True):
+    """The peer no longer waits to be replaced."""
+
+    seconds: float
 
 
 class NodeStopped(Event, frozen=True, kw_only=True):

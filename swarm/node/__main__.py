@@ -17,7 +17,7 @@ def main() -> None:
     config = msgspec.json.decode(sys.argv[1], type=NodeConfig)
     die_with_parent(config.parent_pid)
     ignore_terminal_signals()
-    from swarm.node.process import Node  # after the lifeline: importing takes a while
+    from swarm.node.process import run_node  # after the lifeline: importing takes a while
     from swarm.node.scout import Scout
 
     keep_freed_chunks()
@@ -26,7 +26,7 @@ def main() -> None:
         for line in sys.stdin.buffer:
             order = msgspec.json.decode(line, type=Look | Become)
             if isinstance(order, Become):
-                uvloop.run(Node(order.node).run())
+                uvloop.run(run_node(order.node))
                 return
             found = uvloop.run(Scout(config, waits=order.waits).run())
             print(msgspec.json.encode(found).decode(), flush=True)

@@ -67,6 +67,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """The only run that this peer joins; None for any."""
     restart: str | None = None
     """File of a founders' restart, for this peer to follow and to pass on."""
+    has_trainer: bool = True
+    """False for an auxiliary peer."""
+    is_part_time: bool = False
+    """Whether this peer runs at certain hours only. Such peers are the last to become voters."""
     max_rounds: int | None = None
     """Stop when the head has reached this round."""
     checkpoints: int = 2

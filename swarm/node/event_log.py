@@ -1,10 +1,11 @@
-"""Writes a node's events as JSON lines: on stdout for the program that started it, and in the state folder to stay.
+"""Writes a node's events as JSON lines: in the state folder to stay, and on stdout for the program that started it.
 
 A full disk or a power cut can cut a line short. Such a line is closed before the next one, so that only it is lost.
 """
 
 import os
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 from swarm import events
@@ -12,10 +13,16 @@ from swarm.clock import unix_s
 from swarm.errors import StateError
 
 
-class EventLog:
-    """The sink of a node: each event as one line on stdout and in the state folder."""
+def print_event(event: events.AnyEvent) -> None:
+    sys.stdout.buffer.write(events.encode_line(unix_s(), event))
+    sys.stdout.buffer.flush()
 
-    def __init__(self, folder: Path) -> None:
+
+class EventLog:
+    """The sink of a node: each event goes to `tell`, and as one line into the state folder."""
+
+    def __init__(self, folder: Path, tell: Callable[[events.AnyEvent], None] = print_event) -> None:
+        self._tell = tell
         self._path = folder / "events.jsonl"
         try:
             self._file = self._path.open("ab+", buffering=0)
@@ -29,8 +36,7 @@ class EventLog:
     def __call__(self, event: events.AnyEvent) -> None:
         """Raises StateError when the disk refuses."""
         line = events.encode_line(unix_s(), event)
-        sys.stdout.buffer.write(line)
-        sys.stdout.buffer.flush()
+        self._tell(event)
         try:
             while line:
                 line = line[self._file.write(line) :]  # an unbuffered write may take only a part; the next says why

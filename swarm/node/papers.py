@@ -111,7 +111,7 @@ class Papers:
         jurisdiction = signed.payload.jurisdiction
         request = Request(Use.SHARED_BASE, jurisdiction, run.charter, self._protections(run.charter))
         denied = check_dispatch(InForce(self._config.policy, self._config.restrictions), request)
-        if denied is not None:
+        if denied is not None and self._config.has_trainer:  # an auxiliary peer has no data
             raise PolicyError(denied.reason, denied.code)
         held_out = self._config.held_out
         if held_out is not None and not held_out.may_be_used_in(jurisdiction):

@@ -3,13 +3,15 @@
     daemon up -> charter fetched, verified, pinned -> DHT joined -> state verified -> rounds until told to stop
 
 Everything that happens is an event: one JSON line each on stdout and in STATE/events.jsonl. The node stops when its
-trainer goes away or on SIGTERM, and says what was saved.
+trainer goes away or on SIGTERM, and says what was saved. A voter hands its vote over first.
+
+A node without a trainer is an auxiliary peer. `tapestry bootstrap` runs one in its own process.
 """
 
 import asyncio
 import contextlib
 import signal
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
@@ -19,6 +21,7 @@ from swarm import events
 from swarm.charter import passport as passports
 from swarm.charter import restart as restarts
 from swarm.charter.documents import read_document
+from swarm.charter.manifest import Charter
 from swarm.charter.passport import SignedPassport
 from swarm.clock import process_began_s, process_s, unix_s
 from swarm.errors import CharterError, ProtocolError
@@ -33,13 +36,15 @@ from swarm.net.relayed import Relayed
 from swarm.net.throttle import Throttle
 from swarm.node import provided, session
 from swarm.node.address_book import AddressBook, Remembering
+from swarm.node.auxiliary import require_clock
 from swarm.node.charters import ask_documents, governed
 from swarm.node.clocks import ClockCheck
 from swarm.node.config import TRAINER_STOP_LIMIT_S, NodeConfig
 from swarm.node.contacts import Contacts
 from swarm.node.engine import Engine
-from swarm.node.event_log import EventLog
+from swarm.node.event_log import EventLog, print_event
 from swarm.node.evidence import Evidence
+from swarm.node.hosting import Hosting
 from swarm.node.key_in_use import KeyInUse
 from swarm.node.link import NodeEnd
 from swarm.node.network import Network, open_network
@@ -52,10 +57,12 @@ from swarm.node.reach import Reach, Reaching
 from swarm.node.reports import Reports
 from swarm.node.shared import SharedVectors
 from swarm.node.sinks.services import Services
+from swarm.node.spawn import CUT_OFF
 from swarm.node.startup import Startup
 from swarm.node.state_lock import StateLock
 from swarm.node.unlabelled import require_label
 from swarm.node.way_in import enter, port_of, with_port
+from swarm.round import handover
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.state.run import Run
 from swarm.state.store import DiskStore
@@ -63,6 +70,8 @@ from swarm.state.tokens import TokensOnRecord
 
 _SOON_S = 1.5
 """The user is told if the trainer needs longer than this to end its step."""
+_AT_ONCE_S = 0.01
+"""A peer without a vote to hand over is done by then."""
 LEAVE_LIMIT_S = 1.0
 
 T = TypeVar("T")
@@ -71,7 +80,11 @@ T = TypeVar("T")
 class Node:
     """The parts of one node process, in the order in which they come up."""
 
-    def __init__(self, config: NodeConfig) -> None:
+    def __init__(
+        self, config: NodeConfig, tell: Callable[[events.AnyEvent], None], hosting: Hosting | None = None
+    ) -> None:
+        """`tell` gets every event. `hosting` is for a bootstrap node."""
+        self._hosting = hosting
         self._config = config
         self._state = Path(config.state)
         self._stack = contextlib.AsyncExitStack()
@@ -79,7 +92,7 @@ class Node:
         self._listen = [parse_listen_address(text) for text in config.listen]
         self._announce = parse_announced(config.announce)
         self._stack.enter_context(StateLock(self._state, config.lock_fd))
-        self._log = EventLog(self._state)
+        self._log = EventLog(self._state, tell)
         self._startup = Startup(config.began_s or process_began_s(), process_s)
         self._ledger = self._stack.enter_context(Ledger(self._state / LEDGER_NAME, unix_s))
         self._identity, self._identity_path = self._load_identity()
@@ -97,10 +110,15 @@ class Node:
         self._reports = Reports(self._sink, self._startup, self._private)
         self._keeping: list[asyncio.Task[None]] = []
         self._stopping = asyncio.Event()
+        self._is_in_rounds = False
+        self.is_handing_over = False
+
+    def stop(self) -> None:
+        """Asks for a clean end."""
+        self._stopping.set()
 
     async def run(self) -> None:
         """Runs the node from start to end. Raises TapestryError for a problem that a person must mend."""
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, self._stopping.set)
         if self._config.sandbox:
             self._say(self._config.sandbox)
         async with self._stack:
@@ -114,6 +132,8 @@ class Node:
             if ready is None:
                 self._sink(events.NodeStopped(round=0, saved="nothing new: this peer had not taken part yet"))
                 return
+            if self._hosting is not None:
+                self._hosting.opened(await network.transport.addresses())
             await self._take_part(*ready, watching)
 
     async def _unless_stopped(self, work: Coroutine[Any, Any, T], *watching: asyncio.Task[NoReturn]) -> T | None:
@@ -132,7 +152,7 @@ class Node:
 
     # --- coming up ----------------------------------------------------------------------------------------------------
 
-    async def _come_up(self, network: Network) -> tuple[Engine, NodeEnd]:
+    async def _come_up(self, network: Network) -> tuple[Engine, NodeEnd | None]:
         """Goes from a running daemon to a verified state."""
         await self._reach_swarm(network.transport)
         self._startup.reached()
@@ -142,6 +162,8 @@ class Node:
         await self._clocks.check(Caller(door), [peer_of(address) for address in self._entries])
         charter_bytes, charter = await papers.charter(door, self._entries)
         require_label(self._config.policy, charter)
+        if not self._config.has_trainer:
+            require_clock(charter)
         run = Run(charter)
         documents = await ask_documents(Caller(door), self._entries, self._say)
         self._run_at_start = await governed(run, documents, DiskStore(self._state))
@@ -149,15 +171,7 @@ class Node:
         provided.begin(self._config, charter)
         papers.follow(self._config)
         passport = papers.passport(self._run_at_start)
-        shared = SharedVectors(self._config.shared_fd, charter.model.parameters)
-        link = await NodeEnd.open(
-            self._config.control_fd,
-            shared,
-            charter_bytes.decode(),
-            charter.model.schema_digest,
-            self._reports,
-            None if self._private is None else self._private.of_trainer(charter),
-        )
+        link = await self._link(charter, charter_bytes) if self._config.has_trainer else None
         self._sink(
             events.CharterReady(
                 path=str(self._state / "charter.toml"),
@@ -169,6 +183,16 @@ class Node:
         engine = await self._engine(network, run, passport, charter_bytes)
         self._engine_for_progress = self._reports.engine = engine
         return engine, link
+
+    async def _link(self, charter: Charter, charter_bytes: bytes) -> NodeEnd:
+        return await NodeEnd.open(
+            self._config.control_fd,
+            SharedVectors(self._config.shared_fd, charter.model.parameters),
+            charter_bytes.decode(),
+            charter.model.schema_digest,
+            self._reports,
+            None if self._private is None else self._private.of_trainer(charter),
+        )
 
     def _load_identity(self) -> tuple[Identity, Path]:
         path = Path(self._config.identity) if self._config.identity else self._state / "identity.key"
@@ -200,7 +224,8 @@ class Node:
         budget = None if self._private is None else self._private.budget(run.charter)
         gate = session.make_gate(self._config, run, payload.region, self._ledger, budget)
         self._reports.judged_by(gate)
-        session.begin(self._config, self._ledger, store, payload.member, self._sink)
+        if self._config.has_trainer:
+            session.begin(self._config, self._ledger, store, payload.member, self._sink)
         self._services.open(gate, run, self._identity.peer_id, payload.region)
         self._stack.push_async_callback(self._services.close)
         door = AuditedTransport(transport, self._ledger, gate.standing, run.charter.needs)
@@ -245,7 +270,14 @@ class Node:
             ),
             observatory=observatory,
             throttle=Throttle(self._config.upload_bps) if self._config.upload_bps else None,
+            is_part_time=self._config.is_part_time,
         )
+        has_model_files = False
+        if self._hosting is not None:
+            store.keeps_zero = True
+            has_model_files = self._hosting.keep_tokenizer(run_now().charter, self._state)
+            for corpus in self._hosting.corpora:
+                engine.giver.offer(corpus)
         self._sink(
             events.NodeStarted(
                 peer=self._identity.peer_id,
@@ -257,6 +289,7 @@ class Node:
                 electors=len(run.charter.genesis.peers),
                 witnesses=len(run.charter.genesis.witnesses),
                 admission=run.charter.admission.kind,
+                is_auxiliary=not self._config.has_trainer,
             )
         )
         relayed.announced = engine.announced
@@ -282,7 +315,8 @@ class Node:
 
         standing = reaching.keep(contacts.dialable, stand)
         works: list[Coroutine[Any, Any, None]] = [contacts.keep_connected(), contacts.keep_entered(), asking, standing]
-        works += provided.works(self._config, engine, seeds, self._sink)
+        if not has_model_files:
+            works += provided.works(self._config, engine, seeds, self._sink)
         for work in works:
             self._keeping.append(asyncio.create_task(work))
             self._stack.callback(self._keeping[-1].cancel)
@@ -300,9 +334,9 @@ class Node:
 
     # --- taking part --------------------------------------------------------------------------------------------------
 
-    async def _take_part(self, engine: Engine, link: NodeEnd, watching: asyncio.Task[NoReturn]) -> None:
+    async def _take_part(self, engine: Engine, link: NodeEnd | None, watching: asyncio.Task[NoReturn]) -> None:
         """Takes part until the last round, until the trainer goes, or until SIGTERM; then leaves cleanly."""
-        listening = asyncio.create_task(link.listen())
+        listening = asyncio.create_task(_for_ever() if link is None else link.listen())
         rounds = asyncio.create_task(self._rounds(engine, link))
         told = asyncio.create_task(self._stopping.wait())
         tasks = (listening, rounds, told)
@@ -312,8 +346,10 @@ class Node:
             for task in (*keeping, listening, rounds):
                 if task.done() and not told.done():  # one SIGTERM to all processes ends the daemon as well
                     task.result()
-            if rounds.done() or told.done():
-                reason = "the last round is done" if rounds.done() else "asked to stop"
+            reason = "the last round is done" if rounds.done() else "asked to stop"
+            if self._is_in_rounds and not rounds.done():
+                await self._hand_over(engine, rounds, watching)
+            if link is not None and not listening.done():
                 rounds.cancel()
                 await asyncio.gather(rounds, return_exceptions=True)
                 await self._end_training(link.stop(engine.head, reason, TRAINER_STOP_LIMIT_S), listening)
@@ -329,6 +365,25 @@ class Node:
                 )
             )
 
+    async def _hand_over(self, engine: Engine, *needed: asyncio.Task[Any]) -> None:
+        """Votes on until a record has replaced this peer, or until one of the `needed` tasks ends."""
+        began_s, handing = process_s(), asyncio.create_task(engine.hand_over())
+        try:
+            await asyncio.wait((handing,), timeout=_AT_ONCE_S)
+            if not handing.done():
+                self.is_handing_over = True
+                self._sink(events.HandOverBegan(limit_s=handover.limit_s(engine.run_now)))
+                await asyncio.wait((handing, *needed), return_when=asyncio.FIRST_COMPLETED)
+                self._sink(events.HandOverEnded(seconds=process_s() - began_s))
+            if handing.done():
+                handing.result()
+            else:
+                self._sink(CUT_OFF)
+        finally:
+            self.is_handing_over = False
+            handing.cancel()
+            await asyncio.gather(handing, return_exceptions=True)
+
     async def _end_training(self, stop: Coroutine[Any, Any, None], listening: asyncio.Task[None]) -> None:
         """Lets the trainer end its step and take the Shared Base, unless the trainer goes away first."""
         stopping = asyncio.create_task(stop)
@@ -342,12 +397,14 @@ class Node:
         stopping.cancel()
         await asyncio.gather(stopping, return_exceptions=True)
 
-    async def _rounds(self, engine: Engine, link: NodeEnd) -> None:
-        link.tokens_at = TokensOnRecord(engine.run_info.genesis.charter, engine.load_record).at
-        await link.hello
+    async def _rounds(self, engine: Engine, link: NodeEnd | None) -> None:
+        if link is not None:
+            link.tokens_at = TokensOnRecord(engine.run_info.genesis.charter, engine.load_record).at
+            await link.hello
         await engine.come_up()
         if self._private is not None:
             await self._private.heed_records(engine.load_record, engine.head.round, self._identity.peer_id)
+        self._is_in_rounds = True
         await engine.run(link, self._config.max_rounds)
 
     def _sink(self, event: events.AnyEvent) -> None:
@@ -361,6 +418,17 @@ class Node:
 
     def _say(self, text: str) -> None:
         self._sink(events.Note(text=text))
+
+
+async def run_node(config: NodeConfig) -> None:
+    """Runs a node for the program that has started this process."""
+    node = Node(config, print_event)
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, node.stop)
+    await node.run()
+
+
+async def _for_ever() -> None:
+    await asyncio.Event().wait()
 
 
 async def _leave(engine: Engine) -> None:

@@ -121,7 +121,10 @@ def _supplies(
     @lru_cache(1)
     def roster(round_number: int) -> Sequence[PeerId]:
         last = None if engine.ctx is None else engine.ctx.archive.committed(round_number)
-        return engine.run_info.charter.genesis.peers if last is None else last.roster.peers
+        charter = engine.run_info.charter
+        if last is None:
+            return () if charter.is_clocked else charter.genesis.peers  # only a roster says which peers train
+        return [seat.peer for seat in last.roster.seats if not seat.is_auxiliary]
 
     named = ", ".join(f"{corpus.name}, {corpus.bytes / 1e6:,.1f} MB" for corpus in corpora())
     text = f"this peer trains on text that the run provides ({named}): it waits for the first shard"

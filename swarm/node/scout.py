@@ -37,6 +37,7 @@ from swarm.node.charters import ask_documents, governed, quiet
 from swarm.node.clocks import ClockCheck
 from swarm.node.config import NodeConfig
 from swarm.node.network import Network
+from swarm.node.observatory import MAX_SUMMARY_BYTES
 from swarm.node.outside import from_outside, strangers_door
 from swarm.node.papers import Papers, run_before
 from swarm.node.paths import IDENTITY_NAME
@@ -105,12 +106,13 @@ class Scout:
         check_goes_on(run)
         dht = await network.join_dht(lambda: run, peers, is_dialable=False)
         found = [read_announcement(data, run, unix_s()) for data in await dht.announcements()]
-        taking_part = [each for each in found if each is not None]
+        present = [each for each in found if each is not None]
+        taking_part = [each for each in present if each.phase not in ("auxiliary", "leaving")]
         carried = await _link(caller, peers)
         return Found(
             peer_id=self._identity.peer_id,
             peers=len(taking_part),
-            round=max((each.round for each in taking_part), default=0),
+            round=max((each.round for each in present), default=0) or await _open_round(caller, peers[0]),
             tokens_per_s=median(paces) if (paces := [each.tokens_per_s for each in taking_part]) else 0.0,
             up_bps=carried.up_bps,
             down_bps=carried.down_bps,
@@ -144,6 +146,15 @@ class Scout:
             return isinstance(run.rules.admit(passports.decode(data), self._identity.peer_id, unix_s()), Admitted)
         except PassportError:
             return False
+
+
+async def _open_round(caller: Caller, node: PeerId) -> int:
+    """The round after a node's newest record; 0 if it tells of none."""
+    try:
+        seen = await caller.ask(node, wire.Observe(0), wire.Observed, MAX_SUMMARY_BYTES, _ASK_LIMIT_S)
+    except (StreamLostError, ProtocolError):
+        return 0
+    return seen.head + 1 if 0 < seen.head < wire.MAX_ROUND else 0
 
 
 async def _ask_passport(caller: Caller, peer: PeerId) -> wire.PassportIs | wire.Missing | None:

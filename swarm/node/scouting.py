@@ -24,7 +24,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
 
     peer_id: str
     peers: int = 0
-    """Peers in the DHT."""
+    """Peers in the DHT that train."""
     round: int = 0
     """The newest round that a peer is in."""
     tokens_per_s: float = 0.0

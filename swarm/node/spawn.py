@@ -8,6 +8,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Self
 
@@ -23,6 +24,14 @@ from swarm.sandbox.spec import CAUSE
 from swarm.sovereignty.reasons import Reason
 
 STOP_LIMIT_S = 8.0
+_TICK_S = 0.2
+AGAIN_AFTER_S = 1.0
+"""A second Ctrl+C after so long ends everything at once. An earlier one is the same signal by another way."""
+CUT_OFF = events.Note(
+    text="the hand-over was cut off, so this peer may still be a voter. Committed rounds are safe. If rounds pause, "
+    "start this peer again",
+    is_warning=True,
+)
 
 
 class NodeProcess:
@@ -51,6 +60,9 @@ class NodeProcess:
         self._process = child.become(settings)
         self._events: queue.Queue[events.Stamped | None] = queue.Queue()
         self._errors = bytearray()
+        self.is_handing_over = False
+        self.hand_over_s = 0.0
+        """Seconds that limits on a stop must allow for the hand-over of the node's vote."""
         self._readers = [threading.Thread(target=read, daemon=True) for read in (self._read_events, self._read_errors)]
         for reader in self._readers:
             reader.start()
@@ -101,14 +113,15 @@ class NodeProcess:
         self.control.close()
 
     def close(self) -> None:
-        """Lets the node leave cleanly, and kills it if that takes longer than `STOP_LIMIT_S`."""
+        """Lets the node leave cleanly, and kills it if that takes `STOP_LIMIT_S` longer than its hand-over."""
         self.control.close()  # the node must not wait for a step of a trainer in this process
         self.ask_to_stop()
-        try:
-            self._process.wait(STOP_LIMIT_S)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
+        asked_s = process_s()
+        while self._process.poll() is None:
+            if process_s() - asked_s > STOP_LIMIT_S + self.hand_over_s:
+                self._process.kill()
+            with suppress(subprocess.TimeoutExpired):
+                self._process.wait(_TICK_S)
 
     def __enter__(self) -> Self:
         return self
@@ -121,9 +134,14 @@ class NodeProcess:
         with self._process.stdout as lines:
             for line in lines:
                 try:
-                    self._events.put(events.decode_line(line))
+                    stamped = events.decode_line(line)
                 except msgspec.DecodeError:
                     continue  # a library printed to stdout
+                if isinstance(stamped.event, events.HandOverBegan):
+                    self.is_handing_over, self.hand_over_s = True, stamped.event.limit_s
+                elif isinstance(stamped.event, events.HandOverEnded):
+                    self.is_handing_over, self.hand_over_s = False, stamped.event.seconds
+                self._events.put(stamped)
 
     def _read_errors(self) -> None:
         assert self._process.stderr is not None

@@ -152,6 +152,7 @@ def told_of(run: Run, decided: Decided, chain: int = 0) -> seen.Decided:
         ),
         votes=tuple(sorted({sealed.author for sealed in record.votes})),
         voters=0 if decided.voters is None else len(decided.voters.voters),
+        is_empty=value.is_empty,
         state_digest=value.state_digest.hex(),
         accepting=None if quality is None else float(quality.accepting),
         rejecting=None if quality is None else float(quality.rejecting),

@@ -31,7 +31,7 @@ from swarm.state.electorate import few_of
 from swarm.state.run import Run
 from swarm.state.shelf import Shelf
 from swarm.state.store import MemoryStore
-from swarm.telemetry import seen
+from swarm.telemetry import seen, warnings
 
 LOOK_EVERY_S = 2.0
 DOCUMENTS_EVERY = 15
@@ -266,6 +266,9 @@ class Watcher:
                     "chain", f"the swarm went over to another chain after round {each.round}: watched from there"
                 )
             self._take(each)
+        if self._run.charter.is_clocked:
+            first, *others = self._chain.mark.electorate.voters
+            self._remark("voters", "" if others else warnings.one_voter(first))
 
     def _read_summary(self, peer: PeerId, sealed: wire.Sealed) -> seen.Told:
         """A peer's signed figures of itself. Raises ProtocolError for figures that no peer would publish."""

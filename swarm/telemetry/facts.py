@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from swarm import events
+from swarm.telemetry import warnings
 from swarm.telemetry.seen import Announced, Decided, Logged, Parted, Recipient, Remark, RoundPart, RunSeen, Seen, Told
 
 KEPT_ROUNDS = 240
@@ -36,7 +37,7 @@ class PeerFacts(msgspec.Struct, frozen=True):
     seen_at: float = 0.0
     latest: dict[str, Stamp] = {}
     """By field: region, member, phase, round, tokens_per_s, loss, held_out, isolation, reach, bytes_by_kind, links,
-    epsilon, delta, and the counts that the peer itself reports."""
+    epsilon, delta, is_auxiliary, and the counts that the peer itself reports."""
     refused: int = 0
     denied: int = 0
     aborted: int = 0
@@ -60,6 +61,8 @@ class RoundFacts(msgspec.Struct, frozen=True):
     """Voices for a candidate base that the members rejected; `rejecting` has those against it."""
     rejecting: float | None = None
     parts: dict[str, RoundPart] = {}
+    is_empty: bool = False
+    """Whether a log reports a record without updates."""
 
 
 class Facts(msgspec.Struct, frozen=True):
@@ -120,7 +123,15 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
     at, peer, event = seen.at, seen.peer, seen.event
     match event:
         case events.NodeStarted():
-            return _with_peer(facts, peer, at, region=event.region, member=event.member, phase="joining")
+            return _with_peer(
+                facts,
+                peer,
+                at,
+                region=event.region,
+                member=event.member,
+                phase="joining",
+                is_auxiliary=event.is_auxiliary,
+            )
         case events.Reachable():
             return _with_peer(facts, peer, at, reach=event.how)
         case events.TrainerReady():
@@ -158,6 +169,16 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
             part = RoundPart(at=at, committed=True, seconds=event.seconds)
             facts = _with_part(_rejected(facts, event), event.round, peer, part)
             return _with_peer(facts, peer, at, round=event.round, phase="training")
+        case events.RoundEmpty():
+            facts = _with_part(_empty(facts, event), event.round, peer, RoundPart(at=at, committed=True))
+            return _with_peer(facts, peer, at, round=event.round)
+        case events.VotersChanged():
+            text = warnings.one_voter(event.voters[0]) if len(event.voters) == 1 else ""
+            return apply(facts, Remark(subject="voters", at=at, text=text))
+        case events.HardwareFault():
+            return apply(facts, Remark(subject=f"hardware {event.peer}", at=at, text=warnings.hardware_fault(event)))
+        case events.TooSlow():
+            return apply(facts, Remark(subject=f"slow {peer}", at=at, text=warnings.too_slow(event, f"…{peer[-8:]}")))
         case events.UpdateDenied():
             return _counted(facts, peer, at, denied=1)
         case events.RoundAborted():
@@ -194,6 +215,12 @@ def _rejected(facts: Facts, event: events.RoundRejected) -> Facts:
         rejecting=event.rejecting if known.rejecting is None else max(known.rejecting, event.rejecting),
     )
     return _with_round(facts, event.round, merged)
+
+
+def _empty(facts: Facts, event: events.RoundEmpty) -> Facts:
+    known = facts.rounds.get(event.round, RoundFacts())
+    peers, attempt = max(known.peers, event.peers), max(known.attempt, event.attempt)
+    return _with_round(facts, event.round, replace(known, peers=peers, attempt=attempt, is_empty=True))
 
 
 def _traffic(facts: Facts, peer: str, at: float, event: events.BytesOut) -> Facts:

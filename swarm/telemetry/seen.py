@@ -75,6 +75,8 @@ class Decided(_Seen, frozen=True, kw_only=True):
     accepting: float | None = None
     rejecting: float | None = None
     """Members' voices on quality, if they have rejected the candidate; None in other rounds."""
+    is_empty: bool = False
+    """Whether this is a record without updates."""
 
 
 class Parted(_Seen, frozen=True, kw_only=True):

@@ -44,7 +44,7 @@ class PeerRow(msgspec.Struct, frozen=True, kw_only=True):
     region: str
     member: str
     state: str
-    """"training", "ready", "joining", "leaving", "stopped", or "silent"."""
+    """"training", "ready", "auxiliary", "joining", "leaving", "stopped", or "silent"."""
     tells: bool
     """Whether the peer reports more than the DHT and the records show: traffic, refusals, isolation."""
     round: int
@@ -96,6 +96,8 @@ class RoundRow(msgspec.Struct, frozen=True, kw_only=True):
     accepting: float | None
     rejecting: float | None
     """Voices on quality, if members rejected the candidate and the base stayed as it was. None in other rounds."""
+    is_empty: bool = False
+    """Whether the round has no updates, and only changes voters or rules."""
 
 
 class Links(msgspec.Struct, frozen=True, kw_only=True):
@@ -152,7 +154,9 @@ def view(facts: Facts, now_s: float) -> View:
         at=now_s,
         run=facts.run,
         head=max((row.round for row in committed or peers), default=0),
-        state_digest=committed[-1].state_digest if committed else "",
+        state_digest=next(
+            (row.state_digest for row in reversed(committed) if row.state_digest or not row.is_empty), ""
+        ),
         totals=Totals(
             peers=len(peers),
             live=len(live),
@@ -178,6 +182,8 @@ def view(facts: Facts, now_s: float) -> View:
 
 def _peer_row(peer: str, facts: PeerFacts, now_s: float) -> PeerRow:
     phase = value_of(facts, "phase", str, "joining")
+    if phase in ("joining", "training") and value_of(facts, "is_auxiliary", bool, False):
+        phase = "auxiliary"
     is_silent = now_s - facts.seen_at > SILENT_AFTER_S and phase != "stopped"
     return PeerRow(
         peer=peer,
@@ -235,6 +241,7 @@ def _round_rows(facts: Facts, regions_of: dict[str, str]) -> Iterable[RoundRow]:
             loss=_losses(each.parts, regions_of),
             held_out=_mean(part.held_out for part in parts),
             state_digest=min(digests, default="") if record is None else record.state_digest,
+            is_empty=each.is_empty if record is None else record.is_empty,
             accepting=each.accepting if record is None else record.accepting,
             rejecting=each.rejecting if record is None else record.rejecting,
         )

@@ -152,7 +152,7 @@ function links(view) {
   $("links").append(h("p", { class: "quiet" }, "An orange edge marks a link across a border."));
 }
 
-const STATES = { training: "good", ready: "good", joining: "warn", leaving: "warn", silent: "bad" };
+const STATES = { training: "good", ready: "good", auxiliary: "good", joining: "warn", leaving: "warn", silent: "bad" };
 
 function named(css, text) {
   return h("span", { class: css }, h("span", { class: "sw" }), text);
@@ -212,6 +212,7 @@ function kinds(view) {
 function recordTag(row) {
   if (row.apart) return h("span", { class: "tag bad" }, "bases differ");
   if (row.rejecting !== null) return h("span", { class: "tag warn" }, `rejected, ${row.rejecting} to ${row.accepting}`);
+  if (row.is_empty) return h("span", { class: row.verified ? "tag good" : "tag" }, "no updates");
   if (row.verified) return h("span", { class: "tag good" }, "verified");
   return h("span", { class: "tag" }, row.committed ? "reported" : "open");
 }

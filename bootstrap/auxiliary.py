@@ -1,0 +1,62 @@
+"""Runs a bootstrap node as an auxiliary peer: the node of `tapestry join`, in this process and without a trainer."""
+
+import asyncio
+import signal
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from multiaddr import Multiaddr
+
+from bootstrap.node import Announce, Entrance, offered_by
+from swarm import events
+from swarm.clock import process_s
+from swarm.corpora.folder import CorpusFolder
+from swarm.identity.key import Identity
+from swarm.net.offered import parse_announced
+from swarm.node.config import NodeConfig
+from swarm.node.hosting import Hosting
+from swarm.node.paths import OPENING_KEY_NAME
+from swarm.node.process import Node
+from swarm.node.spawn import AGAIN_AFTER_S, CUT_OFF
+from swarm.state.store import snapshot_rounds
+
+
+async def serve(
+    config: NodeConfig, corpora: Sequence[CorpusFolder], announce: Announce, sink: Callable[[events.AnyEvent], None]
+) -> None:
+    """Serves until SIGTERM or SIGINT. A second signal cuts the hand-over off. Raises as `Node.run`."""
+    asked_s: float | None = None
+
+    def opened(own: Sequence[Multiaddr]) -> None:
+        assert config.charter and config.identity and config.run_id, "a bootstrap node has its papers"
+        _remove_opening_key(Path(config.charter).with_name(OPENING_KEY_NAME), sink)
+        offered = offered_by(Identity.load(Path(config.identity)).peer_id, own, parse_announced(config.announce))
+        has_zero = 0 in snapshot_rounds(Path(config.state))
+        announce(Entrance(run_id=config.run_id, offered=offered, serves_state_0=has_zero, is_witness=False))
+
+    def stop() -> None:
+        nonlocal asked_s
+        if asked_s is None:
+            asked_s = process_s()
+            node.stop()
+        elif process_s() - asked_s > AGAIN_AFTER_S and node.is_handing_over:
+            sink(CUT_OFF)
+            running.cancel()
+
+    node = Node(config, sink, Hosting(corpora, opened))
+    running = asyncio.create_task(node.run())
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, stop)
+    with suppress(asyncio.CancelledError):
+        await running
+
+
+def _remove_opening_key(key: Path, sink: Callable[[events.AnyEvent], None]) -> None:
+    """The run has its first voter now, and an intruder could restart it with this key."""
+    try:
+        if key.exists():  # a read-only file system refuses to remove even a missing file
+            key.unlink()
+    except OSError as error:
+        text = f"cannot remove {key} ({error.strerror}): delete it, since its holder can restart the run"
+        sink(events.Note(text=text, is_warning=True))

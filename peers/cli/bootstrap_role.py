@@ -1,0 +1,75 @@
+"""Decides whether a bootstrap node is an auxiliary peer, or a plain node that only lets peers in."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from peers.machine.accelerator import cpu
+from peers.machine.fit import Fit, compare
+from peers.machine.needs import Choices, needs_of
+from peers.machine.resources import room_here
+from swarm.charter.manifest import Charter
+from swarm.errors import DeviceError, StateError, UsageError
+from swarm.identity.peer_id import PeerId
+from swarm.node.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, OPENING_KEY_NAME
+from swarm.state.chain import load_restarts
+from swarm.state.store import DiskStore
+
+_PLAIN = (
+    "this node only lets peers in, and does not keep the model. The run needs a peer that others can dial, best one "
+    "that is always on: `tapestry join INVITE --no-trainer`"
+)
+_VOTER = "the run may hang on this node's vote"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Start:
+    """A bootstrap node that is about to start."""
+
+    path: Path
+    """The charter's file."""
+    charter: Charter
+    me: PeerId
+    state: Path
+    plain: bool = False
+    anyway: bool = False
+    joins: bool = False
+    """Whether the node was given the address of a peer."""
+
+
+def is_auxiliary(start: Start, warn: Callable[[str], None]) -> bool:
+    """Raises a TapestryError, with the remedy, if the node can have neither role."""
+    genesis, beside = start.charter.genesis, start.path.with_name
+    if not start.charter.is_clocked or start.me not in genesis.peers:
+        return False
+    store = DiskStore(start.state, read_only=True)
+    has_state = bool(store.snapshots())
+    may_be_plain = not has_state and (beside(OPENING_KEY_NAME).exists() or bool(load_restarts(store)))
+    if start.plain:
+        if not may_be_plain:
+            raise UsageError(f"--plain is for the first start of a run that `tapestry found` made: by now {_VOTER}")
+        warn(_PLAIN)
+        return False
+    has_begun_elsewhere = beside(BOOTSTRAP_KEY_NAME).exists() and not has_state and not may_be_plain
+    if has_begun_elsewhere and not (start.joins or start.anyway):
+        # From round 0 the first voter would sign a second chain.
+        raise StateError(
+            f"this run has begun, and {start.state} holds nothing of it: give --state with the node's earlier folder, "
+            "or --join with the address of a running peer. If nobody has trained yet, --anyway begins at round 0"
+        )
+    found = compare(needs_of(start.charter, Choices(has_trainer=False)), room_here(start.state, cpu()))
+    short = "; ".join(each.sentence for each in found if each.fit is Fit.TOO_SMALL)
+    if short and not start.anyway:
+        cause = f"{short}: move {start.path.parent} and {start.state} to a larger machine, or try --anyway"
+        if not may_be_plain:
+            raise DeviceError(f"{cause}; {_VOTER}")
+        warn(f"{cause}. Until then {_PLAIN}")
+        return False
+    for each in found:
+        if each.fit is not Fit.GOOD:
+            warn(f"{each.sentence}, which is {each.fit}")
+    state0 = [] if has_state or start.joins else [start.path.with_suffix(".state0.safetensors")]
+    for path in (beside(BOOTSTRAP_PASSPORT_NAME), *state0):
+        if not path.exists():
+            raise UsageError(f"{path} does not exist, and the run's first voter needs it: copy the run's whole folder")
+    return True
