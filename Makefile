@@ -119,6 +119,9 @@ canaries: setup #: secrets planted in the text are looked for in all that leaves
 ecosystem: setup #: a Trainer, an Accelerate loop, an adopted checkpoint and metrics services, with real peers (about ten minutes)
 	$(BIN)/python -m tests.lab.ecosystem
 
+friends: setup #: a server with one open port and three PCs behind NAT take turns on pythia-14m; the founder exports one model
+	$(BIN)/python -m tests.lab.friends --out benchmarks/results/home/friends.json
+
 continued: setup #: two real peers continue SmolLM2-135M-Instruct on German text; transformers and llama.cpp judge the export
 	OMP_NUM_THREADS=$$(nproc) $(BIN)/python -m tests.lab.continued --out benchmarks/results/continued/smollm2-135m.json
 

@@ -15,6 +15,7 @@ from peers.running.messages import HOW_TO_STOP, activity, as_seen_by, sentences
 from peers.running.totals import Totals
 from peers.terminal.in_place import InPlace
 from swarm import events
+from swarm.net.invite import Invite, encode
 
 _STATUS_EVERY_S = 60.0
 _FOR_OPERATORS = (events.NodeStarted, events.Reachable, events.PeerLost, events.FrameRefused, events.UpdateLate)
@@ -25,7 +26,7 @@ class Screen(InPlace):
     """Use as a context manager around the peer's work, after all questions."""
 
     def __init__(self, console: Console, totals: Totals, *, is_detailed: bool, may_ask: bool = False) -> None:
-        self._has_trainer = True
+        self._started: events.NodeStarted | None = None
         self._is_told_voters = False
         self.asks = may_ask and console.is_terminal and sys.stdin is not None and sys.stdin.isatty()
         self._totals, self._is_detailed = totals, is_detailed
@@ -59,7 +60,11 @@ class Screen(InPlace):
                 tenth = 10 * event.pieces // max(1, event.pieces_total)
                 is_news, self._tenth = tenth != self._tenth, tenth
             case events.NodeStarted():
-                self._has_trainer = not event.is_auxiliary
+                self._started = event
+            case events.IslandBegan() if self._started is not None and self._started.address:
+                # The missing voter may be the only node that the run's invite names.
+                invite = encode(Invite(self._started.run_id, (self._started.address,)))
+                self.say(f"an invite that leads through this machine: {invite}", "yellow")
             case events.VotersChanged():
                 self._voters, self._is_told_voters = len(event.voters), True
             case events.RoundCommitted() if event.voters != self._voters and not self._is_told_voters:
@@ -82,7 +87,8 @@ class Screen(InPlace):
                 self._figures["refused"] = f"{self._refused} frames refused"
             case _:
                 pass
-        self.do(activity(event, has_trainer=self._has_trainer) or self._doing, says_so=is_news)
+        has_trainer = self._started is None or not self._started.is_auxiliary
+        self.do(activity(event, has_trainer=has_trainer) or self._doing, says_so=is_news)
         if not self._is_detailed and not self.console.is_terminal:
             for text in self._brief_log(event, stamped.at):
                 self.say(text)

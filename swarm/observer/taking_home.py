@@ -90,7 +90,9 @@ class TakingHome:
         if base_N is not None:
             return Taken(self.mark(wanted), base_N, doubt)
         remedy = "take the newest round, or the state folder of a `tapestry peer --archive`"
-        if wanted == len(self._chain):
+        if wanted and all(status.phase == _BOOTSTRAP for status in self.donors.values()):
+            remedy = "only peers keep it, so try again while one is online"
+        elif wanted == len(self._chain):
             remedy = "try again" if wanted else "try again while the run's bootstrap node is online"
         raise NetworkError(f"no node that answers gave the model of round {wanted}: {remedy}")
 

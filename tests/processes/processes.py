@@ -114,7 +114,7 @@ class Running:
 
 
 class Peer(Running):
-    """`tapestry peer`, or `tapestry join`, with a state folder."""
+    """`tapestry peer`, `join` or `bootstrap`, with a state folder."""
 
     def __init__(
         self,
@@ -144,7 +144,11 @@ class Peer(Running):
     @property
     def round(self) -> int:
         """The last round that the peer has."""
-        known = [*self.happened(events.StateReady), *self.happened(events.RoundCommitted)]
+        known = [
+            *self.happened(events.StateReady),
+            *self.happened(events.RoundCommitted),
+            *self.happened(events.RoundEmpty),
+        ]
         caught_up = (event.to_round for event in self.happened(events.CaughtUp))
         return max([0, *(event.round for event in known), *caught_up])
 
@@ -171,6 +175,13 @@ class Peer(Running):
 
     def ledger(self) -> list[dict]:
         return [json.loads(line) for line in (self.state / "ledger.jsonl").read_text().splitlines()]
+
+
+def entrance_of(node: Running) -> dict[str, Any]:
+    """The document of `tapestry bootstrap --json`, once it is printed."""
+    wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
+    assert node.is_running, node.stderr
+    return json.loads(node.stdout)
 
 
 def digests_of(*peers: Peer) -> dict[int, set[str]]:

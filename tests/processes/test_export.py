@@ -1,6 +1,5 @@
 """`tapestry export`, `sample` and `eval` beside the real processes of runs that `tapestry found` made."""
 
-import json
 import signal
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -15,7 +14,7 @@ from swarm.net.invite import decode
 from swarm.node.scouting import PASSPORT_NAME
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import write_data
-from tests.processes.processes import STAND_IN, Peer, Running, digests_of, wait_for
+from tests.processes.processes import STAND_IN, Peer, Running, digests_of, entrance_of
 from tests.unit.peers.export.ground import make_chat_model, told
 from tests.unit.peers.leaving.test_bundle import tapestry
 
@@ -34,9 +33,7 @@ def begin(stack: ExitStack, *more: str) -> str:
     tapestry("found", "run", "--name", "x", "--adopt", model, "--sequence-length", 32, "--batch-size", 1, *more)
     node = Running("bootstrap", "--charter", "run/charter.toml", "--state", "node", "--listen", LOOPBACK, "--json")
     stack.callback(node.kill)
-    wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
-    assert node.is_running, node.stderr
-    return json.loads(node.stdout)["invite"]
+    return entrance_of(node)["invite"]
 
 
 def train(stack: ExitStack, invite: str, state: Path, *more: object) -> Peer:
@@ -49,7 +46,7 @@ def train(stack: ExitStack, invite: str, state: Path, *more: object) -> Peer:
 def test_anybody_takes_the_model_of_an_open_run_home(stack: ExitStack, tmp_path: Path) -> None:
     invite = begin(stack, "--open")
     before = told("export", invite, "--out", "before")
-    assert before["round"] == 0 and "no peer is online" in before["warnings"][0]
+    assert before["round"] == 0 and not before["warnings"]
     for name in ("model.safetensors", "LICENSE", "tokenizer.json"):
         assert Path("before", name).read_bytes() == Path("loom", name).read_bytes()
 
@@ -68,7 +65,7 @@ def test_anybody_takes_the_model_of_an_open_run_home(stack: ExitStack, tmp_path:
 
     assert peer.end(signal.SIGTERM) == 0, peer.stderr
     assert told("eval", peer.state, "--text", "held.txt")["round0"] == scores["round0"]
-    assert "no peer with its rounds answers" in tapestry("export", invite, "--out", "late", code=1)
+    assert told("export", invite, "--out", "at-rest")["round"] >= peer.round
     assert told("export", invite, "--out", "late", "--round", 0)["state_digest"] == before["state_digest"]
     stack.close()
     assert "nobody answers" in tapestry("export", invite, "--out", "never", code=1)

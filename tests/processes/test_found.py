@@ -2,41 +2,130 @@
 
 import json
 import shlex
+import signal
+from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
+import psutil
+import pytest
+
 from swarm import events
+from swarm.node.paths import OPENING_KEY_NAME
+from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import MODEL, write_data
-from tests.processes.processes import STAND_IN, Peer, Running, done, wait_for
+from tests.processes.processes import STAND_IN, Peer, digests_of, done, entrance_of, in_process, wait_for
 
 
-def test_whoever_comes_first_begins_an_open_run_and_the_next_one_goes_on(tmp_path: Path) -> None:
-    (tmp_path / "model.json").write_text(json.dumps(MODEL | {"max_position_embeddings": 256}))
-    made = done("found", tmp_path / "run", "--name", "x", "--config", tmp_path / "model.json", "--open")
-    _, *words = shlex.split(made["next"])
-    node = Running(*words, "--state", tmp_path / "b", "--listen", LOOPBACK, "--json")
-    started: list[Running] = [node]
-    try:
-        wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
-        invite = json.loads(node.stdout)["invite"]
-        for name, more in (("ada", ()), ("bo", STAND_IN)):
-            data = write_data(tmp_path / f"{name}-data", name)
-            peer = Peer(
-                tmp_path / name,
-                invite,
-                "--data",
-                data,
-                "--max-rounds",
-                2,
-                "--yes",
-                "--listen",
-                LOOPBACK,
-                *more,
-                by="join",
-            )
-            started.append(peer)
-            peer.wait_for(events.FirstCounted)
-            assert peer.end() == 0, peer.stderr
-    finally:
-        for each in started:
-            each.kill()
+class Founded:
+    """An open run, and its machines."""
+
+    def __init__(self, folder: Path, stack: ExitStack) -> None:
+        self.folder, self._stack, self.invite = folder, stack, ""
+        (folder / "model.json").write_text(json.dumps(MODEL | {"max_position_embeddings": 256}))
+        made = done("found", folder / "run", "--name", "x", "--config", folder / "model.json", "--open")
+        _, *self._next = shlex.split(made["next"])
+        self._data = write_data(folder / "data", "ada")
+
+    def bootstrap(self, *more: object) -> Peer:
+        node = self._start("server", *self._next, "--json", *more)
+        self.invite = entrance_of(node)["invite"]
+        return node
+
+    def join(self, name: str, *more: object) -> Peer:
+        return self._start(name, "join", self.invite, *more)
+
+    def train(self, name: str, *more: object) -> Peer:
+        return self.join(name, "--data", self._data, *STAND_IN, *more)
+
+    def _start(self, name: str, command: str, *words: object) -> Peer:
+        peer = Peer(self.folder / name, *words, "--listen", LOOPBACK, by=command)
+        self._stack.callback(peer.kill)
+        return peer
+
+
+@pytest.fixture
+def run(tmp_path: Path) -> Iterator[Founded]:
+    with ExitStack() as stack:
+        yield Founded(tmp_path, stack)
+
+
+def three_vote(run: Founded) -> tuple[Peer, Peer, Peer]:
+    server, helper, trainer = run.bootstrap(), run.join("helper", "--no-trainer"), run.train("ada")
+    for peer in (server, helper, trainer):
+        peer.wait_for(events.VotersChanged, lambda event: len(event.voters) == 3)
+    return server, helper, trainer
+
+
+def test_volunteers_who_take_turns_train_one_model(run: Founded) -> None:
+    server, helper, ada = three_vote(run)
+    assert "hangs on its one voter, this machine" in server.stderr
+    assert not (run.folder / "run" / OPENING_KEY_NAME).exists()
+    for pid in (server.pid, helper.pid, helper.child("swarm.node")):
+        assert not any("libtorch" in each.path for each in psutil.Process(pid).memory_maps())
+    ada.wait_for(events.FirstCounted)
+    assert ada.end(signal.SIGINT) == 0 and "hands its vote over" in ada.stdout, ada.stderr
+    assert helper.end(signal.SIGTERM) == 0, helper.stderr
+
+    bo = run.train("bo")
+    bo.wait_for(events.FirstCounted)
+    assert bo.happened(events.StateReady)[0].round >= ada.round > 0
+    assert bo.end(signal.SIGTERM) == 0, bo.stderr
+    made = done("export", run.invite, "--out", run.folder / "model")
+    digests = digests_of(server, helper, ada, bo)
+    assert all(len(found) == 1 for found in digests.values())
+    assert made["round"] >= bo.round and {made["state_digest"]} in digests.values()
+    assert server.end(signal.SIGINT) == 0, server.stderr
+
+
+def test_a_plain_node_lets_the_first_peer_begin_and_remembers_its_rounds(run: Founded) -> None:
+    server, ada = run.bootstrap("--plain"), run.train("ada")
+    ada.wait_for(events.FirstCounted)
+    wait_for("the end of the opening", lambda: not (run.folder / "run" / OPENING_KEY_NAME).exists())
+    assert (server.state / "records/000001").exists() and not list((server.state / "snapshots").iterdir())
+    assert ada.end(signal.SIGTERM) == 0, ada.stderr
+    refused = in_process("export", run.invite, "--out", run.folder / "model")
+    assert refused.returncode == 1 and "while one is online" in refused.stderr
+
+
+@LAB
+def test_a_paused_voter_is_replaced_and_the_server_may_restart(run: Founded) -> None:
+    server, helper, ada = three_vote(run)
+    done("pause", "--state", ada.state)
+    ada.wait_for(events.NodeStopped)
+    helper.wait_for(events.VotersChanged, lambda event: event.round > ada.round and ada.id not in event.voters)
+    done("resume", "--state", ada.state)
+    assert server.end(signal.SIGTERM) == 0, server.stderr
+    ada.wait_for_round(server.round + 4)
+    again = run.bootstrap()
+    again.wait_for(events.RoundCommitted, lambda event: again.id in event.peers)
+    assert all(len(found) == 1 for found in digests_of(again, helper, ada).values())
+
+
+@LAB
+def test_a_second_signal_cuts_a_hand_over_off(run: Founded) -> None:
+    server, helper, ada = three_vote(run)
+    for frozen in (server.pid, helper.child("swarm.node")):
+        psutil.Process(frozen).suspend()
+    interrupt_twice(ada)
+    psutil.Process(server.pid).resume()
+    interrupt_twice(server)
+    psutil.Process(helper.child("swarm.node")).resume()
+    run.bootstrap()
+    run.train("ada").wait_for(events.FirstCounted)
+
+
+def interrupt_twice(peer: Peer) -> None:
+    def is_cut_off() -> bool:
+        has_ended = not peer.is_running
+        if "the hand-over was cut off" in peer.stdout + peer.stderr:
+            return True
+        assert not has_ended, peer.stdout + peer.stderr
+        peer.process.send_signal(signal.SIGINT)
+        return False
+
+    peer.process.send_signal(signal.SIGINT)
+    peer.wait_for(events.HandOverBegan)
+    wait_for("the second signal", is_cut_off)
+    assert peer.end() == 0, peer.stderr

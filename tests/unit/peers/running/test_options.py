@@ -69,6 +69,17 @@ def test_options_reach_node_and_trainer(machine: Any, way_in: str) -> None:
     assert state_folders.places() == [Path(node.state)], "`tapestry pause` finds it"
 
 
+def test_hours_make_a_part_time_peer(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peers.running.schedule.Hours.allow", lambda *_: True)
+    assert machine.type(f"{INVITE} --hours 22-7").exit_code == 0 and machine.node.is_part_time
+
+
+def test_an_auxiliary_peer_needs_the_clock_and_takes_no_data(machine: Any) -> None:
+    assert "leave out --data, --device" in machine.type(f"{INVITE} --no-trainer").stderr
+    refused = CliRunner().invoke(app, f"{machine.command} {INVITE} --identity key --no-trainer")
+    assert refused.exit_code == 2 and "takes no auxiliary peers" in refused.stderr
+
+
 def test_anyway_starts_a_machine_that_is_too_small(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peers.running.configs.room_here", lambda *_: Room(memory_bytes=1000))
     refused = machine.type(INVITE)

@@ -1,0 +1,72 @@
+"""`python -m tests.lab.friends`: three friends continue an open model on German text, by the README's commands.
+
+Options that this program does not know go to `tapestry found`. Exit code 1 if a bar is missed.
+"""
+
+import argparse
+import shlex
+import sys
+import tempfile
+from contextlib import ExitStack, chdir
+from pathlib import Path
+from typing import Any
+
+from benchmarks.document import to_json
+from benchmarks.machine import fingerprint
+from benchmarks.wan import lab
+from benchmarks.wan.privilege import become_root_of_a_user_namespace
+from swarm.charter import files
+
+MODEL = "EleutherAI/pythia-14m"
+
+
+def measure(of_found: list[str]) -> dict[str, Any]:
+    """Does the whole job in the current folder."""
+    # Only a process without threads can enter a user namespace, and these imports start some.
+    from tests.lab.continued.peers import typed
+    from tests.lab.continued.scores import judged
+    from tests.lab.continued.texts import LICENCES, write_texts
+    from tests.lab.friends import story
+    from tests.lab.friends.machines import TOPOLOGY, Machines
+
+    unseen = {"german": write_texts(Path.cwd())["german"]}
+    typed("corpus", "pack", "german", "--out", "packed", "--tokenizer", MODEL, "--licence", LICENCES["german"])
+    found = typed("found", "run", "--name", "friends", "--corpus", "packed", "--open", "--adopt", MODEL, *of_found)
+    round_s = files.read(Path(found["charter"])).charter.training.round_seconds
+    with lab.started(TOPOLOGY) as built, ExitStack() as stack:
+        run = story.play(Machines(built, stack), round_s)
+    losses = {when: judged(model, unseen)["loss"]["german"] for when, model in (("before", MODEL), ("after", "model"))}
+    return {"origin": found["origin"], "recipe": found["recipe"], "network": TOPOLOGY, **run, "unseen_loss": losses}
+
+
+def bars(result: dict[str, Any]) -> dict[str, bool]:
+    starts, loss = result["starts"], result["unseen_loss"]
+    return {
+        "every PC is behind NAT": all(start["reachable"] == "behind NAT" for start in starts),
+        "every later start goes on from the others' work": all(start["from_a_trained_base"] for start in starts[1:]),
+        "a run without trainers makes no rounds": not result["rounds_at_rest"],
+        "there is one model": not result["forks"] and not result["chains_left"],
+        "the founder exports the newest model while all PCs are off": result["export_is_newest"],
+        "the loss on unseen text falls": loss["after"] < loss["before"],
+    }
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("--folder", type=Path, help="an empty folder that keeps the run and the machines' screens")
+    parser.add_argument("--out", type=Path, help="a file for the result")
+    options, of_found = parser.parse_known_args()
+    become_root_of_a_user_namespace()
+    result = {"command": shlex.join(["python", "-m", "tests.lab.friends", *of_found]), "machine": fingerprint()}
+    with tempfile.TemporaryDirectory() as scratch, chdir(options.folder or scratch):
+        result |= measure(of_found)
+    met = bars(result)
+    text = to_json(result | {"bars": met})
+    print(text)
+    if options.out:
+        options.out.write_text(text + "\n")
+    return 0 if all(met.values()) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,56 @@
+"""A bootstrap node is an auxiliary peer where it can be, and says why where it cannot."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from msgspec import structs
+
+from peers.cli import bootstrap_role
+from peers.cli.bootstrap_role import Start, is_auxiliary
+from peers.machine.resources import Room
+from swarm.errors import DeviceError, StateError, UsageError
+from tests.simulation import make_charter
+
+
+@pytest.fixture
+def start(tmp_path: Path) -> Start:
+    for name in ("bootstrap.key", "opening.key", "bootstrap.passport", "charter.state0.safetensors"):
+        (tmp_path / name).touch()
+    charter = make_charter(1)
+    charter = structs.replace(charter, training=structs.replace(charter.training, round_seconds=1.0))
+    return Start(path=tmp_path / "charter.toml", charter=charter, me=charter.genesis.peers[0], state=tmp_path / "state")
+
+
+def test_only_the_first_voter_of_a_clocked_run_is_a_peer(start: Start) -> None:
+    assert is_auxiliary(start, print)
+    assert not is_auxiliary(replace(start, charter=make_charter(1)), pytest.fail)
+    assert not is_auxiliary(replace(start, me="another"), pytest.fail)
+
+
+def test_a_small_server_falls_back_only_before_it_has_voted(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bootstrap_role, "room_here", lambda *_: Room(memory_bytes=50 * 10**6))
+    said: list[str] = []
+    assert not is_auxiliary(start, said.append)
+    assert "MB of free memory, and this machine has 50" in said[0] and "--no-trainer" in said[0]
+    assert is_auxiliary(replace(start, anyway=True), said.append)
+    (start.state / "snapshots").mkdir(parents=True)
+    (start.state / "snapshots/000000").touch()
+    with pytest.raises(DeviceError, match="to a larger machine"):
+        is_auxiliary(start, pytest.fail)
+    with pytest.raises(UsageError, match="--plain is for the first start"):
+        is_auxiliary(replace(start, plain=True), pytest.fail)
+
+
+def test_a_new_state_folder_does_not_begin_the_run_a_second_time(start: Start) -> None:
+    start.path.with_name("opening.key").unlink()
+    with pytest.raises(StateError, match="this run has begun"):
+        is_auxiliary(start, pytest.fail)
+    assert is_auxiliary(replace(start, joins=True), print) and is_auxiliary(replace(start, anyway=True), print)
+
+
+@pytest.mark.parametrize("name", ["bootstrap.passport", "charter.state0.safetensors"])
+def test_a_missing_file_is_named(start: Start, name: str) -> None:
+    start.path.with_name(name).unlink()
+    with pytest.raises(UsageError, match=f"{name} does not exist"):
+        is_auxiliary(start, print)

@@ -1,0 +1,50 @@
+"""A volunteer's screen and the view of a swarm warn of one voter, faulty hardware and a slow machine."""
+
+import io
+from functools import reduce
+from pathlib import Path
+
+import pytest
+from rich.console import Console
+
+from peers.running.messages import sentences
+from peers.running.screen import Screen
+from peers.running.totals import Totals
+from peers.watch.plain import as_text
+from swarm import events
+from swarm.telemetry.facts import Facts, apply
+from swarm.telemetry.seen import Logged
+from swarm.telemetry.view import view
+
+ALONE = events.VotersChanged(round=1, voters=("server",))
+
+
+def watched(*story: events.AnyEvent) -> str:
+    logged = (Logged(peer="ada", at=1.0 + at, event=event) for at, event in enumerate(story))
+    return as_text(view(reduce(apply, logged, Facts()), 9.0), "run")
+
+
+@pytest.mark.parametrize(
+    ("event", "words"),
+    [
+        (ALONE, "hangs on its one voter, …server"),
+        (events.HardwareFault(round=3, peer="bo", reason="a wrong digest", is_repaired=False), "hardware at …bo"),
+        (events.TooSlow(round=3, step_s=900.0, limit_s=600.0), "too slow to help with training: a step takes 900"),
+    ],
+)
+def test_every_screen_warns(event: events.AnyEvent, words: str, tmp_path: Path) -> None:
+    shown = io.StringIO()
+    Screen(Console(file=shown, width=400), Totals(tmp_path), is_detailed=False).see(events.Stamped(at=1.0, event=event))
+    assert words in shown.getvalue() and words in watched(event)
+
+
+def test_a_record_without_updates_can_end_the_warning() -> None:
+    three = ("server", "ada", "bo")
+    text = watched(
+        ALONE, events.RoundEmpty(round=1, attempt=1, peers=three), events.VotersChanged(round=2, voters=three)
+    )
+    assert "no updates" in text and "round 1" in text and "hangs" not in text
+
+
+def test_a_clock_that_is_hours_off_is_said_in_hours() -> None:
+    assert "5.0 hours behind" in sentences(events.ClockWrong(ahead_s=-5 * 3600, peers=1))[0][0]
