@@ -44,7 +44,7 @@ async def serve(
             sink(CUT_OFF)
             running.cancel()
 
-    node = Node(config, sink, Hosting(corpora, opened))
+    node = Node(config, lambda _, event: sink(event), Hosting(corpora, opened))
     running = asyncio.create_task(node.run())
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop)

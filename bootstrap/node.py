@@ -16,6 +16,7 @@ from multiaddr import Multiaddr
 
 from bootstrap import records
 from bootstrap.opening import LOOK_EVERY_S, Opening, tell
+from bootstrap.state_file import map_state_zero
 from swarm import events
 from swarm.charter import files
 from swarm.charter import passport as passports
@@ -53,7 +54,7 @@ from swarm.state.chain import Chain
 from swarm.state.donor import Donor
 from swarm.state.head import Head
 from swarm.state.restarts import read_restarts
-from swarm.state.resume import read_state_zero, state_zero
+from swarm.state.resume import state_zero
 from swarm.state.run import Run
 from swarm.state.shelf import Shelf
 from swarm.state.store import DiskStore
@@ -108,7 +109,7 @@ class BootstrapNode:
         self._chosen = chosen
         self._sink = sink
         state0 = charter.with_suffix(".state0.safetensors")
-        base_N = read_state_zero(state0)
+        base_N = map_state_zero(state0)
         self._head: Head | None = None if base_N is None else state_zero(self._run, base_N)
         self._evidence: Evidence | None = None
         """Checks peers' ledgers. Exists once the node listens."""

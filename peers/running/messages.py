@@ -52,9 +52,10 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
             named = ", ".join(f"…{voter[-8:]}" for voter in event.voters)
             return [(f"from round {event.round} on, {len(event.voters)} peers vote: {named}", "")]
         case events.HardwareFault():
-            return [(warnings.hardware_fault(event), "yellow" if event.is_repaired else "red")]
+            text = warnings.hardware_fault(event.peer, event.reason, event.round, event.is_repaired)
+            return [(text, "yellow" if event.is_repaired else "red")]
         case events.TooSlow():
-            return [(warnings.too_slow(event, "this machine"), "bold yellow")]
+            return [(warnings.too_slow("this machine", event.step_s, event.limit_s), "bold yellow")]
         case events.HandOverBegan():
             text = (
                 f"this peer hands its vote over before it leaves, for at most {event.limit_s:,.0f} s: a second Ctrl+C "

@@ -13,15 +13,15 @@ from swarm.clock import unix_s
 from swarm.errors import StateError
 
 
-def print_event(event: events.AnyEvent) -> None:
-    sys.stdout.buffer.write(events.encode_line(unix_s(), event))
+def print_event(at: float, event: events.AnyEvent) -> None:
+    sys.stdout.buffer.write(events.encode_line(at, event))
     sys.stdout.buffer.flush()
 
 
 class EventLog:
     """The sink of a node: each event goes to `tell`, and as one line into the state folder."""
 
-    def __init__(self, folder: Path, tell: Callable[[events.AnyEvent], None] = print_event) -> None:
+    def __init__(self, folder: Path, tell: Callable[[float, events.AnyEvent], None] = print_event) -> None:
         self._tell = tell
         self._path = folder / "events.jsonl"
         try:
@@ -35,8 +35,9 @@ class EventLog:
 
     def __call__(self, event: events.AnyEvent) -> None:
         """Raises StateError when the disk refuses."""
-        line = events.encode_line(unix_s(), event)
-        self._tell(event)
+        at = unix_s()
+        line = events.encode_line(at, event)
+        self._tell(at, event)
         try:
             while line:
                 line = line[self._file.write(line) :]  # an unbuffered write may take only a part; the next says why

@@ -29,12 +29,26 @@ class Portrait:
         """Whether every observer of this run can read held-out losses."""
         self._identity = identity
         self._facts = Facts()
+        self._tells_troubles = run.charter.is_clocked
+        self._fault: tuple[int, bool] | None = None
+        self._too_slow_s: tuple[float, float] | None = None
 
     def see(self, at: float, event: events.AnyEvent) -> None:
         """Takes one event; `at` in Unix seconds."""
         facts = apply(self._facts, Logged(peer=self._identity.peer_id, at=at, event=event))
         told = sorted(facts.rounds)[-ROUNDS_KEPT:]
         self._facts = msgspec.structs.replace(facts, rounds={number: facts.rounds[number] for number in told})
+
+        if self._tells_troubles:
+            self._note_trouble(event)
+
+    def _note_trouble(self, event: events.AnyEvent) -> None:
+        if isinstance(event, events.HardwareFault) and event.peer == self._identity.peer_id:
+            self._fault = event.round, event.is_repaired
+        elif isinstance(event, events.TooSlow):
+            self._too_slow_s = event.step_s, event.limit_s
+        elif isinstance(event, events.RoundCommitted) and self._identity.peer_id in event.contributors:
+            self._too_slow_s = None
 
     def sealed(self, now_s: float, *, may_tell_loss: bool, with_links: bool) -> wire.Sealed:
         """The signed summary as of now."""
@@ -56,6 +70,8 @@ class Portrait:
             lost=mine.lost,
             epsilon=value_of(mine, "epsilon", float, None),
             delta=value_of(mine, "delta", float, 0.0),
+            fault=self._fault,
+            too_slow_s=self._too_slow_s,
             rounds=tuple(self._rounds(may_tell_loss=may_tell_loss)),
             links=tuple(wire.SentTo(PeerId(link.peer), link.region, link.bytes) for link in links),
         )

@@ -81,9 +81,9 @@ class Node:
     """The parts of one node process, in the order in which they come up."""
 
     def __init__(
-        self, config: NodeConfig, tell: Callable[[events.AnyEvent], None], hosting: Hosting | None = None
+        self, config: NodeConfig, tell: Callable[[float, events.AnyEvent], None], hosting: Hosting | None = None
     ) -> None:
-        """`tell` gets every event. `hosting` is for a bootstrap node."""
+        """`tell` gets every event with its time. `hosting` is for a bootstrap node."""
         self._hosting = hosting
         self._config = config
         self._state = Path(config.state)

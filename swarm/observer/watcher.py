@@ -275,7 +275,10 @@ class Watcher:
         summary = wire.unseal(sealed, wire.Summary)
         if sealed.author != peer or summary.run_id != self._run.id:
             raise ProtocolError("a summary of another peer or run")
-        return told_by(peer, summary, self._wall_clock())
+        told, fault, slow_s = told_by(peer, summary, self._wall_clock()), summary.fault, summary.too_slow_s
+        self._remark(f"hardware {peer}", warnings.hardware_fault(peer, "by its own report", *fault) if fault else "")
+        self._remark(f"slow {peer}", warnings.too_slow(f"…{peer[-8:]}", *slow_s) if slow_s else "")
+        return told
 
     def _remark(self, subject: str, text: str) -> None:
         if self._said.get(subject, "") != text:
@@ -289,6 +292,7 @@ def told_by(peer: PeerId, summary: wire.Summary, now_s: float) -> seen.Told:
     for part in summary.rounds:
         numbers += [part.at, part.seconds, *_given(part.form_s, part.reduce_s, part.loss, part.held_out)]
         numbers += [part.round, part.tokens, *_given(part.inside_bytes, part.across_bytes)]
+    numbers += [*(summary.fault or ()), *(summary.too_slow_s or ())]
     numbers += [summary.round, summary.refused, summary.denied, summary.aborted, summary.lost]
     numbers += [each.bytes for each in (*summary.sent, *summary.links)]
     if not all(math.isfinite(number) and 0 <= number <= wire.MAX_ROUND * wire.MAX_ROUND for number in numbers):

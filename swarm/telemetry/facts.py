@@ -176,9 +176,11 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
             text = warnings.one_voter(event.voters[0]) if len(event.voters) == 1 else ""
             return apply(facts, Remark(subject="voters", at=at, text=text))
         case events.HardwareFault():
-            return apply(facts, Remark(subject=f"hardware {event.peer}", at=at, text=warnings.hardware_fault(event)))
+            text = warnings.hardware_fault(event.peer, event.reason, event.round, event.is_repaired)
+            return apply(facts, Remark(subject=f"hardware {event.peer}", at=at, text=text))
         case events.TooSlow():
-            return apply(facts, Remark(subject=f"slow {peer}", at=at, text=warnings.too_slow(event, f"…{peer[-8:]}")))
+            text = warnings.too_slow(f"…{peer[-8:]}", event.step_s, event.limit_s)
+            return apply(facts, Remark(subject=f"slow {peer}", at=at, text=text))
         case events.UpdateDenied():
             return _counted(facts, peer, at, denied=1)
         case events.RoundAborted():

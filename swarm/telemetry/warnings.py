@@ -1,7 +1,5 @@
 """The warnings that a peer's screen, `tapestry watch` and the dashboard have in common."""
 
-from swarm import events
-
 
 def one_voter(peer: str) -> str:
     return (
@@ -10,13 +8,13 @@ def one_voter(peer: str) -> str:
     )
 
 
-def hardware_fault(event: events.HardwareFault) -> str:
-    outcome = "it has repaired its copy of the model" if event.is_repaired else "its owner should test its memory"
-    return f"round {event.round}: faulty hardware at …{event.peer[-8:]} ({event.reason}): {outcome}"
+def hardware_fault(peer: str, reason: str, round_number: int, is_repaired: bool) -> str:
+    outcome = "it has repaired its copy of the model" if is_repaired else "its owner should test its memory"
+    return f"round {round_number}: faulty hardware at …{peer[-8:]} ({reason}): {outcome}"
 
 
-def too_slow(event: events.TooSlow, machine: str) -> str:
+def too_slow(machine: str, step_s: float, limit_s: float) -> str:
     return (
-        f"{machine} is too slow to help with training: a step takes {event.step_s:,.1f} s, and counts only within "
-        f"{event.limit_s:,.1f} s. It slows nobody. It needs a faster --device, or can help with --no-trainer"
+        f"{machine} is too slow to help with training: a step takes {step_s:,.1f} s, and counts only within "
+        f"{limit_s:,.1f} s. It slows nobody. It needs a faster --device, or can help with --no-trainer"
     )

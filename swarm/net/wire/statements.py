@@ -238,3 +238,7 @@ class Summary(Frame, frozen=True, forbid_unknown_fields=False):
     delta: float
     rounds: tuple[RoundTold, ...]
     links: tuple[SentTo, ...]
+    fault: tuple[int, bool] | None = None
+    """The last round in which this peer's hardware gave wrong bits, and whether the peer has repaired its state."""
+    too_slow_s: tuple[float, float] | None = None
+    """The seconds of this peer's inner step and their limit, while its steps are too slow to count."""

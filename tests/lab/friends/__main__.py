@@ -16,19 +16,17 @@ from benchmarks.machine import fingerprint
 from benchmarks.wan import lab
 from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from swarm.charter import files
+from tests.lab.continued.peers import typed
+from tests.lab.continued.scores import judged
+from tests.lab.continued.texts import LICENCES, write_texts
+from tests.lab.friends import story
+from tests.lab.friends.machines import TOPOLOGY, Machines
 
 MODEL = "EleutherAI/pythia-14m"
 
 
 def measure(of_found: list[str]) -> dict[str, Any]:
     """Does the whole job in the current folder."""
-    # Only a process without threads can enter a user namespace, and these imports start some.
-    from tests.lab.continued.peers import typed
-    from tests.lab.continued.scores import judged
-    from tests.lab.continued.texts import LICENCES, write_texts
-    from tests.lab.friends import story
-    from tests.lab.friends.machines import TOPOLOGY, Machines
-
     unseen = {"german": write_texts(Path.cwd())["german"]}
     typed("corpus", "pack", "german", "--out", "packed", "--tokenizer", MODEL, "--licence", LICENCES["german"])
     found = typed("found", "run", "--name", "friends", "--corpus", "packed", "--open", "--adopt", MODEL, *of_found)
