@@ -110,7 +110,6 @@ class Node:
         self._reports = Reports(self._sink, self._startup, self._private)
         self._keeping: list[asyncio.Task[None]] = []
         self._stopping = asyncio.Event()
-        self._is_in_rounds = False
         self.is_handing_over = False
 
     def stop(self) -> None:
@@ -347,7 +346,7 @@ class Node:
                 if task.done() and not told.done():  # one SIGTERM to all processes ends the daemon as well
                     task.result()
             reason = "the last round is done" if rounds.done() else "asked to stop"
-            if self._is_in_rounds and not rounds.done():
+            if not rounds.done():
                 await self._hand_over(engine, rounds, watching)
             if link is not None and not listening.done():
                 rounds.cancel()
@@ -404,7 +403,6 @@ class Node:
         await engine.come_up()
         if self._private is not None:
             await self._private.heed_records(engine.load_record, engine.head.round, self._identity.peer_id)
-        self._is_in_rounds = True
         await engine.run(link, self._config.max_rounds)
 
     def _sink(self, event: events.AnyEvent) -> None:
