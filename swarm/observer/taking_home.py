@@ -90,7 +90,7 @@ class TakingHome:
         if base_N is not None:
             return Taken(self.mark(wanted), base_N, doubt)
         remedy = "take the newest round, or the state folder of a `tapestry peer --archive`"
-        if wanted and all(status.phase == _BOOTSTRAP for status in self.donors.values()):
+        if wanted and all(status.phase == BOOTSTRAP for status in self.donors.values()):
             remedy = "only peers keep it, so try again while one is online"
         elif wanted == len(self._chain):
             remedy = "try again" if wanted else "try again while the run's bootstrap node is online"
@@ -112,7 +112,7 @@ class TakingHome:
             restart = read_restarts(told.documents, self._run)
             if self.restart is None or ballot_term(self._run, restart) > ballot_term(self._run, self.restart):
                 self.restart = restart
-        if status.phase == BOOTSTRAP:  # its status always says round 0, but as a witness it knows better
+        if status.phase == BOOTSTRAP:  # its status may say round 0, though it has records
             with suppress(StreamLostError, ProtocolError):
                 seen = await ask(donor, wire.Observe(0), wire.Observed, MAX_SUMMARY_BYTES, _ASK_LIMIT_S)
                 self._witnessed = seen.head

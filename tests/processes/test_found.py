@@ -83,7 +83,8 @@ def test_a_plain_node_lets_the_first_peer_begin_and_remembers_its_rounds(run: Fo
     server, ada = run.bootstrap("--plain"), run.train("ada")
     ada.wait_for(events.FirstCounted)
     wait_for("the end of the opening", lambda: not (run.folder / "run" / OPENING_KEY_NAME).exists())
-    assert (server.state / "records/000001").exists() and not list((server.state / "snapshots").iterdir())
+    wait_for("a record", (server.state / "records/000001").exists)
+    assert not list((server.state / "snapshots").iterdir())
     assert ada.end(signal.SIGTERM) == 0, ada.stderr
     refused = in_process("export", run.invite, "--out", run.folder / "model")
     assert refused.returncode == 1 and "while one is online" in refused.stderr
