@@ -698,3 +698,22 @@ def test_a_wrapped_models_parameters_keep_their_names_and_places(
 def test_a_part_that_is_called_module_keeps_its_name() -> None:
     model = nn.ModuleDict({"module": nn.Linear(2, 1)})
     assert list(optimizers.shared_parameters(model)) == ["module.bias", "module.weight"]
+
+
+def test_by_the_clock_a_base_that_waited_for_a_step_has_less_time_left(
+    model: nn.Module, node: FakeNode, clock: list[float]
+) -> None:
+    """A step takes 4 s. The second base comes 1 s into a step, and is due 9 s later: one more step fits, not two."""
+    node.send(Base(1, 5.0, since_s=clock[0]))
+    optimizer = node.wrap(model, adamw(model), Training(waits=False, round_seconds=10.0))
+    optimizer.least_tokens = 1
+    for step in range(3):
+        if step == 1:
+            node.send(Base(2, 9.0, keeps=True, tokens=120, since_s=clock[0] + 1))
+        assert optimizer.tokens_left is None, "no batch is cut"
+        clock[0] += 4.0
+        optimizer.report(tokens=40, loss=1.0)
+        train(model, optimizer, 1)
+    assert optimizer.steps == 0 and optimizer.tokens_of_run == 120 + 3 * 80
+    updates = [message for _ in range(3) if isinstance(message := node.hear(), UpdateMade)]
+    assert [(each.round, each.steps, round(each.step_s)) for each in updates] == [(1, 1, 4), (2, 2, 4)]

@@ -1,0 +1,162 @@
+"""A founder recovers a run by the clock, and every peer ends on one chain."""
+
+import asyncio
+from collections.abc import Collection
+
+import pytest
+
+from swarm import events
+from swarm.charter import passport as passports
+from swarm.charter import restart as restarts
+from swarm.charter.restart import Restart, SignedRestart
+from swarm.errors import NetworkError, StateError
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.calls import Caller
+from swarm.node.outside import strangers_door
+from swarm.observer.recovery import Plan, Recovery
+from swarm.sovereignty.ledger import Ledger
+from swarm.state.chain import kept_chain, kept_mark
+from swarm.state.restarts import ballot_term
+from tests.long import LAB
+from tests.memory_network import run_virtual
+from tests.simulated.chaos import checks
+from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until, voters
+from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter, peer_identity
+
+VISITOR = peer_identity(99)
+
+
+def signed(sim: Simulation, restart: Restart) -> bytes:
+    return restarts.encode(restarts.sign_restart(SignedRestart(restart=restart), sim.charter, MEMBER_KEYS[0]))
+
+
+def naming(sim: Simulation, number: int, term: int = 1) -> Restart:
+    """A restart from a peer's head, on which that peer votes."""
+    head, electors = context(sim, number).head, [("", sim.peers[number].id)]
+    return restarts.new_restart(
+        sim.charter, term=term, round_number=head.round, record=head.record_digest.hex(), electors=electors, witnesses=()
+    )
+
+
+async def recover(sim: Simulation, through: int) -> Plan:
+    async def dial(peers: Collection[PeerId]) -> None:
+        """The in-memory network needs no connections."""
+
+    passport = passports.volunteer(VISITOR, sim.charter, "DE", CREATED_S + 10**7, CREATED_S)
+    door = strangers_door(sim.network.transport(VISITOR.peer_id), Ledger(None, lambda: 0.0), sim.charter.needs)
+    caller = Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport)))
+    recovery = Recovery(sim.run_info, caller, dict(context(sim, through).announced()), dial, lambda text: None)
+    try:
+        plan = await recovery.plan([sim.peers[through].id])
+        assert set(plan.restart.peers) <= set(await recovery.deliver(signed(sim, plan.restart)))
+        return plan
+    finally:
+        sim.network.kill(VISITOR.peer_id)
+
+
+def part(sim: Simulation, *sides: Collection[int]) -> None:
+    """The founder reaches the first side."""
+    first, *others = ([sim.peers[number].id for number in side] for side in sides)
+    sim.network.partition([*first, VISITOR.peer_id], *others)
+
+
+async def end_on_one_chain(sim: Simulation, winner: Restart) -> None:
+    term, trainers = ballot_term(sim.run_info, winner), {n for n, peer in sim.peers.items() if peer.trains}
+    await until(lambda: all(context(sim, number).electorate.term == term for number in sim.peers))
+    await more_rounds(sim, 1)
+    await until(lambda: counted(sim, 0) == trainers)
+    await sim.finish()
+    checks.check_bugs(sim)
+    checks.check_replay(sim, checks.check_records(sim))
+
+
+def test_a_lost_majority_is_recovered_and_a_living_one_is_left_alone() -> None:
+    async def main() -> None:
+        sim = await home_run(4)
+        _, second, third = sorted(voters(sim, 0))
+        with pytest.raises(StateError, match="3 of 3 voters answer"):
+            await recover(sim, third)
+        sim.kill(0)
+        sim.kill(second)
+        await asyncio.sleep(2 * ROUND_S)
+        stood = sim.committed(third)
+        plan = await recover(sim, third)
+        assert (plan.restart.term, plan.restart.round, plan.lost_rounds) == (1, stood, 0)
+        assert set(plan.lost_voters) == {sim.peers[0].id, sim.peers[second].id}
+        await more_rounds(sim, 3)
+        assert voters(sim, third) == {1, 2, 3, 4} - {second}
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_peers_behind_nat_alone_cannot_go_on() -> None:
+    async def main() -> None:
+        sim = await home_run(1, behind_nat=[1], rounds=1)
+        sim.kill(0)
+        with pytest.raises(NetworkError, match="open port"):
+            await recover(sim, 1)
+        await end(sim)
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize(("lost_rounds", "terms"), [(12, 1), (1, 2), pytest.param(70, 2, marks=LAB)])
+def test_lost_voters_that_return_give_up_their_later_records(lost_rounds: int, terms: int) -> None:
+    async def main() -> None:
+        sim = await home_run(2)
+        part(sim, [2], [0, 1])
+        await more_rounds(sim, lost_rounds, 0, 1)
+        sim.kill(0)
+        sim.kill(1)
+        restart = (await recover(sim, 2)).restart
+        await sim.until_round(restart.round + 3, 2)
+        if terms == 2:  # it names a record that the lost voters have never seen
+            restart = naming(sim, 2, term=2)
+            context(sim, 2).told_restarts((signed(sim, restart),))
+        sim.network.heal()
+        returned = [await sim.start(0, trains=False), await sim.start(1)]
+        await until(lambda: all(peer.of(events.ChainSwitched) for peer in returned))
+        assert all(peer.of(events.ChainSwitched)[0].rounds_lost >= lost_rounds for peer in returned)
+        await end_on_one_chain(sim, restart)
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("later_wins", [True, False])
+def test_of_two_restarts_of_one_term_all_follow_the_same(later_wins: bool) -> None:
+    async def main() -> None:
+        sim = await home_run(2)
+        part(sim, [2], [0, 1])
+        early = naming(sim, 2)
+        await more_rounds(sim, 1, 0, 1)
+        while (ballot_term(sim.run_info, naming(sim, 0)) > ballot_term(sim.run_info, early)) != later_wins:
+            await more_rounds(sim, 1, 0, 1)  # another record gives another digest
+        later = naming(sim, 0)
+        context(sim, 2).told_restarts((signed(sim, early),))
+        context(sim, 0).told_restarts((signed(sim, later),))
+        await asyncio.sleep((sim.run_info.kept_rounds + 4) * ROUND_S)
+        assert min(sim.committed(2) - early.round, sim.committed(0) - later.round) > sim.run_info.kept_rounds
+        sim.network.heal()
+        await end_on_one_chain(sim, later if later_wins else early)
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize(("kind", "most"), [("committee", 1), ("majority", 6)])
+def test_a_point_long_after_a_restart_is_read_from_few_records(kind: str, most: int) -> None:
+    async def main() -> None:
+        sim = Simulation(clocked(make_charter(1), 2.0, kind=kind))
+        store, read = (await sim.start(0)).store, list[int]()
+        for term in (1, 2):
+            await more_rounds(sim, 2)
+            context(sim, 0).told_restarts((signed(sim, naming(sim, 0, term)),))
+        await sim.until_round(24)
+        await end(sim)
+        for mark, _ in kept_chain(sim.run_info, store.load_record):
+            read.clear()
+            assert kept_mark(sim.run_info, lambda at: read.append(at) or store.load_record(at), mark.round) == mark
+            assert len(read) <= most
+
+    run_virtual(main())
