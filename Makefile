@@ -86,6 +86,9 @@ timing: setup #: bars on wall-clock time: joining, stopping, shaped links (needs
 chaos: setup #: 10,000 random fault schedules on the in-memory network, on all cores (six hours of one)
 	$(BIN)/python -m tests.simulated.chaos.schedules --count 10000 --processes $$(nproc)
 
+clocked: setup #: 2,000 random fault schedules with rounds by the clock, on all cores (an hour of one)
+	$(BIN)/python -m tests.simulated.chaos.schedules --seed 10000000 --count 2000 --processes $$(nproc)
+
 sigkills: setup #: real peers, a random process killed every ten seconds
 	$(BIN)/python -m tests.lab.sigkills --count 100
 

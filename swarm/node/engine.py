@@ -217,7 +217,7 @@ class Engine:
                 raise UsageError("every peer of this run needs a trainer: its charter has no training.round_seconds")
             await self._train(trainer, max_rounds)
             return
-        self._is_running = True
+        self._is_running, self._context.last_round = True, max_rounds
         try:
             rounds = self._assist(max_rounds) if trainer is None else self._train(trainer, max_rounds)
             await first_of(rounds, keep_polling(self._context))

@@ -78,6 +78,8 @@ class Context:
     """An auxiliary peer's error feedback."""
     leaves_from: int | None = None
     """The open round in which this peer began to hand over its vote."""
+    last_round: int | None = None
+    """The round after which this peer of a clocked run stops."""
     timer: Timer = field(init=False)
     book: DeadlineBook = field(default_factory=DeadlineBook)
     vectors: Recycler = field(default_factory=Recycler)

@@ -60,7 +60,6 @@ async def hand_over(ctx: Context) -> None:
         _say(ctx, "no other peer can be dialled, so this one stays the only voter: rounds pause until it is back")
         ctx.leaves_from = None
         return
-    _say(ctx, f"this peer is a voter: it stays until a record replaces it, {limit_s(ctx.run):.0f} s at most")
     ctx.news.changed.fire()
     try:
         async with asyncio.timeout(limit_s(ctx.run)):
@@ -117,4 +116,4 @@ def _has_documents(ctx: Context) -> bool:
 
 
 def _say(ctx: Context, text: str) -> None:
-    ctx.sink(events.Note(text=text))
+    ctx.sink(events.Note(text=text, is_warning=ctx.is_voter))

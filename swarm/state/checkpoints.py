@@ -149,10 +149,8 @@ class Checkpoints:
         self._sink(events.CheckpointSaved(round=state.round, seconds=monotonic_s() - began_s))
 
     async def _check(self, state: _State) -> None:
-        """Raises StateError for a flipped bit. A round checks its own fragment only; repairs read checkpoints."""
-        if self._run.fragments.count == 1 or not state.leaves:
-            return
-        if tuple(await leaves_by_turns(self._run.fragments.whole, state.vectors)) != state.leaves:
+        """Raises StateError for a flipped bit: a damaged checkpoint must not replace those that a repair needs."""
+        if state.leaves and tuple(await leaves_by_turns(self._run.fragments.whole, state.vectors)) != state.leaves:
             raise StateError("a bit of the state has flipped in memory; the next round of its fragment repairs it")
 
     async def _write_residual(self, parts: Iterator[Buffer]) -> None:

@@ -48,7 +48,10 @@ async def until(is_so: Callable[[], object], every_s: float = 0.1) -> None:
 
 
 def flip_bit(sim: Simulation, number: int, element: int = 5) -> None:
-    context(sim, number).head.base_N.view(np.uint32)[element] ^= 1 << 20
+    vectors = context(sim, number).head.vectors
+    flipped_N = vectors.base_N.copy()  # the simulated disk may hold the very same array
+    flipped_N.view(np.uint32)[element] ^= 1 << 20
+    vectors.move_base(vectors.base_N, flipped_N)
 
 
 async def end(sim: Simulation) -> None:

@@ -42,6 +42,11 @@ def test_a_schedule_that_once_failed_does_not_fail_again(seed: int) -> None:
     assert play(seed).faults
 
 
+@pytest.mark.parametrize("offset", long_after(1, (0, 1, 2, 31, 48)))
+def test_schedules_with_rounds_by_the_clock_keep_one_state_and_recover(offset: int) -> None:
+    assert play(schedules.CLOCKED + offset).rounds >= schedules.MORE_ROUNDS
+
+
 def test_the_seeds_of_ci_draw_what_found_writes_and_its_parts() -> None:
     async def charters() -> list[Charter]:
         return [Schedule(seed, print).sim.charter for seed in IN_CI]

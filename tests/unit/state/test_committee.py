@@ -1,0 +1,97 @@
+"""The choice of voters and of owners in runs whose rounds go by the clock."""
+
+import msgspec
+import numpy as np
+import pytest
+
+from swarm.charter.manifest import Quorum
+from swarm.charter.rules import check_charter
+from swarm.errors import CharterError
+from swarm.identity.peer_id import PeerId
+from swarm.net.wire import Ballot
+from swarm.reduce.plan import Owning, Plan
+from swarm.reduce.rounding import Rounding
+from swarm.state.committee import committee, service_after, unproven
+from swarm.state.roster import Roster, Seat
+from swarm.state.run import Run
+from swarm.vector.codec import make_codec
+from swarm.vector.fragments import Fragments
+from swarm.vector.grid import Grid
+from tests.simulation import clocked, make_charter
+
+
+def roster_of(*kinds: str) -> Roster:
+    """Peers "0", "1" and so on, each described by words."""
+    seats = tuple(
+        Seat(
+            peer=PeerId(str(number)),
+            member="founder" if "member" in kind else "open",
+            region="",
+            contributes="auxiliary" not in kind,
+            dialable="nat" not in kind,
+            tokens=1,
+            up_bps=10**9 if "auxiliary" in kind else 20 * 10**6,
+            down_bps=10**9,
+            is_auxiliary="auxiliary" in kind,
+            is_part_time="hours" in kind,
+            leaves="leaves" in kind,
+        )
+        for number, kind in enumerate(kinds)
+    )
+    return Roster(1, Ballot(1, PeerId("0")), seats, (1,) * len(seats))
+
+
+@pytest.mark.parametrize(
+    ("kinds", "chosen"),
+    [
+        (("", "member auxiliary"), "1"),
+        (("member", "member auxiliary"), "1"),
+        (("member nat", "nat", ""), "2"),
+        (("member nat", "member nat", "", "", ""), "024"),
+        (("member", "member nat", "member hours", "", ""), "012"),
+        (("", "", "nat", "", "hours"), "012"),
+        (("member auxiliary leaves", "", "nat"), "1"),
+        (("leaves", "member leaves", "nat"), "1"),
+    ],
+)
+def test_three_vote_with_two_dialable_or_one(kinds: tuple[str, ...], chosen: str) -> None:
+    assert {seat.peer for seat in committee(roster_of(*kinds), ((PeerId("4"), 9),))} == set(chosen)
+
+
+def test_service_grows_with_counted_rounds_and_fades_without_them() -> None:
+    run, roster = Run(clocked(make_charter(1))), roster_of("member auxiliary", "", "")
+    before = ((PeerId("1"), 1), (PeerId("2"), 3), (PeerId("gone"), 1))
+    after = service_after(run, before, roster, [roster.bitmap([1])])
+    assert dict(after) == {"0": 1, "1": 2, "2": 1}
+    assert unproven(roster, after) == {"2"}
+
+
+@pytest.mark.parametrize(("behind_nat", "new", "owned"), [(8, "", 47), (8, "12", 95), (48, "", 95)])
+def test_a_server_owns_half_if_proven_pcs_can_carry_the_rest(behind_nat: int, new: str, owned: int) -> None:
+    roster = roster_of("member auxiliary", "", "", *["nat"] * behind_nat)
+    plan = Plan(roster, 95, 2, owning=Owning(frozenset(map(PeerId, new)), 3_500_000, 10**7))
+    assert plan.root.owned[0] == owned and plan.root.owned.total() == 95
+
+
+def test_an_auxiliary_peers_rounding_does_not_add_up() -> None:
+    codec, rounding = make_codec("int3", 256), Rounding()
+    mean_n = np.random.default_rng(0).standard_normal(512).astype(np.float32)
+    total_n = np.zeros_like(mean_n)
+    for number in range(1, 41):
+        data = rounding.begin(Fragments(Grid(512, 512)), number).encode(0, mean_n.copy(), codec)
+        rounding.digests[0] = b"ours"
+        rounding.settle([b"ours" if number % 2 else b"an heir's"])
+        total_n += number % 2 * codec.decode(data, 512)
+    assert np.linalg.norm(total_n - 20 * mean_n) < 2 * np.linalg.norm(codec.decode(codec.encode(mean_n), 512) - mean_n)
+
+
+@pytest.mark.parametrize("seconds", [-1.0, 0.01, 1e9, float("nan"), 0.0])
+def test_a_committee_needs_rounds_of_a_sensible_length(seconds: float) -> None:
+    with pytest.raises(CharterError, match="round_seconds"):
+        check_charter(clocked(make_charter(1), seconds))
+
+
+def test_several_members_have_no_committee() -> None:
+    charter = clocked(make_charter(1), kind="majority")
+    with pytest.raises(CharterError, match="one member"):
+        check_charter(msgspec.structs.replace(charter, quorum=Quorum(kind="committee")))
