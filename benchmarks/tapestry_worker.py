@@ -41,6 +41,9 @@ class VectorTrainer:
         self.began.clear()
         self._pending.set_result(Update(vector_N.numpy(), 1))
 
+    def pause(self) -> None:
+        """A bench makes no steps."""
+
     def go_on(self) -> None:
         raise AssertionError("nobody cuts off the peers of a bench")
 

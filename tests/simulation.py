@@ -210,6 +210,9 @@ class FakeTrainer:
     def is_at_work(self) -> bool:
         return self._coming is not None and not self._coming.done()
 
+    def pause(self) -> None:
+        self._coming = None
+
     def go_on(self) -> None:
         self._has_stepped = True
 

@@ -72,10 +72,13 @@ class StandIn:
 
     async def release(self) -> None:
         if self._newest is not None and not self._newest.update.done():
-            self._inbox.append(None)
-            self._changed.fire()
+            self.pause()
             while None in self._inbox:
                 await self._changed.wait()
+
+    def pause(self) -> None:
+        self._inbox.append(None)
+        self._changed.fire()
 
     def go_on(self) -> None:
         self._is_waiting = False

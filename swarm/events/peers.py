@@ -165,7 +165,7 @@ class ChainSwitched(Event, frozen=True, kw_only=True):
 
 
 class ChainsApart(Event, frozen=True, kw_only=True):
-    """A better chain parted from this one too many rounds ago to change over automatically: a person has to decide."""
+    """A better chain parted from this one many rounds ago. This peer goes over, and sets its own rounds aside."""
 
     peer: str
     """A peer on the better chain."""

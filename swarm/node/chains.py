@@ -189,13 +189,14 @@ class Chains:
         is_new_term = fork.theirs[-1].voters is not None and fork.theirs[-1].voters.term > ctx.electorate.term
         if len(fork.ours) > ctx.run.kept_rounds and not is_new_term:
             reason = (
-                f"this chain parted from a heavier one {len(fork.ours)} rounds ago, more than the "
-                f"{ctx.run.kept_rounds} that may be taken back by itself: start this peer with a new --state, or have "
-                "the founders restart the run"
+                f"this chain parted from a heavier one {len(fork.ours)} rounds ago. This peer goes over to that one. "
+                "Its own records and last checkpoint stay in its --state folder, with names that end in .damaged"
             )
             self.sink(events.ChainsApart(peer=peer, rounds=len(fork.ours), reason=reason))
-            return False
+            self.checkpoints.keep_state(ctx.head)
         if not await self._switch(fork.at, fork.at, [peer]):
+            ctx.news.told_better(peer)
+            await asyncio.sleep(COMPARE_EVERY_S)
             return False
         reason = "a chain of a later term" if is_new_term else "a chain with more weight, or as much and a lower digest"
         self._report(fork.at, len(fork.ours), fork.weight_lost, fork.weight_won, reason)
@@ -216,7 +217,7 @@ class Chains:
             head = (await catching.run(base, start=start)).head
         except NetworkError as error:
             self._say(str(error))
-            if base is None:
+            if base is None or start is at:  # at the fork itself, this peer would only begin a third chain
                 return False
             head = base
         term = max(head.electorate.term, start.electorate.term)

@@ -29,7 +29,7 @@ from swarm.net.transport import DHT, Transport
 from swarm.node.bytes_out import BytesOut
 from swarm.node.chains import Chains
 from swarm.node.evidence import Evidence
-from swarm.node.following import EnterAnew, Following
+from swarm.node.following import EnterAnew, Following, let_others_follow
 from swarm.node.membership import Membership
 from swarm.node.observatory import Observatory
 from swarm.node.presence import Presence
@@ -106,7 +106,7 @@ class Engine:
         self._voters: frozenset[PeerId] = frozenset()
         self._store = store
         store.kept_rounds = run.kept_rounds
-        self._upload = Upload(lambda: self._transport.rates_bps[0])
+        self._upload = Upload(lambda: self._transport.rates_bps[0], run)
 
         def seen(event: events.AnyEvent) -> None:
             self._upload.see(event)
@@ -212,6 +212,8 @@ class Engine:
 
         Without a trainer this is an auxiliary peer. Raises UsageError if the run has no such peers.
         """
+        if self._following.is_stale:
+            await self.come_up()
         if not self.run_info.charter.is_clocked:
             if trainer is None:
                 raise UsageError("every peer of this run needs a trainer: its charter has no training.round_seconds")
@@ -267,7 +269,7 @@ class Engine:
             self._pending = asyncio.ensure_future(self._offer(work.bring(ctx.head)))
             opened = ctx.round
             try:
-                given = await self._round()
+                given = await self._round(trainer.pause)
                 offer = await work.ended(self._pending, given)
             finally:
                 self._pending.cancel()
@@ -276,7 +278,7 @@ class Engine:
             self._report_round()
         await self.checkpoints.keep(ctx.head, residual, work.carried_tokens)
 
-    async def _round(self) -> Offer | None:
+    async def _round(self, pause_trainer: Callable[[], None] = lambda: None) -> Offer | None:
         """Returns when the head has moved, with the offer that the open round was given."""
         ctx = self._context
         if ctx.run.charter.is_clocked and ctx.electorate.voters != self._voters:
@@ -284,7 +286,7 @@ class Engine:
             self._sink(events.VotersChanged(round=ctx.round, voters=tuple(sorted(self._voters))))
         end = await run_round(ctx, self._pending)
         # Other peers claim to be ahead. The inner steps go on until records prove it.
-        while isinstance(end, Behind) and not await self._following.follow(ctx, self._chains):
+        while isinstance(end, Behind) and not await self._following.follow(ctx, self._chains, pause_trainer):
             ctx.news.doubt_claims()
             end = await run_round(ctx, self._pending)
         return end.offer
@@ -381,6 +383,7 @@ class Engine:
 
     async def _offer(self, coming: Coroutine[None, None, Offer]) -> Offer:
         offer = await coming
+        await let_others_follow(self._context, self._donor.gave_s)
         self._presence.mine.tokens = offer.tokens
         self._presence.mine.privacy = None if offer.receipt is None else offer.receipt.spent
         self._enter("ready")

@@ -4,18 +4,24 @@
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+import math
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
 
 from swarm import events
 from swarm.clock import monotonic_s
 from swarm.errors import NetworkError
 from swarm.identity.peer_id import PeerId
+from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.node.chains import Chains
 from swarm.node.presence import Presence
 from swarm.round.context import Context
-from swarm.state.catchup import CatchUp
+from swarm.state.catchup import CatchUp, CaughtUp
+from swarm.state.chain import Mark
 from swarm.state.electorate import few_of
 from swarm.state.head import Head
 from swarm.state.partial import Partials
@@ -25,10 +31,51 @@ from swarm.state.store import Store
 
 MOST_DONORS = 8
 """Peers asked at once for their head; the next try asks others."""
+_MOST_OF_A_KIND = 3
+"""Voters, and auxiliary peers, among the donors."""
+_ANY_DONORS = 2
+"""Donors that are drawn from all peers, so that every peer is asked sooner or later."""
 CATCH_UP_TRIES = 30
+"""Tries in a row after which a peer ends, if it has neither a state nor a sign that one will come."""
 _RETRY_S = 1.0
+_RETRIES_A_ROUND = 20
+_PAUSE_AFTER_S = 30.0
+"""A catch-up that takes longer than this, and than half a round, pauses the trainer."""
+_REMIND_EVERY_S = 300.0
+_LONE_ROUND_VECTORS = 2
+"""While others follow a lone peer, its rounds last so many times as long as their results take on the slowest link."""
+_FOLLOWED_FOR_S = 60.0
 EnterAnew = Callable[[int], Awaitable[Sequence[PeerId]]]
 """Dials some remembered peers, others for every number, and returns those that answered."""
+
+
+def choose_donors(
+    peers: Sequence[PeerId], voters: frozenset[PeerId], known: Mapping[PeerId, wire.Announcement], salt: str
+) -> list[PeerId]:
+    """Picks a few of `peers`, others for every `salt`.
+
+    Voters have the newest round, and auxiliary peers have uplink to spare. Dialable peers need no relay.
+    """
+    auxiliary = [peer for peer in peers if peer in known and known[peer].phase == "auxiliary"]
+    chosen = few_of(auxiliary, _MOST_OF_A_KIND, salt)
+    chosen += few_of([peer for peer in peers if peer in voters and peer not in chosen], _MOST_OF_A_KIND, salt)
+    dialable = [peer for peer in peers if peer in known and known[peer].dialable]
+    for group, most in ((dialable, MOST_DONORS - _ANY_DONORS), (peers, MOST_DONORS)):
+        chosen += few_of([peer for peer in group if peer not in chosen], most - len(chosen), salt)
+    return chosen
+
+
+async def let_others_follow(ctx: Context, gave_s: float) -> None:
+    """Slows down a lone peer of a run without a clock, which would make results faster than others can fetch them.
+
+    Args:
+        gave_s: when this peer last served a download. Newcomers announce themselves only once they have a state.
+    """
+    least_s = _LONE_ROUND_VECTORS * ctx.run.vector_s
+    if not least_s or ctx.run.charter.is_clocked or ctx.electorate.peers != {ctx.me}:
+        return
+    if ctx.announced().keys() - {ctx.me} or monotonic_s() - gave_s < _FOLLOWED_FOR_S + least_s:
+        await asyncio.sleep(ctx.open.began_s + least_s - monotonic_s())
 
 
 @dataclass
@@ -44,10 +91,15 @@ class Following:
     sink: Callable[[events.AnyEvent], None]
     seeds: Sequence[PeerId] = ()
     """A few of the peers that this one was given at its start."""
+    is_stale: bool = field(default=False, init=False)
+    """Whether the head from `arrive` lies before a verified record. Then `follow` comes before any training."""
+    _reminded_s: float = field(default=-math.inf, init=False)
     _tries: int = field(default=0, init=False)
 
     async def arrive(self, seeds: Sequence[PeerId], enter_anew: EnterAnew) -> Head:
         """Returns the swarm's head, from disk or from other peers. Enters the DHT again until a peer gives it.
+
+        A stale head is returned too, so that this peer can serve it, and can take a founders' restart.
 
         Raises:
             NetworkError: no peer could give a verified state.
@@ -55,21 +107,30 @@ class Following:
         """
         self.seeds = few_of(seeds, MOST_DONORS, self.me)
         began_s = monotonic_s()
-        met: list[PeerId] = []
+        met = list(seeds)
         on_disk = await resume(self.run, self.store, self._say)
-        for attempt in range(CATCH_UP_TRIES):
+        catching, fruitless = self._catching(met), 0
+        for attempt in count():
+            received = catching.received_bytes
             try:
-                caught = await self._catching([*self.presence.known, *seeds, *met], attempt).run(on_disk)
+                caught = await catching.run(on_disk)
+                break
             except NetworkError:
-                if attempt + 1 == CATCH_UP_TRIES:
+                if on_disk is not None:
+                    caught = CaughtUp(on_disk, True, catching.received_bytes)
+                    break
+                last, answers = catching.records.last, catching.answers
+                is_refused = bool(answers.refusals) and not answers.statuses
+                is_waiting = catching.is_in_line or (last.round > 0 and not is_refused)
+                fruitless = 0 if is_waiting or catching.received_bytes > received else fruitless + 1
+                if fruitless == CATCH_UP_TRIES:
                     raise
-                _, answered = await asyncio.gather(asyncio.sleep(_RETRY_S), enter_anew(attempt))
-                met += answered
-                await self.presence.look()
-                continue
-            break
+            pause = self._wait_for(last) if is_waiting else asyncio.sleep(_RETRY_S)
+            _, answered = await asyncio.gather(pause, enter_anew(attempt))
+            met += [peer for peer in answered if peer not in met]
         else:
-            raise AssertionError("the last try returns or raises")
+            raise AssertionError("the tries have no end")
+        self.is_stale = caught.head.round < catching.records.last.round
         head, source = caught.head, "disk"
         if on_disk is None or head.round > on_disk.round:
             source = "replay" if caught.replayed else "download"
@@ -84,34 +145,95 @@ class Following:
         )
         return head
 
-    async def follow(self, ctx: Context, chains: Chains) -> bool:
-        """Follows other peers' verified records. Returns whether the head has moved."""
-        before = ctx.head.round
+    async def follow(self, ctx: Context, chains: Chains, pause: Callable[[], None] = lambda: None) -> bool:
+        """Follows other peers' verified records, and waits as long as no peer gives their state.
+
+        Returns whether the trainer needs a base: the head has moved, or `pause` was called.
+        """
+        is_paused = self.is_stale = False
+
+        def stop_training() -> None:
+            nonlocal is_paused
+            if not is_paused:
+                is_paused = True
+                pause()
+
+        async def stop_training_when(is_proven: Callable[[], bool]) -> None:
+            while not is_paused:
+                await asyncio.sleep(max(_PAUSE_AFTER_S, ctx.run.charter.training.round_seconds / 2))
+                if is_proven():  # a mere claim of another peer stops no trainer
+                    stop_training()
+
+        is_leaving, catching = _must_leave_chain(ctx), self._catching(sorted(ctx.electorate.peers))
+        pausing = asyncio.create_task(
+            stop_training_when(lambda: is_leaving or catching.records.last.round > ctx.head.round)
+        )
+        try:
+            if is_leaving:
+                has_moved = await self._go_over(ctx, chains, stop_training)
+            else:
+                has_moved = await self._catch_up(ctx, catching, stop_training)
+        finally:
+            pausing.cancel()
+        return has_moved or is_paused
+
+    async def _go_over(self, ctx: Context, chains: Chains, stop_training: Callable[[], None]) -> bool:
+        """Tries to leave this chain for as long as it is known to have lost. Returns whether the head has moved."""
+        # The seeds include the bootstrap node: only it keeps state 0 for ever, and founders may restart there.
+        while not await chains.go_over([*await self._donors(sorted(ctx.electorate.peers), ctx.head.mark), *self.seeds]):
+            if not _must_leave_chain(ctx):
+                return False
+            stop_training()
+        return True
+
+    async def _catch_up(self, ctx: Context, catching: CatchUp, stop_training: Callable[[], None]) -> bool:
+        """Goes to the last verified record, unless its chain loses meanwhile. Returns whether the head has moved."""
+        first = ctx.head.round
+        while True:
+            with suppress(NetworkError):
+                before, caught = ctx.head.round, await catching.run(ctx.head)
+                if caught.head.round > before:
+                    ctx.head = caught.head
+                    ctx.begin_round()
+                    self.sink(events.CaughtUp(from_round=before, to_round=ctx.head.round, replayed=caught.replayed))
+            if ctx.head.round == catching.records.last.round:
+                break
+            for peer, status in catching.answers.statuses.items():
+                if status.term > ctx.electorate.term:
+                    ctx.told_status(peer, status)
+            if _must_leave_chain(ctx):
+                catching.records.cut(ctx.head.mark)
+                break
+            stop_training()
+            await self._wait_for(catching.records.last)
+        return ctx.head.round > first
+
+    async def _wait_for(self, last: Mark) -> None:
+        """Pauses between two tries, and says why now and then."""
+        if monotonic_s() - self._reminded_s >= _REMIND_EVERY_S:
+            self._reminded_s = monotonic_s()
+            text = (
+                f"the run has reached round {last.round}, and no peer gives that state yet. This peer waits, and does "
+                "not train. If the peers of that round are gone for good, the founders must restart the run"
+            )
+            self.sink(events.Note(text=text, is_warning=True))
+        await asyncio.sleep(max(_RETRY_S, last.rules.charter.training.round_seconds / _RETRIES_A_ROUND))
+
+    def _catching(self, met: Sequence[PeerId]) -> CatchUp:
+        return CatchUp(self.run, self.store, self.caller, partial(self._donors, met), self.partials, self.sink)
+
+    async def _donors(self, met: Sequence[PeerId], last: Mark) -> list[PeerId]:
         await self.presence.look()
         self._tries += 1
-        peers = [*ctx.electorate.peers, *self.presence.known]
-        if ctx.is_restart_due or ctx.news.better is not None:
-            # The seeds include the bootstrap node: only it keeps state 0 for ever, and founders may restart there.
-            return await chains.go_over([*self._donors(peers, self._tries), *self.seeds])
-        try:
-            caught = await self._catching(peers, self._tries).run(ctx.head)
-        except NetworkError as error:
-            self._say(str(error))
-            await asyncio.sleep(_RETRY_S)
-            return False
-        ctx.head = caught.head
-        if ctx.head.round > before:
-            ctx.begin_round()
-            self.sink(events.CaughtUp(from_round=before, to_round=ctx.head.round, replayed=caught.replayed))
-        return ctx.head.round > before
-
-    def _catching(self, peers: Sequence[PeerId], attempt: int) -> CatchUp:
-        return CatchUp(self.run, self.store, self.caller, self._donors(peers, attempt), self.partials, self.sink)
-
-    def _donors(self, peers: Sequence[PeerId], attempt: int) -> list[PeerId]:
-        """Picks a few of `peers` to catch up from; every peer and every attempt gets others."""
-        others = [peer for peer in dict.fromkeys(peers) if peer != self.me]
-        return few_of(others, MOST_DONORS, f"{self.me}/{attempt}")
+        known, voters = self.presence.known, last.electorate.peers
+        # The voters of round 1 say nothing about a run that may be months old.
+        named = sorted(voters) if last.round else ()
+        others = [peer for peer in dict.fromkeys((*known, *named, *met)) if peer != self.me]
+        return choose_donors(others, voters, known, f"{self.me}/{self._tries}")
 
     def _say(self, text: str) -> None:
         self.sink(events.Note(text=text))
+
+
+def _must_leave_chain(ctx: Context) -> bool:
+    return ctx.is_restart_due or ctx.news.better is not None

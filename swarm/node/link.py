@@ -261,10 +261,16 @@ class NodeEnd:
         if self._giving is not None:
             await asyncio.wait([self._giving])
         if self._update is not None and not self._update.done():
-            self._is_free.clear()
-            self._releases += 1
-            self._write(Release())
+            self.pause()
         await self._is_free.wait()
+
+    def pause(self) -> None:
+        if self._giving is not None and not self._giving.done():
+            self._giving.add_done_callback(lambda _: self.pause())  # behind the base
+            return
+        self._is_free.clear()
+        self._releases += 1
+        self._write(Release())
 
     def go_on(self) -> None:
         self._write(GoOn())

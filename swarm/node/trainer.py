@@ -53,6 +53,10 @@ class Trainer(Protocol):
         """Waits until the trainer is between two steps and can be given another base."""
         ...
 
+    def pause(self) -> None:
+        """Ends the inner steps until the next `begin`, because their base is stale. No update comes meanwhile."""
+        ...
+
     def go_on(self) -> None:
         """Lets a trainer that waits for a base make steps meanwhile: they go into its next update."""
         ...

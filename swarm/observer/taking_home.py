@@ -21,9 +21,10 @@ from swarm.net.transport import StreamLostError
 from swarm.node.observatory import MAX_SUMMARY_BYTES
 from swarm.state.chain import Mark
 from swarm.state.download import Download
-from swarm.state.fetching import DONOR_LIMIT_S, fetch_records, fetch_results
+from swarm.state.fetching import fetch_records
 from swarm.state.forks import Fork
 from swarm.state.head import Head, foresee, take_step, unchanged
+from swarm.state.holders import fetch_results
 from swarm.state.partial import Partials, Target
 from swarm.state.records import Decided
 from swarm.state.restarts import ballot_term, read_restarts
@@ -133,14 +134,8 @@ class TakingHome:
             del self._chain[self.restart.round :]  # the founders have taken the later rounds back
 
     async def _records(self, donor: PeerId, mark: Mark) -> list[Decided]:
-        """All of a donor's records after a point. A long chain takes more time than one fetch allows."""
-        found: list[Decided] = []
-        while True:
-            more, fault = await fetch_records(self._run, self._caller, donor, mark)
-            found += more
-            if not (fault and len(more) > DONOR_LIMIT_S):  # a donor that trickles gets no more time
-                return found
-            mark = Mark.after(self._run, more[-1])
+        found, _ = await fetch_records(self._run, self._caller, donor, mark)
+        return found
 
     def _doubt(self) -> str:
         """Why the chain's end may not be the run's. Raises NetworkError rather than pass off state 0 as trained."""
@@ -216,9 +211,7 @@ class TakingHome:
         return head.base_N
 
     async def _results(self, decided: Decided) -> list[bytes] | None:
-        chunks, found = range(len(decided.value.chunk_digests)), dict[int, bytes]()
-        for donor in self.donors:
-            missing = [chunk for chunk in chunks if chunk not in found]
-            if self.donors[donor].phase != BOOTSTRAP:
-                found |= await fetch_results(self._run, self._caller, donor, decided.value, decided.digest, missing)
+        chunks = range(len(decided.value.chunk_digests))
+        holders = [donor for donor, status in self.donors.items() if status.phase != BOOTSTRAP]
+        found = await fetch_results(self._run, self._caller, holders, decided.value, decided.digest, chunks)
         return [found[chunk] for chunk in chunks] if len(found) == len(chunks) else None

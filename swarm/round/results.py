@@ -7,7 +7,7 @@ from swarm.net.calls import Caller
 from swarm.net.transport import Buffer, StreamLostError
 from swarm.reduce.reduction import Reduction
 from swarm.state.archive import Archive
-from swarm.state.fetching import fetch_results
+from swarm.state.holders import fetch_results
 from swarm.state.records import Value
 from swarm.state.run import Run
 from swarm.vector.turns import Turns
@@ -25,8 +25,7 @@ async def complete(
 ) -> list[Buffer]:
     """The encoded results of a value in grid order.
 
-    Takes the results that this peer's reduction and archive hold, and asks `holders` for the rest, one after another. A
-    holder may be slow as long as it does not stall, since often no other peer has the results.
+    Takes the results that this peer's reduction and archive hold, and asks `holders` for the rest.
 
     Raises:
         StreamLostError: the holders do not have all missing results.
@@ -43,13 +42,8 @@ async def complete(
         await others.after(run.grid.length(chunk))
     chunks = range(run.grid.chunks)
     missing = [chunk for chunk in chunks if chunk not in found]
-    for holder in holders:
-        if not missing:
-            break
-        if holder == caller.peer_id:
-            continue
-        found |= await fetch_results(run, caller, holder, value, digest, missing, check=run.check_result)
-        missing = [chunk for chunk in missing if chunk not in found]
+    found |= await fetch_results(run, caller, holders, value, digest, missing, check=run.check_result)
+    missing = [chunk for chunk in missing if chunk not in found]
     if missing:
         raise StreamLostError(f"nobody reachable holds {len(missing)} chunks of round {value.round}")
     return [found[chunk] for chunk in chunks]

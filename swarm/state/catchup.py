@@ -1,47 +1,58 @@
 """Brings a peer to the swarm's head, from nothing or from an older head.
 
-Trust comes from the chain of records alone. Each record is verified against the electorate that the record before it
-left, from the charter on. If few rounds were missed and their results are still kept, the state is replayed. Otherwise
-it is downloaded from all donors at once (`download.py`). Each piece is checked against a Merkle leaf of a state digest
-that a quorum signed, so donors need no trust.
+    records     verified one by one from the charter on, and saved at once           records_ahead.py
+    replay      the results of missed rounds, unless the state has fewer bytes       holders.py
+    download    pieces of the newest state, from all donors at once                  download.py
+
+Rounds go on during a download. The outer step works chunk by chunk, so the pieces that are here take the same steps
+(`partial.py`). The download then goes on with the newer state.
+
+Trust comes from the records alone. Each result and each piece is checked against a digest that a quorum signed.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from itertools import cycle
 
 from swarm import events
-from swarm.errors import NetworkError, ProtocolError
+from swarm.clock import monotonic_s
+from swarm.errors import NetworkError
 from swarm.identity.peer_id import PeerId
-from swarm.net import wire
 from swarm.net.calls import Caller
-from swarm.net.transport import StreamLostError
-from swarm.state.chain import Mark, keep
+from swarm.net.tasks import first_of
+from swarm.state.archive import Archive
+from swarm.state.chain import Mark
 from swarm.state.download import Download
-from swarm.state.fetching import fetch_records, fetch_results
+from swarm.state.fetching import take_records
+from swarm.state.forks import find_fork
 from swarm.state.head import Head, foresee, take_step, unchanged
+from swarm.state.holders import fetch_results
 from swarm.state.partial import Partials, Target
 from swarm.state.records import Decided
+from swarm.state.records_ahead import RecordsAhead
 from swarm.state.run import Run
 from swarm.state.store import Store
+from swarm.state.survey import Survey, survey
 from swarm.state.vectors import StateVectors
-from swarm.vector.bounds import Buffer
 
-_STATUS_LIMIT_S = 2.0
-"""Donors that take longer to answer with their round are asked for the rest last."""
-_STALL_LIMIT_S = 10.0
-_SLOWEST_BYTES_PER_S = 500_000.0
-"""A donor that gives the results of a round more slowly than this leaves the rest of them to the next donor."""
-_SHARE = 0.25
-"""If the charter names its slowest link, this share of it is the limit instead. Links carry rounds as well."""
-_SILENCE_PAUSE_S = 4.0
-"""Pause before the failure if no donor answers: as long as it takes to lose a donor's streams."""
-_MOST_LOOKS = 5
+_MOST_LOOKS = 6
 """Most tries to catch up with rounds that are quicker than a try. The leader hands over the last records."""
 _ROUNDS_AT_ONCE = 8
 _BYTES_AT_ONCE = 2**22
 """Small results of several rounds are fetched side by side. Where trainers do not wait, rounds follow each other
 without a pause, and a peer that pays a round trip for each would never catch up."""
+_LONG_ROUND_S = 30.0
+"""With rounds of this length a download moves on at every commit. With quicker ones, donors hold a state for it."""
+_HELD_FOR_S = 300.0
+_COLLECTED_BYTES = 2**28
+"""The download of a held state moves on after this time, or once the results since then take this much memory."""
+_LOOKS_A_ROUND = 20
+_SHORTEST_LOOK_S = 0.5
+_TELL_EVERY_S = 15.0
+
+Choose = Callable[[Mark], Awaitable[Sequence[PeerId]]]
+"""Names the donors for one look; gets the end of the verified chain."""
 
 
 @dataclass(frozen=True)
@@ -54,214 +65,277 @@ class CaughtUp:
 
 
 class CatchUp:
-    """Catches up once from `donors`, in their order of preference."""
+    """One peer's way to the head. `run` may be repeated, with the head that it has reached."""
 
     def __init__(
         self,
         run: Run,
         store: Store,
         caller: Caller,
-        donors: Sequence[PeerId],
+        donors: Sequence[PeerId] | Choose,
         partials: Partials,
         sink: Callable[[events.AnyEvent], None],
     ) -> None:
         self._run = run
         self._store = store
         self._caller = caller
-        self._donors = [peer for peer in dict.fromkeys(donors) if peer != caller.peer_id]
+        self._donors = donors
         self._partials = partials
         self._sink = sink
-        self._received = 0
-        self._start = Mark.genesis(run)
-        self._liars = set(partials.liars)
-        """Donors that sent a wrong piece, or the leaves of another state.
-
-        A donor with other leaves is asked again next time: it may follow another chain, which this peer may join.
-        """
-        self._refused: dict[PeerId, str] = {}
-        """Reasons of donors that refused to name even their round."""
+        self.records = RecordsAhead(run, store, Mark.genesis(run))
+        self.answers = Survey()
+        self.received_bytes = 0
+        self.is_in_line = False
+        """Whether a donor of the last download had no place for this peer yet."""
+        self._head: Head | None = None
+        self._has_begun = self._has_downloaded = False
+        self._collected: dict[bytes, dict[int, bytes]] = {}
+        """Results that no outer step has used yet, by the digest of their value and by chunk."""
+        self._told_s = monotonic_s()
 
     async def run(self, head: Head | None, *, start: Mark | None = None) -> CaughtUp:
-        """The highest state that a quorum signed and that the donors still hold.
+        """The highest state that a quorum signed and that the donors give. `records` may reach further.
 
-        Without a head, records are verified from `start` on, or from the charter. The swarm goes on meanwhile, so the
-        donors are asked again a few times, until they have nothing newer.
+        Without a head, records are verified from `start` on, or from the charter. The given head stays as it is.
 
         Raises:
-            NetworkError: no donor can be reached, or none has what is needed.
+            NetworkError: a state is needed, and the donors bring this peer to none.
         """
-        self._start = start or Mark.genesis(self._run)
-        caught = await self._once(head)
-        replayed = caught.replayed
-        for _ in range(_MOST_LOOKS):
-            before = -1 if head is None else head.round
-            if caught.head.round == before:
+        self._head = head
+        if not self._has_begun:
+            self.records = RecordsAhead(self._run, self._store, head.mark if head else start or self.records.start)
+            await self.records.load()
+            self._has_begun = True
+        looks, is_close = 0, False
+        while looks < _MOST_LOOKS:
+            before, known = self._reached, self.records.last
+            await self._look(is_close=is_close)
+            if self._reached == self.records.last.round:
                 break
-            head = caught.head
-            try:
-                caught = await self._once(head, is_close=caught.replayed)
-            except NetworkError:
-                break  # newer records cannot be had now: the last head counts
-            replayed &= caught.replayed
-        return CaughtUp(caught.head, replayed, self._received)
-
-    async def _once(self, head: Head | None, *, is_close: bool = False) -> CaughtUp:
-        """One look at the donors. A peer that `is_close` asks only the best one for records: silent ones cost time."""
-        mark = self._start if head is None else head.mark
-        decided: list[Decided] = []
-        furthest = None if is_close else await self._rank_donors()
-        for donor in self._donors[: 1 if is_close else None]:
-            last = self._mark_after(mark, decided[-1] if decided else None)
-            if furthest is not None and last.round >= furthest:
+            given = None if head is None else head.vectors
+            is_cheap = self._is_replay_cheap()
+            is_close = is_cheap and await self._replay(given)
+            if not is_close and await self._download():
+                continue  # new pieces came: such looks are not counted
+            if not is_cheap:
+                await self._replay(given)
+            if looks and (before, known) == (self._reached, self.records.last):
                 break
-            decided += await self._records(donor, last)
-        if head is not None and not decided:
-            return CaughtUp(head, True, self._received)
-        if head is not None and len(decided) <= self._run.kept_rounds:
-            replayed = await self._replay(head, decided)
-            if replayed is not None:
-                return CaughtUp(replayed, True, self._received)
-        begun = self._partials.target()
-        if furthest is None and not decided and begun is not None and begun.round > mark.round:
-            await asyncio.sleep(_SILENCE_PAUSE_S)  # callers limit the number of their tries, not the time
-            raise NetworkError(f"none of {len(self._donors)} peers answers{self._reasons()}")
-        for at in self._targets(mark, decided):
-            target = self._mark_after(mark, None if at is None else decided[at])
-            head, is_refused = await self._download(target)
-            if head is not None:
-                for item in decided:
-                    if item.value.round <= target.round:
-                        await keep(self._store, item)
-                await self._store.save_snapshot(head.round, (head.base_N, *head.outer_VN))
-                await self._partials.clear()
-                return CaughtUp(head, False, self._received)
-            if not is_refused and self._partials.target() == Target(target.round, target.state_digest):
-                break  # no donor says that the state is gone: an outage must not cost the pieces that are kept
-        raise NetworkError(f"none of {len(self._donors)} peers gave a state that its quorum signed{self._reasons()}")
+            looks += 1
+        if self._head is None or (self._head is head and self._reached < self.records.last.round):
+            raise NetworkError(
+                f"none of {len(self.answers.donors)} peers gave a state that its quorum signed{self.answers.reasons}"
+            )
+        return CaughtUp(self._head, not self._has_downloaded, self.received_bytes)
 
-    def _targets(self, mark: Mark, decided: Sequence[Decided]) -> list[int | None]:
-        """States to download, by their place in `decided`; None is the state at `mark`.
+    @property
+    def _reached(self) -> int:
+        return -1 if self._head is None else self._head.round
 
-        A download that was begun goes first if the rounds after it can be replayed, since its pieces count. Then come
-        the newest state and, for donors that have moved on, the state before it.
-        """
-        if not decided:
-            return [None]
-        last = len(decided) - 1
-        targets: list[int | None] = [last, last - 1] if last else [last]
-        begun = self._partials.target()
-        for at in range(max(0, len(decided) - self._run.kept_rounds), last):
-            value = decided[at].value
-            if begun == Target(value.round, value.state_digest):
-                targets.insert(0, at)
-        if begun == Target(mark.round, mark.state_digest) and last < self._run.kept_rounds:
-            targets.insert(0, None)
-        return list(dict.fromkeys(targets))
+    # --- records ------------------------------------------------------------------------------------------------------
 
-    def _reasons(self) -> str:
-        """The donors' refusals, in brackets for a message."""
-        said = sorted(set(self._refused.values()))
-        return f" ({'; '.join(said)})" if said else ""
+    async def _look(self, *, is_close: bool) -> None:
+        """Takes new records. A peer that `is_close` asks only the best donor, since silent ones cost time."""
+        if not is_close:
+            await self._survey()
+        for donor in self.answers.donors[: 1 if is_close else None]:
+            if not is_close and 0 <= self.answers.furthest <= self.records.last.round:
+                break
+            await self._take_records(donor)
+        if not is_close:
+            await self._leave_lost_records()
 
-    async def _rank_donors(self) -> int | None:
-        """Sorts the donors: the furthest round first, then the quickest answer, silent donors last.
+    async def _survey(self) -> None:
+        donors = self._donors if isinstance(self._donors, Sequence) else await self._donors(self.records.last)
+        self.answers = await survey(self._caller, donors)
 
-        Returns the furthest round that a donor names; None if all are silent.
-        """
-        answered: dict[PeerId, int] = {}
-        await asyncio.gather(*(self._ask_head(donor, answered) for donor in self._donors))
-        furthest_first = sorted(answered, key=lambda donor: -answered[donor])  # stable: quickest first among equals
-        self._donors = [*furthest_first, *(donor for donor in self._donors if donor not in answered)]
-        return max(answered.values(), default=None)
+    async def _take_records(self, donor: PeerId) -> None:
+        async def take(decided: Decided) -> None:
+            await self.records.add(decided)
+            self.received_bytes += len(decided.record)
+            if decided.value.round < self.answers.furthest:
+                self._tell(f"verifying the run's records: round {decided.value.round} of {self.answers.furthest}")
 
-    async def _ask_head(self, donor: PeerId, answered: dict[PeerId, int]) -> None:
-        try:
-            async with asyncio.timeout(_STATUS_LIMIT_S):
-                status = await self._caller.ask(
-                    donor, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, _STATUS_LIMIT_S
-                )
-        except ProtocolError as error:
-            self._refused[donor] = str(error)
-            return
-        except (StreamLostError, TimeoutError):
-            return
-        answered[donor] = status.head
+        if fault := await take_records(self._run, self._caller, donor, self.records.last, take):
+            self._say(f"{donor} gave records up to round {self.records.last.round}: {fault}")
 
-    def _mark_after(self, mark: Mark, decided: Decided | None) -> Mark:
-        return mark if decided is None else Mark.after(self._run, decided)
-
-    async def _records(self, donor: PeerId, mark: Mark) -> list[Decided]:
-        """Records after `mark` that this donor has, as far as they verify."""
-        decided, why = await fetch_records(self._run, self._caller, donor, mark)
-        self._received += sum(len(item.record) for item in decided)
-        if why:
-            last = decided[-1].value.round if decided else mark.round
-            self._say(f"{donor} gave records up to round {last}: {why}")
-        return decided
-
-    async def _replay(self, head: Head, decided: Sequence[Decided]) -> Head | None:
-        """Applies the results of missed rounds in order; None if some cannot be had, or lead to another state."""
-        given = head.vectors  # left unchanged: the caller goes on from there if the replay fails
-        at_once = max(1, min(_ROUNDS_AT_ONCE, _BYTES_AT_ONCE // self._run.of_round(1).encoded_bytes_total))
-        fetched: list[list[Buffer] | None] = []
-        for at, item in enumerate(decided):
-            fetched = fetched or await asyncio.gather(*map(self._results, decided[at : at + at_once]))
-            results = fetched.pop(0)
-            if item.value.keeps_base:
-                await keep(self._store, item)
-                head, _ = await take_step(self._run, head, unchanged(head), item)
+    async def _leave_lost_records(self) -> None:
+        """Exchanges the records ahead for those of a better chain, if a donor proves one."""
+        floor = max(self._reached, self.records.start.round)
+        for donor, status in self.answers.statuses.items():
+            last = self.records.last.round
+            if last == floor or status.head <= floor or self._on_chain(donor) is not None:
                 continue
-            if results is None:
-                return None
-            successor = await foresee(self._run, head, results)
-            if successor.state_digest != item.value.state_digest:
-                self._say(
-                    f"round {item.value.round} does not replay to the state its quorum signed; downloading instead"
-                )
-                return None
-            await self._store.save_results(item.value.round, item.digest, results)
-            await keep(self._store, item)
-            memory = None if head.vectors is given else head.vectors.hand_on(is_base_read=False)
-            head, _ = await take_step(self._run, head, successor, item, memory)
-        await self._store.save_snapshot(head.round, (head.base_N, *head.outer_VN))
-        return head
+            fork = await find_fork(
+                self._run, self._store, self._caller, donor, our_round=last, their_round=status.head, first_look=1
+            )
+            if fork is not None and fork.ours and fork.is_theirs_better and fork.at.round >= floor:
+                self.records.cut(fork.at)
+                for decided in fork.theirs:
+                    await self.records.add(decided)
 
-    async def _results(self, item: Decided) -> list[Buffer] | None:
-        """The encoded results of a round; None if some are missing. Each donor is asked only for the missing ones."""
-        if item.value.keeps_base:
-            return []
-        run, found = self._run.of_round(item.value.round), dict[int, bytes]()
-        chunks = range(run.grid.chunks)
-        slowest = _SHARE * run.charter.deadlines.slowest_bps / 8 or _SLOWEST_BYTES_PER_S
-        for donor in self._donors:
-            missing = [chunk for chunk in chunks if chunk not in found]
-            limit_s = _STALL_LIMIT_S + sum(map(run.encoded_bytes, missing)) / slowest
-            found |= await fetch_results(run, self._caller, donor, item.value, item.digest, missing, limit_s=limit_s)
-            if len(found) == len(chunks):
+    def _on_chain(self, donor: PeerId) -> Mark | None:
+        """The point of the verified chain at which a donor says it stands; None if it names none."""
+        status = self.answers.statuses[donor]
+        mark = self.records.mark(status.head) if 0 <= status.head <= self.records.last.round else None
+        return mark if mark is not None and mark.digest == status.head_digest else None
+
+    # --- results ------------------------------------------------------------------------------------------------------
+
+    async def _collect(self, number: int, chunks: Sequence[int] | None = None) -> bool:
+        """Collects the results of a round, or of some of its chunks. Returns whether all of them are here."""
+        value, digest = self.records.value(number)
+        found, archive = self._collected.setdefault(digest, {}), Archive(self._run, self._store)
+        if value.keeps_base:
+            return True
+        wanted = range(len(value.chunk_digests)) if chunks is None else chunks
+        for chunk in wanted:  # a voter has them on its own disk
+            if chunk not in found and (kept := archive.result(value, digest, chunk)) is not None:
+                found[chunk] = kept
+                await asyncio.sleep(0)
+        while missing := [chunk for chunk in wanted if chunk not in found]:
+            more = await fetch_results(self._run, self._caller, self.answers.donors, value, digest, missing)
+            if not more:
+                return False
+            self.received_bytes += sum(map(len, more.values()))
+            found |= more
+        return True
+
+    async def _insist(self, number: int, chunks: Sequence[int] | None = None) -> bool:
+        """As `_collect`, with a second try among fresh donors: missing results cost a far larger download."""
+        if await self._collect(number, chunks):
+            return True
+        await self._survey()
+        return await self._collect(number, chunks)
+
+    def _is_replay_cheap(self) -> bool:
+        run = self._run
+        rounds = self.records.last.round - self._reached - len(self._collected)
+        state_bytes = 4 * run.grid.elements * (1 + run.rule.vectors)
+        most = max(run.kept_rounds, state_bytes // run.of_round(1).encoded_bytes_total)
+        return self._head is not None and rounds <= most
+
+    async def _replay(self, given: StateVectors | None) -> bool:
+        """Applies missed rounds in order, but not in the memory of `given`. Returns whether all could be applied.
+
+        No checkpoint is written: a restart replays the saved results, as it does those of other rounds.
+        """
+        run, last, fetched = self._run, self.records.last.round, 0
+        at_once = min(_ROUNDS_AT_ONCE, _BYTES_AT_ONCE // run.of_round(1).encoded_bytes_total)
+        while (head := self._head) is not None and (number := head.round + 1) <= last:
+            decided = self.records.after(head.mark)
+            if decided is None:
+                self.records.cut(head.mark)  # damaged on the disk: the next look fetches it again
+                return True
+            if number > fetched:
+                fetched = min(last, head.round + at_once)
+                await asyncio.gather(*map(self._collect, range(number, fetched + 1)))
+            if not await self._insist(number):
+                return False
+            results = [data for _, data in sorted(self._collected.pop(decided.digest).items())]
+            successor, memory = unchanged(head), None
+            if not decided.value.keeps_base:
+                successor = await foresee(run, head, results)
+                if successor.state_digest != decided.value.state_digest:
+                    self._say(f"round {number} does not replay to the state its quorum signed; downloading instead")
+                    return False
+                await self._store.save_results(number, decided.digest, results)
+                memory = None if head.vectors is given else head.vectors.hand_on(is_base_read=False)
+            self._head, _ = await take_step(run, head, successor, decided, memory)
+            if number < last:
+                self._tell(f"replaying missed rounds: round {number} of {last}")
+        if self._reached == last:
+            await self._partials.clear()
+        return self._reached == last
+
+    # --- the state ----------------------------------------------------------------------------------------------------
+
+    async def _download(self) -> bool:
+        """Downloads until the state is complete, rounds have gone on, or donors fail. Returns whether pieces came."""
+        if not await self._roll_forward():
+            return False
+        last = self.records.last
+        download = await self._download_at(last)
+        if download.is_refused and not download.leaves:
+            await self._look(is_close=False)
+            for mark in self._older_states() if self.records.last == last else ():
+                download = await self._download_at(mark)
+                if download.leaves:
+                    break
+        return download.has_gained
+
+    def _older_states(self) -> list[Mark]:
+        """States to ask for if no donor has the newest: the one before it, and the donors' own heads."""
+        last, begun = self.records.last, self._partials.target()
+        marks = [self.records.mark(last.round - 1)] if last.round and self.answers.furthest >= last.round else []
+        for donor, status in self.answers.statuses.items():
+            # Pieces of a later state are given up only if founders have taken that state back.
+            if begun is None or status.head >= begun.round or status.term > last.electorate.term:
+                marks.append(self._on_chain(donor))
+        first = max(self._reached + 1, self.records.start.round)
+        found = {mark.round: mark for mark in marks if mark is not None and first <= mark.round < last.round}
+        return [found[number] for number in sorted(found, reverse=True)]
+
+    async def _roll_forward(self) -> bool:
+        """Takes the pieces of an older state through the rounds since. Returns False if no donor has those rounds."""
+        begun, last = self._partials.target(), self.records.last.round
+        if begun is None or not self.records.start.round <= begun.round < last:
+            return True
+        partial = await self._partials.open(begun)
+        for number in range(begun.round + 1, last + 1):
+            if not partial.held and not partial.unchecked:
                 break
-        self._received += sum(map(len, found.values()))
-        return [found[chunk] for chunk in chunks] if len(found) == len(chunks) else None
+            value, digest = self.records.value(number)
+            is_whole = await self._insist(number, self._partials.steppable(partial))
+            if not is_whole and self.answers.furthest < number:
+                return False  # an outage must not cost the pieces
+            results = self._collected.pop(digest)
+            await self._partials.step(partial, value.state_digest, None if value.keeps_base else results)
+        self._collected.clear()
+        return True
 
-    async def _download(self, mark: Mark) -> tuple[Head | None, bool]:
-        """The state at `mark`, or None if the donors cannot complete it; and whether a donor refused it."""
-        target = Target(mark.round, mark.state_digest)
-        download = Download(self._run, self._caller, self._partials, target, self._liars, self._sink)
-        try:
-            vectors = await download.run(self._donors)
-        finally:
-            self._received += download.received_bytes
-        if vectors is None:
-            return None, download.is_refused
-        head = Head(
-            mark.round,
-            mark.digest,
-            mark.electorate,
-            StateVectors(*vectors),
-            mark.state_digest,
-            mark.rules,
-            download.leaves,
-        )
-        return head, False
+    async def _download_at(self, mark: Mark) -> Download:
+        """Asks for the pieces of one state. If they are complete, that state becomes the head."""
+        follows = self.records.last.rules.charter.training.round_seconds >= _LONG_ROUND_S and mark == self.records.last
+        target, liars = Target(mark.round, mark.state_digest), set(self._partials.liars)
+        download = Download(self._run, self._caller, self._partials, target, liars, self._sink, follows=follows)
+
+        async def fetch() -> None:
+            await download.run(self.answers.donors)
+
+        await first_of(fetch(), self._until_outdated(download))
+        self.received_bytes += download.received_bytes
+        self.is_in_line = download.is_in_line
+        if (vectors := download.vectors) is not None:
+            await self._store.save_snapshot(mark.round, vectors)
+            await self._partials.clear()
+            state = StateVectors(*vectors)
+            self._head = Head(
+                mark.round, mark.digest, mark.electorate, state, mark.state_digest, mark.rules, download.leaves
+            )
+            self._has_downloaded = True
+        return download
+
+    async def _until_outdated(self, download: Download) -> None:
+        """Follows the rounds beside a download, and returns when the download should move on to a newer state."""
+        began_s, first = monotonic_s(), self.records.last.round
+        round_s = self.records.last.rules.charter.training.round_seconds or self._run.of_round(1).vector_s
+        answers, collected = self.answers, first
+        current = [donor for donor, status in answers.statuses.items() if status.head >= first - 1]
+        for donor in cycle(current or answers.donors):
+            await asyncio.sleep(max(_SHORTEST_LOOK_S, round_s / _LOOKS_A_ROUND))
+            await self._take_records(donor)
+            while collected < self.records.last.round:
+                size_bytes = (collected - first) * self._run.of_round(1).encoded_bytes_total
+                if download.follows or size_bytes > _COLLECTED_BYTES or monotonic_s() - began_s > _HELD_FOR_S:
+                    return
+                collected += 1
+                await self._collect(collected)  # now, since donors keep results for a few rounds only
+
+    def _tell(self, progress: str) -> None:
+        if monotonic_s() - self._told_s >= _TELL_EVERY_S:
+            self._told_s = monotonic_s()
+            self._say(progress)
 
     def _say(self, text: str) -> None:
         self._sink(events.Note(text=text))

@@ -1,13 +1,15 @@
 """Gives records and verified pieces of the state to admitted peers that catch up.
 
-A download may take longer than the few rounds for which snapshots are kept. So a state that a newcomer downloads is
-held here until `HELD_S` after the last request for it, however far the head has moved.
+A newcomer that follows the rounds gets its pieces from the head's own memory, until the next commit. Exports, older
+releases and newcomers of runs with quick rounds need one state for longer. Such a state is held here until `HELD_S`
+after the last request for it, however far the head has moved.
 
 Training comes first: pieces wait for their turn (`upload.py`), and the event loop never waits for more than one piece.
-Only `MAX_NEWCOMERS` are served at once. Others are refused, and ask elsewhere.
+Only as many newcomers as fill the uplink are served at once. Others are refused, and ask elsewhere.
 """
 
 import asyncio
+import math
 from dataclasses import dataclass
 
 from swarm.clock import monotonic_s
@@ -20,12 +22,13 @@ from swarm.state.head import Head
 from swarm.state.run import Run
 from swarm.state.store import Store
 from swarm.state.upload import Upload
+from swarm.state.vectors import StateVectors
 from swarm.vector.digest import chunk_bytes, root_of_state, state_leaf
 from swarm.vector.grid import Vector
 
 MAX_RECORDS_PER_REQUEST = 256
 MAX_NEWCOMERS = 4
-"""Downloads served at once; each holds one piece of memory in flight."""
+"""Downloads served at once, unless the uplink is fast; each holds one piece of memory in flight."""
 HELD_STATES = 2
 """States held for downloads. Each may take as much memory as this peer's own base and outer state."""
 HELD_S = 300.0
@@ -52,6 +55,8 @@ class Donor:
         self._held: dict[bytes, _Held] = {}
         """By state digest, since after a change of chains a round has another state."""
         self._holding = asyncio.Lock()
+        self.gave_s = -math.inf
+        """When a record or a piece last went to another peer."""
 
     async def give_records(self, stream: AuditedStream, request: wire.GetRecords) -> None:
         """Sends the records from a round on, then `Missing`."""
@@ -62,6 +67,7 @@ class Donor:
             if record is None:
                 break
             await stream.send(wire.RecordIs(record))
+            self.gave_s = monotonic_s()
         await stream.send(wire.Missing())
 
     async def give_state(self, stream: AuditedStream, request: wire.GetState, head: Head) -> None:
@@ -72,46 +78,60 @@ class Donor:
         vectors = head.vectors.all  # held from here on: the next round may commit meanwhile
         async with self._guests.place(stream.remote) as has_place:
             if not has_place:
-                await stream.send(wire.Refusal(BUSY, f"this peer gives its state to {MAX_NEWCOMERS} others just now"))
+                await stream.send(wire.Refusal(BUSY, "this peer gives its state to others just now"))
+                return
+            if request.follows and request.round == head.round + 1:
+                await stream.send(wire.Refusal(BUSY, "this peer has yet to commit that round"))
+                return
+            if request.follows and request.round == head.round and head.leaves:
+                del vectors  # else the next outer step would need memory of its own
+                await self._give(stream, request, head.vectors, head.leaves)
                 return
             held = await self._hold(request.round, head, vectors)
+            del vectors
             if isinstance(held, wire.Frame):
                 await stream.send(held)
                 return
             held.users += 1
             try:
-                await self._give(stream, request, held)
+                await self._give(stream, request, StateVectors(*held.vectors), held.leaves)
             finally:
                 held.users -= 1
                 held.used_s = monotonic_s()
                 asyncio.get_running_loop().call_later(HELD_S, self._let_go)
 
-    async def _give(self, stream: AuditedStream, request: wire.GetState, held: _Held) -> None:
+    async def _give(
+        self, stream: AuditedStream, request: wire.GetState, state: StateVectors, leaves: tuple[bytes, ...]
+    ) -> None:
         """Serves one newcomer until it closes its stream, breaks the rules or is silent for too long.
 
         No piece is given twice over one stream, so that no newcomer can hold a state here for ever.
         """
         round_number = request.round
         asked = set[int]()
-        check_asked(request.wanted, asked, len(held.leaves), of="a state")
-        await stream.send(wire.StateIs(held.leaves))
+        check_asked(request.wanted, asked, len(leaves), of="a state")
+        await stream.send(wire.StateIs(leaves))
         while True:
             for index in request.wanted:
+                if not state.is_whole:
+                    await stream.send(wire.Missing())
+                    return
                 vector, chunk = divmod(index, self._run.grid.chunks)
-                data = bytes(chunk_bytes(held.vectors[vector][self._run.grid.bounds(chunk)]))
-                if state_leaf(vector, chunk, data) != held.leaves[index]:
+                data = bytes(chunk_bytes(state.all[vector][self._run.grid.bounds(chunk)]))
+                if state_leaf(vector, chunk, data) != leaves[index]:
                     # The trainer can write to the memory of a base, and the trainer's data may not leave.
-                    self._held.pop(root_of_state(held.leaves), None)
+                    self._held.pop(root_of_state(leaves), None)
                     stream.close()
                     return
                 await self._guests.turn(stream, len(data))
                 await stream.send(wire.StateChunk(index, data))
+                self.gave_s = monotonic_s()
                 await asyncio.sleep(0)
             async with asyncio.timeout(IDLE_LIMIT_S):
                 request = await stream.receive(wire.GetState, wire.MAX_REQUEST_BYTES)
             if request.round != round_number:
                 raise ProtocolError("a request for another state than the stream's")
-            check_asked(request.wanted, asked, len(held.leaves), of="a state")
+            check_asked(request.wanted, asked, len(leaves), of="a state")
 
     def _let_go(self) -> None:
         """Forgets states that no newcomer has asked for during `HELD_S`."""

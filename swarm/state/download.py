@@ -37,8 +37,14 @@ class Download(Sources):
         target: Target,
         liars: set[PeerId],
         sink: Callable[[events.AnyEvent], None],
+        *,
+        follows: bool = False,
     ) -> None:
-        """Donors that send wrong leaves or pieces are added to `liars`."""
+        """
+        Args:
+            liars: donors that send wrong leaves or pieces are added.
+            follows: the caller goes on with the next state after a commit, so donors need not hold this one.
+        """
 
         def report(donor: PeerId, reason: str) -> None:
             sink(events.PeerLost(round=target.round, peer=donor, role="donor", reason=reason))
@@ -48,6 +54,9 @@ class Download(Sources):
         self._partials = partials
         self._target = target
         self._sink = sink
+        self.follows = follows
+        self.has_gained = False
+        """Whether a missing piece came."""
         self._partial: Partial
         """Opened once a donor has shown the leaves. Until then, the pieces of an earlier download stay."""
         self.leaves: tuple[bytes, ...] = ()
@@ -58,10 +67,16 @@ class Download(Sources):
 
     async def run(self, donors: Sequence[PeerId]) -> tuple[np.ndarray, ...] | None:
         """Every vector of the state; None if these donors cannot complete it."""
-        return self._partial.vectors if await self.gather(donors) else None
+        await self.gather(donors)
+        return self.vectors
+
+    @property
+    def vectors(self) -> tuple[np.ndarray, ...] | None:
+        """Every vector of the state, float32 [N] each; None while pieces are missing."""
+        return self._partial.vectors if self._is_complete else None
 
     def _request(self, wanted: tuple[int, ...]) -> wire.Frame:
-        return wire.GetState(self._target.round, wanted)
+        return wire.GetState(self._target.round, wanted, self.follows)
 
     async def _shown(self, stream: AuditedStream) -> wire.Missing | wire.Refusal | None:
         """Receives the leaves of the state from a donor and checks them."""
@@ -84,22 +99,23 @@ class Download(Sources):
                 return
             self._partial = partial = await self._partials.open(self._target)
             self.leaves = leaves
-            if partial.is_from_disk:
-                for index in range(len(leaves)):
-                    vector, chunk = divmod(index, self._run.grid.chunks)
-                    data = chunk_bytes(partial.vectors[vector][self._run.grid.bounds(chunk)])
-                    if state_leaf(vector, chunk, data) == leaves[index]:
-                        partial.held.add(index)
-                    await asyncio.sleep(0)
-                partial.is_from_disk = False
-            self._pieces = Pieces(index for index in range(len(leaves)) if index not in partial.held)
+            grid = self._run.grid
+            while partial.unchecked:
+                index = partial.unchecked.pop()
+                vector, chunk = divmod(index, grid.chunks)
+                if state_leaf(vector, chunk, chunk_bytes(partial.vectors[vector][grid.bounds(chunk)])) == leaves[index]:
+                    partial.held.add(index)
+                await asyncio.sleep(0)
+            # Chunk by chunk, since an outer step needs a chunk's pieces of all vectors.
+            in_order = sorted(range(len(leaves)), key=lambda index: index % grid.chunks)
+            self._pieces = Pieces(index for index in in_order if index not in partial.held)
             self._tell(is_due=True)
             self._changed.fire()
 
-    async def _receive(self, stream: AuditedStream) -> tuple[int, bytes] | wire.Waiting:
+    async def _receive(self, stream: AuditedStream) -> tuple[int, bytes] | wire.Waiting | wire.Missing:
         limit_bytes = 4 * self._run.grid.chunk_elements + wire.MAX_CHUNK_OVERHEAD_BYTES
         async with asyncio.timeout(STALL_LIMIT_S + self._run.chunk_s):
-            answer = await stream.receive(wire.StateChunk | wire.Waiting, limit_bytes)
+            answer = await stream.receive(wire.StateChunk | wire.Waiting | wire.Missing, limit_bytes)
         return (answer.index, answer.data) if isinstance(answer, wire.StateChunk) else answer
 
     def _is_right(self, index: int, data: bytes) -> bool:
@@ -107,6 +123,7 @@ class Download(Sources):
         return state_leaf(vector, chunk, data) == self.leaves[index]
 
     async def _keep(self, index: int, data: bytes) -> None:
+        self.has_gained = True
         await self._partials.keep(self._partial, index, data)
 
     def _distrust(self, donor: PeerId) -> None:

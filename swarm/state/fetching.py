@@ -4,8 +4,7 @@ If the donor fails, everything verified so far is kept, and the caller goes on w
 """
 
 import asyncio
-import math
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
@@ -25,81 +24,87 @@ _STALL_LIMIT_S = 10.0
 MOST_ASKED = 8_192
 """Chunks in one request: their numbers take 40 KiB of the 64 that a request may have."""
 DONOR_LIMIT_S = 60.0
-"""Time that one donor has for all its records, even if it trickles them."""
+_RECORD_S = 2.0
+"""A donor has `DONOR_LIMIT_S` for its records, and this much more for each. So only one that trickles them is left."""
 
 
 async def fetch_records(run: Run, caller: Caller, donor: PeerId, mark: Mark) -> tuple[list[Decided], str]:
     """The donor's records after `mark`, and the fault that ended the fetch early; empty if there was none."""
     found: list[Decided] = []
+
+    async def take(decided: Decided) -> None:
+        found.append(decided)
+
+    return found, await take_records(run, caller, donor, mark, take)
+
+
+async def take_records(
+    run: Run, caller: Caller, donor: PeerId, mark: Mark, take: Callable[[Decided], Awaitable[None]]
+) -> str:
+    """As `fetch_records`, but hands each verified record to `take`, and returns only the fault."""
     until_s = monotonic_s() + DONOR_LIMIT_S
     while True:
-        before = len(found)
+        before = mark.round
         try:
             stream = await caller.open(donor, wire.GetRecords(mark.round + 1), _ASK_LIMIT_S)
         except StreamLostError:
-            return found, ""  # a lost donor is no fault of its records
+            return ""  # a lost donor is no fault of its records
         try:
             while True:
                 async with asyncio.timeout(max(0.0, min(_STALL_LIMIT_S, until_s - monotonic_s()))):
                     answer = await stream.receive(wire.RecordIs | wire.Missing | wire.Refusal, wire.MAX_CONTROL_BYTES)
                 if isinstance(answer, wire.Refusal):
-                    return found, answer.reason
+                    return answer.reason
                 if isinstance(answer, wire.Missing):
                     break
-                found.append(mark.verify(run, answer.record))
-                mark = Mark.after(run, found[-1])
+                decided = mark.verify(run, answer.record)
+                await take(decided)
+                mark, until_s = Mark.after(run, decided), until_s + _RECORD_S
         except TimeoutError:
-            return found, "then it stalled"
+            return "then it stalled"
         except (StreamLostError, ProtocolError) as error:
-            return found, str(error)
+            return str(error)
         finally:
             stream.close()
-        if len(found) - before < MAX_RECORDS_PER_REQUEST:
-            return found, ""
+        if mark.round - before < MAX_RECORDS_PER_REQUEST:
+            return ""
 
 
-async def fetch_results(
+async def results_from(
     run: Run,
     caller: Caller,
     donor: PeerId,
     value: Value,
     digest: bytes,
     chunks: Sequence[int],
-    *,
-    limit_s: float = math.inf,
-    check: Callable[[Buffer, int], None] | None = None,
-) -> dict[int, bytes]:
-    """The encoded results of some chunks of a value, as far as the donor gives them in time.
+    check: Callable[[Buffer, int], None] | None,
+) -> AsyncGenerator[tuple[int, bytes | None]]:
+    """Yields chunks of a value with their encoded results, or with None if the donor lacks them. Ends if it fails.
 
-    Each one has the digest that the value names, and can be decoded.
-
-    Args:
-        limit_s: for all of them; a donor that stalls is left sooner.
-        check: gets a result and its number of elements; raises ProtocolError if no peer may vote for it.
+    Each result has the digest that the value names, can be decoded, and has passed `check`.
     """
-    run, found = run.of_round(value.round), dict[int, bytes]()
-    until_s = monotonic_s() + limit_s
+    run = run.of_round(value.round)
     limit_bytes = run.encoded_bytes(0) + wire.MAX_CHUNK_OVERHEAD_BYTES
     for start in range(0, len(chunks), MOST_ASKED):
         batch = tuple(chunks[start : start + MOST_ASKED])
         try:
             stream = await caller.open_bulk(donor, wire.GetResults(value.round, digest, batch), _STALL_LIMIT_S)
         except StreamLostError:
-            return found
+            return
         try:
             for chunk in batch:
-                async with asyncio.timeout(max(0.0, min(_STALL_LIMIT_S + run.chunk_s, until_s - monotonic_s()))):
+                async with asyncio.timeout(_STALL_LIMIT_S + run.chunk_s):
                     answer = await stream.receive(wire.ChunkResult | wire.Missing, limit_bytes)
                 if isinstance(answer, wire.Missing):
+                    yield chunk, None
                     continue
                 if result_digest(answer.contributors, answer.data) != value.chunk_digests[chunk]:
-                    return found
+                    return
                 run.result_codec.check(answer.data, run.grid.length(chunk))
                 if check is not None:
                     check(answer.data, run.grid.length(chunk))
-                found[chunk] = bytes(answer.data)
+                yield chunk, bytes(answer.data)
         except (StreamLostError, ProtocolError, TimeoutError):
-            return found
+            return
         finally:
             stream.close()
-    return found

@@ -19,7 +19,7 @@ IDLE_LIMIT_S = 60.0
 
 
 class Guests:
-    """A limited number of places, one for each peer."""
+    """A limited number of places, one for each peer. A fast uplink has more than `most`."""
 
     def __init__(self, most: int, upload: Upload) -> None:
         self._most = most
@@ -33,7 +33,7 @@ class Guests:
         earlier = self._served.pop(guest, None)
         if earlier is not None:
             earlier.cancel()
-        if len(self._served) >= self._most:
+        if len(self._served) >= max(self._most, self._upload.places):
             yield False
             return
         task = asyncio.current_task()

@@ -3,14 +3,14 @@
     STATE/download/000000007-<state digest>     the base, then each outer vector: little-endian float32, holes for zeros
 
 The file does not say which pieces it has. A resumed download compares every piece with its leaf, and fetches damaged
-pieces again. One download is kept at a time. If the disk is full or broken, the download goes on in memory, and a
-message says so.
+pieces again. One download is kept at a time: when rounds go on, its pieces take their outer steps, and its file gets a
+new name. If the disk is full or broken, the download goes on in memory, and a message says so.
 
 Donors that sent wrong pieces are remembered here as well, until the process ends.
 """
 
 import asyncio
-from collections.abc import Callable, Set
+from collections.abc import Callable, Mapping, Set
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -42,8 +42,8 @@ class Partial:
     """Float32 [N] each; arbitrary where no piece is held."""
     held: set[int] = field(default_factory=set[int])
     """Verified pieces; index = vector x chunks + chunk."""
-    is_from_disk: bool = False
-    """Whether `vectors` were read from a file, and their pieces have yet to be compared with their leaves."""
+    unchecked: set[int] = field(default_factory=set[int])
+    """Pieces that were read from the file or computed here, and have yet to be compared with their leaves."""
 
 
 class Partials:
@@ -75,21 +75,74 @@ class Partials:
         return max(found, key=lambda target: target.round, default=None)
 
     async def open(self, target: Target) -> Partial:
-        """Resumes or begins the download of a state. Pieces of any other state are removed."""
-        if self._current is None or self._current.target != target:
-            self._current = await asyncio.to_thread(self._read, target) if self._folder else None
+        """Resumes or begins the download of a state. Pieces of another state stay unchecked: some may be the same."""
+        if self._current is None:
+            self._current = await asyncio.to_thread(self._read, self.target() or target) if self._folder else None
         if self._current is None:
             self._current = Partial(target, self._fresh_vectors())
+        if self._current.target != target:
+            self._current.unchecked |= self._current.held
+            self._current.held.clear()
+            self._rename(self._current, target)
         return self._current
+
+    def steppable(self, partial: Partial) -> list[int]:
+        """The chunks of the next round, in its own grid, of which the pieces of all vectors are here."""
+        here = partial.held | partial.unchecked
+        return [at for at, chunk in enumerate(self._next_chunks(partial)) if here.issuperset(self._pieces_of(chunk))]
+
+    async def step(self, partial: Partial, state_digest: bytes, results: Mapping[int, Buffer] | None) -> None:
+        """Takes the pieces through the next round, which leads to `state_digest`.
+
+        Args:
+            results: by chunk of the round's grid; None if the round keeps the base. Pieces without a result are lost.
+        """
+        run, number, steppable = self._run, partial.target.round + 1, set(self.steppable(partial))
+        # All pieces are checked again: those of a lost chain must not pass as the new state's.
+        partial.unchecked |= partial.held
+        partial.held.clear()
+        for at, chunk in enumerate(self._next_chunks(partial)):
+            if results is None:
+                break
+            if at not in results or at not in steppable:
+                partial.unchecked.difference_update(self._pieces_of(chunk))
+                continue
+            slices = [vector_N[run.grid.bounds(chunk)] for vector_N in partial.vectors]
+            mean_n = run.result_codec.decode(results[at], run.grid.length(chunk))
+            with np.errstate(all="ignore"):  # a damaged piece may hold any bits
+                run.rule.step(slices[0], tuple(slices[1:]), mean_n, (number - 1) // run.fragments.count + 1)
+            for index, piece_n in zip(self._pieces_of(chunk), slices, strict=True):
+                await self._write(partial, index, chunk_bytes(piece_n))
+            await asyncio.sleep(0)
+        self._rename(partial, Target(number, state_digest))
 
     async def keep(self, partial: Partial, index: int, data: Buffer) -> None:
         """Puts a verified piece into its vector and onto the disk."""
         vector, chunk = divmod(index, self._run.grid.chunks)
-        bounds = self._run.grid.bounds(chunk)
-        partial.vectors[vector][bounds] = np.frombuffer(data, "<f4")
+        partial.vectors[vector][self._run.grid.bounds(chunk)] = np.frombuffer(data, "<f4")
         partial.held.add(index)
+        await self._write(partial, index, data)
+
+    def _next_chunks(self, partial: Partial) -> range:
+        return self._run.fragments.chunks(self._run.fragments.of_round(partial.target.round + 1))
+
+    def _pieces_of(self, chunk: int) -> range:
+        return range(chunk, (1 + self._run.rule.vectors) * self._run.grid.chunks, self._run.grid.chunks)
+
+    def _rename(self, partial: Partial, target: Target) -> None:
+        before, partial.target = partial.target, target
         if self._folder is not None:
-            offset = 4 * (vector * self._run.grid.elements + bounds.start)
+            try:
+                self._path(self._folder, before).rename(self._path(self._folder, target))
+            except FileNotFoundError:
+                return  # no piece has come yet
+            except OSError as error:
+                self._go_without(error)
+
+    async def _write(self, partial: Partial, index: int, data: Buffer) -> None:
+        vector, chunk = divmod(index, self._run.grid.chunks)
+        if self._folder is not None:
+            offset = 4 * (vector * self._run.grid.elements + self._run.grid.bounds(chunk).start)
             try:
                 path = self._path(self._folder, partial.target)
                 await asyncio.to_thread(write_at, path, data, offset, mode=0o600)
@@ -109,19 +162,22 @@ class Partials:
         try:
             self._folder.mkdir(parents=True, exist_ok=True)
             self._remove_all_but(path)
-            whole = np.zeros((1 + self._run.rule.vectors) * self._run.grid.elements, np.float32)
+            vectors = self._fresh_vectors()
             # A file that ends early, or holds more than a state has, is read as far as it goes.
             with path.open("rb") as file:
-                file.readinto(chunk_bytes(whole))
+                for vector_N in vectors:
+                    file.readinto(chunk_bytes(vector_N))
         except FileNotFoundError:
             return None
         except OSError as error:
             self._go_without(error)
             return None
-        return Partial(target, tuple(np.split(whole, 1 + self._run.rule.vectors)), is_from_disk=True)
+        grid = self._run.grid
+        written = [chunk for chunk in range(grid.chunks) if any(each_N[grid.bounds(chunk)].any() for each_N in vectors)]
+        return Partial(target, vectors, unchecked={index for chunk in written for index in self._pieces_of(chunk)})
 
     def _fresh_vectors(self) -> tuple[np.ndarray, ...]:
-        return tuple(np.empty(self._run.grid.elements, np.float32) for _ in range(1 + self._run.rule.vectors))
+        return tuple(np.zeros(self._run.grid.elements, np.float32) for _ in range(1 + self._run.rule.vectors))
 
     def _remove_all_but(self, kept: Path | None) -> None:
         for path in self._files():

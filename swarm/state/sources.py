@@ -67,6 +67,8 @@ class Sources(ABC):
         self._received = 0
         self.is_refused = False
         """Whether a donor that answered lacks the data, or stayed busy for `_BUSY_PATIENCE_S`."""
+        self.is_in_line = False
+        """Whether a donor was busy."""
 
     # --- what is fetched ----------------------------------------------------------------------------------------------
 
@@ -83,8 +85,8 @@ class Sources(ABC):
         """
 
     @abstractmethod
-    async def _receive(self, stream: AuditedStream) -> tuple[int, bytes] | wire.Waiting:
-        """The next piece. Raises TimeoutError."""
+    async def _receive(self, stream: AuditedStream) -> tuple[int, bytes] | wire.Waiting | wire.Missing:
+        """The next piece; `Missing` if the donor no longer has the data. Raises TimeoutError."""
 
     @abstractmethod
     def _is_right(self, index: int, data: bytes) -> bool:
@@ -125,10 +127,12 @@ class Sources(ABC):
             before = self._received
             match await self._visit(donor):
                 case "busy":
+                    self.is_in_line = True
                     await asyncio.sleep(_BUSY_PAUSE_S)
                     self.is_refused |= monotonic_s() >= until_s
                 case "lost":
                     lost = 1 if self._received > before else lost + 1
+                    until_s = monotonic_s() + _BUSY_PATIENCE_S
                     await asyncio.sleep(_LOST_PAUSE_S)
                 case "over":
                     return
@@ -191,7 +195,10 @@ class Sources(ABC):
             if not self._pieces.asked_of(donor):
                 await self._changed.wait_within(_LOOK_EVERY_S)
                 continue
-            index, data = await self._next_piece(stream)
+            answer = await self._next_piece(stream)
+            if isinstance(answer, wire.Missing):
+                return
+            index, data = answer
             came_s = monotonic_s()
             self._received += len(data)
             if index not in self._pieces.asked_of(donor):
@@ -205,7 +212,7 @@ class Sources(ABC):
             if not self._pieces.left:
                 self._changed.fire()
 
-    async def _next_piece(self, stream: AuditedStream) -> tuple[int, bytes]:
+    async def _next_piece(self, stream: AuditedStream) -> tuple[int, bytes] | wire.Missing:
         """The donor's next piece. Raises TimeoutError if the donor is silent, or only promises pieces for too long."""
         until_s = monotonic_s() + _TURN_LIMIT_S
         for _ in range(_MOST_WAITS):

@@ -32,6 +32,11 @@ class StateVectors:
         self._vectors: list[Vector | None] = list(vectors)
 
     @property
+    def is_whole(self) -> bool:
+        """False once the next state has taken over the memory of a vector."""
+        return all(vector_N is not None for vector_N in self._vectors)
+
+    @property
     def all(self) -> tuple[Vector, ...]:
         found = tuple(vector_N for vector_N in self._vectors if vector_N is not None)
         assert len(found) == len(self._vectors), "the next state lies in this memory by now"

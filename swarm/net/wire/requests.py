@@ -65,6 +65,8 @@ class GetState(Frame, frozen=True):
 
     round: int
     wanted: tuple[int, ...]
+    follows: bool = False
+    """The donor need not hold this state: it may answer `Missing` once its head has moved. Only in clocked runs."""
 
 
 class GetCorpus(Frame, frozen=True):

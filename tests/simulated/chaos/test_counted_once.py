@@ -95,6 +95,10 @@ class SteppingTrainer:
             self._coming = None
             await self._between.wait()
 
+    def pause(self) -> None:
+        self._coming = None
+        self._goes_on.clear()
+
     def go_on(self) -> None:
         self._goes_on.set()
 

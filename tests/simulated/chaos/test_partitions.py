@@ -270,14 +270,14 @@ def test_volunteers_that_stay_together_outweigh_one_that_is_quicker_alone() -> N
 
 
 @LONG
-def test_rounds_that_are_too_many_are_not_taken_back_by_themselves() -> None:
+def test_a_chain_that_lost_long_ago_is_left_too() -> None:
     async def main() -> None:
         sim = await started(available(5), 5)
         split(sim, (0, 1), (2, 3, 4))
         await asyncio.sleep(60)
-        before = records_of(sim, 0)
+        before = records_of(sim, 2)
         sim.network.heal()
-        await asyncio.sleep(20)
+        await healed_to_one(sim)
         now = records_of(sim, 0)
         assert all(now[number] == digest for number, digest in before.items())
         apart = sim.peers[0].of(events.ChainsApart)

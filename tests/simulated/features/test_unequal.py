@@ -104,6 +104,9 @@ class PacedTrainer:
     def finish(self) -> None:
         self._is_wanted = True
 
+    def pause(self) -> None:
+        self._coming = None
+
     def go_on(self) -> None:
         """No trainer is cut off here."""
 

@@ -15,6 +15,7 @@ from swarm.net.audited import AuditedStream
 from swarm.state.fetching import DONOR_LIMIT_S
 from swarm.state.partial import Target
 from swarm.state.run import KEPT_ROUNDS, Run
+from swarm.state.store import MemoryStore
 from swarm.vector.digest import chunk_bytes, state_leaves
 from tests.memory_network import run_virtual
 from tests.simulation import peer_identity
@@ -238,6 +239,7 @@ def test_results_that_nobody_signed_are_not_replayed(change: str) -> None:
         caught = await crowd.catch_up(donors, CHAIN[0].after)
         assert caught.replayed
         assert_is(caught.head, CHAIN[2].after)
+        crowd.store = MemoryStore()
         lonely = await crowd.catch_up(donors[:1], CHAIN[0].after)
         assert not lonely.replayed  # the state itself was downloaded instead, and verified
         assert_is(lonely.head, CHAIN[2].after)
@@ -313,7 +315,7 @@ def test_a_state_zero_download_is_checked_against_the_charter() -> None:
     run_virtual(main())
 
 
-def test_a_download_that_was_begun_goes_on_though_the_swarm_has_moved_and_the_rest_is_replayed() -> None:
+def test_a_download_that_was_begun_goes_on_though_the_swarm_has_moved() -> None:
     chain = make_chain(RUN, 4)
     begun = chain[2].after
     pieces = [
@@ -330,7 +332,8 @@ def test_a_download_that_was_begun_goes_on_though_the_swarm_has_moved_and_the_re
         caught = await crowd.catch_up([await crowd.add(50), await crowd.add(51)])
         assert_is(caught.head, chain[3].after)
         progress = [event for event in crowd.seen if isinstance(event, events.StateProgress)]
-        assert {event.round for event in progress} == {3} and progress[0].pieces == len(pieces) - 1
+        assert {event.round for event in progress} == {4}
+        assert progress[0].pieces == len(pieces) - 2  # one chunk could take no outer step without its momentum
         assert crowd.partials.target() is None
         assert [crowd.store.load_record(number) is not None for number in range(1, 5)] == [True] * 4
 

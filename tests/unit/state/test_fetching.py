@@ -9,7 +9,8 @@ from swarm.net.audited import AuditedStream
 from swarm.round.results import complete
 from swarm.state import fetching
 from swarm.state.archive import Archive
-from swarm.state.fetching import MOST_ASKED, fetch_results
+from swarm.state.fetching import MOST_ASKED
+from swarm.state.holders import fetch_results
 from swarm.state.run import Run
 from swarm.state.store import MemoryStore
 from tests.memory_network import run_virtual
@@ -36,7 +37,7 @@ async def lack_the_first(stream: AuditedStream, request: wire.Request) -> bool:
 def test_what_a_holder_lacks_comes_from_the_next() -> None:
     async def main() -> None:
         holders = [await CROWD.add(50, lack_the_first), await CROWD.add(51)]
-        found = await fetch_results(RUN, CROWD.caller(), holders[0], MADE.value, MADE.digest, [0, 1, 2])
+        found = await fetch_results(RUN, CROWD.caller(), holders[:1], MADE.value, MADE.digest, [0, 1, 2])
         assert found == {chunk: MADE.results[chunk] for chunk in (1, 2)}
         caught = await CROWD.catch_up(holders, CHAIN[0].after)
         assert caught.replayed
@@ -80,7 +81,7 @@ def test_a_large_model_is_asked_for_in_several_requests(monkeypatch: pytest.Monk
 
     async def main() -> None:
         holder = await crowd.add(50)
-        found = await fetch_results(RUN, crowd.caller(), holder, MADE.value, MADE.digest, [0, 1, 2])
+        found = await fetch_results(RUN, crowd.caller(), [holder], MADE.value, MADE.digest, [0, 1, 2])
         assert found == dict(enumerate(MADE.results))
         assert len(crowd.asked) == 2
 

@@ -60,7 +60,7 @@ def test_pieces_are_there_after_the_process_and_gone_when_it_is_done(tmp_path: P
         later = Partials(RUN, tmp_path / "download", print)
         assert later.target() == TARGET
         partial = await later.open(TARGET)
-        assert partial.is_from_disk and partial.held == set()  # the caller compares them with their leaves
+        assert partial.unchecked >= {1, 5} and partial.held == set()  # the caller compares them with their leaves
         assert same(partial, 1) and same(partial, 5) and not same(partial, 0)
         await later.clear()
         assert os.listdir(tmp_path / "download") == []
@@ -109,7 +109,7 @@ def test_another_download_makes_way_and_foreign_files_stay(tmp_path: Path) -> No
             (tmp_path / name).write_text("mine")
         later = Partials(RUN, tmp_path, print)
         assert (await later.open(OTHER)).held == set()
-        assert sorted(os.listdir(tmp_path)) == ["7", "7-zz", "notes.txt"]
+        assert sorted(os.listdir(tmp_path)) == [f"000000002-{bytes(32).hex()}", "7", "7-zz", "notes.txt"]
 
     asyncio.run(main())
 
