@@ -114,7 +114,7 @@ class Reduction:
         """Takes part until this peer holds a result for every chunk. Raises StreamLostError if no owner is left."""
         self.sums.begin(self._abandon)
         if self._watches:
-            self._spawn(self._silence.watch(self._awaited))
+            self._spawn(self._silence.watch(self._awaited, self._attempt.run.beat_s))
         self._assign(range(self._chunks), is_takeover=False)
         while not self.results.are_complete:
             if self._errors:

@@ -18,6 +18,7 @@ from swarm.net.transport import StreamLostError
 
 QUIET_S = 4.0
 """A peer that has sent nothing for so long is asked whether it is there."""
+_QUIET_BEATS = 4
 _LOOK_EVERY_S = 1.0
 _ANSWER_LIMIT_S = 3.0
 _MISSED = 3
@@ -45,22 +46,24 @@ class Silence:
         self._came_s[peer] = monotonic_s()
         self._is_there(peer)
 
-    async def watch(self, awaited: Callable[[], Mapping[PeerId, float]]) -> None:
+    async def watch(self, awaited: Callable[[], Mapping[PeerId, float]], beat_s: float = 0.0) -> None:
         """Watches until cancelled.
 
         Args:
             awaited: the peers that owe something now, each with the seconds for which it may send nothing but answers.
+            beat_s: `Run.beat_s`. In long rounds, owners with full uplinks get fewer questions.
         """
+        quiet_s = max(QUIET_S, _QUIET_BEATS * beat_s)
         due: Mapping[PeerId, float] = {}
         while True:
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await asyncio.sleep(max(_LOOK_EVERY_S, beat_s))
             before, due, now_s = due, awaited(), monotonic_s()
             for peer in due.keys() - before.keys():
                 self.heard(peer)  # this peer owed nothing until now
             for peer, limit_s in due.items():
                 if now_s - self._came_s[peer] > limit_s:
                     self._on_silent(peer)
-            quiet = [peer for peer in due.keys() - self._undialable if now_s - self._heard_s[peer] >= QUIET_S]
+            quiet = [peer for peer in due.keys() - self._undialable if now_s - self._heard_s[peer] >= quiet_s]
             quiet.sort(key=lambda peer: (self._heard_s[peer], peer))
             await asyncio.gather(*(self._ask(peer) for peer in quiet[:_ASKED_AT_ONCE]))
 

@@ -70,7 +70,7 @@ class _Follower:
         self._joined_s = monotonic_s()
         rule = ctx.run.charter.deadlines
         missed = _HEARTBEATS_MISSED_SIZED if rule.slowest_bps else _HEARTBEATS_MISSED
-        self._silence_s = max(rule.floor_s, missed * HEARTBEAT_S)
+        self._silence_s = max(rule.floor_s, missed * HEARTBEAT_S, _HEARTBEATS_MISSED * ctx.run.beat_s)
         # A leader waits at most a ceiling before it begins, and another one for its quorum. A follower that left
         # earlier would also be too early for the next leader.
         self._patience_s = 2 * ctx.ceiling_s(Phase.JOIN) + self._silence_s

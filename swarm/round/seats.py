@@ -44,14 +44,14 @@ class Guest:
     def peer(self) -> PeerId:
         return self.seat.peer
 
-    async def attend(self, on_change: Signal) -> None:
+    async def attend(self, on_change: Signal, beat_s: float = 0.0) -> None:
         """Sends the leader's frames and heartbeats to the guest and receives its votes, until the stream ends.
 
         Raises:
             ProtocolError: the guest sent a bad frame.
         """
         try:
-            await all_of(self._speak(), self._listen(on_change))
+            await all_of(self._speak(max(HEARTBEAT_S, beat_s)), self._listen(on_change))
         except StreamLostError:
             return
         finally:
@@ -72,10 +72,10 @@ class Guest:
         self.is_lost = self.is_dismissed = True
         self._outbox.put_nowait(None)
 
-    async def _speak(self) -> None:
+    async def _speak(self, heartbeat_s: float) -> None:
         while True:
             try:
-                async with asyncio.timeout(HEARTBEAT_S):
+                async with asyncio.timeout(heartbeat_s):
                     frame = await self._outbox.get()
             except TimeoutError:
                 frame = self.waiting

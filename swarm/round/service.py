@@ -109,7 +109,7 @@ async def _seat(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> Non
     guest = Guest(stream, sealed, join, seat)
     if not ctx.seats.add(guest, monotonic_s()):
         _report_guest(ctx, guest, "it joined again, so its older stream is closed")
-    await guest.attend(ctx.seats.changed)
+    await guest.attend(ctx.seats.changed, ctx.run.beat_s)
     if not guest.is_dismissed:
         _report_guest(ctx, guest, "it left this leader's table")
 

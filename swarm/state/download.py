@@ -51,6 +51,7 @@ class Download(Sources):
 
         super().__init__(caller, liars, report, "the state")
         self._run = run
+        self._beat_s = run.beat_s
         self._partials = partials
         self._target = target
         self._sink = sink

@@ -27,6 +27,7 @@ _MOST_CLAIMS = 16
 """A claim of tokens counts for at most this many medians: about the best accelerator beside a common one."""
 _CHUNKS_BESIDE = 16
 """Frames of other lanes that may travel ahead of a chunk that was asked for."""
+_BEATS_A_ROUND, _LONGEST_BEAT_S = 60, 5.0
 _PASS_RATE = 100
 """A machine goes through its state at least so many times as fast as the charter's slowest link carries bytes. At 10
 Mbit/s that is 125 MB a second, for hashing, arithmetic and disk together."""
@@ -127,6 +128,11 @@ class Run:
     def kept_rounds(self) -> int:
         """Rounds back for which every peer keeps results, for peers that come late."""
         return KEPT_ROUNDS * self.fragments.count
+
+    @property
+    def beat_s(self) -> float:
+        """The least pause between heartbeats and similar signs of life; 0 unless rounds go by the clock."""
+        return min(self.genesis.charter.training.round_seconds / _BEATS_A_ROUND, _LONGEST_BEAT_S)
 
     @cached_property
     def codec(self) -> Codec:

@@ -31,6 +31,7 @@ _TURN_LIMIT_S = 600.0
 _MOST_WAITS = 2 * round(_TURN_LIMIT_S / TELL_EVERY_S)
 """How often a donor may promise the same piece: a flood of promises would keep this peer busy."""
 _BUSY_PAUSE_S = 5.0
+_BUSY_BEATS = 6
 _BUSY_PATIENCE_S = 600.0
 """How long a busy donor is asked again."""
 _LOST_PAUSE_S = 2.0
@@ -65,6 +66,8 @@ class Sources(ABC):
         self._refused: set[PeerId] = set()
         """Donors whose refusal was reported: once each, though a busy donor is asked again and again."""
         self._received = 0
+        self._beat_s = 0.0
+        """`Run.beat_s`, where a subclass knows it: long downloads ask busy donors less often."""
         self.is_refused = False
         """Whether a donor that answered lacks the data, or stayed busy for `_BUSY_PATIENCE_S`."""
         self.is_in_line = False
@@ -128,7 +131,7 @@ class Sources(ABC):
             match await self._visit(donor):
                 case "busy":
                     self.is_in_line = True
-                    await asyncio.sleep(_BUSY_PAUSE_S)
+                    await asyncio.sleep(max(_BUSY_PAUSE_S, _BUSY_BEATS * self._beat_s))
                     self.is_refused |= monotonic_s() >= until_s
                 case "lost":
                     lost = 1 if self._received > before else lost + 1
@@ -193,7 +196,7 @@ class Sources(ABC):
             if wanted:
                 await stream.send(self._request(wanted))
             if not self._pieces.asked_of(donor):
-                await self._changed.wait_within(_LOOK_EVERY_S)
+                await self._changed.wait_within(max(_LOOK_EVERY_S, self._beat_s))
                 continue
             answer = await self._next_piece(stream)
             if isinstance(answer, wire.Missing):
