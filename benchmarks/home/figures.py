@@ -58,6 +58,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     longest_pause_s: float
     outage_pause_s: float | None
     largest_owner_share: float | None
+    peak_owner_share: float | None
     leader_bytes_per_round: int
     disk_bytes_per_day: int
     written_bytes_per_day: int
@@ -84,6 +85,7 @@ def document(
     pauses = list(pairwise([*([one.at_s for one in rounds] or [0.0]), end_s]))
     without = [b - a for a, b in pauses for from_s, to_s in outages(setup) if a < to_s <= end_s and b > from_s]
     outage_pause_s = round(max(without)) if without else None
+    owned = [one.owner_share for one in rounds if one.dialable >= 3]
     fullest = max((one.counted for one in rounds), default=0)
 
     def daily(size_bytes: float) -> int:
@@ -105,7 +107,8 @@ def document(
         never_counted=sum(session.counted_s is None for session in sessions),
         longest_pause_s=round(max(b - a for a, b in pauses)),
         outage_pause_s=outage_pause_s,
-        largest_owner_share=max((one.owner_share for one in rounds if one.dialable >= 3), default=None),
+        largest_owner_share=median(owned) if owned else None,
+        peak_owner_share=max(owned, default=None),
         leader_bytes_per_round=round(median([one.leader_bytes for one in rounds if one.counted == fullest] or [0])),
         disk_bytes_per_day=daily(max(pc.disk.record_bytes + _KEPT_FRAME_BYTES * pc.link.frames for pc in pcs)),
         written_bytes_per_day=daily(max(pc.disk.written_bytes + _KEPT_FRAME_BYTES * pc.link.frames for pc in pcs)),

@@ -4,19 +4,21 @@ import asyncio
 import gc
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import lru_cache
 from unittest.mock import patch
 
 import numpy as np
 
 from benchmarks.home.scale import Scale, pass_s
 from benchmarks.shared_work import memoised, shared_work
+from swarm.node import announcements
 from swarm.state import head
 from swarm.state.run import Run
 from swarm.vector.bounds import Buffer
 from swarm.vector.grid import Vector
 
 _YOUNG_OBJECTS = 100_000
-_KEPT_STEPS = 16
+_KEPT_STEPS, _KEPT_ANNOUNCEMENTS = 16, 4096
 
 _Slices = tuple[Vector, ...]
 
@@ -31,6 +33,7 @@ def local_work(scale: Scale) -> Iterator[None]:
             memoised(),
             shared_work(scale.run),
             patch.object(head, "_by_chunk", _OuterSteps(scale)),
+            patch.object(announcements, "_verified", lru_cache(_KEPT_ANNOUNCEMENTS)(announcements._verified)),
             patch.object(Run, "_check", lambda *_: None),  # no simulated peer sends malformed chunks
         ):
             yield

@@ -14,7 +14,6 @@ from benchmarks.home.scale import Scale
 from benchmarks.memory_network import End, Link, MemoryDHT, MemoryNetwork, MemoryTransport
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
-from swarm.net.audited import SEND_LIMIT_S
 from swarm.net.transport import StreamLostError
 from swarm.reduce.plan import MAX_RATE_BPS
 
@@ -57,6 +56,11 @@ class HomeNetwork(MemoryNetwork):
 
     def dialable(self) -> list[PeerId]:
         return [peer for peer in self._dialable if self.is_alive(peer)]
+
+    def is_moving(self, peer: PeerId, other: PeerId) -> bool:
+        """Whether a long frame is on its way between two peers."""
+        ends = (end for end in self._ends.get(peer, ()) if end.remote == other)
+        return any(isinstance(each, HomeEnd) and each.is_moving for end in ends for each in (end, end.other))
 
     async def connect(self, source: PeerId, target: PeerId, *, is_bulk: bool = False) -> End:
         if not self.is_alive(target) and self.links[target].host.is_dialable:
@@ -107,6 +111,10 @@ class HomeEnd(End):
         self._links_left = 0
         self._is_cut = False
 
+    @property
+    def is_moving(self) -> bool:
+        return bool(self._queue) and not self._is_cut
+
     async def send(self, frame: bytes) -> None:
         if self._closed:
             raise StreamLostError(f"stream to {self.remote} is closed")
@@ -126,11 +134,9 @@ class HomeEnd(End):
             await self._drain()
 
     async def _drain(self) -> None:
-        # A frame stands for many real ones, and each of those would have the whole time limit.
-        until_s = monotonic_s() + SEND_LIMIT_S - 1
         try:
-            while self._queued_bytes > _BUFFER_BYTES and await self._changed.wait_within(until_s - monotonic_s()):
-                pass
+            while self._queued_bytes > _BUFFER_BYTES and not self._closed:
+                await self._changed.wait()
         except asyncio.CancelledError:
             self._drop_queue()
             self.close()

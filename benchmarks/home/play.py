@@ -10,15 +10,16 @@ from collections.abc import Callable
 
 from benchmarks.document import commit
 from benchmarks.home import charters, day
+from benchmarks.home.coarse import coarse_chunks
 from benchmarks.home.figures import Document, document
 from benchmarks.home.links import HostLink
 from benchmarks.home.local_work import local_work
 from benchmarks.home.log import Log
+from benchmarks.home.loop import QuickLoop
 from benchmarks.home.machine import Machine, See, World
 from benchmarks.home.network import HomeNetwork
 from benchmarks.home.scale import Scale
 from benchmarks.machine import fingerprint
-from benchmarks.memory_network import run_virtual
 from swarm.charter.manifest import Charter
 from swarm.clock import monotonic_s, process_s, thread_cpu_s
 
@@ -35,8 +36,8 @@ def play(charter: Charter, setup: day.Setup, say: Callable[[str], None], see: Se
     links = {identity.peer_id: HostLink(host) for identity, host in zip(identities, day.hosts(setup), strict=True)}
     world = World(HomeNetwork(setup.seed, scale, links), Log(links), see, {})
     machines = [Machine(world, number, identity) for number, identity in enumerate(identities)]
-    with local_work(scale):
-        run_virtual(_live(machines, world.log, setup.days * day.DAY_S, say))
+    with local_work(scale), coarse_chunks(world.network), asyncio.Runner(loop_factory=QuickLoop) as runner:
+        runner.run(_live(machines, world.log, setup.days * day.DAY_S, say))
     world.log.errors += map(repr, world.network.errors)
     return document(charter, setup, world.log, machines, computer, thread_cpu_s() - began_s)
 

@@ -42,7 +42,8 @@ class Scale:
             )
         )
         self.fragment_bytes = 4 * real.grid.elements / fragments
-        self._finer = real.grid.chunks / chunks
+        self.finer = real.grid.chunks / chunks
+        """Real chunks for each simulated one."""
         self._payloads = {
             b"Part": run.part_bytes(0),
             b"Sum": run.part_bytes(0),
@@ -56,7 +57,7 @@ class Scale:
         self._longer[b"StateIs"] = unlisted * (1 + real.rule.vectors) * (LEAF_BYTES + 2)
 
     def shrunk(self, rate_bps: float) -> int:
-        """A rate as engines see it."""
+        """A rate, or a size, as engines see it."""
         return math.ceil(rate_bps / self.times)
 
     def of_frame(self, kind: bytes, size_bytes: int) -> tuple[float, float]:
@@ -64,7 +65,7 @@ class Scale:
         payload = self._payloads.get(kind)
         if payload is None:
             return size_bytes + self._longer.get(kind, 0.0), 1.0
-        return payload * self.times + (size_bytes - payload) * self._finer, self._finer
+        return payload * self.times + (size_bytes - payload) * self.finer, self.finer
 
 
 def pass_s(size_bytes: float) -> float:

@@ -35,7 +35,12 @@ def naming(sim: Simulation, number: int, term: int = 1) -> Restart:
     """A restart from a peer's head, on which that peer votes."""
     head, electors = context(sim, number).head, [("", sim.peers[number].id)]
     return restarts.new_restart(
-        sim.charter, term=term, round_number=head.round, record=head.record_digest.hex(), electors=electors, witnesses=()
+        sim.charter,
+        term=term,
+        round_number=head.round,
+        record=head.record_digest.hex(),
+        electors=electors,
+        witnesses=(),
     )
 
 

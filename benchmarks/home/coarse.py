@@ -1,0 +1,34 @@
+"""Adapts the engines' few absolute limits to coarse chunks. One simulated frame stands for a train of real ones."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest.mock import patch
+
+from benchmarks.home.network import HomeNetwork
+from swarm.identity.peer_id import PeerId
+from swarm.net import audited
+from swarm.reduce.silence import Silence
+from swarm.state import catchup, download, upload
+
+
+@contextmanager
+def coarse_chunks(network: HomeNetwork) -> Iterator[None]:
+    """While this lasts, a long frame on its way counts as a sign of life, and limits in bytes are shrunk."""
+    ask, scale = Silence._ask, network.scale
+
+    async def ask_if_still(silence: Silence, peer: PeerId) -> None:
+        if network.is_moving(silence._caller.peer_id, peer):
+            silence._is_there(peer)
+        else:
+            await ask(silence, peer)
+
+    with (
+        patch.object(Silence, "_ask", ask_if_still),
+        # These two limits are for one real frame. The network itself breaks streams to dead machines.
+        patch.object(audited, "SEND_LIMIT_S", None),
+        patch.object(download, "STALL_LIMIT_S", download.STALL_LIMIT_S * scale.finer),
+        patch.object(upload, "_UNMEASURED_BPS", scale.shrunk(upload._UNMEASURED_BPS)),
+        patch.object(catchup, "_BYTES_AT_ONCE", scale.shrunk(catchup._BYTES_AT_ONCE)),
+        patch.object(catchup, "_COLLECTED_BYTES", scale.shrunk(catchup._COLLECTED_BYTES)),
+    ):
+        yield
