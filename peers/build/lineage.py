@@ -94,7 +94,7 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
         tier=tier,
         parents=tuple(_parents(build, record, run, rounds)),
         base=base,
-        rounds=spans_of(step.decided for step in steps),
+        rounds=spans_of(run, steps),
         data=tuple(source_of(artefact, tier) for _, artefact in sorted(artefacts.items())),
         evaluation=_measures(record.accepted[-1]),
         stages=tuple(_stage(stage, artefacts) for stage in record.accepted),

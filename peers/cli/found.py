@@ -89,6 +89,8 @@ def found(
     from peers.cli.found_papers import Plan, write_papers
     from peers.cli.long_work import Doing, ended_by_signals
     from peers.founding import corpora, summary
+    from peers.machine.needs import Choices, needs_of
+    from peers.terminal.figures import in_bytes
     from swarm.charter.signing import run_id
     from swarm.identity.key import Identity
 
@@ -124,6 +126,7 @@ def found(
             founder.save(key)
     following = shlex.join(["tapestry", "bootstrap", "--charter", str(folder / "charter.toml")])
     warnings = summary.warnings(charter, chosen)
+    server = needs_of(charter, Choices(has_trainer=False))
     document = {
         "folder": str(folder),
         "charter": str(folder / "charter.toml"),
@@ -132,6 +135,7 @@ def found(
         "parameters": charter.model.parameters,
         "origin": charter.model.origin or None,
         "recipe": summary.document(charter),
+        "server": {"memory_bytes": server.memory_bytes, "disk_bytes": server.disk_bytes},
         "warnings": warnings,
         "next": following,
     }
@@ -140,7 +144,11 @@ def found(
         *summary.lines(charter, link_mbit),
         *(f"warning: {text}" for text in warnings),
         f"your key is {key}: keep a copy of it, and never put it where a peer or a bootstrap node runs",
-        *([] if open_ else ["you admit each machine: `tapestry join` shows the line for it there"]),
+        "volunteers can come to vote; three peers that you admit, two of them dialable, keep all votes from strangers"
+        if open_
+        else "you admit each machine: `tapestry join` shows the line for it there",
+        f"the server keeps the model and votes: it needs {in_bytes(server.memory_bytes)} of memory, "
+        f"{in_bytes(server.disk_bytes)} of disk beside the run's files, one open port, and no GPU",
         "next, on the machine that others will reach:",
         following,
     ]

@@ -6,7 +6,7 @@ signatures.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
 from pathlib import Path
@@ -173,8 +173,11 @@ class _Open:
         return Span(first=self.first, last=self.last, rejected=self.rejected, roster=roster)
 
 
-def spans_of(decided: Iterable[Decided]) -> tuple[Span, ...]:
+def spans_of(run: Run, steps: Iterable[Step]) -> tuple[Span, ...]:
     """Members' seats and weights over the rounds. Successive rounds with equal rosters and weights form one span."""
+    decided = [step.decided for step in steps]
+    if run.charter.is_clocked and decided:
+        return (_summed(decided),)
     found: list[_Open] = []
     for each in decided:
         roster, value = each.roster, each.value
@@ -186,3 +189,22 @@ def spans_of(decided: Iterable[Decided]) -> tuple[Span, ...]:
             found.append(_Open(value.round, value.round, seats))
         found[-1].add(each)
     return tuple(span.closed() for span in found)
+
+
+def _summed(decided: Sequence[Decided]) -> Span:
+    """One span of the peers whose updates counted, for rounds by the clock.
+
+    Their weights differ in every round. A span for each would outgrow a statement within weeks.
+    """
+    sums: dict[tuple[PeerId, str, str], tuple[int, int, int]] = {}
+    for each in decided:
+        for number in each.counted:
+            seat = each.roster.seats[number]
+            weight, rounds, tokens = sums.get(key := (seat.peer, seat.member, seat.region), (0, 0, 0))
+            sums[key] = weight + each.value.weights[number], rounds + 1, tokens + seat.tokens
+    roster = tuple(
+        Counted(peer=peer, member=member, region=region, weight=weight, rounds=rounds, tokens=tokens)
+        for (peer, member, region), (weight, rounds, tokens) in sorted(sums.items())
+    )
+    rejected = sum(each.value.is_rejected for each in decided)
+    return Span(first=decided[0].value.round, last=decided[-1].value.round, rejected=rejected, roster=roster)

@@ -157,7 +157,7 @@ def walk_base(run: Run, state: Path, lineage: Lineage, zero: Path | None) -> tup
     mark = steps[-1].after if steps else Mark.genesis(run)
     if base_at(run, mark) != base:
         raise LineageError(f"the base is not the state of round {base.round} in the chain of {state}")
-    if spans_of(step.decided for step in steps) != lineage.rounds:
+    if spans_of(run, steps) != lineage.rounds:
         raise LineageError("rosters or weights in the statement are not those of the commit records")
     if lineage.kind == "shared-base":
         if lineage.parents[0].digest.get(statement.STATE_DIGEST) != _zero(run):

@@ -29,7 +29,7 @@ SMALL = ("--batch-size", 2, "--sequence-length", 128)
 PROMPT = "Über 12.000 Menschen wissen: Das Leben ist"
 
 
-def play(model: str, rounds: int, scored: list[str] | None, *, replays: bool) -> dict[str, Any]:
+def play(model: str, tokens: int, scored: list[str] | None, *, replays: bool) -> dict[str, Any]:
     """Does the whole job in the current folder."""
     unseen = {kind: texts for kind, texts in write_texts(Path.cwd()).items() if not scored or kind in scored}
     for name, licence in LICENCES.items():
@@ -39,7 +39,7 @@ def play(model: str, rounds: int, scored: list[str] | None, *, replays: bool) ->
     began_s = time.monotonic()
     environment = os.environ | {"PYTHONPATH": str(ROOT), "XDG_STATE_HOME": str(Path("states").absolute())}
     alone = ("unshare", "--net", *(("--map-root-user",) if os.geteuid() else ()))
-    command = (*alone, sys.executable, "-m", "tests.lab.continued.peers", str(rounds))
+    command = (*alone, sys.executable, "-m", "tests.lab.continued.peers", str(tokens))
     run = json.loads(subprocess.check_output(command, env=environment)) | {"seconds": round(time.monotonic() - began_s)}
     typed("export", "has-nothing", "--out", "gguf", "--format", "gguf")
     print("scoring the original and the export with transformers", file=sys.stderr)
@@ -81,20 +81,20 @@ def bars(result: dict[str, Any]) -> dict[str, bool]:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
-    parser.add_argument("--rounds", type=int, default=16)
+    parser.add_argument("--tokens", type=int, default=65_536)
     parser.add_argument("--scored", nargs="+", help="kinds of unseen text; all if left out")
     parser.add_argument("--no-replay", action="store_true", help="train on German alone")
     parser.add_argument("--folder", type=Path, help="an empty folder that keeps the run")
     parser.add_argument("--out", type=Path, help="a file for the result")
     options = parser.parse_args()
-    words = f"--model {options.model} --rounds {options.rounds}{' --no-replay' * options.no_replay}"
+    words = f"--model {options.model} --tokens {options.tokens}{' --no-replay' * options.no_replay}"
     words += f" --scored {' '.join(options.scored)}" if options.scored else ""
     result = {
         "command": f"python -m tests.lab.continued {words}",
         "machine": fingerprint(),
     }
     with tempfile.TemporaryDirectory() as scratch, chdir(options.folder or scratch):
-        result |= play(options.model, options.rounds, options.scored, replays=not options.no_replay)
+        result |= play(options.model, options.tokens, options.scored, replays=not options.no_replay)
     met = bars(result)
     text = to_json(result | {"bars": met})
     print(text)

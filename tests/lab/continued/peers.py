@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm import events
+from swarm.charter import files
 from tests.processes.processes import COMMAND, Peer, Running, digests_of, done, wait_for
 
 LIMIT_S = 3600.0
@@ -26,7 +27,7 @@ def typed(*words: object) -> dict[str, Any]:
     return done(*words)
 
 
-def train(rounds: int) -> dict[str, Any]:
+def train(tokens: int) -> dict[str, Any]:
     with ExitStack() as stack:
         node = Running("bootstrap", "--charter", "run/charter.toml", "--json")
         stack.callback(node.kill)
@@ -40,7 +41,7 @@ def train(rounds: int) -> dict[str, Any]:
         ]
         for peer in peers:
             stack.callback(peer.kill)
-        _await_rounds(peers, rounds)
+        _await_tokens(peers, tokens)
         exported = typed("export", invite, "--out", "model")
         for peer in peers:
             peer.process.send_signal(signal.SIGINT)
@@ -53,21 +54,25 @@ def train(rounds: int) -> dict[str, Any]:
     }
 
 
-def _await_rounds(peers: list[Peer], rounds: int) -> None:
-    for number in range(1, rounds + 1):
+def _await_tokens(peers: list[Peer], tokens: int) -> None:
+    """Rounds go by the clock, so their number says nothing about the work on a busy machine."""
+    last, fragments = 0, files.read(Path("run/charter.toml")).charter.training.fragments
 
-        def is_there(number: int = number) -> bool:
-            assert all(peer.is_running for peer in peers), [peer.stderr for peer in peers]
-            return all((peer.state / "records").is_dir() for peer in peers) and min(map(_records, peers)) >= number
+    def has_moved() -> bool:
+        assert all(peer.is_running for peer in peers), [peer.stderr for peer in peers]
+        return max(peer.round for peer in peers) > last
 
-        wait_for(f"round {number}", is_there, LIMIT_S)
-        print(f"round {number} of {rounds}", file=sys.stderr, flush=True)
-    for peer in peers:
-        peer.wait_for(events.FirstCounted)
+    while True:
+        wait_for(f"round {last + 1}", has_moved, LIMIT_S)
+        last = max(peer.round for peer in peers)
+        made = sum(_tokens(peer, last) for peer in peers)
+        print(f"round {last}: {made:,} of {tokens:,} tokens", file=sys.stderr, flush=True)
+        if made >= tokens and last >= fragments and all(peer.happened(events.FirstCounted) for peer in peers):
+            return
 
 
-def _records(peer: Peer) -> int:
-    return sum(1 for _ in (peer.state / "records").iterdir())
+def _tokens(peer: Peer, last: int) -> int:
+    return sum(event.tokens for event in peer.happened(events.UpdateReady) if event.round <= last)
 
 
 def _work_of(peer: Peer, last: int) -> dict[str, Any]:
@@ -75,7 +80,7 @@ def _work_of(peer: Peer, last: int) -> dict[str, Any]:
     return {
         "state_from": ready.source,
         "state_bytes_received": ready.bytes_received,
-        "tokens": sum(event.tokens for event in peer.happened(events.UpdateReady) if event.round <= last),
+        "tokens": _tokens(peer, last),
         "late_updates": len(peer.happened(events.UpdateLate)),
         "corpora": sorted({event.corpus for event in peer.happened(events.ShardReady)}),
     }

@@ -129,7 +129,7 @@ def test_lost_voters_that_return_give_up_their_later_records(lost_rounds: int, t
     run_virtual(main())
 
 
-@pytest.mark.parametrize("later_wins", [True, False])
+@pytest.mark.parametrize("later_wins", [True, pytest.param(False, marks=LAB)])
 def test_of_two_restarts_of_one_term_all_follow_the_same(later_wins: bool) -> None:
     async def main() -> None:
         sim = await home_run(2)

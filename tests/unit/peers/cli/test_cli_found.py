@@ -9,9 +9,11 @@ from typer.testing import CliRunner
 
 from peers.cli import charter_new
 from peers.cli.app import app
+from peers.cli.governing import governed
 from swarm.charter import files, passport
 from swarm.charter.admission import Admitted, admit
 from swarm.charter.signing import run_id, verify_charter
+from swarm.clock import unix_s
 from swarm.errors import StateError
 from swarm.identity.key import Identity
 
@@ -84,3 +86,41 @@ def test_what_cannot_be_leaves_nothing_behind(tmp_path: Path, config: Path, monk
     monkeypatch.setattr(charter_new, "write", refuse)
     assert "No space left" in _found(tmp_path / "run", "--config", config, code=1)
     assert sorted(os.listdir(tmp_path)) == before
+
+
+def test_the_founder_of_an_open_run_amends_the_clock_and_revokes_a_volunteer(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    said = _found(Path("run"), "--open", "--gpu-gb", 1.12, "--round-seconds", 7)
+    assert "keep all votes from strangers" in said and "of memory" in said and "no GPU" in said
+    text = Path("run/charter.toml").read_text()
+    Path("new.toml").write_text(text.replace("round_seconds = 7", "round_seconds = 9"))
+    volunteer = Identity.generate()
+    ours, key = "--charter run/charter.toml", "--identity run-founder.key"
+    for line in (
+        f"charter amend new a.json {ours} --to new.toml --reason slower",
+        f"charter amend sign a.json {ours} {key}",
+        f"passport revoke r.json {ours} {key} --member {volunteer.peer_id} --reason noise",
+    ):
+        result = CliRunner().invoke(app, line.split())
+        assert result.exit_code == 0, result.output
+    rules = governed(Path("run/charter.toml"), [Path("a.json"), Path("r.json")], unix_s()).rules
+    assert rules.charter.training.round_seconds == 9
+    assert rules.revoked.withdraws(passport.volunteer(volunteer, rules.charter, "DE", 2, 1, run=rules.run_id))
+
+
+def test_charter_new_takes_the_clock_only_when_asked(tmp_path: Path, config: Path) -> None:
+    ada, bo, peer = (Identity.generate().peer_id for _ in range(3))
+    usual = f"--name x --region eu=DE --founder {ada} --member a={ada} --genesis a={peer} --config {config}"
+
+    def new(name: str, words: str) -> str:
+        return CliRunner().invoke(app, f"charter new {tmp_path / name} {usual} {words}".split()).output
+
+    assert "(--round-seconds)" in new("none", "--quorum committee")
+    assert "(--wait)" in new("none", "--round-seconds 30 --wait")
+    assert "witness" not in new("one", "--round-seconds 30")
+    assert "add a witness" in new("two", f"--round-seconds 30 --member b={bo}")
+    for name, kind in (("one", "committee"), ("two", "majority")):
+        charter = files.read(tmp_path / name).charter
+        assert (charter.quorum.kind, charter.weights.policy, charter.training.round_seconds) == (kind, "tokens", 30)

@@ -137,7 +137,7 @@ def save_disk(sim: Simulation, state: Path, rounds: int) -> None:
         record, decided = store.load_record(number), archive.committed(number)
         assert record is not None and decided is not None
         replace_file(state / "records" / f"{number:09d}", [record])
-        if decided.value.is_rejected:
+        if decided.value.keeps_base:
             continue
         means = [archive.result(decided.value, decided.digest, chunk) for chunk in range(run.grid.chunks)]
         assert all(means)

@@ -1,0 +1,27 @@
+"""`tapestry run recover` after the loss of the bootstrap node, with an invite to a volunteer."""
+
+from contextlib import ExitStack
+from pathlib import Path
+
+from swarm import events
+from tests.processes.processes import done, in_process
+from tests.processes.test_found import Founded
+
+
+def test_a_founder_goes_on_without_the_server(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        run = Founded(tmp_path, stack)
+        server, ada = run.bootstrap(), run.train("ada")
+        ada.wait_for(events.FirstCounted)
+        address = ada.happened(events.NodeStarted)[0].addresses[0]
+        invite = done("invite", "--charter", ada.state / "charter.toml", "--address", address)["invite"]
+        recover = ("run", "recover", invite, "--identity")
+        assert "is no founder" in in_process(*recover, tmp_path / "run/bootstrap.key").stderr
+        refused = in_process(*recover, tmp_path / "run-founder.key")
+        assert refused.returncode == 1 and "still has its quorum" in refused.stderr
+        server.kill()
+        stood = ada.round
+        said = done(*recover, tmp_path / "run-founder.key")
+        assert (said["voters"], said["lost_voters"], said["term"]) == ([ada.id], [server.id], 1)
+        assert said["round"] >= stood
+        ada.wait_for_round(said["round"] + 2)
