@@ -31,9 +31,7 @@ _EPOCHS_PRETRAINED = 2
 _LEAST_STEPS = 500
 """A run with few tokens gets smaller batches, so that it has so many steps."""
 _WARM_UP, _WARM_UP_PRETRAINED = 500, 100
-"""Steps of each peer."""
-_PEERS_PRETRAINED = 2
-"""Peers that the warm-up of an adopted model is chosen for: friends who take turns are few at a time."""
+"""Steps of each of `PEERS`; and of all peers together for an adopted model, which friends may train one at a time."""
 _INNER_STEPS = 30
 _MOST_STEP_TOKENS = 2**16
 """With home links, a round then holds over seven steps of a gaming GPU at any model size. Slower machines make one."""
@@ -84,7 +82,7 @@ def with_recipe(charter: Charter, chosen: Chosen) -> Charter:
         sequences = min(step_tokens, _MOST_STEP_TOKENS, tokens / (PEERS * _LEAST_STEPS)) / length
         batch_size = min(MAX_BATCH_SEQUENCES, 2 ** max(0, round(math.log2(sequences))))
         inner_steps = _INNER_STEPS
-        warmup_steps = _PEERS_PRETRAINED * _WARM_UP_PRETRAINED if is_pretrained else PEERS * _WARM_UP
+        warmup_steps = _WARM_UP_PRETRAINED if is_pretrained else PEERS * _WARM_UP
     batch_size = chosen.batch_size or batch_size
     warmup_steps = warmup_steps if chosen.warmup_steps is None else chosen.warmup_steps
     warmup_steps = min(warmup_steps, int(WARM_UP_SHARE * tokens / (batch_size * length)))

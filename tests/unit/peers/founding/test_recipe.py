@@ -36,9 +36,9 @@ def chosen(parameters: float, *, is_pretrained: bool = False, context: int = 819
         (55e6, False, (1.4e-3, 4000, 1024, 64)),
         (1e9, False, (7e-4, 4000, 2048, 32)),
         (1e6, True, (3e-5, 2, 256, 4)),
-        (135e6, True, (3e-5, 200, 2048, 16)),
-        (1e9, True, (3e-5, 200, 2048, 32)),
-        (7e9, True, (1.8e-5, 200, 2048, 32)),
+        (135e6, True, (3e-5, 100, 2048, 16)),
+        (1e9, True, (3e-5, 100, 2048, 32)),
+        (7e9, True, (1.8e-5, 100, 2048, 32)),
     ],
 )
 def test_it_follows_size_and_origin(parameters: float, is_pretrained: bool, wanted: tuple[float, ...]) -> None:
