@@ -13,7 +13,7 @@ def test_a_founder_goes_on_without_the_server(tmp_path: Path) -> None:
         run = Founded(tmp_path, stack)
         server, ada = run.bootstrap(), run.train("ada")
         ada.wait_for(events.FirstCounted)
-        address = ada.happened(events.NodeStarted)[0].addresses[0]
+        address = ada.happened(events.NodeStarted)[0].address
         invite = done("invite", "--charter", ada.state / "charter.toml", "--address", address)["invite"]
         recover = ("run", "recover", invite, "--identity")
         assert "is no founder" in in_process(*recover, tmp_path / "run/bootstrap.key").stderr
