@@ -10,6 +10,7 @@ import socket
 import sys
 import warnings
 from collections.abc import Callable, Sequence
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -36,6 +37,7 @@ from peers.models.byte_tokenizer import reading_of
 from peers.models.files import put_licences
 from swarm.errors import ModelError, TapestryError
 from swarm.net.lifeline import ignore_stop_signals
+from swarm.node.heap import importing
 from swarm.node.spawn import write_cause
 from swarm.sandbox.start import CONTROL_VARIABLE
 from swarm.state.disk import read_file, replace_file, sync_folder
@@ -62,6 +64,7 @@ def main() -> None:
     ignore_stop_signals()  # Ctrl+C reaches the whole terminal; the parent decides
     job: Job = msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Job)
     if CONTROL_VARIABLE not in os.environ:
+        _import_for(job)
         _help(job)
         os._exit(0)
     control = socket.socket(fileno=int(os.environ[CONTROL_VARIABLE]))
@@ -83,12 +86,17 @@ def main() -> None:
     os._exit(0)  # skips torch's cleanup, which would take seconds
 
 
+def _import_for(job: Job) -> None:
+    with importing():
+        _quiet()
+        import_module("peers.build.training" if isinstance(job, TrainStage) else "transformers.modeling_utils")
+
+
 def _help(job: Job) -> None:
     """Another rank's part of a stage. It trains with the first rank, which does everything else."""
     from peers.build.training import train
 
     assert isinstance(job, TrainStage), "nothing else has several ranks"
-    _quiet()
     ranks = _come_together()
     model = load(job.parent)
     reading = reading_of(Path(job.parent), model.config)
@@ -106,7 +114,7 @@ def _come_together() -> "Ranks":
 def run(job: Job, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool]) -> Done | Stopped:
     """Does a job. Raises TapestryError."""
     tell(Doing(what="loading"))
-    _quiet()
+    _import_for(job)
     out = Path(job.out)
     match job:
         case TrainStage():

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from peers.models.hub import has_weights
+from swarm.node.heap import importing
 from swarm.node.paths import BROUGHT_NAME
 from swarm.state.store import snapshot_rounds
 
@@ -27,7 +28,8 @@ def bring(weights: Path | None, state: Path, say: Callable[[str], None]) -> None
 
 
 def main(weights: Path, out: Path) -> None:
-    from peers.models.checkpoint import adopt
+    with importing():
+        from peers.models.checkpoint import adopt
     from peers.models.model import write_state0
     from swarm.charter.manifest import Nesterov, Reduce
     from swarm.errors import TapestryError

@@ -9,7 +9,7 @@ from swarm.errors import TapestryError, UsageError
 from swarm.net.lifeline import die_with_parent, ignore_terminal_signals
 from swarm.node.child import Become, Look
 from swarm.node.config import NodeConfig
-from swarm.node.heap import keep_freed_chunks, leave_imports_out_of_collections
+from swarm.node.heap import importing, keep_freed_chunks
 from swarm.node.spawn import write_cause
 
 
@@ -17,11 +17,11 @@ def main() -> None:
     config = msgspec.json.decode(sys.argv[1], type=NodeConfig)
     die_with_parent(config.parent_pid)
     ignore_terminal_signals()
-    from swarm.node.process import run_node  # after the lifeline: importing takes a while
-    from swarm.node.scout import Scout
+    with importing():
+        from swarm.node.process import run_node  # after the lifeline: importing takes a while
+        from swarm.node.scout import Scout
 
     keep_freed_chunks()
-    leave_imports_out_of_collections()
     try:
         for line in sys.stdin.buffer:
             order = msgspec.json.decode(line, type=Look | Become)

@@ -10,7 +10,8 @@ connections, which are reference cycles, would keep their buffers.
 
 import ctypes
 import gc
-from contextlib import suppress
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # malloc.h
 _MMAP_FROM_BYTES = 8 * 1024 * 1024
@@ -23,6 +24,17 @@ def keep_freed_chunks() -> None:
         libc = ctypes.CDLL(None)
         libc.mallopt(_M_MMAP_THRESHOLD, _MMAP_FROM_BYTES)
         libc.mallopt(_M_TRIM_THRESHOLD, _KEPT_BYTES)
+
+
+@contextmanager
+def importing() -> Generator[None]:
+    """Pauses the collector for a program's large imports. They make little garbage, and it slows them by a fifth."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        leave_imports_out_of_collections()
+        gc.enable()
 
 
 def leave_imports_out_of_collections() -> None:
