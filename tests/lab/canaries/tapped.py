@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import random
 import shutil
 import signal
 import sys
@@ -12,7 +13,7 @@ from pathlib import Path
 from benchmarks.wan import inside, lab
 from benchmarks.wan.lab import Lab
 from benchmarks.wan.topology import Host, Topology, host_gateway, host_outer
-from peers.privacy.extraction import Canary
+from peers.privacy.extraction import Canary, new_canaries
 from swarm.charter.manifest import Training
 from swarm.identity.key import Identity
 from tests.lab.canaries import sniff, tap
@@ -27,6 +28,8 @@ _WITH_ROWS = "bo"
 """The peer with its text in JSON lines, which its trainer turns into text."""
 TOPOLOGY = Topology(hosts=tuple(Host(rate_bps=200_000_000) for _ in range(4)), round_trip_s=0.01)
 TRAINING = Training(inner_steps=20, batch_size=4, sequence_length=96)
+_DECOYS = 700
+"""With these, five rounds are about one epoch. Without other digits, a model would learn the canaries' by heart."""
 
 
 class Tapped:
@@ -92,8 +95,10 @@ class Tapped:
         return listener
 
     def _plant(self, text: Path, lines: list[str]) -> None:
-        """Each canary once, spread over the text."""
+        """Each canary once, spread over the text, among other sentences of the same form."""
         words = text.read_text().split(" ")
+        for decoy in new_canaries(_DECOYS):
+            words.insert(random.randrange(len(words)), decoy.text)
         for number, line in enumerate(lines, 1):
             words.insert(number * len(words) // (len(lines) + 1), line)
         text.write_text(" ".join(words))
