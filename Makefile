@@ -12,9 +12,11 @@ unexport PYTHONDONTWRITEBYTECODE
 # Three workers keep two cores busy, since tests of processes also wait. The tests of a file share its fixtures.
 WORKERS ?= 3
 PYTEST := $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+MARKED := not long and not lab
 PIP := $(BIN)/pip install --quiet --no-compile --constraint constraints.txt
-# pip would compile on one core, the libraries' own tests too. Some files are for other Pythons, and fail.
-COMPILE := $(BIN)/python -W ignore -m compileall -qq -x /tests/ $(VENV)/lib
+# pip would compile on one core, also the libraries' own tests and hundreds of unused models.
+# Some files are for other Pythons, and fail.
+COMPILE := $(BIN)/python -W ignore -m compileall -qq -x '/tests/|/transformers/models/(?!auto/)' $(VENV)/lib
 # A target is listed by the comment behind it: `##` by `make help`, `#:` by `make lab`.
 listed = awk -F ':.* \#$(1) ' '/^[a-z]+:/ && NF == 2 { printf "  %-11s %s\n", $$1, $$2 }' Makefile
 # Only the command line names a suite: some systems have NAME in their environment.
@@ -47,7 +49,7 @@ check: setup ## ruff, pyright, import-linter, and a check for sentences without 
 	$(BIN)/python -m tests.words
 
 test: setup ## unit, simulated and compatibility tests, and one swarm of real processes
-	$(PYTEST) -m "not long and not lab"
+	$(PYTEST) -m "$(MARKED)"
 
 processes: setup ## the other tests of real processes, and the long cases that `test` leaves out
 	$(PYTEST) -m "long and not lab"

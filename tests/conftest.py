@@ -4,10 +4,13 @@ import gc
 import signal
 import tempfile
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from hypothesis import settings
+from typer.main import get_command
 
 from tests.hash_seed import hold_hash_seed
 from tests.long import IS_THOROUGH, LONG, example_count
@@ -24,6 +27,13 @@ def short_folder() -> Iterator[Path]:
     """A folder for sockets: the kernel takes 107 bytes as a socket's path, and `tmp_path` may have more."""
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:
         yield Path(folder)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def commands_built_once() -> Iterator[None]:
+    """Typer's test runner would build all commands for every call, which takes longer than most commands do."""
+    with patch("typer.testing._get_command", cache(get_command)):
+        yield
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -55,4 +65,5 @@ def pytest_collection_finish() -> None:
     """Freezes the objects that imports have made, so that no garbage collection goes through those million again."""
     gc.collect()
     gc.freeze()
+    gc.set_threshold(20_000)  # simulated swarms and parsers make many small objects
     gc.enable()
