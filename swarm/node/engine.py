@@ -188,7 +188,7 @@ class Engine:
             seeds=tuple(seeds),
             is_part_time=self._is_part_time,
         )
-        self._membership.ctx = self.ctx
+        self._membership.ctx, self._donor.on_damage = self.ctx, self.ctx.news.suspect_state
         taken = load_restarts(self._store)
         if taken:
             self.restart(taken)

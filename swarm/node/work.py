@@ -44,6 +44,7 @@ TOO_OLD = "three rounds in a row were committed without it"
 ISLAND = "it was made while this peer was cut off"
 TOO_LARGE = "it is above the charter's norm bound"
 SPENT = "its self-mask had gone out when its secure sum failed"
+DAMAGED = "a bit of its base had flipped"
 RESTARTED = "the round counted one from before this peer's restart"
 LEFT = "this peer left before the next round"
 UNKNOWN = "rounds went by without this peer, and nobody can say what they counted"
@@ -212,10 +213,17 @@ class Work:
 
         Nothing of the lost offer is used again. That includes the residual of earlier rounds, which was part of it.
         """
-        self._drop(head.round + 1, lost.tokens, TOO_LARGE if lost.has_diverged else SPENT)
+        self._drop(
+            head.round + 1, lost.tokens, DAMAGED if lost.is_damaged else TOO_LARGE if lost.has_diverged else SPENT
+        )
         if lost.has_diverged:
             self._steps = Steps.DIVERGED
-        self._began_s = monotonic_s()
+        elif lost.is_damaged:
+            self._steps = Steps.DROPPED
+        if not self.run.charter.is_clocked:
+            self._began_s = monotonic_s()
+        else:
+            self._seconds = 0.0
         return await self.bring(head)
 
     async def ended(self, pending: "asyncio.Future[Offer]", offer: Offer | None) -> Offer | None:
@@ -226,6 +234,8 @@ class Work:
 
     def hurry(self) -> None:
         """Asks the trainer for its update now, because the other peers are ready."""
+        if self.run.charter.is_clocked:
+            self._seconds = 0.0  # the trainer may not have this round's base yet
         if isinstance(self._state, Asked) and not self._state.update.done():
             self._trainer.finish()
 
@@ -238,8 +248,9 @@ class Work:
             decided: the round's outcome; None if nobody can say what the round counted.
             tokens: of the steps since the last update.
         """
-        if decided is not None and decided.value.is_empty and offer is None:
-            return  # the round has asked for no update, so none is late
+        if self.run.charter.is_clocked and decided is not None and decided.value.is_empty:
+            await self._carry_over(round_number, offer)
+            return
         if decided is not None and self._has_counted_earlier(offer, decided):
             if not await self._take_residual_out(round_number, offer):
                 self._end_island(round_number, tokens)
@@ -303,6 +314,17 @@ class Work:
             self._steps = Steps.DIVERGED
         elif decided.value.is_rejected:
             self._steps = Steps.DROPPED  # later steps began from weights that led nowhere
+
+    async def _carry_over(self, round_number: int, offer: Offer | None) -> None:
+        """Keeps an offer past a record without updates. That round has asked for none, so none is late."""
+        if offer is None:
+            return
+        if await self._is_within(offer.x_N, round_number):
+            await self._residual.keep(self._fragment(round_number), offer.x_N)
+            self._carried[self._fragment(round_number)] = offer.tokens
+        else:
+            self._drop(round_number, offer.tokens, TOO_LARGE)
+            self._steps = Steps.DIVERGED
 
     def _keep_steps(self, round_number: int, tokens: int, *, is_known: bool) -> None:
         """Handles a round for which no update was ready: the trainer's steps stay with it, or are dropped."""

@@ -13,17 +13,23 @@ from swarm.clock import monotonic_s
 from swarm.net.tasks import ended, first_of
 from swarm.round.context import Context
 from swarm.round.handover import wants_record
+from swarm.round.hardware import ensure_intact
 from swarm.round.outcome import Offer
 from swarm.round.timer import grace_s, poll_s
 
 _LEAST_WAIT_S = 0.001
 """Event loops round shorter waits down to none."""
+_EMPTY_EVERY = 8
+"""Every so many attempts one takes no updates. Updates that cap or gate refuse must not block hand-overs too."""
 
 
 async def until_due(ctx: Context, pending: "asyncio.Future[Offer]", attempt: int) -> None:
     """Returns when this peer should enter the attempt, or when there is news."""
     has_hurried = False
     while not ctx.has_news:
+        if ctx.news.is_state_suspect:  # without that newcomer, no round may come that would find the damage
+            await ensure_intact(ctx)
+            continue
         called = max(attempt, ctx.news.called_attempt)
         if called != ctx.open.attempt:
             ctx.enter_attempt(called)
@@ -40,8 +46,13 @@ async def until_due(ctx: Context, pending: "asyncio.Future[Offer]", attempt: int
         await first_of(*update, ctx.news.changed.wait(), ctx.seats.changed.wait(), sleep)
 
 
+def takes_updates(ctx: Context) -> bool:
+    """Whether peers bring their updates to the current attempt."""
+    return is_about_due(ctx) and ctx.open.attempt % _EMPTY_EVERY != 0
+
+
 def is_about_due(ctx: Context) -> bool:
-    """Whether an attempt that begins now is one with updates. Timers of different peers differ a little."""
+    """Whether updates are due within the grace time. Timers of different peers differ a little."""
     return ctx.timer.left_s <= grace_s(ctx.run)
 
 
@@ -63,4 +74,8 @@ def _has_guests(ctx: Context) -> bool:
         if not ctx.timer.is_known:
             ctx.timer.told(0.0)
         return not ctx.timer.left_s
-    return any(guest.peer in ctx.electorate.peers for guest in guests)
+    if any(guest.peer in ctx.electorate.peers or ctx.open.attempt % _EMPTY_EVERY == 0 for guest in guests):
+        return True
+    for guest in guests if ctx.open.wanted_s is None else ():
+        guest.dismiss()  # it follows a late call, and would still sit here when its update is due
+    return False

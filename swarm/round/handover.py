@@ -56,7 +56,7 @@ async def hand_over(ctx: Context) -> None:
     ctx.leaves_from = ctx.round
     if not _is_needed(ctx):
         return
-    if ctx.electorate.voters == {ctx.me} and not ctx.others.have_dialable():
+    if ctx.electorate.voters <= {ctx.me} and not ctx.others.have_dialable():
         _say(ctx, "no other peer can be dialled, so this one stays the only voter: rounds pause until it is back")
         ctx.leaves_from = None
         return

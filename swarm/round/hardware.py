@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from swarm import events
-from swarm.errors import ProtocolError
+from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.transport import Buffer
 from swarm.round.context import Context
@@ -23,18 +23,20 @@ from swarm.state.roster import result_digest
 
 
 async def ensure_intact(ctx: Context) -> bool:
-    """Repairs the head if the chunks of the open round are damaged. Returns whether they were intact.
+    """Repairs the head if the chunks of the open round, or suspected ones, are damaged. Returns True if none was.
 
     Raises:
-        ProtocolError: they are damaged, and the state folder cannot restore them.
+        StateError: they are damaged, and the state folder cannot restore them.
     """
-    if await is_intact(ctx.run, ctx.head):
+    fragments, is_suspect, ctx.news.is_state_suspect = ctx.run.fragments, ctx.news.is_state_suspect, False
+    chunks = range(fragments.whole.chunks) if is_suspect else fragments.chunks(fragments.of_round(ctx.round))
+    if await is_intact(ctx.run, ctx.head, chunks):
         return True
     reason = "a bit of the Shared Base has flipped in its memory"
     good = await resume(ctx.run.whole, ctx.store, lambda text: ctx.sink(events.Note(text=text)), until=ctx.head.round)
     if good is None or good.state_digest != ctx.head.state_digest:
         name(ctx, ctx.me, reason, is_repaired=False)
-        raise ProtocolError("this peer's state is damaged in memory and on disk: start it again to download the state")
+        raise StateError("this peer's state is damaged in memory and on disk: start it again to download the state")
     ctx.head = replace(ctx.head, vectors=good.vectors, leaves=good.leaves)
     name(ctx, ctx.me, reason, is_repaired=True)
     return False

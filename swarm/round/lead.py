@@ -317,6 +317,9 @@ class _Leader:
             ProtocolError: the digest is not confirmed.
         """
         ctx = self._ctx
+        # One faulty guest must not stop a sole voter that could train alone.
+        could_be_alone = len(guests) == 1 and ctx.electorate.voters <= {ctx.me} and self._offer is not None
+        trusts_itself = not guests or (could_be_alone and self._ballot.attempt > 1)
         while not any(self._is_vote(guest, held.digest) for guest in guests):
             is_awaited = any(not guest.is_lost and guest.vote is None for guest in guests)
             if is_awaited and await ctx.seats.changed.wait_within(until_s - monotonic_s()):
@@ -324,7 +327,7 @@ class _Leader:
             again = held.successor
             if not held.value.keeps_base:
                 again = await hardware.compute_again(ctx, held.value, held.results, held.successor)
-            if guests or again.state_digest != held.value.state_digest:
+            if not trusts_itself or again.state_digest != held.value.state_digest:
                 raise ProtocolError("the state that this leader has computed was not confirmed")
             return
 

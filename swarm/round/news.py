@@ -33,6 +33,8 @@ class News:
     """Highest round that another peer says is committed and whose record was not pushed here."""
     doubted_until_s: float = 0.0
     """Until this time, claims of later rounds are ignored."""
+    is_state_suspect: bool = False
+    """Whether a newcomer has asked for a piece of the state that was damaged."""
     changed: Signal = field(default_factory=Signal)
 
     def told_ahead(self, head: int) -> None:
@@ -45,6 +47,10 @@ class News:
     def told_better(self, peer: PeerId) -> None:
         """Notes a peer whose chain parted from this one, and was verified as the better one."""
         self.better = peer
+        self.changed.fire()
+
+    def suspect_state(self) -> None:
+        self.is_state_suspect = True
         self.changed.fire()
 
     def doubt_claims(self) -> None:

@@ -29,6 +29,8 @@ class Offer:
     for every announced one."""
     has_diverged: bool = False
     """Whether the gate kept the update out of a plain mean for its numbers, which no later attempt changes."""
+    is_damaged: bool = False
+    """Whether a bit had flipped in the base that the trainer took its weights from."""
 
 
 @dataclass(frozen=True)

@@ -24,10 +24,11 @@ from swarm.net.tasks import ended, first_of, to_the_end
 from swarm.net.transport import StreamLostError
 from swarm.round.aggregation import crossed
 from swarm.round.asking import ask_around
-from swarm.round.clocked import is_about_due, until_due
+from swarm.round.clocked import takes_updates, until_due
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.follow import follow
+from swarm.round.hardware import ensure_intact
 from swarm.round.lead import lead
 from swarm.round.outcome import Aborted, Committed, InDoubt, Offer, Outcome
 from swarm.round.restart import take_restart
@@ -81,7 +82,12 @@ async def run_round(ctx: Context, pending: "asyncio.Future[Offer]") -> Finished 
             return Behind(offer)
         attempt = max(attempt, ctx.news.called_attempt)
         ctx.enter_attempt(attempt)
-        given = None if is_clocked and not is_about_due(ctx) else offer
+        given = None if is_clocked and not takes_updates(ctx) else offer
+        if is_clocked and given is not None and not given.ballots and not await ensure_intact(ctx):
+            assert ctx.trainer.start_over is not None
+            given.is_damaged = True
+            pending = ctx.trainer.start_over()
+            continue
         outcome = await _from_news(ctx) or await _attempt(ctx, attempt, given)
         match outcome:
             case Committed():

@@ -53,7 +53,7 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
                 if stream.remote != ballot.leader:
                     raise ProtocolError("a call to an attempt by another peer than its leader")
                 ctx.call_to(ballot.attempt)
-                if ctx.run.charter.is_clocked:
+                if ctx.run.charter.is_clocked and ballot.attempt >= ctx.open.attempt:
                     ctx.open.want()
                     ctx.news.changed.fire()
         case wire.CastQuality() | wire.NoQuality():

@@ -44,13 +44,13 @@ def committee(roster: Roster, service: Service) -> list[Seat]:
 def service_after(run: Run, before: Service, roster: Roster, contributors: Sequence[bytes]) -> Service:
     """The service that a value must state, given its bitmaps of contributors.
 
-    A peer gains a round if its update is in the mean, or if it sits as an auxiliary peer. Every other peer loses half
-    of its service. So one missed round does not cost all of it, and peers that are gone drop out.
+    A peer gains a round if its update is in the mean, or if it is a member's auxiliary peer. Every other peer loses
+    half of its service. So one missed round does not cost all of it, and peers that are gone drop out.
     """
     if not run.charter.is_clocked or not roster.has_updates:
         return before
     helped = {roster.peers[seat] for bitmap in set(contributors) for seat in roster.contributors(bitmap)}
-    helped |= {seat.peer for seat in roster.seats if seat.is_auxiliary}
+    helped |= {seat.peer for seat in roster.seats if seat.is_auxiliary and seat.member != OPEN_MEMBER}
     served = dict(before)
     after = {peer: rounds // 2 for peer, rounds in before if rounds > 1}
     return tuple(sorted((after | {peer: served.get(peer, 0) + 1 for peer in helped}).items()))

@@ -10,6 +10,7 @@ Only as many newcomers as fill the uplink are served at once. Others are refused
 
 import asyncio
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from swarm.clock import monotonic_s
@@ -55,6 +56,8 @@ class Donor:
         self._held: dict[bytes, _Held] = {}
         """By state digest, since after a change of chains a round has another state."""
         self._holding = asyncio.Lock()
+        self.on_damage: Callable[[], None] = lambda: None
+        """Called when a piece in memory does not have its hash."""
         self.gave_s = -math.inf
         """When a record or a piece last went to another peer."""
 
@@ -121,6 +124,7 @@ class Donor:
                 if state_leaf(vector, chunk, data) != leaves[index]:
                     # The trainer can write to the memory of a base, and the trainer's data may not leave.
                     self._held.pop(root_of_state(leaves), None)
+                    self.on_damage()
                     stream.close()
                     return
                 await self._guests.turn(stream, len(data))

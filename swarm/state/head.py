@@ -112,10 +112,10 @@ async def foresee(run: Run, head: Head, results: Sequence[Buffer]) -> Successor:
     return Successor(root_of_state(leaves), results, tuple(leaves), cpu_s, packed)
 
 
-async def is_intact(run: Run, head: Head) -> bool:
-    """Whether the chunks that the next round changes still have the hashes of `head.leaves`. Yields between chunks."""
+async def is_intact(run: Run, head: Head, chunks: range) -> bool:
+    """Whether these chunks of the state still have the hashes of `head.leaves`. Yields between chunks."""
     fragments, vectors = run.fragments, head.vectors.all
-    for chunk in fragments.chunks(fragments.of_round(head.round + 1)) if head.leaves else ():
+    for chunk in chunks if head.leaves else ():
         for number, vector_N in enumerate(vectors):
             leaf = state_leaf(number, chunk, chunk_bytes(vector_N[fragments.whole.bounds(chunk)]))
             if leaf != head.leaves[number * fragments.whole.chunks + chunk]:

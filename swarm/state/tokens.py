@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from statistics import median_low
 
 from swarm.charter.manifest import Charter
-from swarm.errors import ProtocolError
+from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
 from swarm.state.records import Record, Value
 
@@ -55,7 +55,7 @@ class TokensOnRecord:
             value = wire.decode(wire.decode(self._load_record(number) or b"", Record).value, Value)
             roster = wire.decode(value.roster.payload, wire.Roster)
             joins = [] if value.keeps_base else [wire.decode(sealed.payload, wire.Join) for sealed in roster.joins]
-        except ProtocolError:
+        except (ProtocolError, StateError):
             return 0, None
         claims = [join.tokens for join in joins if join.contributes and join.tokens > 0]
         return counted(self._charter, claims), value.previous

@@ -3,9 +3,11 @@
 import asyncio
 from itertools import pairwise
 
+import msgspec
 import pytest
 
 from swarm import events
+from swarm.charter.manifest import Weights
 from swarm.clock import monotonic_s
 from tests.governing import amendment
 from tests.memory_network import run_virtual
@@ -187,6 +189,20 @@ def test_members_under_a_majority_hand_over_too() -> None:
         await asyncio.gather(*(say_goodbye(sim, number) for number in (2, 3, 4)))
         await more_rounds(sim, 2)
         assert voters(sim, 0) == counted(sim, 0) == {0, 1}
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_updates_that_break_the_cap_block_no_hand_over() -> None:
+    async def main() -> None:
+        charter = clocked(make_charter(3), ROUND_S, kind="majority")
+        sim = Simulation(msgspec.structs.replace(charter, weights=Weights(cap_percent=50)))
+        for number in range(3):
+            await sim.start(number, trains=number == 0)
+        await asyncio.sleep(ROUND_S + 1)
+        await say_goodbye(sim, 2)
+        assert voters(sim, 0) == {0, 1} and not counted(sim, 0)
         await end(sim)
 
     run_virtual(main())

@@ -49,7 +49,7 @@ def test_a_flipped_bit_is_named_and_repaired(
         await sim.until_round(5, within_s=3 * ROUND_S)
         assert named(sim) == {sim.peers[number].id}
         assert [fault.is_repaired for fault in sim.peers[number].of(events.HardwareFault)] == [True]
-        assert counted(sim, 0, 4) == counted(sim, 0, 5) == {1, 2}
+        assert counted(sim, 0, 4) | {number} >= counted(sim, 0, 5) == {1, 2}
         await end(sim)
 
     run_virtual(main())
@@ -91,6 +91,32 @@ def test_a_leader_under_a_released_charter_repairs_its_memory_too() -> None:
         flip_bit(sim, number)
         await more_rounds(sim, 2)
         assert named(sim) == {sim.peers[number].id}
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_one_faulty_guest_does_not_stop_a_sole_voter(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        sim = Simulation(clocked(make_charter(1), ROUND_S))
+        for number in range(2):
+            await sim.start(number)
+        await sim.until_round(2)
+        miscompute(monkeypatch, sim, 1, 10**6)
+        await more_rounds(sim, 2, 0)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_an_idle_server_with_a_flipped_bit_still_lets_a_newcomer_in() -> None:
+    async def main() -> None:
+        sim = await home_run(1)
+        sim.kill(1)
+        flip_bit(sim, 0)
+        await sim.start(2)
+        await more_rounds(sim, 2)
+        assert named(sim) == {sim.peers[0].id}
         await end(sim)
 
     run_virtual(main())
