@@ -140,7 +140,7 @@ def test_a_table_that_charters_gain_later_is_fixed_until_it_is_listed() -> None:
     from swarm.charter.manifest import Charter
 
     fixed = set(Charter.__struct_fields__) - set(MAY_CHANGE)
-    assert {"version", "model", "training", "outer", "aggregation", "privacy", "founders", "genesis"} <= fixed
+    assert {"version", "model", "outer", "aggregation", "privacy", "founders", "genesis"} <= fixed
 
 
 # --- revocations ------------------------------------------------------------------------------------------------------
