@@ -28,7 +28,7 @@ from swarm.clock import unix_s
 from swarm.corpora import model_files
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
-from swarm.errors import PassportError, ProtocolError
+from swarm.errors import PassportError, ProtocolError, StateError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -203,7 +203,11 @@ class BootstrapNode:
             peers = sorted(entry.peer for entry in await self._present() if entry.phase != "leaving")
             # Without the clock a young run may begin anew, which would void its records.
             if peers and not self._is_witness and (opening.is_over or self._run.charter.is_clocked):
-                await records.follow(self._run, chain, self._store, self._caller(door), peers[turn % len(peers)])
+                try:
+                    await records.follow(self._run, chain, self._store, self._caller(door), peers[turn % len(peers)])
+                except StateError as error:
+                    self._say(f"{error}: this node keeps no further records until it is started again")
+                    return
                 if chain.mark.round:
                     opening.end()
 

@@ -15,7 +15,7 @@ from swarm.node.paths import OPENING_KEY_NAME
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import MODEL, write_data
-from tests.processes.processes import STAND_IN, Peer, digests_of, done, entrance_of, in_process, wait_for
+from tests.processes.processes import ENVIRONMENT, STAND_IN, Peer, digests_of, done, entrance_of, in_process, wait_for
 
 
 class Founded:
@@ -83,7 +83,7 @@ def test_a_plain_node_lets_the_first_peer_begin_and_remembers_its_rounds(run: Fo
     server, ada = run.bootstrap("--plain"), run.train("ada")
     ada.wait_for(events.FirstCounted)
     wait_for("the end of the opening", lambda: not (run.folder / "run" / OPENING_KEY_NAME).exists())
-    wait_for("a record", (server.state / "records/000001").exists)
+    wait_for("a record", lambda: any((server.state / "records").iterdir()))
     assert not list((server.state / "snapshots").iterdir())
     assert ada.end(signal.SIGTERM) == 0, ada.stderr
     refused = in_process("export", run.invite, "--out", run.folder / "model")
@@ -115,6 +115,20 @@ def test_a_second_signal_cuts_a_hand_over_off(run: Founded) -> None:
     psutil.Process(helper.child("swarm.node")).resume()
     run.bootstrap()
     run.train("ada").wait_for(events.FirstCounted)
+
+
+@LAB
+@pytest.mark.parametrize(("hours", "words"), [(5, "5.0 hours ahead"), (-5, "5.0 hours behind")])
+def test_a_clock_that_is_hours_off_is_said(
+    run: Founded, hours: int, words: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run.bootstrap()
+    (site := run.folder / "site-packages").mkdir()  # a node reads modules only from folders of this name
+    (site / "sitecustomize.py").write_text(f"import time\ntime.time = lambda now=time.time: now() + {3600 * hours}\n")
+    monkeypatch.setitem(ENVIRONMENT, "PYTHONPATH", str(site))
+    ada = run.train("ada")
+    wait_for("the end, or the state", lambda: not ada.is_running or bool(ada.happened(events.StateReady)))
+    assert words in ada.stdout + ada.stderr
 
 
 def interrupt_twice(peer: Peer) -> None:
