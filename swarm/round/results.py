@@ -7,10 +7,20 @@ from swarm.net.calls import Caller
 from swarm.net.transport import Buffer, StreamLostError
 from swarm.reduce.reduction import Reduction
 from swarm.state.archive import Archive
+from swarm.state.electorate import few_of
 from swarm.state.holders import fetch_results
 from swarm.state.records import Value
+from swarm.state.roster import Roster
 from swarm.state.run import Run
 from swarm.vector.turns import Turns
+
+_AUXILIARY, _OTHERS = 2, 5
+
+
+def helpers_in(roster: Roster, me: PeerId) -> list[PeerId]:
+    """Holders beside the leader, other ones for every peer. A leader's home link cannot serve all late peers."""
+    auxiliary = [seat.peer for seat in roster.seats if seat.is_auxiliary]
+    return few_of(auxiliary, _AUXILIARY, me) + few_of(roster.peers, _OTHERS, me)
 
 
 async def complete(

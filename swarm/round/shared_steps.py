@@ -17,7 +17,7 @@ from swarm.round.aggregation import check_sums, sums_of
 from swarm.round.context import Context
 from swarm.round.deadlines import reduce_limit_s
 from swarm.round.outcome import Committed, Offer
-from swarm.round.results import complete
+from swarm.round.results import complete, helpers_in
 from swarm.state.chain import keep
 from swarm.state.committee import unproven
 from swarm.state.head import Successor, foresee, unchanged
@@ -116,6 +116,8 @@ async def candidate(
         value.ranges,
     ):
         return Candidate(encoded, digest, value, scored.results, scored.successor)
+    if ctx.run.charter.is_clocked:
+        holders = [*holders[:1], *helpers_in(roster, ctx.me), *holders[1:]]
     results = await complete(
         run=run,
         value=value,

@@ -56,6 +56,7 @@ class _Fetch:
         ask: Callable[[PeerId, Sequence[int]], AsyncGenerator[tuple[int, bytes | None]]],
     ) -> None:
         self._unasked = holders
+        self._lacking: list[PeerId] = []
         self._chunks = chunks
         self._ask = ask
         self._owing = Counter[int]()
@@ -67,16 +68,22 @@ class _Fetch:
         await first_of(self._complete.wait(), self._ask_all())
 
     async def _ask_all(self) -> None:
-        is_first_done = Signal()
+        is_first_done, first_ends = False, Signal()
 
         async def begin() -> None:
+            nonlocal is_first_done
             await self._work(len(self._chunks), self._chunks)
-            is_first_done.fire()
+            is_first_done = True
+            first_ends.fire()
 
         async def help_later() -> None:
-            if self._unasked and not await is_first_done.wait_within(_ALONE_S):
+            pause_s = _ALONE_S
+            while self._unasked and not is_first_done and not await first_ends.wait_within(pause_s):
                 batch = -(-len(self._chunks) // _BATCHES)
                 await all_of(*(self._work(batch, self._chunks[::-1]) for _ in range(_HELPERS)))
+                # A peer gives the results of a proposal only once it has checked them, which takes seconds.
+                self._unasked += self._lacking
+                self._lacking, pause_s = [], 2 * pause_s
 
         await all_of(begin(), help_later())
 
@@ -107,3 +114,4 @@ class _Fetch:
             self._changed.fire()
             if not answered.issuperset(wanted):
                 return
+        self._lacking.append(holder)

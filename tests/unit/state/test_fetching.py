@@ -73,6 +73,29 @@ def test_a_holder_that_stalls_is_not_waited_for_again_and_the_next_completes_a_v
     run_virtual(main())
 
 
+def test_a_holder_that_gets_the_results_later_relieves_a_slow_one() -> None:
+    crowd = Crowd(RUN, CHAIN)
+
+    async def be_slow(stream: AuditedStream, request: wire.Request) -> bool:
+        await asyncio.sleep(9)
+        return False
+
+    async def still_check(stream: AuditedStream, request: wire.Request) -> bool:
+        if not isinstance(request, wire.GetResults) or asyncio.get_running_loop().time() > 2:
+            return False
+        for _ in request.chunks:
+            await stream.send(wire.Missing())
+        return True
+
+    async def main() -> None:
+        holders = [await crowd.add(50, be_slow), await crowd.add(51, still_check)]
+        found = await fetch_results(RUN, crowd.caller(), holders, MADE.value, MADE.digest, [0, 1, 2])
+        assert found == dict(enumerate(MADE.results))
+        assert asyncio.get_running_loop().time() < 4
+
+    run_virtual(main())
+
+
 def test_a_large_model_is_asked_for_in_several_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     largest = wire.GetResults(wire.MAX_ROUND, bytes(32), tuple(range(2**20 - MOST_ASKED, 2**20)))
     assert len(wire.encode(largest)) <= wire.MAX_REQUEST_BYTES
