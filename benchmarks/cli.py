@@ -1,6 +1,5 @@
 """The `bench` commands of `tapestry`. Heavy imports stay inside the commands, so that `--help` is instant."""
 
-import math
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Literal
@@ -168,8 +167,6 @@ def home(
     from benchmarks.home.day import Setup
     from benchmarks.home.play import play
 
-    if math.isnan(days + link_mbit + down_mbit + server_mbit + nat_share + night_share):
-        raise UsageError("days, rates and shares must be numbers, not nan")
     played = charters.chosen(charter, parameters, rules, link_mbit)
     setup = Setup(
         peers=peers,

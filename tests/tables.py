@@ -11,6 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from benchmarks.home.report import FIGURES, shown
 from peers.founding.pacing import BESIDE
 from peers.machine.needs import Choices, needs_of
 from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Reduce, Training
@@ -151,6 +152,22 @@ def wan() -> Rows:
         share = f"{100 * one['efficiency']:.0f} %{', CPUs saturated' * one['saturated']}"
         whole_s = one["form_s"] + one["seconds"] + one["commit_s"]
         yield *setup, f"{one['form_s']:.2f}", _spread(one, "seconds"), share, f"{whole_s:.2f}"
+    yield from (f"- {_origin(name)}" for name in names)
+
+
+def home() -> Rows:
+    names = [f"home/{path.parent.name}/home.json" for path in sorted(RESULTS.glob("home/*/home.json"))]
+    if not names:
+        raise FileNotFoundError
+    runs = [_read(name) for name in names]
+    plots = (f"[{Path(name).parent.name}](../benchmarks/results/{Path(name).with_suffix('.png')})" for name in names)
+    yield "figure", "bar", *plots
+    yield "simulated hours", "", *(f"{24 * one['setup']['days']:.1f}" for one in runs)
+    for field, (title, _) in FIGURES.items():
+        bars = [next((bar for bar in one["bars"] if bar["name"] == field), {}) for one in runs]
+        marks = [{True: "", False: ", **missed**", None: ", not judged"}[bar.get("met", True)] for bar in bars]
+        cells = (shown(field, one[field]) + mark for one, mark in zip(runs, marks, strict=True))
+        yield title, shown(field, bars[0]["limit"]) if bars[0] else "", *(cell.removeprefix("-, ") for cell in cells)
     yield from (f"- {_origin(name)}" for name in names)
 
 

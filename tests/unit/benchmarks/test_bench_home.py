@@ -1,0 +1,167 @@
+"""`tapestry bench home`: its links keep time, its bars can fail, and a short small run meets them."""
+
+import asyncio
+import json
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+from typer.testing import CliRunner
+
+from benchmarks.home import charters, day
+from benchmarks.home.figures import all_count_within
+from benchmarks.home.links import HostLink
+from benchmarks.home.log import Log, Session
+from benchmarks.home.network import RELAYED, HomeNetwork
+from benchmarks.home.scale import Scale
+from benchmarks.memory_network import run_virtual
+from peers.cli.app import app
+from swarm.charter import files
+from swarm.charter.signing import SignedCharter
+from swarm.clock import monotonic_s
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.transport import Stream, StreamLostError
+from tests.long import LAB
+
+PUBLIC = day.Setup(
+    peers=50, days=1, seed=0, up_mbit=20, down_mbit=100, server_mbit=1000, nat_share=0.8, night_share=0.8
+)
+CHARTER = charters.with_our_keys(charters.of_found(10**9, 20), 0)
+OPEN, HIDDEN, OTHER = map(PeerId, ("open", "hidden", "other"))
+PIECE = wire.encode(wire.StateChunk(0, bytes(1024)))
+PIECE_S = 8 * 4e9 / 128 / (0.94 * 20e6)
+
+
+def bench(*words: str) -> Any:
+    return CliRunner().invoke(app, ["bench", "home", *words])
+
+
+async def three_pcs(arrivals_s: list[float]) -> HomeNetwork:
+    async def note(stream: Stream) -> None:
+        while True:
+            await stream.receive(wire.MAX_CONTROL_BYTES)
+            arrivals_s.append(monotonic_s())
+
+    links = {
+        peer: HostLink(day.Host(kind="steady", up_bps=20e6, down_bps=100e6, is_dialable=peer == OPEN))
+        for peer in (OPEN, HIDDEN, OTHER)
+    }
+    network = HomeNetwork(0, Scale(CHARTER, 3), links)
+    for peer in links:
+        await network.plug_in(peer).serve(note)
+    return network
+
+
+@pytest.mark.parametrize(
+    ("ways", "pieces"),
+    [
+        ([(OPEN, HIDDEN)], 1),
+        ([(OPEN, HIDDEN), (OPEN, OTHER)], 2),
+        ([(HIDDEN, OPEN), (OTHER, OPEN)], 1),
+        ([(HIDDEN, OTHER), (OTHER, HIDDEN)], 2),
+    ],
+)
+def test_frames_share_the_uplinks_of_senders_and_relays(ways: list[tuple[PeerId, PeerId]], pieces: int) -> None:
+    async def main() -> None:
+        network = await three_pcs(arrivals_s := [])
+        await asyncio.gather(*[(await network.connect(*way)).send(PIECE) for way in ways])
+        await asyncio.sleep(1)
+        assert arrivals_s == pytest.approx([pieces * PIECE_S] * len(ways), abs=0.3)
+        assert bool(network.links[OPEN].sent_bytes[RELAYED]) == (OPEN not in ways[0])
+
+    run_virtual(main())
+
+
+def test_short_frames_take_their_time_from_long_ones() -> None:
+    async def main() -> None:
+        network = await three_pcs(arrivals_s := [])
+        sending = asyncio.create_task((await network.connect(OPEN, HIDDEN)).send(PIECE))
+        chatty = await network.connect(OPEN, OTHER)
+        for _ in range(1000):
+            await chatty.send(wire.encode(wire.CharterIs(bytes(2200))))  # a millisecond each
+        await sending
+        await asyncio.sleep(1)
+        assert arrivals_s[-1] == pytest.approx(PIECE_S + 1, abs=0.2)
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize(("is_silent", "noticed_s"), [(False, 0), (True, 60)])
+def test_a_machine_without_power_closes_no_stream(is_silent: bool, noticed_s: float) -> None:
+    async def main() -> None:
+        network = await three_pcs([])
+        stream = await network.connect(HIDDEN, OPEN)
+        await asyncio.sleep(0)
+        network.unplug(OPEN, is_silent=is_silent)
+        with pytest.raises(StreamLostError):
+            await stream.receive(1)
+        assert monotonic_s() == pytest.approx(noticed_s, abs=0.2)
+
+    run_virtual(main())
+
+
+def test_the_default_machines_are_those_of_the_public_run() -> None:
+    _, *pcs = day.hosts(PUBLIC)
+    nightly = [pc for pc in pcs if pc.kind == "night"]
+    assert (len(pcs), len(nightly), sum(pc.is_dialable for pc in pcs)) == (50, 40, 10)
+    assert sum(pc.is_dialable for pc in pcs if pc.kind == "steady") == 2
+    assert {stay.says_goodbye for pc in nightly for stay in pc.stays} == {True, False}
+
+
+@pytest.mark.parametrize(
+    ("counted_s", "end_s", "verdict"), [(50.0, 500, True), (200.0, 500, False), (None, 500, False), (None, 50, None)]
+)
+def test_a_pc_that_is_never_counted_meets_no_bar(counted_s: float | None, end_s: float, verdict: bool | None) -> None:
+    sessions = [Session(1, 0.0, counted_s=10.0), Session(2, 0.0, counted_s=counted_s)]
+    assert all_count_within(sessions, 100.0, end_s) is verdict
+
+
+def test_two_records_after_the_same_one_are_a_fork() -> None:
+    async def main() -> None:
+        log, roster = Log({}), SimpleNamespace(seats=(), ballot=SimpleNamespace(leader=OPEN))
+        for digest, forks in ((b"a", 0), (b"ab", 0), (b"ab", 0), (b"ac", 1), (b"acd", 1)):
+            value = SimpleNamespace(previous=digest[:-1], round=len(digest), contributors=())
+            log.saw(SimpleNamespace(digest=digest, value=value, roster=roster), None)
+            assert log.forks == forks
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize(("days", "unjudged"), [(0.06, ["outage_pause_s"]), pytest.param(0.2, [], marks=LAB)])
+def test_a_small_run_of_a_founders_charter_meets_the_bars(tmp_path: Path, days: float, unjudged: list[str]) -> None:
+    charter = replace(CHARTER, training=replace(CHARTER.training, round_seconds=400.0))
+    files.write(tmp_path / "charter.toml", SignedCharter(charter=charter))
+    options = f"--peers 4 --days {days} --nat-share 0.5 --night-share 0.25 --json"
+    done = bench(*options.split(), "--charter", str(tmp_path / "charter.toml"), "--out", str(tmp_path))
+    found = json.loads(done.stdout)
+    assert {bar["name"]: bar["met"] for bar in found["bars"] if not bar["met"]} == dict.fromkeys(unjudged), found
+    assert found["newcomer_s"] > 8 * 4e9 / 100e6, "the state has to pass a downlink"
+    assert found["counted_share"] <= 1, "no token counts twice"
+    assert found["longest_pause_s"] >= 400 and found["largest_owner_share"] <= 0.5
+    assert 0 < found["leader_bytes_per_round"] < found["disk_bytes_per_day"] < found["written_bytes_per_day"]
+    assert found["dht_bytes_per_day"] < 20e6, "peers use the DHT once a minute"
+    assert (tmp_path / "home.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_the_rules_of_0_8_keep_the_first_gpu_waiting() -> None:
+    lines = bench("--rules", "0.8", "--days", "0.002").stdout.splitlines()
+    assert any("GPUs compute" in line and "missed" in line for line in lines)
+    assert any("night PCs" in line and "not judged" in line for line in lines)
+
+
+@pytest.mark.parametrize(
+    ("words", "said"),
+    [
+        (["--days", "nan"], "--days"),
+        (["--parameters", "many"], "is no count"),
+        (["--rules", "0.8", "--parameters", "1M"], "large models"),
+        (["--charter", __file__, "--parameters", "1B"], "its own model"),
+        (["--out", f"{__file__}/plots"], "name another folder"),
+    ],
+)
+def test_bad_options_are_refused_before_the_simulation(words: list[str], said: str) -> None:
+    done = bench(*words)
+    assert done.exit_code == 2 and said in " ".join(done.stderr.split())
