@@ -112,8 +112,9 @@ unequal: setup #: two peers, and the same two with one ten times slower, on loop
 wan: setup #: the engine on slow, unequal and bordered links, in network namespaces
 	$(BIN)/tapestry bench wan
 
-nat: setup #: one public peer and two behind NATs train together, in network namespaces
+nat: setup #: peers behind NATs and firewalls, port forwarding and IPv6, in network namespaces
 	$(BIN)/python -m tests.lab.nat
+	$(BIN)/python -m tests.lab.one_port
 
 large: setup #: two real peers with 250 million parameters each through five rounds, beside what was predicted (18 GB of free memory)
 	$(BIN)/python -m tests.lab.large --inner-state 8bit --option=--outer-momentum --option=0

@@ -13,7 +13,6 @@ from swarm import events
 from swarm.clock import process_s
 from swarm.corpora.folder import CorpusFolder
 from swarm.identity.key import Identity
-from swarm.net.offered import parse_announced
 from swarm.node.config import NodeConfig
 from swarm.node.hosting import Hosting
 from swarm.node.paths import OPENING_KEY_NAME
@@ -28,10 +27,10 @@ async def serve(
     """Serves until SIGTERM or SIGINT. A second signal cuts the hand-over off. Raises as `Node.run`."""
     asked_s: float | None = None
 
-    def opened(own: Sequence[Multiaddr]) -> None:
+    def opened(own: Sequence[Multiaddr], outside: Sequence[Multiaddr]) -> None:
         assert config.charter and config.identity and config.run_id, "a bootstrap node has its papers"
         _remove_opening_key(Path(config.charter).with_name(OPENING_KEY_NAME), sink)
-        offered = offered_by(Identity.load(Path(config.identity)).peer_id, own, parse_announced(config.announce))
+        offered = offered_by(Identity.load(Path(config.identity)).peer_id, own, outside)
         has_zero = 0 in snapshot_rounds(Path(config.state))
         announce(Entrance(run_id=config.run_id, offered=offered, serves_state_0=has_zero, is_witness=False))
 

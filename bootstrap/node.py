@@ -32,6 +32,7 @@ from swarm.errors import PassportError, ProtocolError, StateError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.net.addresses import port_of
 from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.dht.kademlia import KademliaDHT
@@ -44,7 +45,6 @@ from swarm.node.evidence import Evidence
 from swarm.node.network import open_network
 from swarm.node.observatory import Observatory
 from swarm.node.paths import BOOTSTRAP_PASSPORT_NAME
-from swarm.node.way_in import port_of
 from swarm.round.acceptor import Acceptor
 from swarm.round.witness import Witness
 from swarm.sovereignty.gate import Gate
@@ -92,6 +92,7 @@ class BootstrapNode:
         state: Path,
         listen: Multiaddr,
         chosen: Sequence[Multiaddr] = (),
+        forward_port: bool = False,
         sink: Callable[[events.AnyEvent], None],
     ) -> None:
         """Reads and verifies the documents. `chosen` are addresses that others dial, instead of the machine's own.
@@ -107,6 +108,7 @@ class BootstrapNode:
         self._state = state
         self._listen = listen
         self._chosen = chosen
+        self._forward_port = forward_port
         self._sink = sink
         state0 = charter.with_suffix(".state0.safetensors")
         base_N = map_state_zero(state0)
@@ -140,7 +142,9 @@ class BootstrapNode:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, stopping.set)
-        async with open_network(self._identity_path, [self._listen], self._say, has_lanes=False) as network:
+        async with open_network(
+            self._identity_path, [self._listen], self._say, outside=self._chosen, forward_port=self._forward_port
+        ) as network:
             transport, stack = network.transport, network.stack
             ledger = stack.enter_context(Ledger(self._state / "ledger.jsonl", unix_s))
             self._evidence = Evidence(
@@ -183,7 +187,7 @@ class BootstrapNode:
                 stack.callback(asyncio.create_task(keeping).cancel)
                 if self._issued or self._run.charter.admits_volunteers:
                     stack.callback(asyncio.create_task(self._keep_records(audited, self._opening)).cancel)
-            announce(self._entrance(await transport.addresses()))
+            announce(self._entrance(await transport.addresses(), network.outside))
             await network.daemon.during(stopping.wait())
 
     def _caller(self, door: AuditedTransport) -> Caller:
@@ -211,10 +215,10 @@ class BootstrapNode:
                 if chain.mark.round:
                     opening.end()
 
-    def _entrance(self, own: Sequence[Multiaddr]) -> Entrance:
+    def _entrance(self, own: Sequence[Multiaddr], outside: Sequence[Multiaddr]) -> Entrance:
         return Entrance(
             run_id=self._run.id,
-            offered=offered_by(self._identity.peer_id, own, self._chosen),
+            offered=offered_by(self._identity.peer_id, own, outside),
             serves_state_0=self._head is not None,
             is_witness=self._is_witness,
         )

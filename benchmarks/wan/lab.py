@@ -41,6 +41,10 @@ class Lab:
         """The namespace for the host's processes."""
         return self._path(plan.host_name(host))
 
+    def nat_of(self, host: int) -> Path:
+        """The namespace of the masquerading router of a host."""
+        return self._path(plan.nat_name(host))
+
     def check(self) -> None:
         """Raises BenchError if the link process has ended, since nothing would pass any more."""
         code = self._process.poll()

@@ -69,7 +69,7 @@ def border_link(border: int) -> str:
 def namespaces(topology: Topology) -> tuple[str, ...]:
     """Every namespace the lab needs, the core first."""
     hosts = tuple(host_name(index) for index in range(len(topology.hosts)))
-    nats = tuple(_nat_name(index) for index, host in enumerate(topology.hosts) if host.nat)
+    nats = tuple(nat_name(index) for index, host in enumerate(topology.hosts) if host.nat)
     routers = tuple(router_name(index) for index in range(len(topology.borders)))
     return (CORE, *routers, *nats, *hosts)
 
@@ -126,7 +126,7 @@ def _host(topology: Topology, index: int, path_of: Callable[[str], str]) -> Iter
     host, border = topology.hosts[index], topology.border_index(index)
     router = router_of(topology, index)
     # Where the link with the host's rate ends: at the host, or at the router it hides behind.
-    edge, device = (_nat_name(index), "wan") if host.nat else (host_name(index), "eth0")
+    edge, device = (nat_name(index), "wan") if host.nat else (host_name(index), "eth0")
     gateway = str(host_gateway(index))
     yield Step(namespace=router, tool="ip", lines=_pair(host_link(index), device, path_of(edge), f"{gateway}/24"))
     if border is None:
@@ -176,5 +176,5 @@ def _shape(topology: Topology, namespace: str, device: str, rate_bps: int) -> St
     return Step(namespace=namespace, tool="tc", lines=(line,))
 
 
-def _nat_name(host: int) -> str:
+def nat_name(host: int) -> str:
     return f"nat{host}"

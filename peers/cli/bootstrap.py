@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from peers.cli.output import JsonFlag, show
-from peers.running.options import ANNOUNCE_HELP
+from peers.running.options import ANNOUNCE_HELP, FORWARD_HELP
 from swarm.node.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, IDENTITY_NAME
 
 if TYPE_CHECKING:
@@ -25,6 +25,7 @@ def bootstrap(
     charter: Annotated[Path, typer.Option(help="The signed charter; its state 0 file is looked for beside it.")],
     listen: Annotated[str, typer.Option(help="Multiaddr to listen on; port 0 is any free one.")] = _EVERYWHERE,
     announce: Annotated[list[str] | None, typer.Option(metavar="HOST[:PORT]", help=ANNOUNCE_HELP)] = None,
+    forward_port: Annotated[bool, typer.Option("--forward-port", help=FORWARD_HELP)] = False,
     identity: Annotated[
         Path | None,
         typer.Option(
@@ -132,6 +133,7 @@ def bootstrap(
             state=str(folder),
             listen=(listen,),
             announce=tuple(announce or ()),
+            forward_port=forward_port,
             identity=str(key),
             passport=str(charter.with_name(BOOTSTRAP_PASSPORT_NAME)),
             charter=str(charter),
@@ -141,7 +143,15 @@ def bootstrap(
         )
         uvloop.run(serve(config, list(served.values()), open_door, log))
     else:
-        node = BootstrapNode(charter=charter, identity=key, state=folder, listen=address, chosen=chosen, sink=log)
+        node = BootstrapNode(
+            charter=charter,
+            identity=key,
+            state=folder,
+            listen=address,
+            chosen=chosen,
+            forward_port=forward_port,
+            sink=log,
+        )
         for each in served.values():
             node.serve(each)
         uvloop.run(node.run(open_door))
@@ -199,4 +209,4 @@ def _remedy(offered: "Offered") -> str:
     if offered.reaches in (Reaches.CONTAINERS, Reaches.MACHINE):
         return f"--listen {_EVERYWHERE} lets in others"
     port = Multiaddr(offered.addresses[0]).value_for_protocol("tcp")
-    return f"forward the router's TCP port {port} to this machine, and give its address or name with --announce"
+    return f"try --forward-port, or forward the router's TCP port {port} here and give its address with --announce"

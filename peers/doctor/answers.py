@@ -25,10 +25,7 @@ def reachability(heard: Sequence[events.AnyEvent]) -> Finding:
         if isinstance(event, events.Reachable):
             if event.how == "direct":
                 return good("reachability", f"others can dial this machine at {event.host}")
-            if event.how == "direct, without lanes":
-                remedy = "open all TCP ports, or traffic goes through p2pd at several times the processor time"
-                return note("reachability", f"others can dial {event.host}, but not the port for lanes", remedy)
             if event.how == "behind NAT":
-                remedy = "it takes part through relays and owns no chunk; forward a TCP port and --listen on it"
+                remedy = "it takes part, and owns no chunk; `tapestry join` names the TCP port to open in the router"
                 return note("reachability", f"others cannot dial {event.host}", remedy)
-    return note("reachability", "nobody dialled back", "join through a peer of this version")
+    return note("reachability", "no other machine dialled back", "--join a peer on another machine")

@@ -6,7 +6,7 @@ from multiaddr import Multiaddr
 
 from peers.doctor.finding import Finding, good, wrong
 from swarm.errors import NetworkError
-from swarm.net.daemon import check_free
+from swarm.net.port import check_free
 
 
 def ports(listen: Sequence[Multiaddr]) -> Finding:

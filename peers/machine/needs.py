@@ -115,7 +115,7 @@ def needs_of(charter: Charter, choices: Choices = Choices()) -> Needs:
     if not choices.has_trainer:
         trainer_bytes = accelerator_bytes = 0
         disk -= inner  # a bootstrap node has state 0 in place of the exported model
-    round_bytes = _round_bytes(charter, result)
+    round_bytes = _round_bytes(charter)
     rule = charter.deadlines
     return Needs(
         parameters=parameters,
@@ -156,11 +156,27 @@ def _trainer(charter: Charter, choices: Choices, inner: int) -> tuple[int, int]:
     return host, _ACCELERATOR_BYTES + (weights + _CAST_BYTES) * parameters + _least_activation_bytes(charter)
 
 
-def _round_bytes(charter: Charter, result: float) -> int:
-    """The bytes that a peer sends: its parts, and the results of its chunks, except its own share of each fragment."""
+def round_traffic(
+    charter: Charter, *, seats: float, trainers: float, owned: float, trains: bool
+) -> tuple[float, float]:
+    """The bytes that a peer sends and receives in one all-reduce.
+
+    Args:
+        seats, trainers: all peers of its group, and those with updates; the peer itself counts.
+        owned: the share of the chunks that it averages.
+    """
+    elements = charter.model.parameters / charter.training.fragments
     part = _MASKED_BYTES if isinstance(charter.aggregation, SecureSum) else part_bytes(charter.reduce)
+    result = result_bytes(charter.reduce)
+    sent = trains * (1 - owned) * part + owned * (seats - 1) * result
+    received = owned * (trainers - trains) * part + (1 - owned) * result
+    return elements * sent, elements * received
+
+
+def _round_bytes(charter: Charter) -> int:
+    """The bytes that a peer sends among equal genesis peers."""
     peers = max(2, len(charter.genesis.peers))
-    return round(charter.model.parameters * (part + result) * (1 - 1 / peers) / charter.training.fragments)
+    return round(round_traffic(charter, seats=peers, trainers=peers, owned=1 / peers, trains=True)[0])
 
 
 def part_bytes(reduce: Reduce) -> float:

@@ -57,6 +57,10 @@ def enter(
     screen.warn(check_fit(options.folder / CHARTER_NAME, plan))
     for line in estimate.lines(options, charter, found, device, plan):
         screen.say(line)
+    if found.reachable is not None:
+        screen.reach = found.reachable.how
+        if found.reachable.how == "direct":
+            node = msgspec.structs.replace(node, seen_host=found.reachable.host)
     if screen.asks and not typer.confirm("take part?", default=True, err=options.as_json):
         raise typer.Exit
     if options.passport is None and charter.admits_volunteers:

@@ -52,6 +52,7 @@ def for_node(options: Options, lock_fd: int) -> NodeConfig:
         archive=options.archive,
         listen=tuple(options.listen or ANY_PORT),
         announce=tuple(options.announce or ()),
+        forward_port=options.forward_port,
         lock_fd=lock_fd,
         upload_bps=options.upload_bps,
         corpora_bytes=0 if options.data or options.no_trainer else round(options.data_disk * 1e9),

@@ -4,12 +4,14 @@ from collections.abc import Sequence
 
 from peers.machine.accelerator import Device
 from peers.machine.fit import Planned
-from peers.machine.needs import Needs, needs_of
+from peers.machine.needs import needs_of, round_traffic
+from peers.running import reachability
 from peers.running.messages import HOW_TO_STOP, sentences
 from peers.running.options import Options
 from peers.terminal.figures import in_bytes, in_mbit_s
 from swarm.charter.manifest import Charter, Training
 from swarm.node.scouting import Found
+from swarm.reduce.plan import MAX_GROUP_PEERS
 
 _AUXILIARY = "this machine will be an auxiliary peer: it averages, may vote and keeps the model, and trains nothing"
 _HOUR_S = 3600.0
@@ -35,7 +37,14 @@ def lines(options: Options, charter: Charter, found: Found, device: Device, plan
         f"{charter.run.name}: a shared model of {_count(needs.parameters)} parameters; {_others(found)}",
         _AUXILIARY if options.no_trainer else f"this machine will train on {text}, with {several}{device.name}",
         f"it takes up to {in_bytes(needs.memory_bytes)} of memory{gpu}, and {disk}",
-        f"it sends and receives {_traffic(charter.training, needs, found, planned.room.link_bps)}",
+        *found.notes,
+        *([] if found.reachable is None else [reachability.sentence(found.reachable)[0]]),
+        _traffic(charter, found, planned.room.link_bps, trains=not options.no_trainer),
+        *(
+            [f"the link carries {_carried(found.up_bps)} up and {_carried(found.down_bps)} down"]
+            if found.up_bps
+            else []
+        ),
         *(text for text, _ in ([] if found.clock is None else sentences(found.clock))),
         HOW_TO_STOP,
     )
@@ -48,16 +57,31 @@ def _others(found: Found) -> str:
     return f"{trains} it, at round {found.round}"
 
 
-def _traffic(training: Training, needs: Needs, found: Found, link_bps: float | None) -> str:
-    """Bytes of a round, and of an hour if the peers' pace tells how long a round takes."""
-    a_round = f"{in_bytes(needs.round_bytes)} a round"
-    link = f"; the link carries {_carried(found.up_bps)} up and {_carried(found.down_bps)} down" if found.up_bps else ""
-    if not found.tokens_per_s:
-        return a_round + link
+def _traffic(charter: Charter, found: Found, link_bps: float | None, *, trains: bool) -> str:
+    """Bytes of a round among today's peers, if dialable ones own equal shares; and of an hour, if the pace is known."""
+    # A lone peer sends nothing, and a run without trainers makes no rounds: the figures are for when one has come.
+    trainers = max(1, 2 - found.auxiliary - (not trains), found.peers + trains)
+    seats = trainers + found.auxiliary + (not trains)
+    owns = found.reachable is None or found.reachable.how != "behind NAT"
+    groups = -(-seats // MAX_GROUP_PEERS)
+    owned = min(1.0, groups / (found.dialable + 1)) if owns else 0.0
+    sent, received = round_traffic(
+        charter, seats=seats / groups, trainers=trainers / groups, owned=owned, trains=trains
+    )
+    text = f"among {seats} peers it sends {in_bytes(sent)} and receives {in_bytes(received)} a round"
+    transfer_s = 8 * max(sent, received) / max(link_bps, _LEAST_BPS) if link_bps else 0.0
+    if round_s := _round_s(charter.training, found, transfer_s):
+        text += f", together about {in_bytes((sent + received) * _HOUR_S / round_s)} an hour"
+    return text + ("; more as peers behind NAT join" if owns else "")
+
+
+def _round_s(training: Training, found: Found, transfer_s: float) -> float:
+    """0 if neither the charter nor the peers' pace tells."""
+    if training.round_seconds:
+        return max(training.round_seconds, transfer_s)
     by_steps = training.inner_steps * training.batch_size * training.sequence_length
     tokens = training.target_tokens / max(1, found.peers) or by_steps
-    round_s = tokens / found.tokens_per_s + (needs.round_s(max(link_bps, _LEAST_BPS)) if link_bps else 0.0)
-    return f"about {in_bytes(needs.round_bytes * _HOUR_S / round_s)} an hour, {a_round}{link}"
+    return tokens / found.tokens_per_s + transfer_s if found.tokens_per_s else 0.0
 
 
 def _count(number: int) -> str:

@@ -1,5 +1,6 @@
 """Puts a peer's events into words. `screen.py` decides which of them are shown."""
 
+from peers.running import reachability
 from swarm import events
 from swarm.telemetry import warnings
 
@@ -22,7 +23,7 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
             }[event.trust]
             return [(f"run {event.run_id} ({how})", "")]
         case events.Reachable():
-            return [_reachability(event)]
+            return [reachability.sentence(event)]
         case events.StateReady():
             size = f", {event.bytes_received / 1e6:.1f} MB" if event.bytes_received else ""
             how = {"disk": "from disk", "replay": "replayed", "download": "downloaded"}[event.source]
@@ -222,23 +223,6 @@ def _introduction(event: events.NodeStarted) -> list[tuple[str, str]]:
         text = f"the run began with {named} until others have joined; of three, any one may fail"
         lines.append((text, "yellow"))
     return lines
-
-
-def _reachability(event: events.Reachable) -> tuple[str, str]:
-    where, voices = f" at {event.host}", f"{event.asked} peer(s) tried"
-    match event.how:
-        case "direct":
-            return (f"reachable: direct{where} ({voices})", "")
-        case "direct, without lanes":
-            slow = "parts come over libp2p, which is slower"
-            text = f"reachable: direct{where}, but not at the lanes' port ({voices}): {slow}"
-            return (text, "yellow")
-        case "behind NAT":
-            through = ", ".join(f"…{relay[-8:]}" for relay in event.relays)
-            relays = f"through relay {through}" if through else "no relay yet"
-            return (f"reachable: behind NAT{where}, dials only, {relays} ({voices})", "yellow")
-        case _:
-            return ("reachable: unknown, there is nobody to ask yet", "dim")
 
 
 def _startup(event: events.FirstCounted) -> str:

@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from swarm.net.invite import Invite
 
 ANNOUNCE_HELP = "Name, address or multiaddr for others to dial, such as a router's that forwards the port. Repeatable."
+FORWARD_HELP = "Ask the router to forward the port to this machine while it runs, by NAT-PMP or UPnP."
 
 
 def _option(group: str, text: str, *names: str, **more: Any) -> Any:
@@ -68,8 +69,9 @@ class Options:
     upload_limit: Annotated[float | None, _limits("Send no faster than this.", metavar="MBIT/S", min=0.1)] = None
     anyway: Annotated[bool, _limits("Start even if this machine is too small for the run.", "--anyway")] = False
 
-    listen: Annotated[list[str] | None, _network("Multiaddr to listen on; any free TCP port if left out.")] = None
+    listen: Annotated[list[str] | None, _network("Multiaddr to listen on; one lasting TCP port if left out.")] = None
     announce: Annotated[list[str] | None, _network(ANNOUNCE_HELP, metavar="HOST[:PORT]")] = None
+    forward_port: Annotated[bool, _network(FORWARD_HELP, "--forward-port")] = False
 
     state: Annotated[Path | None, _disk("State folder, one per peer; in ~/.local/state/tapestry if left out.")] = None
     data_disk: Annotated[float, _disk("Disk space for the run's text.", metavar="GB", min=0.001)] = DEFAULT_DISK_GB

@@ -11,8 +11,10 @@ from math import isfinite
 from rich.console import Console, Group
 from rich.text import Text
 
+from peers.running import reachability
 from peers.running.messages import HOW_TO_STOP, activity, as_seen_by, sentences
 from peers.running.totals import Totals
+from peers.terminal.figures import in_bytes
 from peers.terminal.in_place import InPlace
 from swarm import events
 from swarm.net.invite import Invite, encode
@@ -35,6 +37,9 @@ class Screen(InPlace):
         self._peers = self._voters = self._refused = 0
         self._failed_round = self._tenth = -1
         self._status_at = 0.0
+        self._traffic = ""
+        self.reach = ""
+        """How others reach this machine, as the user was last told."""
         super().__init__(console, self._lines())
 
     def warn(self, warnings: Iterable[str]) -> None:
@@ -76,6 +81,13 @@ class Screen(InPlace):
                 self._figures["loss"] = f"loss {event.loss:.3f}" if isfinite(event.loss) else ""
                 if isinstance(event, events.TrainingProgress):
                     self._figures["pace"] = f"{event.tokens_per_s:,.0f} tokens/s"
+            case events.Reachable() if event.how != self.reach and not self._is_detailed:
+                self.reach = event.how
+                self.say(*reachability.sentence(event))
+            case events.Traffic():
+                self._traffic = f"traffic both ways: {in_bytes(event.bytes)}, {in_bytes(event.bytes_per_day)} a day"
+                if not self.console.is_terminal:
+                    self.say(self._traffic)
             case events.HeldOutLoss():
                 self._figures["held out"] = f"held-out loss {event.loss:.3f}"
             case events.BytesOut():
@@ -109,6 +121,6 @@ class Screen(InPlace):
             yield f"{self._doing}; {self._totals.given.sentence}"
 
     def _lines(self) -> Group:
-        figures = " · ".join(filter(None, self._figures.values()))
+        figures = " · ".join(filter(None, (*self._figures.values(), self._traffic)))
         work = Text(self._doing, style="bold", overflow="ellipsis", no_wrap=True)
         return Group(work, Text(figures), Text(self._totals.given.sentence), Text(HOW_TO_STOP, style="dim"))

@@ -37,6 +37,7 @@ from swarm.events.peers import (
     ShardReady,
     StateProgress,
     StateReady,
+    Traffic,
 )
 from swarm.events.rounds import (
     UNKNOWN_LOSS,
@@ -124,6 +125,7 @@ __all__ = [
     "StateProgress",
     "StateReady",
     "StepsSkipped",
+    "Traffic",
     "TrainerReady",
     "TrainerSetUp",
     "TrainingProgress",
@@ -140,6 +142,7 @@ AnyEvent = (
     NodeStarted
     | CharterReady
     | Reachable
+    | Traffic
     | StateReady
     | ShardReady
     | StateProgress

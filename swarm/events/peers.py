@@ -33,14 +33,24 @@ class Reachable(Event, frozen=True, kw_only=True):
     """How other peers reach this one, as they found by dialling it. Comes again whenever that changes."""
 
     how: str
-    """"direct"; "direct, without lanes" (parts to it go over libp2p); "behind NAT": it can dial but not be dialled;
-    "unknown": there is no peer to ask yet."""
+    """"direct"; "behind NAT": it can dial but not be dialled; "unknown": no other machine has tried yet. Releases with
+    two ports also wrote "direct, without lanes"."""
     host: str
     """This peer's host as others see it; empty while unknown."""
     relays: tuple[str, ...]
     """Relays that join streams to this peer, if it cannot be dialled."""
     asked: int
-    """Peers that answered."""
+    """Peers that tried."""
+    port: int = 0
+    """The TCP port that this peer listens on."""
+
+
+class Traffic(Event, frozen=True, kw_only=True):
+    """Measured bytes that this node has sent and received since it started, without TCP/IP headers."""
+
+    bytes: int
+    bytes_per_day: int
+    """The mean rate since the node has had the Shared Base."""
 
 
 class StateReady(Event, frozen=True, kw_only=True):

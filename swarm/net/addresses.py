@@ -58,6 +58,17 @@ def host_of(address: Multiaddr) -> str | None:
     return next((str(value) for protocol, value in address.items() if protocol.name in ("ip4", "ip6")), None)
 
 
+def port_of(addresses: Iterable[Multiaddr]) -> int:
+    """The TCP port of the first address that has one; 0 if none has."""
+    ports = (int(str(value)) for address in addresses for protocol, value in address.items() if protocol.name == "tcp")
+    return next(ports, 0)
+
+
+def tcp_address(host: str, port: int) -> Multiaddr:
+    """The multiaddr of an IP address and a port."""
+    return Multiaddr(f"/{'ip6' if ':' in host else 'ip4'}/{host}/tcp/{port}")
+
+
 class Reaches(IntEnum):
     """From which machines an address leads to this one, the widest reach first."""
 

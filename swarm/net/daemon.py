@@ -7,13 +7,13 @@ in a private folder, because every process that can open it can speak as this pe
 
 import asyncio
 import os
-import socket
 import subprocess
 from collections.abc import Callable, Coroutine, Sequence
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, BinaryIO, NoReturn, TypeVar
 
+import psutil
 from multiaddr import Multiaddr
 
 from swarm.clock import monotonic_s
@@ -53,17 +53,17 @@ class Daemon:
         identity: Path,
         listen: Sequence[Multiaddr],
         say: Callable[[str], None],
+        announce: Sequence[Multiaddr] = (),
         limit_s: float = START_LIMIT_S,
     ) -> "Daemon":
-        """Starts p2pd, trying again for up to `limit_s`.
+        """Starts p2pd, trying again for up to `limit_s`. It tells other daemons `announce`, or else `listen`.
 
         Raises:
-            NetworkError: an address cannot be listened on, or the daemon does not start; the message ends with its log.
+            NetworkError: the daemon does not start; the message ends with its log.
         """
-        check_free(listen)
         deadline = monotonic_s() + limit_s
         while True:
-            daemon, log = await cls._try_start(identity, listen)
+            daemon, log = await cls._try_start(identity, listen, announce or listen)
             if daemon is not None:
                 return daemon
             if monotonic_s() + _RETRY_AFTER_S > deadline:
@@ -72,7 +72,9 @@ class Daemon:
             await asyncio.sleep(_RETRY_AFTER_S)
 
     @classmethod
-    async def _try_start(cls, identity: Path, listen: Sequence[Multiaddr]) -> tuple["Daemon | None", str]:
+    async def _try_start(
+        cls, identity: Path, listen: Sequence[Multiaddr], announce: Sequence[Multiaddr]
+    ) -> tuple["Daemon | None", str]:
         folder = PrivateFolder()
         (folder.path / _SETTINGS).write_text(_NO_RELAY)
         arguments = [
@@ -81,6 +83,7 @@ class Daemon:
             f"-listen=/unix{folder.path / _CONTROL}",
             f"-id={identity}",
             f"-hostAddrs={','.join(str(address) for address in listen)}",
+            f"-announceAddrs={','.join(str(address) for address in announce)}",
             "-dhtServer",
             "-tls=1",
             "-connManager=1",
@@ -115,6 +118,14 @@ class Daemon:
     @property
     def pid(self) -> int:
         return self._process.pid
+
+    @property
+    def carried_bytes(self) -> int:
+        """About the bytes sent and received: the daemon reads each once, from the node or the network. 0 if unknown."""
+        try:
+            return psutil.Process(self.pid).io_counters().read_chars
+        except (psutil.Error, AttributeError):  # some kernels do not count
+            return 0
 
     def log(self) -> str:
         """The last lines of the daemon's log, joined into one."""
@@ -155,28 +166,6 @@ class Daemon:
         self._process.wait()
         self._log.close()
         self._folder.remove()
-
-
-def check_free(listen: Sequence[Multiaddr]) -> None:
-    """Binds each TCP port once, because p2pd would share a port in use (SO_REUSEPORT) and miss half its streams.
-
-    Raises:
-        NetworkError: a port cannot be listened on; the message has the address and the cause.
-    """
-    for address in listen:
-        family, host = (
-            (socket.AF_INET6, address.value_for_protocol("ip6"))
-            if str(address).startswith("/ip6/")
-            else (socket.AF_INET, address.value_for_protocol("ip4"))
-        )
-        with socket.socket(family, socket.SOCK_STREAM) as probe:
-            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            try:
-                probe.bind((host, int(address.value_for_protocol("tcp") or 0)))
-            except OSError as error:
-                raise NetworkError(
-                    f"cannot listen on {address} ({error.strerror}): choose another with --listen, or port 0 for any"
-                ) from None
 
 
 def _binary() -> Path:

@@ -8,18 +8,18 @@ private network can dial this one even if the world cannot. So one success is no
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
+from ipaddress import ip_address
 
 import msgspec
 
 from swarm.errors import ProtocolError
+from swarm.net.addresses import tcp_address
 from swarm.net.lanes import Ticket
+from swarm.net.port import LIBP2P_GREETING
 
 MAX_PORTS = 4
 MAX_QUESTION_BYTES = 8192
 DIAL_LIMIT_S = 2.0
-_GREETING = b"/multistream/1.0.0\n"
-_GREETING_BYTES = bytes([len(_GREETING)]) + _GREETING
-"""The first bytes from every libp2p node: the length and name of multistream-select."""
 
 
 class AskDialBack(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -45,7 +45,18 @@ class DialledBack(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     has_libp2p: bool
     """Whether a libp2p node answers at this host, on one of the ports."""
     has_lane: bool
-    """Whether the asker itself, proven by its ticket, answers at this host on a port for lanes."""
+    """Whether the asker itself, proven by its ticket, answers at this host on one of the ports."""
+
+    def check(self) -> None:
+        """Raises ProtocolError if the host is no IP address."""
+        try:
+            tcp_address(str(ip_address(self.host)), 1)
+        except ValueError:
+            raise ProtocolError("a dial-back to no IP address") from None
+
+    @property
+    def is_from_internet(self) -> bool:
+        return ip_address(self.host).is_global
 
 
 @dataclass(frozen=True)
@@ -53,23 +64,30 @@ class Verdict:
     """A peer's conclusion about its own reachability."""
 
     is_dialable: bool
-    has_lane: bool
-    """If False, parts go to this peer over libp2p, which takes several times the processor time."""
     host: str
-    """The host at which most others see this peer; empty before any peer was asked."""
+    """The host at which most others see this peer; empty if no peer answered."""
     asked: int
 
 
-def verdict(answers: Sequence[DialledBack]) -> Verdict | None:
-    """The majority of the answers; None without answers. A tie means no: an undialable peer owns no chunks."""
-    if not answers:
+def verdict(answers: Sequence[DialledBack], missing: int = 0) -> Verdict | None:
+    """The majority of the most telling answers; None without any. A tie means no: an undialable peer owns no chunks.
+
+    Answers from the internet overrule those from a private network. IPv4 overrules IPv6, which many peers lack.
+
+    Args:
+        missing: peers that should have dialled this one, and never arrived. Each is a no, unless the internet answers.
+    """
+    if public := [answer for answer in answers if answer.is_from_internet]:
+        answers, missing = public, 0
+    answers = [answer for answer in answers if ":" not in answer.host] or answers
+    if not answers and not missing:
         return None
-    hosts = [answer.host for answer in answers]
+    hosts, asked = [answer.host for answer in answers], len(answers) + missing
     return Verdict(
-        is_dialable=2 * sum(answer.has_libp2p for answer in answers) > len(answers),
-        has_lane=2 * sum(answer.has_libp2p and answer.has_lane for answer in answers) > len(answers),
-        host=max(sorted(set(hosts)), key=hosts.count),
-        asked=len(answers),
+        # A libp2p node without the ticket is another one, to which the router forwards this port.
+        is_dialable=2 * sum(answer.has_lane for answer in answers) > asked,
+        host=max(sorted(set(hosts)), key=hosts.count, default=""),
+        asked=asked,
     )
 
 
@@ -79,8 +97,8 @@ async def answers_libp2p(host: str, port: int) -> bool:
         async with asyncio.timeout(DIAL_LIMIT_S):
             reader, writer = await asyncio.open_connection(host, port)
             try:
-                writer.write(_GREETING_BYTES)
-                return await reader.readexactly(len(_GREETING_BYTES)) == _GREETING_BYTES
+                writer.write(LIBP2P_GREETING)
+                return await reader.readexactly(len(LIBP2P_GREETING)) == LIBP2P_GREETING
             finally:
                 writer.close()
     except (TimeoutError, OSError, asyncio.IncompleteReadError):

@@ -46,6 +46,7 @@ class Connection:
         self._pipe: Pipe = take_over(reader, writer)
         self._sealing, self._opening = AESGCM(send_key), AESGCM(receive_key)
         self._sent = self._received = 0
+        self.carried_bytes = 0
         self._sealed = self._frame = bytearray()
         """The last received frame, sealed and opened. The next frame uses the same memory."""
         self._is_torn = False
@@ -93,6 +94,7 @@ class Connection:
         except InvalidTag:
             raise ProtocolError("a frame on a lane that its peer did not seal") from None
         self._received += 1
+        self.carried_bytes += len(head) + len(sealed)
         self._is_torn = False
         return frame
 
@@ -124,6 +126,7 @@ class Connection:
         sealed[: _LENGTH.size] = length
         self._sealing.encrypt_into(_NONCE.pack(self._sent), frame, length, sealed[_LENGTH.size :])
         self._sent += 1
+        self.carried_bytes += len(sealed)
         return sealed
 
 

@@ -1,4 +1,4 @@
-"""Lanes: direct, encrypted TCP connections beside libp2p, for the bulk of a round.
+"""Lanes: direct, encrypted TCP connections on libp2p's port (`port.py`), for the bulk of a round.
 
 libp2p authenticates peers: over one of its streams a peer gets a *ticket* with addresses and a fresh 256-bit secret.
 The ticket is as confidential and forward-secret as that stream. Only the two ends know the secret, so a TCP connection
@@ -71,31 +71,27 @@ class Lanes:
         self.meter = Meter()
         self._given: dict[bytes, _Given] = {}
         self._greeting = 0
-        self._servers: list[asyncio.Server] = []
+        self._dropped_bytes = 0
         self._handler: StreamHandler | None = None
-        self._ports: dict[str, int] = {}
         self._idle: dict[PeerId, list[tuple[float, Connection]]] = {}
         self._open: set[Connection] = set()
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def listen(self, hosts: Sequence[str]) -> None:
-        """Listens on a free port of each host. Hosts that cannot be listened on have no lanes."""
-        for host in hosts:
-            with suppress(OSError):
-                server = await asyncio.start_server(self._accepted, host, 0)
-                self._servers.append(server)
-                self._ports[host] = server.sockets[0].getsockname()[1]
+    @property
+    def carried_bytes(self) -> int:
+        """Bytes sent and received on all lanes so far."""
+        return self._dropped_bytes + sum(connection.carried_bytes for connection in self._open)
 
     def serve(self, handler: StreamHandler) -> None:
         self._handler = handler
 
-    def ticket_for(self, peer: PeerId, visible_hosts: Sequence[str]) -> Ticket:
+    def ticket_for(self, peer: PeerId, addresses: Sequence[tuple[str, int]]) -> Ticket:
         """A fresh ticket for an authenticated peer. The peer's older tickets stay valid until they expire."""
         now_s = monotonic_s()
         self._given = {key: given for key, given in self._given.items() if given.until_s > now_s}
         while len(self._given) >= _MAX_TICKETS:
             del self._given[next(iter(self._given))]
-        ticket = Ticket(os.urandom(ID_BYTES), os.urandom(KEY_BYTES), self._addresses(visible_hosts))
+        ticket = Ticket(os.urandom(ID_BYTES), os.urandom(KEY_BYTES), tuple(dict.fromkeys(addresses)))
         self._given[ticket.id] = _Given(peer, ticket, now_s + TICKET_LIFETIME_S)
         return ticket
 
@@ -139,9 +135,13 @@ class Lanes:
         except (TimeoutError, *GONE) as error:
             raise StreamLostError(f"{peer} does not answer on a direct connection: {error}") from None
 
+    def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, first: bytes = b"") -> None:
+        """Serves an incoming connection. `first` is the part of its opening that was read already."""
+        self._spawn(self._accept(reader, writer, first))
+
     async def accept_by(self, made: socket.socket) -> None:
         """Serves a connection made in another way like one that this peer has accepted."""
-        self._accepted(*await asyncio.open_connection(sock=made))
+        self.accept(*await asyncio.open_connection(sock=made))
 
     async def answers(self, peer: PeerId, ticket: Ticket, host: str) -> bool:
         """Whether the peer that gave this ticket answers at this host: it must end an empty stream under its keys."""
@@ -161,8 +161,6 @@ class Lanes:
             self._drop(connection)
 
     async def close(self) -> None:
-        for server in self._servers:
-            server.close()
         for task in self._tasks:
             task.cancel()
         for connection in list(self._open):
@@ -207,17 +205,10 @@ class Lanes:
                 del self._idle[peer]
 
     def _drop(self, connection: Connection) -> None:
+        self._dropped_bytes += connection.carried_bytes if connection in self._open else 0
         self._open.discard(connection)
         self.meter.leave(connection.socket)
         connection.close()
-
-    def _addresses(self, visible_hosts: Sequence[str]) -> tuple[tuple[str, int], ...]:
-        found = [(host, port) for host, port in self._ports.items() if host not in ("0.0.0.0", "::")]
-        for host in visible_hosts:
-            anywhere = self._ports.get("::" if ":" in host else "0.0.0.0")
-            if anywhere is not None:
-                found.append((host, anywhere))
-        return tuple(dict.fromkeys(found))
 
     async def _dial(self, peer: PeerId, ticket: Ticket, host: str, port: int) -> Connection:
         return await self._introduce(peer, ticket, *await asyncio.open_connection(host, port))
@@ -236,9 +227,6 @@ class Lanes:
             writer.close()
             raise
 
-    def _accepted(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._spawn(self._accept(reader, writer))
-
     def _spawn(self, work: Coroutine[None, None, None]) -> None:
         task = asyncio.create_task(work)
         self._tasks.add(task)
@@ -249,9 +237,9 @@ class Lanes:
         if self._handler is not None:
             await self._handler(lane)
 
-    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, first: bytes) -> None:
         try:
-            given, nonces = await self._greet(reader, writer)
+            given, nonces = await self._greet(reader, writer, first)
         except (TimeoutError, *GONE, ProtocolError):
             writer.close()
             return
@@ -274,14 +262,16 @@ class Lanes:
         finally:
             self._drop(connection)
 
-    async def _greet(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> tuple[_Given, bytes]:
+    async def _greet(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, first: bytes
+    ) -> tuple[_Given, bytes]:
         """The dialler's ticket, and both nonces. Raises ProtocolError for an unknown ticket or too many connections."""
         if self._greeting >= _MAX_GREETING:
             raise ProtocolError("too many connections that have not said who they are")
         self._greeting += 1
         try:
             async with asyncio.timeout(_GREETING_LIMIT_S):
-                opening = await reader.readexactly(2 * ID_BYTES)
+                opening = first + await reader.readexactly(2 * ID_BYTES - len(first))
             given = self._given.get(opening[:ID_BYTES])
             if given is None or given.until_s <= monotonic_s():
                 raise ProtocolError("a lane without a ticket")

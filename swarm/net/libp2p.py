@@ -6,6 +6,7 @@ Streams for many bytes take a lane (`lanes.py`) if the other end can be dialled 
 import asyncio
 import struct
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from multiaddr import Multiaddr
@@ -15,13 +16,15 @@ from swarm.clock import monotonic_s, thread_busy_s
 from swarm.errors import NetworkError, ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.addresses import host_of, peer_of, without_peer
+from swarm.net.addresses import peer_of, port_of, tcp_address, without_peer
 from swarm.net.circuit import Circuit
 from swarm.net.control_calls import close_failed_calls
 from swarm.net.dialback import DIAL_LIMIT_S, MAX_PORTS, MAX_QUESTION_BYTES, AskDialBack, DialledBack, answers_libp2p
+from swarm.net.interfaces import all_own_hosts
 from swarm.net.lanes import MAX_TICKET_BYTES, Lanes, Ticket
 from swarm.net.lean_hivemind import without_torch
 from swarm.net.pipe import take_over
+from swarm.net.port import Port
 from swarm.net.punch import give_lane, open_lane
 from swarm.net.transport import Stream, StreamHandler, StreamLostError
 
@@ -42,6 +45,7 @@ TICKET_PROTOCOL = "/tapestry/lane/1"
 DIAL_BACK_PROTOCOL = "/tapestry/dial-back/1"
 _LENGTH = struct.Struct("<I")
 _CONNECT_LIMIT_S = 10.0
+_IPV4_FIRST_S = 2.0
 _TICKET_LIMIT_S = 5.0
 _DIAL_BACK_LIMIT_S = 2 * DIAL_LIMIT_S + 2.0
 _MAX_DIALLING_BACK = 16
@@ -95,8 +99,11 @@ class LibP2PStream:
 class LibP2PTransport:
     """Streams to peers by id. p2pd finds their addresses, or `connect` gets them from its caller."""
 
-    def __init__(self, p2p: P2P, say: Callable[[str], None]) -> None:
+    def __init__(self, p2p: P2P, port: Port, say: Callable[[str], None]) -> None:
         self.p2p = p2p
+        self.port = port
+        self.outside: Sequence[Multiaddr] = ()
+        """Addresses that lead to the port and are not the machine's own, such as a router's."""
         self._say = say
         self.lanes = Lanes()
         self._tickets: dict[PeerId, Ticket] = {}
@@ -107,8 +114,8 @@ class LibP2PTransport:
         self._peer_id = PeerId(p2p.peer_id.to_base58())
 
     @classmethod
-    async def attach(cls, control: Path, listen: Sequence[Multiaddr], say: Callable[[str], None]) -> "LibP2PTransport":
-        """Attaches to a running daemon's control socket; lanes listen on the hosts that the daemon listens on.
+    async def attach(cls, control: Path, port: Port, say: Callable[[str], None]) -> "LibP2PTransport":
+        """Attaches to a running daemon's control socket, and serves the port.
 
         Raises:
             NetworkError: the daemon does not answer, because it has ended since it started.
@@ -118,10 +125,10 @@ class LibP2PTransport:
         except _GONE as error:
             raise NetworkError(f"the libp2p daemon (p2pd) ended as soon as it had started: {_line(error)}") from None
         close_failed_calls(p2p._client.control)  # pyright: ignore
-        transport = cls(p2p, say)
-        await transport.lanes.listen(sorted({host for address in listen if (host := host_of(address)) is not None}))
+        transport = cls(p2p, port, say)
         await transport.p2p.add_binary_stream_handler(TICKET_PROTOCOL, transport._give_ticket)
         await transport.p2p.add_binary_stream_handler(DIAL_BACK_PROTOCOL, transport._dial_back)
+        await port.serve(transport.lanes.accept)
         return transport
 
     @property
@@ -131,15 +138,26 @@ class LibP2PTransport:
     async def addresses(self) -> tuple[Multiaddr, ...]:
         """The addresses others can dial, each ending in /p2p/<peer id>."""
         own = Multiaddr(f"/p2p/{self._peer_id}")
-        visible = await self.p2p.get_visible_maddrs(latest=True)
-        return tuple(Multiaddr(without_peer(str(address))).encapsulate(own) for address in visible)
+        return tuple(tcp_address(*each).encapsulate(own) for each in self.port.addresses())
 
     async def connect(self, addresses: Sequence[Multiaddr]) -> None:
-        """Dials one peer at the given addresses. Raises StreamLostError."""
+        """Dials one peer at the given addresses. Raises StreamLostError.
+
+        IPv4 gets a head start. A dial-back tests the family of the connection, and many peers have no IPv6.
+        """
+        texts = [str(address) for address in addresses]
+        ipv4 = [text.replace("/dns/", "/dns4/") for text in texts if not text.startswith(("/ip6/", "/dns6/"))]
+        if ipv4 and ipv4 != texts:
+            with suppress(StreamLostError):
+                await self._connect([Multiaddr(text) for text in ipv4], _IPV4_FIRST_S)
+                return
+        await self._connect(addresses, _CONNECT_LIMIT_S)
+
+    async def _connect(self, addresses: Sequence[Multiaddr], limit_s: float) -> None:
         peer = peer_of(addresses[0])
         try:
             plain = [HivemindMultiaddr(without_peer(str(address))) for address in addresses]
-            async with asyncio.timeout(_CONNECT_LIMIT_S):
+            async with asyncio.timeout(limit_s):
                 # hivemind offers no public way to dial; its client has one.
                 await self.p2p._client.connect(PeerID.from_base58(peer), plain)  # pyright: ignore
         except (*_GONE, TimeoutError, ValueError) as error:  # ValueError: a protocol hivemind does not know
@@ -191,7 +209,7 @@ class LibP2PTransport:
             if len(self._tickets) > _MAX_TICKETS:
                 del self._tickets[next(iter(self._tickets))]
             return lane
-        if has_door:  # a bootstrap node has no lanes, and needs none
+        if has_door:  # bootstrap nodes of earlier releases have no lanes
             self._say(f"no direct lane to {peer}: its parts go over libp2p, at several times the processor time")
         return None
 
@@ -217,8 +235,9 @@ class LibP2PTransport:
     async def _give_ticket(self, info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         stream = LibP2PStream(PeerId(info.peer_id.to_base58()), reader, writer)
         try:
-            hosts = [host for address in await self.addresses() if (host := host_of(address)) is not None]
-            await stream.send(growing.to_msgpack(self.lanes.ticket_for(stream.remote, hosts)))
+            outside = [(str(address).split("/")[2], port_of([address])) for address in self.outside]
+            ticket = self.lanes.ticket_for(stream.remote, (*outside, *self.port.addresses()))
+            await stream.send(growing.to_msgpack(ticket))
             await stream.receive(0)  # the dialler closes the stream once it has the ticket
         except (StreamLostError, ProtocolError):
             return
@@ -228,6 +247,15 @@ class LibP2PTransport:
     async def is_connected(self, peer: PeerId) -> bool:
         """Whether the daemon has a connection to a peer, so that streams need no dialling."""
         return any(found.peer_id.to_base58() == peer for found in await self.p2p.list_peers())
+
+    async def connected(self) -> dict[PeerId, bool]:
+        """For each connected peer, whether it is on another machine. Empty if the daemon has ended."""
+        own, found = all_own_hosts(), dict[PeerId, bool]()
+        with suppress(*_GONE):
+            for each in await self.p2p.list_peers():
+                host = self.port.remote_host(Multiaddr(str(each.addrs[0]))) or ""
+                found[PeerId(each.peer_id.to_base58())] = host not in own and not host.startswith("127.")
+        return found
 
     def lane_again(self, peer: PeerId) -> Stream | None:
         return self.lanes.again(peer)
@@ -245,12 +273,8 @@ class LibP2PTransport:
 
         Raises StreamLostError if there is no answer.
         """
-        addresses = await self.addresses()
-        own = {int(str(value)) for one in addresses for protocol, value in one.items() if protocol.name == "tcp"}
-        hosts = [host for address in addresses if (host := host_of(address)) is not None]
-        of_each_family = {":" in host: host for host in hosts}  # one host each is enough: only the ports are dialled
-        ticket = self.lanes.ticket_for(peer, tuple(of_each_family.values()))
-        question = AskDialBack(tuple(dict.fromkeys((*ports, *sorted(own))))[:MAX_PORTS], ticket)
+        asked = tuple(dict.fromkeys((*ports, *(port for _, port in self.port.addresses()))))[:MAX_PORTS]
+        question = AskDialBack(asked, self.lanes.ticket_for(peer, [("", port) for port in asked]))
         try:
             async with asyncio.timeout(_DIAL_BACK_LIMIT_S):
                 _, reader, writer = await self.p2p.call_binary_stream_handler(
@@ -259,7 +283,9 @@ class LibP2PTransport:
                 stream = LibP2PStream(peer, reader, writer)
                 try:
                     await stream.send(growing.to_msgpack(question))
-                    return wire.decode(await stream.receive(MAX_QUESTION_BYTES), DialledBack)
+                    answer = wire.decode(await stream.receive(MAX_QUESTION_BYTES), DialledBack)
+                    answer.check()
+                    return answer
                 finally:
                     stream.close()
         except (*_GONE, StreamLostError, TimeoutError, ProtocolError) as error:
@@ -268,7 +294,7 @@ class LibP2PTransport:
     async def _dial_back(self, info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Answers a dial-back question, unless it came over a relay, whose host would be the wrong one to dial."""
         stream = LibP2PStream(PeerId(info.peer_id.to_base58()), reader, writer)
-        host = host_of(Multiaddr(str(info.addr)))
+        host = self.port.remote_host(Multiaddr(str(info.addr)))
         try:
             if host is None or "p2p-circuit" in str(info.addr) or self._dialling_back >= _MAX_DIALLING_BACK:
                 return

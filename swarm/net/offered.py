@@ -63,8 +63,12 @@ def parse_announced(texts: Sequence[str]) -> tuple[Multiaddr, ...]:
 
 def announced(chosen: Sequence[Multiaddr], port: int, peer: PeerId) -> tuple[str, ...]:
     """The addresses that others dial for the chosen hosts. Hosts without a port get `port`, the node's own."""
-    with_ports = (f"{host}" if "/tcp/" in f"{host}" else f"{host}/tcp/{port}" for host in chosen)
-    return tuple(f"{address}/p2p/{peer}" for address in dict.fromkeys(with_ports))
+    return tuple(f"{address}/p2p/{peer}" for address in with_ports(chosen, port))
+
+
+def with_ports(hosts: Sequence[Multiaddr], port: int) -> list[Multiaddr]:
+    """The same hosts, each once. Those without a port get `port`."""
+    return list(dict.fromkeys(host if "/tcp/" in f"{host}" else Multiaddr(f"{host}/tcp/{port}") for host in hosts))
 
 
 def _parse(text: str) -> Multiaddr:

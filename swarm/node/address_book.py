@@ -45,7 +45,7 @@ class AddressBook:
 
     @property
     def port(self) -> int:
-        """The TCP port this peer listened on when it last ran; 0 if that is not known."""
+        """The TCP port this peer listened on when it first ran; 0 if that is not known."""
         return self._page.port
 
     def use_port(self, port: int) -> None:

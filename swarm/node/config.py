@@ -10,7 +10,7 @@ from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.policy import DpRules
 
 ANY_PORT = ("/ip4/0.0.0.0/tcp/0",)
-"""Any free TCP port, on every interface."""
+"""A TCP port that stays the same for a peer, on every interface, for IPv4 and IPv6."""
 
 TRAINER_STOP_LIMIT_S = 600.0
 """How long a node that is asked to stop waits for its trainer to end the current step."""
@@ -38,6 +38,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     listen: tuple[str, ...] = ANY_PORT
     announce: tuple[str, ...] = ()
     """Hosts at which other peers can dial this one, as people write them (`swarm.net.offered.parse_announced`)."""
+    seen_host: str = ""
+    """The host at which other peers have dialled this machine a moment ago. p2pd must know it when it starts."""
+    forward_port: bool = False
+    """Whether the user has agreed that the router is asked to forward the port."""
     identity: str | None = None
     """Key file; made in the state folder if left out."""
     passport: str | None = None

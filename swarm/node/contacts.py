@@ -1,7 +1,8 @@
 """Keeps a peer connected: dials peers that it hears of, remembers them, and enters the DHT again.
 
 No single peer is needed for this, not even the bootstrap node. Peers missing from the DHT are dialled again and
-again: those typed after --join, those that vote, and those in the address book.
+again: those typed after --join, those that vote, and those in the address book. A committee has few voters, so
+the book is the way to all other dialable peers.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ from multiaddr import Multiaddr
 from swarm import events
 from swarm.errors import TapestryError
 from swarm.identity.peer_id import PeerId
+from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.transport import StreamLostError
 from swarm.node.address_book import AddressBook
@@ -27,6 +29,9 @@ if TYPE_CHECKING:
 
 _CONNECT_EVERY_S = 1.0
 _ENTER_EVERY_S = 5.0
+_REDIAL_EVERY = 15
+"""Turns of `keep_connected` after which peers without a connection are dialled again."""
+_DIALLED_AT_ONCE = 16
 _REMEMBERED_AT_ONCE = 4
 """Missing peers from the address book that are dialled at a time, others each time."""
 
@@ -63,17 +68,24 @@ class Contacts:
         return True
 
     async def keep_connected(self) -> NoReturn:
-        """Dials peers that appear in the DHT, so that this peer no longer needs the bootstrap node."""
+        """Dials peers that appear in the DHT, so that this peer no longer needs the bootstrap node.
+
+        A peer that this one fails to reach may conclude that it cannot be dialled (`reach.py`). So dials are repeated.
+        """
         dialled: set[tuple[PeerId, tuple[str, ...]]] = set()
-        while True:
-            announced = {(peer, entry.addresses) for peer, entry in self._engine.announced().items()}
+        for number in count(1):
+            entries = {peer: entry for peer, entry in self._others().items() if entry.addresses}
+            announced = {(peer, entry.addresses) for peer, entry in entries.items()}
             dialled &= announced  # a peer that has left and comes back is dialled again
-            for peer, addresses in sorted(announced - dialled):
-                if peer != self._transport.peer_id and addresses:
-                    await self._dial(peer, addresses)
-            dialled |= announced
+            while new := sorted(announced - dialled)[:_DIALLED_AT_ONCE]:
+                await asyncio.gather(*(self._dial(*each) for each in new))
+                dialled.update(new)
+            if number % _REDIAL_EVERY == 0:
+                lost = list(entries.keys() - await self._transport.connected())
+                await asyncio.gather(*map(self.dial, few_of(lost, _REMEMBERED_AT_ONCE, f"{number}")))
             await self._book.save()
             await asyncio.sleep(_CONNECT_EVERY_S)
+        raise AssertionError("counting has no end")
 
     async def keep_entered(self) -> NoReturn:
         """Enters the DHT again through peers missing in it: it may have split while an entry point was dead."""
@@ -84,7 +96,7 @@ class Contacts:
             known = {self._transport.peer_id, *self._engine.announced()}
             met = few_of([peer for peer in ways if peer not in known], _REMEMBERED_AT_ONCE, f"{number}")
             await asyncio.gather(
-                *(connects(self._transport, [address]) for address in self._joins),
+                *(connects(self._transport, addresses) for addresses in by_peer(self._joins).values()),
                 *(connects(self._transport, ways[peer]) for peer in met),
             )
             await self._dht.enter([peer for peer in self._entry_points(met) if peer not in known])
@@ -112,6 +124,13 @@ class Contacts:
         """Peers that may be asked to dial this one back: those typed after --join, and dialable ones."""
         announced = self._engine.announced().items()
         return [*map(peer_of, self._joins), *(peer for peer, entry in announced if entry.dialable and entry.addresses)]
+
+    def undialable(self) -> dict[PeerId, float]:
+        """The other peers behind NAT, with the time of each one's latest announcement."""
+        return {peer: entry.at for peer, entry in self._others().items() if not entry.dialable}
+
+    def _others(self) -> dict[PeerId, wire.Announcement]:
+        return {peer: entry for peer, entry in self._engine.announced().items() if peer != self._transport.peer_id}
 
     def _entry_points(self, met: Iterable[PeerId]) -> set[PeerId]:
         ctx = self._engine.ctx

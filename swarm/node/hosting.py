@@ -18,8 +18,8 @@ class Hosting:
     """A node with these duties also keeps state 0 for good."""
 
     corpora: Sequence[CorpusFolder]
-    opened: Callable[[Sequence[Multiaddr]], None]
-    """Gets the node's own addresses, once the node has its state and answers."""
+    opened: Callable[[Sequence[Multiaddr], Sequence[Multiaddr]], None]
+    """Gets the node's own addresses and `Network.outside`, once the node has its state and answers."""
 
     def keep_tokenizer(self, charter: Charter, state: Path) -> bool:
         """Copies the tokenizer to where `tapestry export STATE` looks. False if it is in none of the corpora.

@@ -27,15 +27,16 @@ from swarm.clock import process_began_s, process_s, unix_s
 from swarm.errors import CharterError, ProtocolError
 from swarm.identity.key import Identity
 from swarm.net import wire
-from swarm.net.addresses import parse_join_address, parse_listen_address, peer_of
+from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.offered import parse_announced
 from swarm.net.relayed import Relayed
 from swarm.net.throttle import Throttle
-from swarm.node import provided, session
+from swarm.node import provided, session, traffic
 from swarm.node.address_book import AddressBook, Remembering
+from swarm.node.announcements import rest_s
 from swarm.node.auxiliary import require_clock
 from swarm.node.charters import ask_documents, governed
 from swarm.node.clocks import ClockCheck
@@ -47,7 +48,7 @@ from swarm.node.evidence import Evidence
 from swarm.node.hosting import Hosting
 from swarm.node.key_in_use import KeyInUse
 from swarm.node.link import NodeEnd
-from swarm.node.network import Network, open_network
+from swarm.node.network import Network, open_peer_network
 from swarm.node.observatory import Observatory
 from swarm.node.outside import strangers_door
 from swarm.node.papers import Papers, adopt_state_zero, run_before
@@ -61,7 +62,7 @@ from swarm.node.spawn import CUT_OFF
 from swarm.node.startup import Startup
 from swarm.node.state_lock import StateLock
 from swarm.node.unlabelled import require_label
-from swarm.node.way_in import enter, port_of, with_port
+from swarm.node.way_in import enter
 from swarm.round import handover
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.state.run import Run
@@ -89,7 +90,6 @@ class Node:
         self._state = Path(config.state)
         self._stack = contextlib.AsyncExitStack()
         self._joins = [parse_join_address(text) for text in config.join]
-        self._listen = [parse_listen_address(text) for text in config.listen]
         self._announce = parse_announced(config.announce)
         self._stack.enter_context(StateLock(self._state, config.lock_fd))
         self._log = EventLog(self._state, tell)
@@ -121,7 +121,7 @@ class Node:
         if self._config.sandbox:
             self._say(self._config.sandbox)
         async with self._stack:
-            opening = open_network(self._identity_path, with_port(self._listen, self._book.port), self._say)
+            opening = open_peer_network(self._identity_path, self._config, self._book.port, self._say)
             network = await self._unless_stopped(self._stack.enter_async_context(opening))
             if network is None:
                 return
@@ -132,7 +132,7 @@ class Node:
                 self._sink(events.NodeStopped(round=0, saved="nothing new: this peer had not taken part yet"))
                 return
             if self._hosting is not None:
-                self._hosting.opened(await network.transport.addresses())
+                self._hosting.opened(await network.transport.addresses(), network.outside)
             await self._take_part(*ready, watching)
 
     async def _unless_stopped(self, work: Coroutine[Any, Any, T], *watching: asyncio.Task[NoReturn]) -> T | None:
@@ -215,10 +215,17 @@ class Node:
             engine = self._engine_for_progress
             return (self._run_at_start if engine is None else engine.run_now) or run
 
-        reaching = Reaching(transport, self._sink, self._announce)
+        reaching = Reaching(
+            transport,
+            self._sink,
+            self._announce,
+            router_port=network.router_port,
+            is_entry=self._hosting is not None,
+            rest_s=rest_s(run),
+        )
         reach = await reaching.ask(seeds)
         dht = await network.join_dht(run_now, seeds, is_dialable=reach.is_dialable)
-        self._book.use_port(port_of(await transport.addresses()))
+        self._book.use_port(self._book.port or transport.port.number)  # a router may still forward the first one
         payload = passport.payload
         budget = None if self._private is None else self._private.budget(run.charter)
         gate = session.make_gate(self._config, run, payload.region, self._ledger, budget)
@@ -312,8 +319,9 @@ class Node:
             engine.stand(reach)
             relayed.park_at(reach.relays, reach.host)
 
-        standing = reaching.keep(contacts.dialable, stand)
+        standing = reaching.keep(contacts.dialable, stand, contacts.undialable)
         works: list[Coroutine[Any, Any, None]] = [contacts.keep_connected(), contacts.keep_entered(), asking, standing]
+        works.append(traffic.keep_reporting(network, self._sink))
         if not has_model_files:
             works += provided.works(self._config, engine, seeds, self._sink)
         for work in works:

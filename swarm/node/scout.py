@@ -1,6 +1,6 @@
 """Looks at a run before a newcomer takes part, with a few requests and two short trials of the newcomer's link.
 
-    look    daemon up -> charter fetched, verified, pinned, kept -> clock, DHT and link looked at
+    look    daemon up -> charter fetched, verified, pinned, kept -> clock, DHT, port and link looked at
     wait    daemon up -> a passport asked for until a member has signed one -> kept
 
 Everything that is sent is on record in the peer's ledger. The scout has no data, and fetches nothing of the model.
@@ -29,6 +29,7 @@ from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.link_trial import Carried, try_link
+from swarm.net.offered import parse_announced
 from swarm.net.transport import StreamLostError
 from swarm.net.waiting_room import ASK_EVERY_S
 from swarm.node.address_book import AddressBook
@@ -36,11 +37,12 @@ from swarm.node.announcements import read_announcement
 from swarm.node.charters import ask_documents, governed, quiet
 from swarm.node.clocks import ClockCheck
 from swarm.node.config import NodeConfig
-from swarm.node.network import Network
+from swarm.node.network import Network, open_peer_network
 from swarm.node.observatory import MAX_SUMMARY_BYTES
 from swarm.node.outside import from_outside, strangers_door
 from swarm.node.papers import Papers, run_before
 from swarm.node.paths import IDENTITY_NAME
+from swarm.node.reach import Reaching
 from swarm.node.scouting import PASSPORT_NAME, Found
 from swarm.node.way_in import MAX_REMEMBERED_DIALLED, by_peer, reach
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
@@ -65,11 +67,16 @@ class Scout:
         self._key = Path(config.identity or self._state / IDENTITY_NAME)
         self._identity = Identity.load_or_make(self._key)
         self._joins = [parse_join_address(text) for text in config.join]
+        self._book = AddressBook(self._state / "addresses", self._identity.peer_id, quiet)
+        self._notes: list[str] = []
 
     async def run(self) -> Found:
         """Looks or waits. Raises TapestryError for a problem that a person must mend."""
         with Ledger(self._state / LEDGER_NAME, unix_s) as ledger:
-            return await from_outside(self._key, partial(self._enter, ledger))
+            if self._waits:
+                return await from_outside(self._key, partial(self._enter, ledger))
+            async with open_peer_network(self._key, self._config, self._book.port, self._notes.append) as network:
+                return await network.daemon.during(self._enter(ledger, network))
 
     async def _enter(self, ledger: Ledger, network: Network) -> Found:
         transport, met_before = network.transport, self._met_before()
@@ -91,9 +98,8 @@ class Scout:
         run = run_before(self._state)
         if run is None:
             return {}
-        book = AddressBook(self._state / "addresses", self._identity.peer_id, quiet)
-        book.open(run)
-        return dict(list(book.ways().items())[:MAX_REMEMBERED_DIALLED])
+        self._book.open(run)
+        return dict(list(self._book.ways().items())[:MAX_REMEMBERED_DIALLED])
 
     async def _look(self, door: AuditedTransport, network: Network, entries: Sequence[Multiaddr]) -> Found:
         caller, peers = Caller(door), [peer_of(address) for address in entries]
@@ -108,12 +114,20 @@ class Scout:
         found = [read_announcement(data, run, unix_s()) for data in await dht.announcements()]
         present = [each for each in found if each is not None]
         taking_part = [each for each in present if each.phase not in ("auxiliary", "leaving")]
+        others = [each for each in present if each.peer != self._identity.peer_id and each.phase != "leaving"]
+        heard: list[events.AnyEvent] = []
+        chosen = parse_announced(self._config.announce)
+        await Reaching(network.transport, heard.append, chosen, router_port=network.router_port).ask(peers)
         carried = await _link(caller, peers)
         return Found(
             peer_id=self._identity.peer_id,
             peers=len(taking_part),
             round=max((each.round for each in present), default=0) or await _open_round(caller, peers[0]),
             tokens_per_s=median(paces) if (paces := [each.tokens_per_s for each in taking_part]) else 0.0,
+            auxiliary=sum(each.phase == "auxiliary" for each in others),
+            dialable=sum(each.dialable for each in others),
+            reachable=next(event for event in heard if isinstance(event, events.Reachable)),
+            notes=tuple(self._notes),
             up_bps=carried.up_bps,
             down_bps=carried.down_bps,
             clock=next((event for event in wrong if isinstance(event, events.ClockWrong)), None),

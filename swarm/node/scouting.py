@@ -25,6 +25,12 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     peer_id: str
     peers: int = 0
     """Peers in the DHT that train."""
+    auxiliary: int = 0
+    dialable: int = 0
+    """Other peers without a trainer; and other peers of both kinds that can be dialled."""
+    reachable: events.Reachable | None = None
+    notes: tuple[str, ...] = ()
+    """Sentences about the port and the router."""
     round: int = 0
     """The newest round that a peer is in."""
     tokens_per_s: float = 0.0

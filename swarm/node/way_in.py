@@ -1,7 +1,6 @@
 """Finds a way into the swarm: an address that a person typed, or a peer that this state folder remembers."""
 
 import asyncio
-import socket
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
@@ -9,7 +8,7 @@ from multiaddr import Multiaddr
 
 from swarm.errors import NetworkError
 from swarm.identity.peer_id import PeerId
-from swarm.net.addresses import host_of, peer_of
+from swarm.net.addresses import peer_of
 from swarm.net.transport import StreamLostError
 
 REACH_LIMIT_S = 7.0
@@ -84,37 +83,9 @@ def in_turn(remembered: Mapping[PeerId, Sequence[Multiaddr]], number: int) -> di
     return dict(ways[number % goes :: goes])
 
 
-def with_port(listen: Sequence[Multiaddr], port: int) -> list[Multiaddr]:
-    """The same addresses to listen on, with `port` in place of 0 where it is free: peers that knew it find it again."""
-    return [_with_port(address, port) for address in listen]
-
-
-def port_of(addresses: Sequence[Multiaddr]) -> int:
-    """The TCP port of the first address that has one; 0 if none has."""
-    ports = (int(str(value)) for address in addresses for protocol, value in address.items() if protocol.name == "tcp")
-    return next(ports, 0)
-
-
 def by_peer(addresses: Sequence[Multiaddr]) -> dict[PeerId, Sequence[Multiaddr]]:
     """The addresses of each peer that they name, in their order."""
     ways: dict[PeerId, list[Multiaddr]] = {}
     for address in addresses:
         ways.setdefault(peer_of(address), []).append(address)
     return dict(ways)
-
-
-def _with_port(address: Multiaddr, port: int) -> Multiaddr:
-    host = host_of(address)
-    if port == 0 or host is None or port_of([address]) != 0 or not _is_free(host, port):
-        return address
-    return Multiaddr(str(address).replace("/tcp/0", f"/tcp/{port}", 1))
-
-
-def _is_free(host: str, port: int) -> bool:
-    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((host, port))
-        except OSError:
-            return False
-    return True

@@ -15,6 +15,8 @@ from swarm.identity.key import Identity
 from swarm.net import daemon
 from swarm.net.daemon import Daemon
 from swarm.net.libp2p import LibP2PTransport, _line
+from swarm.net.port import Port
+from swarm.node.network import open_network
 
 _RESERVE_A_RELAY = "/libp2p/circuit/relay/0.2.0/hop"
 LISTEN = [Multiaddr("/ip4/127.0.0.1/tcp/0")]
@@ -93,10 +95,17 @@ def test_work_over_a_daemon_ends_when_the_daemon_does(
 
 
 def test_a_daemon_that_is_gone_before_anybody_attaches_is_named(tmp_path: Path) -> None:
+    async def attach() -> None:
+        port = Port(())
+        try:
+            await LibP2PTransport.attach(tmp_path / "control.sock", port, lambda text: None)
+        finally:
+            await port.close()
+
     refused = r"\(p2pd\) ended as soon as it had started: .*refused"
     with socket.socket(socket.AF_UNIX) as left_behind, pytest.raises(NetworkError, match=refused):
         left_behind.bind(str(tmp_path / "control.sock"))  # a file without a listener, as a killed daemon leaves it
-        asyncio.run(LibP2PTransport.attach(tmp_path / "control.sock", (), lambda text: None))
+        asyncio.run(attach())
 
 
 @pytest.mark.filterwarnings("ignore:.*StreamWriter:pytest.PytestUnraisableExceptionWarning")  # hivemind's, when refused
@@ -108,10 +117,7 @@ def test_a_daemon_relays_nothing_for_strangers(tmp_path: Path) -> None:
             ends: list[LibP2PTransport] = []
             for name in ("dialled", "stranger"):
                 Identity.generate().save(tmp_path / name)
-                running = await Daemon.start(identity=tmp_path / name, listen=LISTEN, say=lambda text: None)
-                stack.callback(running.stop)
-                ends.append(await LibP2PTransport.attach(running.control, (), lambda text: None))
-                stack.push_async_callback(ends[-1].close)
+                ends.append((await stack.enter_async_context(open_network(tmp_path / name, LISTEN))).transport)
             dialled, stranger = ends
             await stranger.connect(await dialled.addresses())
             with pytest.raises(P2PDaemonError, match="protocols not supported"):

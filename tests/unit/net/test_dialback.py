@@ -10,8 +10,10 @@ from hypothesis import strategies as st
 
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
-from swarm.net.dialback import _GREETING_BYTES, MAX_PORTS, AskDialBack, DialledBack, Verdict, answers_libp2p, verdict
+from swarm.net.addresses import tcp_address
+from swarm.net.dialback import MAX_PORTS, AskDialBack, DialledBack, Verdict, answers_libp2p, verdict
 from swarm.net.lanes import Lanes, Ticket
+from swarm.net.port import LIBP2P_GREETING, Port
 
 HOST = "127.0.0.1"
 ASKER, ASKED = PeerId("asker"), PeerId("asked")
@@ -24,13 +26,27 @@ def test_nobody_asked_is_no_verdict() -> None:
 
 def test_a_peer_in_the_same_network_alone_does_not_make_one_dialable() -> None:
     answers = [DialledBack(NEAR, True, True), DialledBack(FAR, False, False)]
-    assert verdict(answers) == Verdict(False, False, NEAR, 2)
-    assert verdict([*answers, DialledBack(FAR, False, False)]) == Verdict(False, False, FAR, 3)
+    assert verdict(answers) == Verdict(False, NEAR, 2)
+    assert verdict([*answers, DialledBack(FAR, False, False)]) == Verdict(False, FAR, 3)
 
 
-def test_open_for_libp2p_and_closed_for_lanes_is_told_apart() -> None:
-    assert verdict([DialledBack(FAR, True, False)]) == Verdict(True, False, FAR, 1)
-    assert verdict([DialledBack(FAR, True, True)]) == Verdict(True, True, FAR, 1)
+def test_another_node_at_the_same_port_does_not_make_one_dialable() -> None:
+    assert verdict([DialledBack(FAR, True, False)]) == Verdict(False, FAR, 1)
+    assert verdict([DialledBack(FAR, True, True)]) == Verdict(True, FAR, 1)
+
+
+def test_the_internet_overrules_neighbours_and_ipv4_overrules_ipv6() -> None:
+    public, ipv6 = "11.0.0.1", DialledBack("2a00::1", True, True)
+    for others in (DialledBack(NEAR, True, True), ipv6):
+        assert verdict([others, others, DialledBack(public, False, False)]) == Verdict(False, public, 1)
+    assert verdict([ipv6], missing=3) == Verdict(True, ipv6.host, 1)
+    assert verdict([DialledBack(NEAR, True, True)], missing=1) == Verdict(False, NEAR, 2)
+
+
+@pytest.mark.parametrize("host", ["", "example.org", "1.2.3.4/tcp/1", "fe80::1%eth0"])
+def test_an_answer_must_name_an_ip_address(host: str) -> None:
+    with pytest.raises(ProtocolError, match="no IP address"):
+        DialledBack(host, True, True).check()
 
 
 @given(st.lists(st.tuples(st.booleans(), st.booleans()), min_size=1, max_size=9))
@@ -38,8 +54,7 @@ def test_most_of_those_asked_decide_in_any_order(found: list[tuple[bool, bool]])
     answers = [DialledBack(FAR, libp2p, lane) for libp2p, lane in found]
     told = verdict(answers)
     assert told is not None and told == verdict(answers[::-1])
-    assert told.is_dialable == (sum(libp2p for libp2p, _ in found) > len(found) / 2)
-    assert told.is_dialable or not told.has_lane
+    assert told.is_dialable == (sum(lane for _, lane in found) > len(found) / 2)
 
 
 @pytest.mark.parametrize("ports", [(0,), (2**16,), (-1,), tuple(range(1, MAX_PORTS + 2))])
@@ -51,7 +66,7 @@ def test_a_question_that_asks_for_too_much_is_refused(ports: tuple[int, ...]) ->
 
 def test_only_a_libp2p_node_counts_as_one() -> None:
     async def scenario() -> None:
-        for words, expected in ((_GREETING_BYTES, True), (b"HTTP/1.1 400 Bad Request\r\n\r\n", False), (b"", False)):
+        for words, expected in ((LIBP2P_GREETING, True), (b"HTTP/1.1 400 Bad Request\r\n\r\n", False), (b"", False)):
             server = await asyncio.start_server(_saying(words), HOST, 0)
             port = server.sockets[0].getsockname()[1]
             assert await answers_libp2p(HOST, port) is expected
@@ -65,10 +80,11 @@ def test_only_a_libp2p_node_counts_as_one() -> None:
 def test_only_the_peer_that_gave_the_ticket_proves_its_lanes() -> None:
     async def scenario() -> None:
         asker, stranger, asked = Lanes(), Lanes(), Lanes()
+        own, strange = Port([tcp_address(HOST, 0)]), Port([tcp_address(HOST, 0)])
         try:
-            await asker.listen([HOST])
-            await stranger.listen([HOST])
-            ticket, other = asker.ticket_for(ASKED, []), stranger.ticket_for(ASKED, [])
+            await own.serve(asker.accept)
+            await strange.serve(stranger.accept)
+            ticket, other = asker.ticket_for(ASKED, own.addresses()), stranger.ticket_for(ASKED, strange.addresses())
             assert await asked.answers(ASKER, ticket, HOST), "before anybody serves, too"
             elsewhere = msgspec.structs.replace(ticket, addresses=(("203.0.113.1", ticket.addresses[0][1]),))
             assert await asked.answers(ASKER, elsewhere, HOST), "the host comes from who is asked"
@@ -77,8 +93,8 @@ def test_only_the_peer_that_gave_the_ticket_proves_its_lanes() -> None:
             misled = msgspec.structs.replace(ticket, addresses=other.addresses)
             assert not await asked.answers(ASKER, misled, HOST), "somebody else's lanes"
         finally:
-            for lanes in (asker, stranger, asked):
-                await lanes.close()
+            for each in (asker, stranger, asked, own, strange):
+                await each.close()
         assert not await asked.answers(ASKER, ticket, HOST), "its door is closed"
 
     asyncio.run(scenario())

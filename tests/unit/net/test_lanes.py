@@ -12,7 +12,9 @@ from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import lanes as lane_module
+from swarm.net.addresses import tcp_address
 from swarm.net.lanes import ID_BYTES, KEY_BYTES, MAX_TICKET_BYTES, TICKET_LIFETIME_S, Lanes, Ticket
+from swarm.net.port import Port
 from swarm.net.transport import Stream, StreamLostError
 
 HOST = "127.0.0.1"
@@ -28,16 +30,17 @@ class Door:
 
     def __init__(self) -> None:
         self.lanes = Lanes()
+        self.port = Port([tcp_address(HOST, 0)])
         self.served: list[PeerId] = []
         self.refused: list[str] = []
         self.max_bytes = 10_000
 
     async def open(self) -> None:
         self.lanes.serve(self._echo)
-        await self.lanes.listen([HOST])
+        await self.port.serve(self.lanes.accept)
 
     def ticket(self) -> Ticket:
-        return self.lanes.ticket_for(HERE, [])
+        return self.lanes.ticket_for(HERE, self.port.addresses())
 
     async def _echo(self, stream: Stream) -> None:
         self.served.append(stream.remote)
@@ -102,6 +105,7 @@ def run(scenario: Callable[[Door, Lanes], Awaitable[None]]) -> None:
         finally:
             await outside.close()
             await door.lanes.close()
+            await door.port.close()
             for _ in range(10):  # transports that were closed take a few turns of the loop to be gone
                 await asyncio.sleep(0)
 
@@ -314,7 +318,7 @@ def test_where_nothing_listens_dialling_fails_at_once() -> None:
 
     async def scenario(door: Door, outside: Lanes) -> None:
         ticket = door.ticket()
-        await door.lanes.close()
+        await door.port.close()
         with pytest.raises(StreamLostError, match="cannot be dialled directly"):
             await outside.dial(THERE, ticket)
         with pytest.raises(StreamLostError, match="cannot be dialled directly"):
@@ -397,22 +401,3 @@ def test_idle_connections_to_peers_that_never_come_again_are_dropped(monkeypatch
         assert await idle_after(outside, PeerId("another"), door.ticket()) == 1
 
     run(scenario)
-
-
-def test_a_ticket_names_the_port_of_each_hosts_family() -> None:
-    """0.0.0.0 and :: are two doors with a port each."""
-
-    async def scenario() -> None:
-        lanes, dialling = Lanes(), Lanes()
-        await lanes.listen(["0.0.0.0", "::"])
-        try:
-            ticket = lanes.ticket_for(THERE, ["127.0.0.1", "::1"])
-            assert [host for host, _ in ticket.addresses] == ["127.0.0.1", "::1"]
-            for address in ticket.addresses:
-                alone = msgspec.structs.replace(ticket, addresses=(address,))
-                (await dialling.dial(HERE, alone)).close()
-        finally:
-            await dialling.close()
-            await lanes.close()
-
-    asyncio.run(scenario())

@@ -13,13 +13,13 @@ from swarm.net.dialback import DialledBack
 from swarm.net.offered import parse_announced
 from swarm.net.transport import StreamLostError
 from swarm.net.wire import MAX_RELAYS
-from swarm.node.reach import AGAIN_AFTER_S, AGAIN_SOON_S, Reach, Reaching
+from swarm.node.reach import AGAIN_AFTER_S, AGAIN_SOON_S, ARRIVAL_LIMIT_S, Reach, Reaching
 from tests.memory_network import run_virtual
 
 ME, *OTHERS = (Identity.generate().peer_id for _ in range(7))
 OWN = f"/ip4/192.168.1.2/tcp/31337/p2p/{ME}"
 OUTSIDE = "198.51.100.7"
-YES, NO, SLOW = (DialledBack(OUTSIDE, *found) for found in ((True, True), (False, False), (True, False)))
+YES, NO = (DialledBack(OUTSIDE, *found) for found in ((True, True), (False, False)))
 
 
 class World:
@@ -27,15 +27,21 @@ class World:
 
     peer_id = ME
 
-    def __init__(self, *announce: str) -> None:
+    def __init__(self, *announce: str, is_entry: bool = False) -> None:
         self.answers: dict[PeerId, DialledBack] = {}
         self.asked: list[PeerId] = []
         self.seen: list[events.AnyEvent] = []
-        self.reaching = Reaching(self, self.seen.append, parse_announced(announce))
+        self.reaching = Reaching(self, self.seen.append, parse_announced(announce), is_entry=is_entry)
+        self.own = OWN
+        self.near: set[PeerId] = set()
+        self.outside: Sequence[Multiaddr] = ()
         self.ports: Sequence[int] = ()
 
     async def addresses(self) -> tuple[Multiaddr, ...]:
-        return (Multiaddr(OWN),)
+        return (Multiaddr(self.own),)
+
+    async def connected(self) -> dict[PeerId, bool]:
+        return {peer: peer not in self.near for peer in self.answers}
 
     async def ask_dial_back(self, peer: PeerId, ports: Sequence[int] = ()) -> DialledBack:
         self.asked.append(peer)
@@ -77,10 +83,11 @@ def test_who_cannot_be_dialled_announces_relays_and_no_address() -> None:
 def test_a_forwarded_port_is_announced_where_others_see_it() -> None:
     async def scenario() -> None:
         world = World()
-        world.says(SLOW)
+        world.says(YES)
         reach = await world.reaching.ask(OTHERS[:2])
         assert reach == Reach(True, (OWN.replace("192.168.1.2", OUTSIDE), OWN), (), OUTSIDE)
-        assert world.told == ["direct, without lanes"]
+        assert world.told == ["direct"]
+        assert world.outside == [Multiaddr(reach.addresses[0])], "tickets for lanes name it too"
 
     run_virtual(scenario())
 
@@ -160,6 +167,65 @@ def test_relays_that_are_all_gone_at_once_are_replaced_by_others() -> None:
             world.reaching.doubt()
             await asyncio.sleep(6 * AGAIN_SOON_S)
             assert changes and changes[0].relays and not {*changes[0].relays} & {*gone.relays}
+
+    run_virtual(scenario())
+
+
+def test_a_success_from_this_machine_counts_on_loopback_only() -> None:
+    async def scenario() -> None:
+        world = World()
+        world.near = set(OTHERS[:3])
+        for answer in (YES, NO, YES):
+            world.says(answer)
+            await world.reaching.ask(OTHERS[:3])
+        assert world.told == ["unknown", "behind NAT", "unknown"]
+        world.answers[OTHERS[3]] = NO
+        assert not (await world.reaching.ask(OTHERS[:4])).is_dialable
+        assert not (await world.reaching.ask(OTHERS[:3])).is_dialable
+        world.own = OWN.replace("192.168.1.2", "127.0.0.1")
+        await world.reaching.ask(OTHERS[:3])
+        assert world.told[-1] == "direct"
+
+    run_virtual(scenario())
+
+
+def test_a_living_peer_behind_nat_corrects_the_verdict_both_ways() -> None:
+    async def scenario() -> None:
+        world, (local, friend), lives = World(), OTHERS[:2], False
+        world.near, world.answers = {local}, {local: YES}
+        await world.reaching.ask([local])
+        now = asyncio.get_running_loop().time
+        async with _Running(world.reaching.keep(lambda: [local], lambda _: None, lambda: {friend: lives * now()})):
+            await asyncio.sleep(3 * ARRIVAL_LIMIT_S)
+            assert world.told == ["unknown"], "a dead peer dials nobody"
+            lives = True
+            await asyncio.sleep(5 * AGAIN_AFTER_S)
+            assert world.reaching.reach == Reach(False, (OWN,), (local,))
+            world.answers[friend] = YES
+            await asyncio.sleep(2 * AGAIN_SOON_S)
+            assert world.told == ["unknown", "behind NAT", "direct"]
+
+    run_virtual(scenario())
+
+
+def test_one_missed_dial_back_changes_nothing() -> None:
+    async def scenario() -> None:
+        world = World()
+        world.says(YES)
+        await world.reaching.ask(OTHERS)
+        world.says(NO)
+        asyncio.get_running_loop().call_later(1, world.says, YES)
+        await world.reaching.ask(OTHERS)
+        assert world.told == ["direct"]
+
+    run_virtual(scenario())
+
+
+def test_a_bootstrap_node_stays_dialable() -> None:
+    async def scenario() -> None:
+        world = World(is_entry=True)
+        world.says(NO)
+        assert await world.reaching.ask(OTHERS) == Reach(True, (OWN,), ())
 
     run_virtual(scenario())
 

@@ -1,7 +1,6 @@
 """Entering a run through several addresses: one that answers suffices, and dead ones cost half a second."""
 
 import asyncio
-import socket
 from collections.abc import Sequence
 
 import pytest
@@ -9,7 +8,7 @@ from multiaddr import Multiaddr
 
 from swarm.errors import NetworkError
 from swarm.net.transport import StreamLostError
-from swarm.node.way_in import MAX_REMEMBERED_DIALLED, REACH_LIMIT_S, enter, in_turn, port_of, with_port
+from swarm.node.way_in import MAX_REMEMBERED_DIALLED, REACH_LIMIT_S, enter, in_turn
 from tests.memory_network import run_virtual
 from tests.simulation import peer_identity
 
@@ -95,15 +94,3 @@ def test_everybody_remembered_gets_a_turn_and_few_are_dialled_at_once(met: int) 
     goes = [in_turn(remembered, number) for number in range(8)]
     assert max(map(len, goes)) <= MAX_REMEMBERED_DIALLED
     assert {peer for go in goes for peer in go} == set(remembered)
-
-
-def test_the_port_of_the_last_time_is_taken_again_where_any_would_do_and_it_is_free() -> None:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
-        port = taken.getsockname()[1]
-        any_port, fixed = Multiaddr("/ip4/127.0.0.1/tcp/0"), Multiaddr("/ip4/127.0.0.1/tcp/31337")
-        assert with_port([any_port], port) == [any_port], "in use"
-    assert with_port([any_port, fixed], port) == [Multiaddr(f"/ip4/127.0.0.1/tcp/{port}"), fixed]
-    assert with_port([any_port], 0) == [any_port]
-    assert port_of([Multiaddr("/ip4/1.2.3.4/udp/5/quic-v1"), fixed]) == 31337 and port_of([]) == 0

@@ -147,7 +147,6 @@ def test_a_clock_that_nobody_was_compared_with_is_not_called_right() -> None:
     ("how", "verdict"),
     [
         ("direct", Verdict.GOOD),
-        ("direct, without lanes", Verdict.NOTE),
         ("behind NAT", Verdict.NOTE),
         ("unknown", Verdict.NOTE),
     ],

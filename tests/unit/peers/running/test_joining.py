@@ -18,6 +18,7 @@ from peers.running import estimate, jurisdiction, pausing, schedule, state_folde
 from peers.running.options import Options
 from peers.running.screen import Screen
 from peers.running.totals import Given, Totals
+from peers.terminal.figures import in_bytes
 from swarm import events
 from swarm.charter.manifest import Region
 from swarm.charter.rules import UNNAMED_JURISDICTION
@@ -115,6 +116,30 @@ def test_a_person_reads_what_it_takes() -> None:
     text = estimated(Found(peer_id=ME, peers=3, round=8, tokens_per_s=1e4, up_bps=2e7))
     for word in ("3 peers train it, at round 8", "of memory", "of disk in /state", "an hour", "20 Mbit/s up", "Ctrl+C"):
         assert word in text
+
+
+@pytest.mark.parametrize(
+    ("how", "no_trainer", "sent", "received"),
+    [("behind NAT", False, 1, 1), ("direct", False, 5.5, 5), ("direct", True, 5, 5)],
+)
+def test_the_traffic_follows_from_role_peers_and_clock(
+    how: str, no_trainer: bool, sent: float, received: float
+) -> None:
+    """Nine trainers behind NAT and a server are there. A vector has 10 MB, and an hour ten rounds."""
+    change = msgspec.structs.replace
+    charter = change(
+        CHARTER,
+        model=change(CHARTER.model, parameters=2_500_000),
+        reduce=change(CHARTER.reduce, codec="float32"),
+        training=change(CHARTER.training, round_seconds=360.0),
+    )
+    reachable = events.Reachable(how=how, host="192.0.2.1", relays=(), asked=1, port=24_000)
+    found = Found(peer_id=ME, peers=9, auxiliary=1, dialable=1, reachable=reachable)
+    device, planned = Device("cpu", "", 10**10, ("fp32",)), Planned(room=Room(memory_bytes=10**11))
+    text = " ".join(estimate.lines(Options(no_trainer=no_trainer), charter, found, device, planned))
+    assert f"sends {in_bytes(sent * 1e7)} and receives {in_bytes(received * 1e7)} a round" in text
+    assert f"{in_bytes((sent + received) * 1e8)} an hour" in text
+    assert ("open TCP port 24000" in text) == (how == "behind NAT")
 
 
 def test_a_wrong_clock_is_told_before_the_question() -> None:

@@ -1,0 +1,75 @@
+"""Finds the router, and exchanges datagrams with it."""
+
+import asyncio
+import socket
+import struct
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+_WAITS_S = (0.25, 0.5, 1.0)
+_MAX_DATAGRAM_BYTES = 2048
+
+
+class RouterError(Exception):
+    """The router does not forward the port. The message says why."""
+
+
+@dataclass(frozen=True)
+class Gateway:
+    """Where a router takes requests."""
+
+    host: str
+    nat_pmp_port: int = 5351
+    ssdp: tuple[str, int] = ("239.255.255.250", 1900)
+
+
+@dataclass(frozen=True)
+class Mapping:
+    """A port of the router that leads to this machine."""
+
+    host: str
+    port: int
+    lease_s: int
+
+
+def default_gateway(routes: Path = Path("/proc/net/route")) -> Gateway:
+    """The router of the best IPv4 default route (Linux). Raises RouterError."""
+    rows: list[list[str]] = []
+    with suppress(OSError):
+        rows = [line.split() for line in routes.read_text().splitlines()[1:]]
+    found = [(int(metric), int(via, 16)) for _, _, via, _, _, _, metric, mask, *_ in rows if not int(mask, 16)]
+    if not found or not min(found)[1]:
+        raise RouterError("this machine has no IPv4 router")
+    return Gateway(socket.inet_ntoa(struct.pack("=I", min(found)[1])))
+
+
+def own_host(gateway: Gateway) -> str:
+    """This machine's address in the router's network. Raises OSError."""
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        probe.connect((gateway.host, gateway.nat_pmp_port))  # chooses a route, and sends nothing
+        return probe.getsockname()[0]
+
+
+async def exchange(gateway: Gateway, request: bytes, targets: Sequence[tuple[str, int]]) -> bytes:
+    """The router's first answer. Other machines' answers are ignored. Raises RouterError or OSError."""
+    loop = asyncio.get_running_loop()
+    answer: asyncio.Future[bytes] = loop.create_future()
+
+    class Listener(asyncio.DatagramProtocol):
+        def datagram_received(self, data: bytes, addr: tuple[str, int]) -> None:
+            if addr[0] == gateway.host and not answer.done():
+                answer.set_result(data[:_MAX_DATAGRAM_BYTES])
+
+    transport, _ = await loop.create_datagram_endpoint(Listener, local_addr=(own_host(gateway), 0))
+    try:
+        for wait_s in _WAITS_S:
+            for target in targets:
+                transport.sendto(request, target)
+            await asyncio.wait([answer], timeout=wait_s)
+            if answer.done():
+                return answer.result()
+    finally:
+        transport.close()
+    raise RouterError("no answer")

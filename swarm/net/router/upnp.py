@@ -1,0 +1,121 @@
+"""A client of UPnP's Internet Gateway Device, for one TCP port: SSDP finds the description, SOAP adds the mapping.
+
+Any machine in the network may answer SSDP. So requests go to the router's own address only, and follow no redirect.
+"""
+
+import re
+from contextlib import suppress
+from ipaddress import IPv4Address
+from urllib.parse import urljoin
+from xml.etree import ElementTree
+
+from swarm.net.router.gateway import Gateway, Mapping, RouterError, exchange, own_host
+
+MAX_ANSWER_BYTES = 256 * 1024
+_SEARCH = (
+    b'M-SEARCH * HTTP/1.1\r\nHOST: 239.255.255.250:1900\r\nMAN: "ssdp:discover"\r\nMX: 1\r\n'
+    b"ST: urn:schemas-upnp-org:device:InternetGatewayDevice:1\r\n\r\n"
+)
+_SERVICE = re.compile(r"urn:schemas-upnp-org:service:WAN(IP|PPP)Connection:[12]")
+_MOST_SERVICES = 4
+_ENVELOPE = (
+    '<?xml version="1.0"?><s:Envelope xmlns:s="http://schemas.xmlsoap.org/soap/envelope/" '
+    's:encodingStyle="http://schemas.xmlsoap.org/soap/encoding/"><s:Body>{}</s:Body></s:Envelope>'
+)
+_NO_LEASES = "only mappings without a lease"
+_REFUSALS = {"606": "not allowed for this machine", "718": "the port leads to another machine", "725": _NO_LEASES}
+
+
+class Upnp:
+    name = "UPnP"
+
+    def __init__(self, gateway: Gateway, port: int) -> None:
+        self._gateway = gateway
+        self._port = port
+        self._service = self._control_url = ""
+
+    async def add(self, outer_port: int, lease_s: int) -> Mapping:
+        """Adds or renews the mapping. Raises RouterError or OSError."""
+        host = await self._find_service()
+        fields = {
+            **_mapping_key(outer_port),
+            "NewInternalPort": self._port,
+            "NewInternalClient": own_host(self._gateway),
+            "NewEnabled": 1,
+            "NewPortMappingDescription": "tapestry",
+        }
+        try:
+            await self._call("AddPortMapping", {**fields, "NewLeaseDuration": lease_s})
+        except RouterError as error:
+            if str(error) != _NO_LEASES:
+                raise
+            await self._call("AddPortMapping", {**fields, "NewLeaseDuration": 0})
+        return Mapping(host, outer_port, lease_s)
+
+    async def remove(self, outer_port: int) -> None:
+        """Raises RouterError."""
+        await self._call("DeletePortMapping", _mapping_key(outer_port))
+
+    async def _find_service(self) -> str:
+        """Chooses the service that is online, and returns its outer address. Routers list unused services too."""
+        gateway = self._gateway
+        # A firewall on this machine drops answers to multicast, and old routers ignore unicast.
+        answer = await exchange(gateway, _SEARCH, [gateway.ssdp, (gateway.host, gateway.ssdp[1])])
+        location = re.search(r"(?im)^location:[ \t]*(\S+)", answer.decode(errors="replace"))
+        if location is None:
+            raise RouterError("a malformed answer")
+        description = await self._request(location[1])
+        services = [each for each in description.iterfind(".//{*}service") if _SERVICE.fullmatch(_kind(each))]
+        for service in services[:_MOST_SERVICES]:
+            with suppress(RouterError, ValueError):
+                self._service = _kind(service)
+                self._control_url = urljoin(_text(description, "URLBase") or location[1], _text(service, "controlURL"))
+                host = IPv4Address(_text(await self._call("GetExternalIPAddress", {}), "NewExternalIPAddress"))
+                if not host.is_unspecified:
+                    return str(host)
+        raise RouterError("the router names no connection to the internet")
+
+    async def _call(self, action: str, fields: dict[str, object]) -> ElementTree.Element:
+        arguments = "".join(f"<{name}>{value}</{name}>" for name, value in fields.items())
+        body = _ENVELOPE.format(f'<u:{action} xmlns:u="{self._service}">{arguments}</u:{action}>')
+        headers = {"Content-Type": 'text/xml; charset="utf-8"', "SOAPAction": f'"{self._service}#{action}"'}
+        return await self._request(self._control_url, body, headers)
+
+    async def _request(self, url: str, body: str = "", headers: dict[str, str] | None = None) -> ElementTree.Element:
+        import httpx2  # loads slowly, and most nodes never need it
+
+        data = b""
+        try:
+            target = httpx2.URL(url)
+            if (target.scheme, target.host) != ("http", self._gateway.host) or not 0 < (target.port or 80) < 2**16:
+                raise RouterError("an address that is not the router's")
+            async with (
+                httpx2.AsyncClient(trust_env=False, headers={"Accept-Encoding": "identity"}) as client,
+                client.stream("POST" if body else "GET", target, content=body, headers=headers) as answer,
+            ):
+                async for piece in answer.aiter_raw():
+                    data += piece
+                    if len(data) > MAX_ANSWER_BYTES:
+                        raise RouterError("too long an answer")
+            text = data.decode(errors="replace")
+            if "<!ENTITY" in text:  # entities can expand without bound
+                raise RouterError("a malformed answer")
+            document = ElementTree.fromstring(text)
+        except (httpx2.HTTPError, httpx2.InvalidURL, ElementTree.ParseError, ValueError):
+            raise RouterError("a missing or malformed answer") from None
+        if not answer.is_success:
+            code = _text(document, "errorCode")[:3]
+            raise RouterError(_REFUSALS.get(code, f"error {code if code.isdigit() else answer.status_code}"))
+        return document
+
+
+def _mapping_key(outer_port: int) -> dict[str, object]:
+    return {"NewRemoteHost": "", "NewExternalPort": outer_port, "NewProtocol": "TCP"}
+
+
+def _kind(service: ElementTree.Element) -> str:
+    return _text(service, "serviceType")
+
+
+def _text(element: ElementTree.Element, name: str) -> str:
+    return element.findtext(f".//{{*}}{name}", "").strip()

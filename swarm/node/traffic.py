@@ -1,0 +1,25 @@
+"""Measures a node's traffic in both directions. The ledger has only sent frames, and none of libp2p's upkeep."""
+
+import asyncio
+from collections.abc import Callable
+from typing import NoReturn
+
+from swarm import events
+from swarm.clock import monotonic_s
+from swarm.node.network import Network
+
+EVERY_S = 60.0
+_DAY_S = 86_400
+
+
+async def keep_reporting(network: Network, sink: Callable[[events.AnyEvent], None]) -> NoReturn:
+    """Start this once the node has the Shared Base, so that its download is no part of the daily rate."""
+
+    def carried() -> int:
+        return network.transport.lanes.carried_bytes + network.daemon.carried_bytes
+
+    began_s, before = monotonic_s(), carried()
+    while True:
+        await asyncio.sleep(EVERY_S)
+        total = carried()
+        sink(events.Traffic(bytes=total, bytes_per_day=round((total - before) * _DAY_S / (monotonic_s() - began_s))))
