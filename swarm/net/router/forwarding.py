@@ -59,7 +59,7 @@ class Forwarding:
         try:
             gateway = self._find_gateway()  # a laptop changes networks
         except RouterError as error:
-            return f"--forward-port has no effect: {error}"
+            return f"no port is forwarded: {error}"
         causes: list[str] = []
         for client in (NatPmp(gateway, self._port), Upnp(gateway, self._port)):
             try:
