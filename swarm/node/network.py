@@ -81,8 +81,8 @@ async def open_network(
         preferred = [*filter(None, [usual_port]), *_PORTS[first : first + _PORTS_TRIED]]
         port = Port(listen, preferred)
         stack.push_async_callback(port.close)
-        if listen and not port_of(listen) and port.number != preferred[0]:
-            say(f"another program has this peer's usual port {preferred[0]}: listening on {port.number} this time")
+        if usual_port and listen and not port_of(listen) and port.number != usual_port:
+            say(f"another program has this peer's usual port {usual_port}: listening on {port.number} this time")
         forwarding = None
         if forward_port:
             forwarding = await stack.enter_async_context(Forwarding(port.number, default_gateway, say))
