@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from pathlib import Path
 
 import msgspec
 import numpy as np
@@ -12,8 +13,8 @@ from swarm.errors import NetworkError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from swarm.state.fetching import DONOR_LIMIT_S
-from swarm.state.partial import Target
+from swarm.state.fetching import DONOR_LIMIT_S, fetch_records
+from swarm.state.partial import Partials, Target
 from swarm.state.run import KEPT_ROUNDS, Run
 from swarm.state.store import MemoryStore
 from swarm.vector.digest import chunk_bytes, state_leaves
@@ -460,5 +461,78 @@ def test_who_lied_about_a_piece_is_not_asked_again_and_who_stands_on_another_cha
         first = times
         assert_is((await crowd.catch_up([bad, good])).head, CHAIN[2].after)
         assert (times > first) == is_asked_again
+
+    run_virtual(main())
+
+
+def test_the_next_process_fetches_no_record_and_no_piece_again_though_rounds_went_on(tmp_path: Path) -> None:
+    begun, kept = CHAIN[0].after, RUN.grid.chunks - 1
+
+    async def give_only_records(stream: AuditedStream, request: wire.Request) -> bool:
+        return isinstance(request, wire.GetState) and await have_nothing(stream, request)
+
+    async def main() -> None:
+        crowd = Crowd(RUN, CHAIN)
+        with pytest.raises(NetworkError):
+            await crowd.catch_up([await crowd.add(50, give_only_records)])
+        earlier = Partials(RUN, tmp_path, print)
+        partial = await earlier.open(Target(1, begun.state_digest))
+        for vector, vector_N in enumerate(begun.vectors.all):
+            for chunk in range(kept):
+                data = chunk_bytes(vector_N[RUN.grid.bounds(chunk)])
+                await earlier.keep(partial, vector * RUN.grid.chunks + chunk, data)
+        crowd.partials = Partials(RUN, tmp_path, print)
+        caught = await crowd.catch_up([await crowd.add(51)])
+        assert_is(caught.head, CHAIN[2].after)
+        assert caught.bytes_received == 2 * kept * RUN.encoded_bytes(0) + 2 * 4 * RUN.grid.length(kept)
+
+    asyncio.run(main())  # a real loop, since files are written in threads
+    assert not list(tmp_path.iterdir())
+
+
+def test_any_number_of_rounds_is_replayed_if_no_state_is_given_and_no_checkpoint_is_written() -> None:
+    chain = make_chain(RUN, KEPT_ROUNDS + 4)
+    crowd = Crowd(RUN, chain)
+
+    async def archive(stream: AuditedStream, request: wire.Request) -> bool:
+        if isinstance(request, wire.GetResults):
+            made = chain[request.round - 1]
+            for chunk in request.chunks:
+                result = wire.ChunkResult(chunk, made.value.contributors[chunk], made.results[chunk])
+                await stream.send(result, crowd.permit(stream.remote))
+        return isinstance(request, wire.GetResults | wire.GetState)
+
+    async def main() -> None:
+        caught = await crowd.catch_up([await crowd.add(50, archive)], chain[0].after)
+        assert_is(caught.head, chain[-1].after)
+        assert caught.replayed and not crowd.store.snapshots()
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("record", [OTHER_CHAIN[0].record, CHAIN[0].record[:-9]], ids=["lost chain", "damaged"])
+def test_saved_records_that_lead_nowhere_are_replaced(record: bytes) -> None:
+    async def main() -> None:
+        crowd = Crowd(RUN, CHAIN)
+        await crowd.store.save_record(1, record)
+        assert_is((await crowd.catch_up([await crowd.add(50)])).head, CHAIN[2].after)
+        assert crowd.store.load_record(1) == CHAIN[0].record
+
+    run_virtual(main())
+
+
+def test_a_donor_that_keeps_giving_records_has_as_long_as_it_needs() -> None:
+    chain = make_chain(RUN, 16)
+
+    async def slowly(stream: AuditedStream, request: wire.Request) -> bool:
+        for made in chain:
+            await asyncio.sleep(1.25 * DONOR_LIMIT_S / len(chain))
+            await stream.send(wire.RecordIs(made.record))
+        return await have_nothing(stream, request)
+
+    async def main() -> None:
+        crowd = Crowd(RUN, chain)
+        found, fault = await fetch_records(RUN, crowd.caller(), await crowd.add(50, slowly), chain[0].before.mark)
+        assert (len(found), fault) == (len(chain), "")
 
     run_virtual(main())

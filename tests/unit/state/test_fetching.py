@@ -14,6 +14,7 @@ from swarm.state.holders import fetch_results
 from swarm.state.run import Run
 from swarm.state.store import MemoryStore
 from tests.memory_network import run_virtual
+from tests.simulation import make_charter
 from tests.unit.state.crowd import Crowd, assert_is
 from tests.unit.state.samples import make_chain, small_charter
 
@@ -107,5 +108,28 @@ def test_a_large_model_is_asked_for_in_several_requests(monkeypatch: pytest.Monk
         found = await fetch_results(RUN, crowd.caller(), [holder], MADE.value, MADE.digest, [0, 1, 2])
         assert found == dict(enumerate(MADE.results))
         assert len(crowd.asked) == 2
+
+    run_virtual(main())
+
+
+def test_the_uplinks_of_several_holders_add_up() -> None:
+    run = Run(make_charter(3, elements=96 * 256, chunk_elements=256))
+    (made,) = make_chain(run, 1)
+    crowd, sent = Crowd(run, [made]), list[int]()
+
+    async def one_a_second(stream: AuditedStream, request: wire.Request) -> bool:
+        assert isinstance(request, wire.GetResults)
+        for chunk in request.chunks:
+            await asyncio.sleep(1.0)
+            result = wire.ChunkResult(chunk, made.value.contributors[chunk], made.results[chunk])
+            await stream.send(result, crowd.permit(stream.remote))
+            sent.append(chunk)
+        return True
+
+    async def main() -> None:
+        holders = [await crowd.add(50 + number, one_a_second) for number in range(4)]
+        found = await fetch_results(run, crowd.caller(), holders, made.value, made.digest, range(96))
+        assert found == dict(enumerate(made.results))
+        assert asyncio.get_running_loop().time() < 1.2 * 96 / 4 and len(sent) < 1.15 * 96
 
     run_virtual(main())

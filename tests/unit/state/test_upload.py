@@ -3,11 +3,15 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from swarm import events
+from swarm.charter.manifest import MEASURED_DEADLINES
 from swarm.clock import monotonic_s
+from swarm.state.run import Run
 from swarm.state.upload import SHARE, Upload, free_upload
 from tests.memory_network import run_virtual
+from tests.simulation import make_charter
 
 MB = 1_000_000
 ROSTER = events.RosterReady(round=3, attempt=1, leader="a", peers=("a", "b"), form_s=0.1)
@@ -84,5 +88,30 @@ def test_who_goes_away_while_it_waits_is_not_waited_for() -> None:
             waiting.cancel()
             await asyncio.gather(waiting, return_exceptions=True)
         assert await seconds_for(upload, 1) == pytest.approx(1.0)
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize(("needed", "share"), [(0.1, 0.85), (0.9, SHARE)])
+def test_downloads_get_the_uplink_that_a_round_leaves(needed: float, share: float) -> None:
+    async def main() -> None:
+        run = Run(make_charter(2))
+        upload = Upload(lambda: 8 * MB, run)
+        reduce_s = (run.encoded_bytes_total + run.part_bytes_total) / (needed * MB)
+        upload.see(events.Reduced(round=2, attempt=1, chunks=1, reduce_s=reduce_s))
+        upload.see(ROSTER)
+        assert await seconds_for(upload, 10) == pytest.approx(10 / share)
+
+    run_virtual(main())
+
+
+def test_downloads_show_a_fast_uplink_and_then_more_of_them_have_a_place() -> None:
+    async def main() -> None:
+        upload = Upload(lambda: 0, Run(replace(make_charter(2), deadlines=MEASURED_DEADLINES)))
+        assert upload.places == 0
+        for _ in range(30):
+            await upload.turn(125 * MB)
+            await asyncio.sleep(1.0)
+        assert upload.places in (19, 20)
 
     run_virtual(main())
