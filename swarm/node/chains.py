@@ -28,6 +28,7 @@ from swarm.state.partial import Partials
 from swarm.state.restarts import ballot_term, read_restarts
 from swarm.state.resume import resume
 from swarm.state.store import MemoryStore
+from swarm.state.survey import survey
 
 COMPARE_EVERY_S = 2.0
 _COMPARED_AT_ONCE = 2
@@ -121,7 +122,7 @@ class Chains:
         if ctx.is_restart_due:
             return await self._follow_restart(donors)
         peer, ctx.news.better = ctx.news.better, None
-        return peer is not None and await self._follow_better(peer)
+        return peer is not None and await self._follow_better(peer, donors)
 
     async def _follow_restart(self, donors: Sequence[PeerId]) -> bool:
         """Goes back to the record that a restart names; the next round puts the restart in force."""
@@ -153,7 +154,7 @@ class Chains:
         for donor in () if ctx.run.charter.is_clocked else donors:
             fork = await self._fork(donor, ctx.head.round)
             if fork is not None and fork.ours and fork.is_theirs_better:
-                return await self._follow_better(donor)
+                return await self._follow_better(donor, donors)
         known = kept_mark(ctx.run, ctx.store.load_record, newest.round)
         here = "none" if known is None else known.digest.hex()[:16] or "state 0"
         reason = f"it names an unknown record, {newest.record[:16]} of round {newest.round}; the one here is {here}"
@@ -181,7 +182,7 @@ class Chains:
                 return True
         return False
 
-    async def _follow_better(self, peer: PeerId) -> bool:
+    async def _follow_better(self, peer: PeerId, donors: Sequence[PeerId]) -> bool:
         ctx = self.ctx
         fork = await self._fork(peer, ctx.head.round)
         if fork is None or not fork.is_theirs_better:
@@ -194,7 +195,9 @@ class Chains:
             )
             self.sink(events.ChainsApart(peer=peer, rounds=len(fork.ours), reason=reason))
             self.checkpoints.keep_state(ctx.head)
-        if not await self._switch(fork.at, fork.at, [peer]):
+        theirs, answers = {decided.digest for decided in fork.theirs}, await survey(self.caller, donors)
+        others = [donor for donor, status in answers.statuses.items() if status.head_digest in theirs]
+        if not await self._switch(fork.at, fork.at, [peer, *others]):
             ctx.news.told_better(peer)
             await asyncio.sleep(COMPARE_EVERY_S)
             return False

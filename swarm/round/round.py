@@ -171,6 +171,7 @@ async def _from_news(ctx: Context) -> Committed | None:
     except StreamLostError as error:
         ctx.sink(events.RoundAborted(round=ctx.round, attempt=0, reason=str(error)))
         await asyncio.sleep(_LONGEST_BACKOFF_S)  # the peer that pushed the record will push it again at once
+        ctx.news.told_ahead(ctx.round)  # a catch-up downloads the state instead, or pauses the trainer
     return None
 
 

@@ -62,7 +62,12 @@ def withhold(sim: Simulation, patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("case", ["new", "started again", "cut off"])
-def test_a_peer_waits_for_the_state_of_a_verified_record_and_does_not_train(case: str) -> None:
+def test_a_peer_waits_for_the_state_of_a_verified_record_and_does_not_train(
+    case: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    orders: list[str] = []
+    monkeypatch.setattr("tests.simulation.FakeTrainer.pause", lambda _: orders.append("pause"))
+
     async def main() -> None:
         sim = await home_run(2, behind_nat=(1, 2), rounds=2)
         number = 3 if case == "new" else 2
@@ -74,9 +79,7 @@ def test_a_peer_waits_for_the_state_of_a_verified_record_and_does_not_train(case
         sim.kill(1)
         with pytest.MonkeyPatch.context() as patch:
             withhold(sim, patch)
-            orders: list[str] = []
             if case == "cut off":
-                patch.setattr(sim.trainers[2], "pause", lambda: orders.append("pause"))
                 sim.network.heal()
             else:
                 await sim.start(number, dialable=False)
