@@ -72,7 +72,7 @@ async def let_others_follow(ctx: Context, gave_s: float) -> None:
         gave_s: when this peer last served a download. Newcomers announce themselves only once they have a state.
     """
     least_s = _LONE_ROUND_VECTORS * ctx.run.vector_s
-    if not least_s or ctx.run.charter.is_clocked or ctx.electorate.peers != {ctx.me}:
+    if not least_s or ctx.run.charter.is_clocked or ctx.electorate.peers - {ctx.me}:
         return
     if ctx.announced().keys() - {ctx.me} or monotonic_s() - gave_s < _FOLLOWED_FOR_S + least_s:
         await asyncio.sleep(ctx.open.began_s + least_s - monotonic_s())
