@@ -152,7 +152,9 @@ def home(
     down_mbit: Annotated[float, typer.Option(min=1, max=1e5, help="The PCs' downlinks.")] = 100.0,
     server_mbit: Annotated[float, typer.Option(min=1, max=1e5, help="The server's link, each way.")] = 1000.0,
     nat_share: Annotated[float, typer.Option(min=0, max=1, help="Share of the PCs that nobody can dial.")] = 0.8,
-    night_share: Annotated[float, typer.Option(min=0, max=1, help="Share of the PCs that are on only at night.")] = 0.8,
+    night_share: Annotated[
+        float, typer.Option(min=0, max=1, help="Share of the PCs that run only at night; one stays.")
+    ] = 0.8,
     out: Annotated[
         Path | None, typer.Option(file_okay=False, help="Write home.json and the plot home.png into this folder.")
     ] = None,

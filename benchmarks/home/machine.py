@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 
 from benchmarks.home import charters
@@ -37,8 +37,10 @@ class World:
     network: HomeNetwork
     log: Log
     see: See
-    records: dict[bytes, bytes]
+    records: dict[bytes, bytes] = field(default_factory=dict)
     """All disks hold one copy of the same bytes."""
+    has_begun: asyncio.Event = field(default_factory=asyncio.Event)
+    """Set once the first peer has read state 0. Nobody has an invite before."""
 
 
 class Machine:
@@ -90,7 +92,10 @@ class Machine:
     async def _take_part(self, engine: Engine, trainer: StandIn | None) -> None:
         if trainer is None and not self._run.charter.is_clocked:
             return  # such a server only relays, and keeps the DHT
+        if self._identity.peer_id not in self._run.charter.genesis.peers:
+            await self._world.has_begun.wait()
         await engine.start([peer for peer in self._world.network.dialable() if peer != self._identity.peer_id])
+        self._world.has_begun.set()
         for task in engine.keeping:
             self._watched(task)
         if trainer is not None:

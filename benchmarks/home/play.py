@@ -34,7 +34,7 @@ def play(charter: Charter, setup: day.Setup, say: Callable[[str], None], see: Se
     scale = Scale(charters.with_our_keys(charter, setup.seed), setup.peers)
     identities = [charters.identity(number, setup.seed) for number in range(1 + setup.peers)]
     links = {identity.peer_id: HostLink(host) for identity, host in zip(identities, day.hosts(setup), strict=True)}
-    world = World(HomeNetwork(setup.seed, scale, links), Log(links), see, {})
+    world = World(HomeNetwork(setup.seed, scale, links), Log(links), see)
     machines = [Machine(world, number, identity) for number, identity in enumerate(identities)]
     with local_work(scale), coarse_chunks(world.network), asyncio.Runner(loop_factory=QuickLoop) as runner:
         runner.run(_live(machines, world.log, setup.days * day.DAY_S, say))

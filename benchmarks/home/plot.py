@@ -32,7 +32,8 @@ def draw(document: Document) -> bytes:
             for axes in (pcs, pauses):
                 label = "server off" if axes is pcs and not number else None
                 axes.axvspan(from_s / HOUR_S, to_s / HOUR_S, color=_OUTAGE, alpha=0.15, linewidth=0, label=label)
-        pcs.set(title=title(document), ylabel="PCs", ylim=(0, None), xlim=(0, 24 * setup.days))
+        pcs.set_title(title(document), fontsize=10)
+        pcs.set(ylabel="PCs", ylim=(0, None), xlim=(0, 24 * setup.days))
         pcs.yaxis.set_major_locator(MaxNLocator(integer=True))
         pauses.set(xlabel="simulated hours", ylabel="minutes a round", ylim=(0, 1.1 * pauses.get_ylim()[1]))
         figure.legend(loc="outside lower center", ncols=3)

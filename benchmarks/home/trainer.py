@@ -18,6 +18,7 @@ from swarm.state.head import Head
 
 _COPY_BYTES_PER_S = 1e9
 """Assumed rate at which a trainer takes an update off its GPU, or a base onto it. The GPU makes no step meanwhile."""
+_SHORTEST_STEP_S = 0.005
 _LOOKS_A_ROUND = 50
 """Shorter steps are simulated several at a time."""
 _PULL, _NOISE = np.float32(0.02), np.float32(3e-4)
@@ -45,7 +46,7 @@ class StandIn:
         self._progress = progress
         self._training = training = scale.real.charter.training
         self._step_tokens = training.batch_size * training.sequence_length
-        self._step_s = step_seconds(scale.real.charter) / speed
+        self._step_s = max(_SHORTEST_STEP_S, step_seconds(scale.real.charter) / speed)
         self._copy_s = scale.fragment_bytes / _COPY_BYTES_PER_S
         self._random = np.random.default_rng(session.host)
         self._inbox = deque[_Order | None]()
