@@ -91,7 +91,8 @@ class Recovery:
             witnesses=sorted(voters.witnesses.intersection(donors).difference(named)),
         )
         claimed = [status.head for status in donors.values()] + [entry.round - 1 for entry in self._announced.values()]
-        return Plan(restart, tuple(sorted(voters.voters.difference(donors))), max(claimed) - mark.round)
+        lost_rounds = max(self._chain.end.round, *claimed) - mark.round
+        return Plan(restart, tuple(sorted(voters.voters.difference(donors))), lost_rounds)
 
     async def deliver(self, document: bytes) -> list[PeerId]:
         """Hands a signed restart to all peers that answered, until its voters follow it. Returns all that do by then.
@@ -128,13 +129,18 @@ class Recovery:
             peers = sorted(asked | voters.voters)
             await self._dial(peers)
             await chain.look(peers, 0)
+            before = chain.end.digest
             await chain.follow()
+            if look == _LOOKS - 1 and chain.end.digest != before:
+                raise StateError(f"the run still has its quorum: round {chain.end.round} is new. Nothing was changed")
             voters = chain.end.electorate
             if chain.restart is not None and ballot_term(self._run, chain.restart) > voters.term:
                 voters = named_by(self._run, chain.restart)
             there = {peer for peer, status in chain.donors.items() if status.phase != BOOTSTRAP}
             there = (there | voters.witnesses.intersection(chain.donors)) - voters.withdrawn(self._run.rules)
-            if voters.decides(there, there) and there & voters.leading:
+            # Voters that know of a record, and can get its state nowhere, wait for ever.
+            is_held = any(status.head_digest == chain.end.digest for status in chain.donors.values())
+            if is_held and voters.decides(there, there) and there & voters.leading:
                 raise StateError(
                     f"the run still has its quorum: {len(there & voters.voters)} of {len(voters.voters)} voters answer "
                     f"after round {chain.end.round}. Nothing was changed; `tapestry watch` shows what it waits for"

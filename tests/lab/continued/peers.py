@@ -4,6 +4,7 @@
 """
 
 import fcntl
+import importlib
 import json
 import signal
 import socket
@@ -28,6 +29,9 @@ def typed(*words: object) -> dict[str, Any]:
 
 
 def train(tokens: int) -> dict[str, Any]:
+    # The export needs these. Trainers would go on for as long as it imported them.
+    for name in ("peers.models.weights", "transformers.modeling_utils"):
+        importlib.import_module(name)
     with ExitStack() as stack:
         node = Running("bootstrap", "--charter", "run/charter.toml", "--json")
         stack.callback(node.kill)
@@ -65,7 +69,8 @@ def _await_tokens(peers: list[Peer], tokens: int) -> None:
     while True:
         wait_for(f"round {last + 1}", has_moved, LIMIT_S)
         last = max(peer.round for peer in peers)
-        made = sum(_tokens(peer, last) for peer in peers)
+        # Each fragment holds only the steps up to its last round.
+        made = sum(_tokens(peer, last - back) for peer in peers for back in range(fragments)) // fragments
         print(f"round {last}: {made:,} of {tokens:,} tokens", file=sys.stderr, flush=True)
         if made >= tokens and last >= fragments and all(peer.happened(events.FirstCounted) for peer in peers):
             return

@@ -96,6 +96,27 @@ def test_a_lost_majority_is_recovered_and_a_living_one_is_left_alone() -> None:
     run_virtual(main())
 
 
+def test_a_record_whose_state_is_gone_is_given_up() -> None:
+    async def main() -> None:
+        sim = await home_run(2, rounds=2)
+        sim.kill(2)
+        stood = sim.committed(2)
+        await sim.until_round(stood + 1, 0)
+        sim.kill(0)
+        sim.kill(1)
+        await sim.peers[2].store.save_record(stood + 1, sim.decided(0, stood + 1).record)
+        await sim.start(2)
+        await asyncio.sleep(3 * ROUND_S)
+        plan = await recover(sim, 2)
+        assert (plan.restart.round, plan.lost_rounds) == (stood, 1)
+        await sim.until_round(stood + 2, 2)
+        assert sim.decided(2, stood + 1).digest != sim.decided(0, stood + 1).digest
+        await sim.finish()
+        checks.check_bugs(sim)
+
+    run_virtual(main())
+
+
 def test_peers_behind_nat_alone_cannot_go_on() -> None:
     async def main() -> None:
         sim = await home_run(1, behind_nat=[1], rounds=1)
