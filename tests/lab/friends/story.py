@@ -11,6 +11,8 @@ from tests.processes.processes import Peer, digests_of, wait_for
 
 LIMIT_S = 900.0
 _REST_ROUNDS = 3
+_TURN_ROUNDS = 3
+"""One for each fragment of the model."""
 
 
 def play(machines: Machines, round_s: float) -> dict[str, Any]:
@@ -57,7 +59,7 @@ def play(machines: Machines, round_s: float) -> dict[str, Any]:
 
 
 def _await_counted(server: Peer, *peers: Peer) -> None:
-    """Waits for a new round that counts the updates of all these peers."""
+    """Waits for new rounds that count the updates of all these peers."""
     before = server.round
 
     def are_counted() -> bool:
@@ -66,9 +68,9 @@ def _await_counted(server: Peer, *peers: Peer) -> None:
         if not all(peer.happened(events.FirstCounted) for peer in peers):
             return False
         later = (event for event in server.happened(events.RoundCommitted) if event.round > before)
-        return any({peer.id for peer in peers} <= set(event.contributors) for event in later)
+        return sum({peer.id for peer in peers} <= set(event.contributors) for event in later) >= _TURN_ROUNDS
 
-    wait_for(f"a round with {' and '.join(peer.state.name for peer in peers)}", are_counted, LIMIT_S)
+    wait_for(f"rounds with {' and '.join(peer.state.name for peer in peers)}", are_counted, LIMIT_S)
 
 
 def _stop(*peers: Peer) -> None:

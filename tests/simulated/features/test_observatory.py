@@ -34,6 +34,7 @@ from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Seen
 from swarm.telemetry.view import View, view
 from tests.memory_network import MemoryDHT, run_virtual
+from tests.simulated.home import end, home_run
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, peer_identity
 from tests.unit.telemetry.story import story
 
@@ -62,7 +63,7 @@ class Watched:
         self.dispatched: list[wire.Request] = []
         self.refused: list[events.AnyEvent] = []
         gate = Gate(region="eu", label=label, min_contributors=1)
-        portrait = Portrait(self.run, HOST)
+        portrait = self.portrait = Portrait(self.run, HOST)
         for seen in story():
             if not isinstance(seen.event, events.RoundCommitted):  # of other rounds than the records'
                 portrait.see(seen.at, seen.event)
@@ -341,3 +342,19 @@ def test_figures_that_cannot_be_are_refused(changes: dict[str, Any]) -> None:
     told_by(HOST.peer_id, summary, 1.0)
     with pytest.raises(ProtocolError):
         told_by(HOST.peer_id, replace(summary, **changes), 1.0)
+
+
+def test_an_observer_of_a_home_run_is_warned() -> None:
+    async def main() -> None:
+        simulation = await home_run(1)
+        watched = Watched(simulation)
+        await watched.door.serve(watched.server.handle)
+        watched.portrait.see(NOW_S, events.TooSlow(round=2, step_s=90.0, limit_s=60.0))
+        watched.portrait.see(NOW_S, events.HardwareFault(round=2, peer=HOST.peer_id, reason="", is_repaired=True))
+        seen = await watched.look(b"")
+        for words in ("hangs on its one voter", "a step takes 90.0 s", "round 2: faulty hardware"):
+            assert any(words in remark for remark in seen.remarks), seen.remarks
+        assert {(row.peers, row.counted) for row in seen.rounds if row.verified} == {(2, 1)}
+        await end(simulation)
+
+    run_virtual(main())

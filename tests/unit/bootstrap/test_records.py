@@ -1,0 +1,30 @@
+"""A plain bootstrap node keeps the verified records of the best chain that it has seen."""
+
+from bootstrap.records import follow
+from swarm.state.chain import Chain
+from swarm.state.run import Run
+from swarm.state.store import MemoryStore
+from tests.memory_network import run_virtual
+from tests.simulated.home import context, end, home_run, more_rounds
+
+
+def test_it_follows_a_peer_and_leaves_a_chain_that_has_lost() -> None:
+    async def main() -> None:
+        lost = await home_run(1, rounds=2)
+        run, store = Run(lost.charter), MemoryStore()
+        chain = Chain(run, store)
+        await follow(run, chain, store, context(lost, 1).caller, lost.peers[0].id)
+        first = store.load_record(1)
+        assert first is not None
+        await end(lost)
+
+        won = await home_run(2)
+        for _ in range(2):
+            await more_rounds(won, 2)
+            head = won.committed(0)
+            await follow(run, chain, store, context(won, 1).caller, won.peers[0].id)
+            assert chain.mark.round >= head and chain.mark.digest == won.decided(0, chain.mark.round).digest
+        assert store.load_record(1) != first and Chain(run, store).mark == chain.mark
+        await end(won)
+
+    run_virtual(main())
