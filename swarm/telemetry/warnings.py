@@ -16,5 +16,5 @@ def hardware_fault(peer: str, reason: str, round_number: int, is_repaired: bool)
 def too_slow(machine: str, step_s: float, limit_s: float) -> str:
     return (
         f"{machine} is too slow to help with training: a step takes {step_s:,.1f} s, and counts only within "
-        f"{limit_s:,.1f} s. It slows nobody. It needs a faster --device, or can help with --no-trainer"
+        f"{limit_s:,.1f} s. It slows nobody. It needs a faster GPU, or can help by `tapestry join --no-trainer`"
     )

@@ -18,13 +18,21 @@ _READERS = ("export", "sample", "eval")
 NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.cli.charter_new._model": ("found",),  # `found` shares exactly the corpora that it is given
     "peers.cli.charter_new._shared": ("found",),
-    "peers.machine.fit.compare": ("found",),  # it uses the verdicts only
+    "peers.machine.fit.compare": ("found", "bootstrap"),  # they use the verdicts only
     "peers.leaving.guide.guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
     "peers.training.inner_optimizer._adamw_of_8_bits": ("demo", "bench train"),  # they never ask for 8 bits
     "swarm.net.port._bind_all": ("admit", "watch", "dashboard", *_READERS),  # they listen on no address
     "swarm.node.paths.default_state": _READERS,  # they catch the error
     "swarm.node.state_lock.StateLock": _READERS,  # `state_folders` replaces the message
     "swarm.sovereignty.audit.audit": ("demo", "exit write", "exit verify", "exit restore"),  # they name the peer
+    # A bootstrap node runs a peer's code, with its papers at hand and without a trainer.
+    "peers.running.messages._skipped": ("bootstrap",),
+    "peers.running.messages.sentences": ("bootstrap",),
+    "swarm.corpora.supply.Supply": ("bootstrap",),
+    "swarm.node.auxiliary.require_clock": ("bootstrap",),
+    "swarm.node.papers.Papers": ("bootstrap",),
+    "swarm.node.papers._only_jurisdiction": ("bootstrap",),
+    "swarm.node.provided.labelled": ("bootstrap",),
 }
 """Definitions whose advice these commands reach by name, but never print."""
 
