@@ -72,9 +72,16 @@ async def let_others_follow(ctx: Context, gave_s: float) -> None:
         gave_s: when this peer last served a download. Newcomers announce themselves only once they have a state.
     """
     least_s = _LONE_ROUND_VECTORS * ctx.run.vector_s
-    if not least_s or ctx.run.charter.is_clocked or ctx.electorate.peers - {ctx.me}:
+    if not least_s or ctx.run.charter.is_clocked:
         return
-    if ctx.announced().keys() - {ctx.me} or monotonic_s() - gave_s < _FOLLOWED_FOR_S + least_s:
+    if others := ctx.electorate.peers - {ctx.me}:
+        # The first round with others needed no vote of theirs, so they may still be receiving its results.
+        before = ctx.archive.committed(ctx.head.round - 1)
+        while before is not None and before.roster.peers == (ctx.me,) and monotonic_s() < ctx.open.began_s + least_s:
+            if all(entry.round >= ctx.round for peer, entry in ctx.announced().items() if peer in others):
+                return
+            await asyncio.sleep(min(_RETRY_S, least_s))
+    elif ctx.announced().keys() - {ctx.me} or monotonic_s() - gave_s < _FOLLOWED_FOR_S + least_s:
         await asyncio.sleep(ctx.open.began_s + least_s - monotonic_s())
 
 

@@ -252,8 +252,7 @@ class CatchUp:
 
     async def _download(self) -> bool:
         """Downloads until the state is complete, rounds have gone on, or donors fail. Returns whether pieces came."""
-        if not await self._roll_forward():
-            return False
+        await self._roll_forward()
         last = self.records.last
         download = await self._download_at(last)
         if download.is_refused and not download.leaves:
@@ -276,23 +275,22 @@ class CatchUp:
         found = {mark.round: mark for mark in marks if mark is not None and first <= mark.round < last.round}
         return [found[number] for number in sorted(found, reverse=True)]
 
-    async def _roll_forward(self) -> bool:
-        """Takes the pieces of an older state through the rounds since. Returns False if no donor has those rounds."""
+    async def _roll_forward(self) -> None:
+        """Takes the pieces of an older state through the rounds since, as far as donors give their results."""
         begun, last = self._partials.target(), self.records.last.round
         if begun is None or not self.records.start.round <= begun.round < last:
-            return True
+            return
         partial = await self._partials.open(begun)
         for number in range(begun.round + 1, last + 1):
             if not partial.held and not partial.unchecked:
                 break
             value, digest = self.records.value(number)
             is_whole = await self._insist(number, self._partials.steppable(partial))
-            if not is_whole and self.answers.furthest < number:
-                return False  # an outage must not cost the pieces
+            if not is_whole:
+                break  # the pieces stay until a donor shows a newer state, so an outage costs none of them
             results = self._collected.pop(digest)
             await self._partials.step(partial, value.state_digest, None if value.keeps_base else results)
         self._collected.clear()
-        return True
 
     async def _download_at(self, mark: Mark) -> Download:
         """Asks for the pieces of one state. If they are complete, that state becomes the head."""

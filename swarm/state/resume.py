@@ -50,7 +50,7 @@ def read_state_zero(path: Path) -> np.ndarray | None:
 
 def state_zero(run: Run, base_N: np.ndarray) -> Head | None:
     """State 0 from its base, or None if it is not the one in the charter."""
-    outer_VN = tuple(np.zeros_like(base_N) for _ in range(run.rule.vectors))
+    outer_VN = tuple(np.zeros(base_N.shape, np.float32) for _ in range(run.rule.vectors))
     if base_N.shape != (run.grid.elements,) or base_N.dtype != np.float32:
         return None
     leaves = state_leaves(run.grid, base_N, outer_VN)

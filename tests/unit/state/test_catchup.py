@@ -536,3 +536,20 @@ def test_a_donor_that_keeps_giving_records_has_as_long_as_it_needs() -> None:
         assert (len(found), fault) == (len(chain), "")
 
     run_virtual(main())
+
+
+def test_a_donor_with_later_records_and_nothing_else_costs_no_pieces() -> None:
+    async def give_only_records(stream: AuditedStream, request: wire.Request) -> bool:
+        return isinstance(request, wire.GetState | wire.GetResults) and await have_nothing(stream, request)
+
+    async def main() -> None:
+        crowd, begun = Crowd(RUN, CHAIN), CHAIN[0].after
+        partial = await crowd.partials.open(Target(1, begun.state_digest))
+        for vector, vector_N in enumerate(begun.vectors.all):
+            await crowd.partials.keep(partial, vector * RUN.grid.chunks, chunk_bytes(vector_N[RUN.grid.bounds(0)]))
+        with pytest.raises(NetworkError):
+            await crowd.catch_up([await crowd.add(50, give_only_records)])
+        assert_is((await crowd.catch_up([await crowd.add(51)])).head, CHAIN[2].after)
+        assert next(event for event in crowd.seen if isinstance(event, events.StateProgress)).pieces == 2
+
+    run_virtual(main())
