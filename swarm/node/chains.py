@@ -8,10 +8,11 @@ chain, from which the peer catches up as usual.
 import asyncio
 import itertools
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from swarm import events
 from swarm.charter.restart import Restart
+from swarm.clock import monotonic_s
 from swarm.errors import NetworkError, ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -33,6 +34,9 @@ from swarm.state.survey import survey
 COMPARE_EVERY_S = 2.0
 _COMPARED_AT_ONCE = 2
 """Peers asked for their head in each comparison; the choice changes every time."""
+_MOST_FAILURES = 3
+_IGNORED_S = 600.0
+"""A peer that proves a better chain, and keeps failing to give its state, is ignored for this long."""
 
 
 @dataclass
@@ -44,6 +48,8 @@ class Chains:
     partials: Partials
     checkpoints: Checkpoints
     sink: Callable[[events.AnyEvent], None]
+    _failures: int = field(default=0, init=False)
+    _ignored_until_s: dict[PeerId, float] = field(default_factory=dict[PeerId, float], init=False)
 
     @property
     def may_part(self) -> bool:
@@ -91,6 +97,8 @@ class Chains:
             await ctx.push([peer], wire.PushRestarts(load_restarts(ctx.store)))
         ctx.told_status(peer, status)
         if not self.may_part or ctx.news.better is not None or self._is_ours(status):
+            return
+        if monotonic_s() < self._ignored_until_s.get(peer, 0.0):
             return
         fork = await self._fork(peer, status.head)
         if fork is not None and fork.ours and fork.is_theirs_better:
@@ -198,12 +206,24 @@ class Chains:
         theirs, answers = {decided.digest for decided in fork.theirs}, await survey(self.caller, donors)
         others = [donor for donor, status in answers.statuses.items() if status.head_digest in theirs]
         if not await self._switch(fork.at, fork.at, [peer, *others]):
-            ctx.news.told_better(peer)
-            await asyncio.sleep(COMPARE_EVERY_S)
+            await self._note_failure(peer)
             return False
+        self._failures = 0
         reason = "a chain of a later term" if is_new_term else "a chain with more weight, or as much and a lower digest"
         self._report(fork.at, len(fork.ours), fork.weight_lost, fork.weight_won, reason)
         return True
+
+    async def _note_failure(self, peer: PeerId) -> None:
+        """Asks for another try, but not without end: else one peer could pause all trainers with records alone."""
+        self._failures += 1
+        if self._failures < _MOST_FAILURES:
+            self.ctx.news.told_better(peer)
+            await asyncio.sleep(COMPARE_EVERY_S)
+            return
+        now_s, self._failures, self.ctx.news.better = monotonic_s(), 0, None
+        self._ignored_until_s = {each: until_s for each, until_s in self._ignored_until_s.items() if until_s > now_s}
+        self._ignored_until_s[peer] = now_s + _IGNORED_S
+        self._say(f"{peer} does not give the state of its heavier chain: this peer goes on, and asks again later")
 
     async def _switch(self, at: Mark, start: Mark, donors: Sequence[PeerId]) -> bool:
         """Goes on from the latest verified state after `at`. Returns False if there is none.

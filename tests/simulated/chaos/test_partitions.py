@@ -19,6 +19,7 @@ from tests.long import LONG, lab_after
 from tests.memo import memoised
 from tests.memory_network import run_virtual
 from tests.simulated.chaos.checks import check_bugs
+from tests.simulated.home import until
 from tests.simulation import Simulation, make_charter, peer_identity
 
 IDS = tuple(peer_identity(number).peer_id for number in range(8))
@@ -311,3 +312,26 @@ def test_any_schedule_of_partitions_ends_on_one_chain(first: int) -> None:
     for seed in range(first, first + 2):
         with memoised():
             run_virtual(main(seed))
+
+
+def test_a_heavier_chain_whose_state_is_withheld_pauses_nobody_for_good(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def give_nothing(*_: object) -> None:
+        return
+
+    async def main() -> None:
+        sim = await started(available(3), 3)
+        sim.trainers[0]._seconds = lambda: 5.0
+        split(sim, (0,), (1, 2))
+        await sim.until_round(sim.committed(0) + 3)
+        monkeypatch.setattr("swarm.state.donor.Donor.give_state", give_nothing)
+        monkeypatch.setattr("swarm.round.service._give_results", give_nothing)
+        for number in (1, 2):
+            sim.trainers[number]._seconds = lambda: 1000.0
+        sim.network.heal()
+        await until(lambda: sum("asks again later" in note.text for note in sim.peers[0].of(events.Note)) == 2)
+        await sim.until_round(sim.committed(0) + 1, 0, within_s=120)
+        assert not sim.peers[0].of(events.ChainSwitched)
+        await sim.finish()
+        check_bugs(sim)
+
+    run_virtual(main())
