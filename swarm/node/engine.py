@@ -275,6 +275,8 @@ class Engine:
                 self._pending.cancel()
             decided = ctx.archive.committed(opened)
             await work.end(opened, offer, decided, ctx.reduction, self._presence.mine.tokens)
+            if ctx.run.charter.is_clocked and not 0 <= ctx.head.round - opened < most_missed(ctx.run):
+                work.drop_all(ctx.head.round, self._presence.mine.tokens)
             self._report_round()
         await self.checkpoints.keep(ctx.head, residual, work.carried_tokens)
 

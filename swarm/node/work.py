@@ -368,6 +368,14 @@ class Work:
                 self._steps = Steps.DROPPED
             self._say(round_number, tokens, ISLAND, kept=self._steps is Steps.KEPT)
 
+    def drop_all(self, round_number: int, tokens: int) -> None:
+        """Drops all uncounted steps: the head has jumped far from the base that they were made on."""
+        self._say(round_number, max(tokens, self.carried_tokens), TOO_OLD, kept=False)
+        self._forget_all()
+        self._missed = 0
+        if self._steps is Steps.KEPT:
+            self._steps = Steps.DROPPED
+
     def leave(self, round_number: int, tokens: int) -> None:
         """Reports late steps that are lost because this peer stops."""
         if tokens and (self._state is Unasked.ISLAND or self._missed):

@@ -112,6 +112,7 @@ def test_a_pc_that_is_cut_off_commits_nothing_and_comes_back() -> None:
         assert sim.committed(alone) == 3 and sim.committed(0) >= 9
         sim.network.heal()
         await more_rounds(sim, 3)
+        assert any(not late.kept for late in sim.peers[alone].of(events.UpdateLate))
         assert counted(sim, 0) == {1, 2, 3}
         await end(sim)
 
