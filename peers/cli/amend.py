@@ -26,6 +26,10 @@ from swarm.identity.key import Identity
 
 app = typer.Typer(help="Change the rules of a run that goes on: members admit members, move its end, change limits.")
 
+_RENEW = (
+    "note: passports keep their old end. Issue new ones with `tapestry passport issue --documents FILE`, also for a "
+    "bootstrap.passport beside the charter\n"
+)
 File = Annotated[Path, typer.Argument(help="An amendment file.")]
 
 
@@ -52,9 +56,10 @@ def new(
     )
     check_amendment(amendment, rules.charter)
     write_document(out, epochs.encode(SignedAmendment(amendment=amendment)), CharterError)
+    note = _RENEW if amendment.charter.run.expires > rules.charter.run.expires else ""
     show(
         _document(SignedAmendment(amendment=amendment), rules) | {"file": str(out)},
-        f"epoch {amendment.epoch} of run {rules.run_id} from round {from_round} on, in {out}\n"
+        f"epoch {amendment.epoch} of run {rules.run_id} from round {from_round} on, in {out}\n{note}"
         f"next: {rules.threshold} of {len(rules.voters)} members run `tapestry charter amend sign {out} "
         f"--charter {charter} --identity KEY`, and one of their peers gets it into its STATE/governance",
         as_json=json,

@@ -10,6 +10,8 @@ import itertools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
+import numpy as np
+
 from swarm import events
 from swarm.charter.restart import Restart
 from swarm.clock import monotonic_s
@@ -39,6 +41,13 @@ _IGNORED_S = 600.0
 """A peer that proves a better chain, and keeps failing to give its state, is ignored for this long."""
 
 
+class _Staged(MemoryStore):
+    """Holds another chain until the peer goes over."""
+
+    async def save_snapshot(self, round_number: int, vectors: Sequence[np.ndarray]) -> None:
+        """Keeps none: the new head has the state, and a copy may not fit into memory."""
+
+
 @dataclass
 class Chains:
     """Compares one peer's chain with others', and switches to a better one."""
@@ -48,6 +57,7 @@ class Chains:
     partials: Partials
     checkpoints: Checkpoints
     sink: Callable[[events.AnyEvent], None]
+    _awaited: Restart | None = field(default=None, init=False)
     _failures: int = field(default=0, init=False)
     _ignored_until_s: dict[PeerId, float] = field(default_factory=dict[PeerId, float], init=False)
 
@@ -156,10 +166,17 @@ class Chains:
         """Handles a restart that names an unknown record: a donor may have a better chain to switch to."""
         ctx = self.ctx
         newest = read_restarts(ctx.news.restarts, ctx.run)
-        if ctx.run.charter.is_clocked and await self._go_towards(newest, donors):
-            return True
+        if ctx.run.charter.is_clocked:
+            if await self._go_towards(newest, donors):
+                return True
+            # The restart stays due: this chain has lost, whether or not the other can be had.
+            if self._awaited != newest:
+                self._awaited = newest
+                self._say(f"the founders restart from round {newest.round}: this peer waits for a peer with that chain")
+            await asyncio.sleep(COMPARE_EVERY_S)
+            return False
         ctx.news.restarts = ()
-        for donor in () if ctx.run.charter.is_clocked else donors:
+        for donor in donors:
             fork = await self._fork(donor, ctx.head.round)
             if fork is not None and fork.ours and fork.is_theirs_better:
                 return await self._follow_better(donor, donors)
@@ -231,7 +248,7 @@ class Chains:
         `start` is the same point as the other chain has it: under a restart it has another electorate.
         """
         ctx, store = self.ctx, self.ctx.store
-        staged = MemoryStore()
+        staged = _Staged()
         catching = CatchUp(ctx.run.whole, staged, self.caller, donors, self.partials, self.sink)
         base = await resume(ctx.run.whole, store, self._say, until=at.round)
         if base is not None:

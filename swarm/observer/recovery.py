@@ -133,13 +133,13 @@ class Recovery:
             await chain.follow()
             if look == _LOOKS - 1 and chain.end.digest != before:
                 raise StateError(f"the run still has its quorum: round {chain.end.round} is new. Nothing was changed")
-            voters = chain.end.electorate
+            voters, record = chain.end.electorate, chain.end.digest.hex()
             if chain.restart is not None and ballot_term(self._run, chain.restart) > voters.term:
-                voters = named_by(self._run, chain.restart)
+                voters, record = named_by(self._run, chain.restart), chain.restart.record
             there = {peer for peer, status in chain.donors.items() if status.phase != BOOTSTRAP}
             there = (there | voters.witnesses.intersection(chain.donors)) - voters.withdrawn(self._run.rules)
             # Voters that know of a record, and can get its state nowhere, wait for ever.
-            is_held = any(status.head_digest == chain.end.digest for status in chain.donors.values())
+            is_held = any(status.head_digest.hex() == record for status in chain.donors.values())
             if is_held and voters.decides(there, there) and there & voters.leading:
                 raise StateError(
                     f"the run still has its quorum: {len(there & voters.voters)} of {len(voters.voters)} voters answer "

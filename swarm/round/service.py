@@ -44,7 +44,9 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
         case wire.PushRestarts(documents):
             ctx.told_restarts(documents)
         case wire.GetRestarts():
-            await stream.send(wire.RestartsAre(load_restarts(ctx.store)))
+            # A founder must learn of a restart that this peer still waits for, to sign a later one.
+            awaited = ctx.news.restarts if ctx.run.charter.is_clocked else ()
+            await stream.send(wire.RestartsAre(awaited or load_restarts(ctx.store)))
         case wire.PushDocuments(documents):
             told_documents(ctx, documents)
         case wire.CallToAttempt(round_number, ballot):

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Collection
 
 import pytest
+from msgspec.structs import replace
 
 from swarm import events
 from swarm.charter import passport as passports
@@ -113,6 +114,20 @@ def test_a_record_whose_state_is_gone_is_given_up() -> None:
         assert sim.decided(2, stood + 1).digest != sim.decided(0, stood + 1).digest
         await sim.finish()
         checks.check_bugs(sim)
+
+    run_virtual(main())
+
+
+def test_a_restart_whose_record_nobody_gives_holds_until_the_next() -> None:
+    async def main() -> None:
+        sim = await home_run(1, rounds=1)
+        stood = sim.committed(0)
+        context(sim, 0).told_restarts((signed(sim, replace(naming(sim, 0), round=9, record="a" * 64)),))
+        await asyncio.sleep(3 * ROUND_S)
+        assert sim.committed(0) == stood
+        assert (await recover(sim, 0)).restart.term == 2
+        await more_rounds(sim, 2)
+        await end(sim)
 
     run_virtual(main())
 
