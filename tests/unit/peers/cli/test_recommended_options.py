@@ -23,6 +23,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.training.inner_optimizer._adamw_of_8_bits": ("demo", "bench train"),  # they never ask for 8 bits
     "swarm.net.port._bind_all": ("admit", "watch", "dashboard", "run recover", *_READERS),  # they listen on no address
     "swarm.observer.taking_home.TakingHome": ("run recover",),  # it takes no model
+    "swarm.node.chains.Chains": ("bench home",),  # it prints no notes of its peers
     "swarm.node.paths.default_state": _READERS,  # they catch the error
     "swarm.node.state_lock.StateLock": _READERS,  # `state_folders` replaces the message
     "swarm.sovereignty.audit.audit": ("demo", "exit write", "exit verify", "exit restore"),  # they name the peer
