@@ -7,7 +7,8 @@ checked against their digests in the ledger, and every one that does not fit is 
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from swarm.errors import StateError
+from swarm.errors import ProtocolError, StateError
+from swarm.net import wire
 from swarm.sovereignty.audit import owner_of
 from swarm.sovereignty.decisions import Decision, basis_of, read_decision
 from swarm.sovereignty.ledger import LEDGER_NAME, whole
@@ -16,6 +17,7 @@ from swarm.sovereignty.trained import POLICY_ENTRY, TRAINED_NAME, read_lines
 from swarm.sovereignty.withdrawal import Base, Round, Trail
 from swarm.state.chain import kept_chain
 from swarm.state.disk import read_file
+from swarm.state.records import Record, Value
 from swarm.state.run import Run
 from swarm.state.shared_base import exports
 from swarm.state.store import result_rounds, snapshot_rounds
@@ -86,9 +88,16 @@ def _reached(state: Path, until: int) -> int | None:
     reached = max((number for number in snapshot_rounds(state) if number <= until), default=None)
     if reached is not None:
         results = result_rounds(state)
-        while reached < until and reached + 1 in results:
+        while reached < until and (reached + 1 in results or _keeps_base(state, reached + 1)):
             reached += 1
     return reached
+
+
+def _keeps_base(state: Path, round_number: int) -> bool:
+    try:
+        return wire.decode(wire.decode(record_reader(state)(round_number) or b"", Record).value, Value).keeps_base
+    except ProtocolError:
+        return False
 
 
 def copies(state: Path, since: int) -> tuple[Path, ...]:
