@@ -223,9 +223,11 @@ class Plan:
 
     def _region(self, numbers: Sequence[int]) -> Group:
         cohorts = -(-len(numbers) // MAX_GROUP_PEERS)
-        if cohorts == 1:
-            return self._peers(numbers)
         seats = self._roster.seats
+        if self._owning is not None:  # a cohort without an owner could give nothing
+            cohorts = min(cohorts, sum(seats[number].dialable for number in numbers))
+        if cohorts <= 1:
+            return self._peers(numbers)
         dealt = sorted(numbers, key=lambda n: (not seats[n].dialable, _rank(self._roster.round, seats[n].peer)))
         return Group(frozenset(numbers), tuple(self._peers(sorted(dealt[first::cohorts])) for first in range(cohorts)))
 

@@ -19,6 +19,9 @@ async def contribution(
         return None
     # Every peer that may own a chunk of this peer's group, as first owner or as heir.
     near = plan.neighbours(roster.index[ctx.me])
+    if ctx.run.charter.is_clocked and near not in plan.summing_groups and roster.ballot.attempt == 1:
+        text = "no peer of this region can be dialled, so none can sum its updates: open the port of one of them"
+        ctx.sink(events.Note(text=text, is_warning=True))
     recipients = {roster.peers[seat]: roster.seats[seat].region for seat in near if roster.peers[seat] != ctx.me}
     await ctx.gate.weigh(offer.x_N, ctx.run.grid)
     judged = ctx.gate.check_update(

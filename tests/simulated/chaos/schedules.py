@@ -397,10 +397,21 @@ class ClockedSchedule(Schedule):
         self.auxiliary = {n for n in range(peers) if n != 1 and self.random.random() < (0.15 if n else 0.7)}
         self.part_time = {n for n in range(peers) if self.random.random() < 0.3}
         self.undialable |= {n for n in range(1, peers) if self.random.random() < 0.2}
+        if not self._can_count(set(range(self.genesis))):
+            self.undialable.discard(1)
         self.has_witness &= kind == "majority"
         genesis = self.genesis if kind == "majority" else self.random.choice((1, 1, self.genesis))
         made = self.shape.charter(genesis, witnesses if self.has_witness else ())
         return clocked(made, self.random.choice((1.0, 3.0, 6.0, 6.0)), kind=kind)
+
+    def _can_count(self, alive: set[int]) -> bool:
+        """Whether some trainer has a dialable peer in its region. Single updates go to no other region."""
+        regions = self.shape.regions
+        owners = {number % regions for number in alive - self.undialable - {WITNESS}}
+        return any(number % regions in owners for number in alive - self.auxiliary - {WITNESS})
+
+    def _can_go_on(self, alive: set[int]) -> bool:
+        return self._can_count(alive) and super()._can_go_on(alive)
 
     def deeds(self) -> list[Callable[[], Awaitable[None]]]:
         return [*super().deeds(), *[self.goodbye] * 4, self.flip]

@@ -95,3 +95,8 @@ def test_several_members_have_no_committee() -> None:
     charter = clocked(make_charter(1), kind="majority")
     with pytest.raises(CharterError, match="one member"):
         check_charter(msgspec.structs.replace(charter, quorum=Quorum(kind="committee")))
+
+
+def test_one_server_sums_for_more_peers_than_a_cohort_holds() -> None:
+    plan = Plan(roster_of("member auxiliary", *["nat"] * 99), 95, 2, owning=Owning(frozenset(), 3_500_000, 10**7))
+    assert plan.summing_groups == (frozenset(range(100)),)
