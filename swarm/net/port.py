@@ -7,6 +7,7 @@ p2pd sees it come from loopback, so `remote_host` gives the true host.
 
 import asyncio
 import errno
+import ipaddress
 import os
 import resource
 import socket
@@ -100,10 +101,11 @@ class Port:
 
     async def _sort(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, take_lane: LaneHandler) -> None:
         host: str = (writer.get_extra_info("peername") or ("",))[0]  # a connection that was reset has no name
-        if not host or self._open[host] >= MAX_CONNECTIONS_OF_A_HOST or self._open.total() >= MAX_CONNECTIONS:
+        site = _site_of(host)
+        if not host or self._open[site] >= MAX_CONNECTIONS_OF_A_HOST or self._open.total() >= MAX_CONNECTIONS:
             writer.close()
             return
-        self._open[host] += 1
+        self._open[site] += 1
         is_lane = False
         try:
             with suppress(*GONE):
@@ -114,7 +116,7 @@ class Port:
                 else:
                     await self._to_daemon(reader, writer, host)
         finally:
-            self._open -= Counter((host,))
+            self._open -= Counter((site,))
             if not is_lane:
                 writer.close()
 
@@ -131,6 +133,11 @@ class Port:
         finally:
             self._hosts.pop(seen_port, None)
             to_daemon.close()
+
+
+def _site_of(host: str) -> str:
+    """A home has one IPv4 address, and a whole prefix of IPv6 ones."""
+    return str(ipaddress.ip_network(f"{host.partition('%')[0]}/56", strict=False)) if ":" in host else host
 
 
 def bind(listen: Sequence[Multiaddr], preferred: Sequence[int] = ()) -> list[socket.socket]:

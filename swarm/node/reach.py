@@ -188,7 +188,9 @@ class Reaching:
         is_far = await self._transport.connected()
         far = [answer for peer, answer in answers.items() if is_far.get(peer)]
         near = [answer for peer, answer in answers.items() if not is_far.get(peer)]
-        self._has_public_answer = any(answer.is_from_internet for answer in far)
+        # A success from the internet stands until a peer answers otherwise. Announcers that never dial cost nothing.
+        stands = self._has_public_answer and self.reach.is_dialable and not far
+        self._has_public_answer = stands or any(answer.is_from_internet for answer in far)
         behind = () if self._has_public_answer else few_of(list(self._behind_nat), ASKED_AT_ONCE, "")
         arrived = [peer for peer in behind if self._behind_nat[peer]]
         far += (await self._answers(arrived)).values()
