@@ -68,7 +68,7 @@ def bootstrap(
 
     from bootstrap.node import BootstrapNode, Entrance
     from peers.cli.bootstrap_place import place_of
-    from peers.cli.bootstrap_role import Start, is_auxiliary
+    from peers.cli.bootstrap_role import Start, has_lost_state, is_auxiliary
     from peers.cli.invite import invite_to
     from swarm.charter import files
     from swarm.charter.signing import verify_charter
@@ -127,6 +127,10 @@ def bootstrap(
 
     if is_peer:
         from bootstrap.auxiliary import serve
+        from swarm.node import lost_votes
+
+        if join and has_lost_state(start):
+            asyncio.run(lost_votes.suspend(DiskStore(folder)))
 
         config = NodeConfig(
             join=tuple(join or ()),

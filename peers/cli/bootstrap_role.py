@@ -37,6 +37,13 @@ class Start:
     """Whether the node was given the address of a peer."""
 
 
+def has_lost_state(start: Start) -> bool:
+    """Whether a run of `found` has begun, and the state folder holds nothing of it."""
+    store, beside = DiskStore(start.state, read_only=True), start.path.with_name
+    has_begun = beside(BOOTSTRAP_KEY_NAME).exists() and not beside(OPENING_KEY_NAME).exists()
+    return has_begun and not (store.snapshots() or load_restarts(store))
+
+
 def is_auxiliary(start: Start, warn: Callable[[str], None]) -> bool:
     """Raises a TapestryError, with the remedy, if the node can have neither role."""
     genesis, beside = start.charter.genesis, start.path.with_name
@@ -50,8 +57,7 @@ def is_auxiliary(start: Start, warn: Callable[[str], None]) -> bool:
             raise UsageError(f"--plain is for the first start of a run that `tapestry found` made: by now {_VOTER}")
         warn(_PLAIN)
         return False
-    has_begun_elsewhere = beside(BOOTSTRAP_KEY_NAME).exists() and not has_state and not may_be_plain
-    if has_begun_elsewhere and not (start.joins or start.anyway):
+    if has_lost_state(start) and not (start.joins or start.anyway):
         # From round 0 the first voter would sign a second chain.
         raise StateError(
             f"this run has begun, and {start.state} holds nothing of it: give --state with the node's earlier folder, "

@@ -26,6 +26,9 @@ app = typer.Typer(help="Steer a run that you founded, from any machine.")
 def recover(
     invite: Annotated[str, typer.Argument(help="An invite to any peer of the run that still answers.")],
     identity: Annotated[Path, typer.Option(metavar="KEY", help="The founder's key file.")],
+    anyway: Annotated[
+        bool, typer.Option("--anyway", help="Also replace voters that answer, and commit nothing.")
+    ] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Go on after most voters are lost, from the newest round that a reachable peer holds.
@@ -40,7 +43,9 @@ def recover(
     found, founder = decode(invite), Identity.load(identity)
     with ended_by_signals(), Doing() as doing, fresh_identity() as key:
         doing.say("looking for the run")
-        plan, following = run_until_signal(from_outside(key, partial(_recover, found, founder, key, doing.say)))
+        plan, following = run_until_signal(
+            from_outside(key, partial(_recover, found, founder, key, doing.say, anyway=anyway))
+        )
     restart = plan.restart
     document = {
         "run_id": restart.run_id,
@@ -63,7 +68,7 @@ def recover(
 
 
 async def _recover(
-    invite: "Invite", founder: Identity, key: Path, say: Callable[[str], None], network: "Network"
+    invite: "Invite", founder: Identity, key: Path, say: Callable[[str], None], network: "Network", *, anyway: bool
 ) -> "tuple[Plan, list[PeerId]]":
     """Visits the run under a throw-away key. Returns the plan, and the peers that follow it."""
     from peers.export.source import new_passport
@@ -79,7 +84,7 @@ async def _recover(
     entrance = await enter(network, invite, Visitor(key, passport))
     await entrance.look()
     recovery = Recovery(entrance.run, entrance.caller, entrance.known, entrance.dial, say)
-    plan = await recovery.plan(entrance.seeds)
+    plan = await recovery.plan(entrance.seeds, anyway=anyway)
     signed = restarts.sign_restart(restarts.SignedRestart(restart=plan.restart), entrance.run.genesis.charter, founder)
     return plan, await recovery.deliver(restarts.encode(signed))
 

@@ -26,6 +26,7 @@ from swarm.net.server import Server
 from swarm.net.tasks import first_of
 from swarm.net.throttle import Throttle
 from swarm.net.transport import DHT, Transport
+from swarm.node import lost_votes
 from swarm.node.bytes_out import BytesOut
 from swarm.node.chains import Chains
 from swarm.node.evidence import Evidence
@@ -189,6 +190,7 @@ class Engine:
             is_part_time=self._is_part_time,
         )
         self._membership.ctx, self._donor.on_damage = self.ctx, self.ctx.news.suspect_state
+        await lost_votes.settle(self.ctx)
         taken = load_restarts(self._store)
         if taken:
             self.restart(taken)

@@ -62,14 +62,14 @@ class Recovery:
         self._say = say
         self._chain = TakingHome(run.genesis, caller, say)
 
-    async def plan(self, seeds: Collection[PeerId]) -> Plan:
+    async def plan(self, seeds: Collection[PeerId], *, anyway: bool = False) -> Plan:
         """The restart from the newest record whose state a reachable peer holds.
 
         Raises:
-            StateError: the voters still have a quorum.
+            StateError: rounds are still committed; or voters with a quorum answer, and `anyway` is not set.
             NetworkError: no dialable peer with a state answers.
         """
-        voters = await self._without_quorum(seeds)
+        voters = await self._without_quorum(seeds, anyway)
         donors = self._chain.donors
         staying = [peer for peer, status in donors.items() if self._may_stay(peer, status)]
         mark = await self._restorable(staying)
@@ -117,7 +117,7 @@ class Recovery:
             await asyncio.gather(*map(tell, sorted(self._chain.donors.keys() - following)))
         return sorted(following)
 
-    async def _without_quorum(self, seeds: Collection[PeerId]) -> Electorate:
+    async def _without_quorum(self, seeds: Collection[PeerId], anyway: bool) -> Electorate:
         """The voters of the open round. Raises StateError if those that answer can commit it."""
         chain, voters = self._chain, Electorate.genesis(self._run.genesis)
         present = sorted(peer for peer, entry in self._announced.items() if entry.phase != "leaving")
@@ -139,11 +139,12 @@ class Recovery:
             there = {peer for peer, status in chain.donors.items() if status.phase != BOOTSTRAP}
             there = (there | voters.witnesses.intersection(chain.donors)) - voters.withdrawn(self._run.rules)
             # Voters that know of a record, and can get its state nowhere, wait for ever.
-            is_held = any(status.head_digest.hex() == record for status in chain.donors.values())
-            if is_held and voters.decides(there, there) and there & voters.leading:
+            is_held = any(one.head_digest.hex() == record and one.phase != BOOTSTRAP for one in chain.donors.values())
+            if not anyway and is_held and voters.decides(there, there) and there & voters.leading:
                 raise StateError(
                     f"the run still has its quorum: {len(there & voters.voters)} of {len(voters.voters)} voters answer "
-                    f"after round {chain.end.round}. Nothing was changed; `tapestry watch` shows what it waits for"
+                    f"after round {chain.end.round}. Nothing was changed; `tapestry watch` shows what it waits for. "
+                    "If they answer and never vote, add --anyway"
                 )
         return voters
 
@@ -167,9 +168,9 @@ class Recovery:
         return None
 
     def _rank(self, peer: PeerId, mark: Mark) -> tuple[bool, bool, int, PeerId]:
-        """Holders come first, then admitted peers, then those with the longer service."""
+        """Admitted peers come first, then holders, then those with the longer service."""
         is_behind = self._chain.donors[peer].head != mark.round
-        return is_behind, self._member(peer) in ("", OPEN_MEMBER), -dict(mark.electorate.service).get(peer, 0), peer
+        return self._member(peer) in ("", OPEN_MEMBER), is_behind, -dict(mark.electorate.service).get(peer, 0), peer
 
     def _member(self, peer: PeerId) -> str:
         entry = self._announced.get(peer)

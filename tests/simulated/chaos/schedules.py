@@ -374,14 +374,10 @@ class Schedule:
                     is_held = any(value_digest(state.accepted.value) in giver.disk.results for giver in givers)
                     if not (is_held or value.is_empty):
                         return False
-        return (
-            bool(alive - self.auxiliary - {WITNESS})
-            and all(
-                electorate.has_quorum(ids) and electorate.peers & {giver.id for giver in givers}
-                for electorate in electorates
-            )
-            and any(last_round(sim, giver.number) == head for giver in givers)
-        )
+        return all(
+            electorate.has_quorum(ids) and electorate.peers & {giver.id for giver in givers}
+            for electorate in electorates
+        ) and any(last_round(sim, giver.number) == head for giver in givers)
 
 
 class ClockedSchedule(Schedule):

@@ -14,6 +14,7 @@ from swarm.errors import NetworkError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
+from swarm.node import lost_votes
 from swarm.node.outside import strangers_door
 from swarm.observer.recovery import Plan, Recovery
 from swarm.sovereignty.ledger import Ledger
@@ -22,6 +23,7 @@ from swarm.state.restarts import ballot_term
 from tests.long import LAB
 from tests.memory_network import run_virtual
 from tests.simulated.chaos import checks
+from tests.simulated.chaos.disk import Disk
 from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until, voters
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter, peer_identity
 
@@ -45,7 +47,7 @@ def naming(sim: Simulation, number: int, term: int = 1) -> Restart:
     )
 
 
-async def recover(sim: Simulation, through: int) -> Plan:
+async def recover(sim: Simulation, through: int, *, anyway: bool = False) -> Plan:
     async def dial(peers: Collection[PeerId]) -> None:
         """The in-memory network needs no connections."""
 
@@ -54,7 +56,7 @@ async def recover(sim: Simulation, through: int) -> Plan:
     caller = Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport)))
     recovery = Recovery(sim.run_info, caller, dict(context(sim, through).announced()), dial, lambda text: None)
     try:
-        plan = await recovery.plan([sim.peers[through].id])
+        plan = await recovery.plan([sim.peers[through].id], anyway=anyway)
         assert set(plan.restart.peers) <= set(await recovery.deliver(signed(sim, plan.restart)))
         return plan
     finally:
@@ -199,5 +201,29 @@ def test_a_point_long_after_a_restart_is_read_from_few_records(kind: str, most: 
             read.clear()
             assert kept_mark(sim.run_info, lambda at: read.append(at) or store.load_record(at), mark.round) == mark
             assert len(read) <= most
+
+    run_virtual(main())
+
+
+def test_a_sole_voter_that_has_lost_its_disk_signs_no_round_twice() -> None:
+    async def main() -> None:
+        sim = await home_run(1, rounds=2)
+        sim.kill(1)
+        await sim.start(2, dialable=False)
+        await more_rounds(sim, 2)
+        for number in (0, 2):
+            sim.kill(number)
+        sim.peers[0].disk, behind = Disk(), sim.committed(1)
+        await lost_votes.suspend(sim.peers[0].store)
+        await sim.start(1)
+        await asyncio.sleep(ROUND_S)
+        await sim.start(0, trains=False)
+        await asyncio.sleep(3 * ROUND_S)
+        assert sim.committed(0) == behind
+        assert any("has lost its votes" in note.text for note in sim.peers[0].of(events.Note))
+        plan = await recover(sim, 0, anyway=True)
+        await sim.start(2, dialable=False)
+        await until(lambda: sim.committed(2))
+        await end_on_one_chain(sim, plan.restart)
 
     run_virtual(main())
