@@ -91,6 +91,10 @@ class Attendance:
             and (entry.round == number or (entry.round == number - 1 and not self.absences[peer]))
         }
 
+    def working(self) -> set[PeerId]:
+        """Peers that announce work on any round."""
+        return {peer for peer, entry in self._ctx.announced().items() if entry.phase in _WORKING_PHASES}
+
     def have_trainer(self) -> bool:
         return any(entry.phase in _TRAINING_PHASES for entry in self._ctx.announced().values())
 

@@ -26,6 +26,8 @@ _PROBE_EVERY_S = 1.0
 _PROBES_MISSED = 2
 _ABSENCES_FORGIVEN = 1
 """A peer that announced itself more often than this in a row without coming is not waited for until it has come."""
+_ALL_AWAITED_EVERY = 4
+"""Every so many clocked rounds wait for absent peers too. A peer without a seat gets results late, and stays late."""
 _PROBED_AT_ONCE = 64
 """Missing peers asked at once, the least asked first. Of a thousand that still train, hardly any are dead."""
 
@@ -133,6 +135,8 @@ class Forming:
         wanted = set(ctx.electorate.peers) | announced
         if ctx.run.charter.is_clocked:
             wanted |= ctx.others.seated & ctx.announced().keys()
+            if ctx.round % _ALL_AWAITED_EVERY == 0:
+                wanted |= ctx.others.working()
         if ctx.round > 1 or self._ballot.attempt > 1:
             wanted -= self._dead()
         return wanted - ctx.open.outlaws | {ctx.me}
