@@ -50,6 +50,8 @@ def _field(hint: object) -> st.SearchStrategy:
         return st.one_of(*(_field(part) for part in get_args(hint)))
     if get_origin(hint) is Literal:
         return st.sampled_from(get_args(hint))
+    if get_origin(hint) is tuple and Ellipsis not in get_args(hint):
+        return st.tuples(*map(_field, get_args(hint)))
     if get_origin(hint) is tuple:
         return st.lists(_field(get_args(hint)[0]), max_size=3).map(tuple)
     return of(hint)
