@@ -171,17 +171,28 @@ def home() -> Rows:
     yield from (f"- {_origin(name)}" for name in names)
 
 
+def friends() -> Rows:
+    name = "home/friends.json"
+    run = _read(name)
+    loss, waits = run["unseen_loss"], [start["first_counted_s"] for start in run["starts"]]
+    yield "rounds", "forks", "exported round", "loss on unseen text", "from a start to a counted update"
+    rounds = (str(run[field]) for field in ("rounds_with_updates", "forks", "exported_round"))
+    yield *rounds, f"{loss['before']:.2f} to {loss['after']:.2f}", f"{min(waits)} to {max(waits)} s"
+    yield f"- {_origin(name)}"
+
+
 def faults() -> Rows:
-    names = "faults/schedules.json", "faults/sigkills.json", "faults/simulate.json"
-    chaos, kills, scale = map(_read, names)
+    names = "faults/schedules.json", "faults/clocked.json", "faults/sigkills.json", "faults/simulate.json"
+    chaos, clocked, kills, scale = map(_read, names)
     yield "NAME", "kind", "size", "outcome"
-    yield (
-        "`chaos`",
-        "simulated",
-        f"{chaos['seeds']:,} random fault schedules, {chaos['rounds']:,} rounds",
-        f"{len(chaos['failed'])} failed; recovery took {chaos['recovery_s']['middle']:.1f} virtual s, "
-        f"at worst {chaos['recovery_s']['most']:.0f}",
-    )
+    for suite, played in (("chaos", chaos), ("clocked", clocked)):
+        yield (
+            f"`{suite}`",
+            "simulated",
+            f"{played['seeds']:,} random fault schedules, {played['rounds']:,} rounds",
+            f"{len(played['failed'])} failed; recovery took {played['recovery_s']['middle']:.1f} virtual s, "
+            f"at worst {played['recovery_s']['most']:.0f}",
+        )
     yield (
         "`sigkills`",
         "measured",

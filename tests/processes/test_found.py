@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import shutil
 import signal
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -144,3 +145,17 @@ def interrupt_twice(peer: Peer) -> None:
     peer.wait_for(events.HandOverBegan)
     wait_for("the second signal", is_cut_off)
     assert peer.end() == 0, peer.stderr
+
+
+@LAB
+def test_the_only_voter_returns_without_its_state_folder_after_a_recovery(run: Founded) -> None:
+    server, ada = run.bootstrap(), run.train("ada")
+    ada.wait_for(events.FirstCounted)
+    server.kill()
+    shutil.rmtree(server.state)
+    again = run.bootstrap("--join", ada.address)
+    again.wait_for(events.Note, lambda event: "has lost its votes" in event.text)
+    invite = done("invite", "--charter", ada.state / "charter.toml", "--address", ada.address)["invite"]
+    done("run", "recover", invite, "--identity", run.folder / "run-founder.key", "--anyway")
+    again.wait_for(events.RoundCommitted, lambda event: ada.id in event.contributors)
+    assert all(len(found) == 1 for found in digests_of(again, ada).values())
