@@ -25,6 +25,8 @@ from swarm.vector.masks import KEY_BYTES
 
 MAX_BPS = 2**43
 """Bits per second that a join may claim. Only the division of chunks among owners depends on it."""
+MAX_HELD_OUT = 1000.0
+"""Nats a token. A higher held-out loss, or one that is no number, is stated as this."""
 _REMEMBERED_BITMAPS = 64
 _REMEMBERED_ROSTERS = 4
 """One round shows each peer the same roster up to four times: closed, proposed, voted for, on record."""
@@ -61,6 +63,8 @@ class Seat:
     is_auxiliary: bool = False
     is_part_time: bool = False
     leaves: bool = False
+    held_out: float | None = None
+    """The loss of the round's base on the run's held-out text, by this peer's word."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -229,6 +233,8 @@ def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Seat]:
         raise ProtocolError("a join without the mask key that the charter's aggregation takes, or with one too many")
     if (join.is_auxiliary or join.is_part_time or join.leaves) and not run.charter.is_clocked:
         raise ProtocolError("a join with a role that only rounds by the clock have")
+    if join.held_out is not None and not (run.charter.is_clocked and 0 <= join.held_out <= MAX_HELD_OUT):
+        raise ProtocolError("a join with an impossible held-out loss")
     if join.is_auxiliary and join.contributes:
         raise ProtocolError("a join of an auxiliary peer with an update")
     seat = Seat(
@@ -250,6 +256,7 @@ def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Seat]:
         is_auxiliary=join.is_auxiliary,
         is_part_time=join.is_part_time,
         leaves=join.leaves,
+        held_out=join.held_out,
     )
     return join, seat
 

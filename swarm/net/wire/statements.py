@@ -94,6 +94,8 @@ class Join(Frame, frozen=True):
     """Whether this peer runs at certain hours only."""
     leaves: bool = False
     """Whether this peer stops after this round, and so should not vote on the next."""
+    held_out: float | None = None
+    """The loss of the base on the run's held-out text, if this peer has scored it (`swarm.state.held_out`)."""
 
 
 class Promise(Frame, frozen=True):
