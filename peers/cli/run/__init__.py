@@ -1,0 +1,8 @@
+"""`tapestry run`: founders and members steer a run, from any machine. Each command has a file; `visit.py` is shared."""
+
+import typer
+
+from peers.cli.run import recover
+
+app = typer.Typer(help="Steer a run that you founded, from any machine.")
+app.command("recover")(recover.recover)

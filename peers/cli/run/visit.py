@@ -1,0 +1,73 @@
+"""Visits a run with a founder's or member's key. The key signs a passport for a throw-away key, which dials."""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, TypeVar
+
+import typer
+
+from swarm.errors import CharterError
+from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
+
+if TYPE_CHECKING:
+    from swarm.observer.entrance import Entrance
+    from swarm.state.run import Run
+
+T = TypeVar("T")
+
+InviteArgument = Annotated[str, typer.Argument(help="An invite to any peer of the run that answers.")]
+KeyOption = Annotated[Path, typer.Option("--identity", metavar="KEY", help="The founder's or a member's key file.")]
+
+
+@dataclass(frozen=True)
+class Visit:
+    """What a command works with."""
+
+    entrance: "Entrance"
+    key: Identity
+    """The key of `--identity`."""
+    invite: str
+    """As it was typed."""
+    say: Callable[[str], None]
+    """Gets the current work."""
+
+
+def visit(
+    invite: str, identity: Path, check: Callable[["Run", PeerId], None], work: Callable[[Visit], Awaitable[T]]
+) -> T:
+    """Runs `work` in the run of the invite. Before that, `check` raises if the key may not do this work."""
+    from peers.cli.long_work import Doing, ended_by_signals
+    from peers.export.source import new_passport, run_until_signal
+    from swarm.charter.passport import SignedPassport
+    from swarm.net.invite import decode
+    from swarm.node.network import Network
+    from swarm.node.outside import fresh_identity, from_outside
+    from swarm.observer.entrance import Visitor, enter
+
+    found, key = decode(invite), Identity.load(identity)
+    with ended_by_signals(), Doing() as doing, fresh_identity() as visitor:
+
+        def passport(run: "Run") -> SignedPassport:
+            check(run, key.peer_id)
+            return new_passport(run, Identity.load(visitor), key)
+
+        async def inside(network: Network) -> T:
+            entrance = await enter(network, found, Visitor(visitor, passport))
+            await entrance.look()
+            return await work(Visit(entrance, key, invite, doing.say))
+
+        doing.say("looking for the run")
+        return run_until_signal(from_outside(visitor, inside))
+
+
+def check_founder(run: "Run", key: PeerId) -> None:
+    """Raises CharterError unless this key signs restarts, and peers answer its visit."""
+    charter = run.charter
+    if key not in charter.founders.keys:
+        raise CharterError(f"{key} is no founder of run {charter.run.name}: give --identity with the founder's key")
+    if charter.founders.threshold > 1:
+        raise CharterError(f"{charter.founders.threshold} founders must sign here: use `tapestry charter restart new`")
+    if not charter.admits_volunteers and all(member.key != key for member in charter.members):
+        raise CharterError("peers answer only members, and this founder is none: use `tapestry charter restart new`")
