@@ -26,7 +26,7 @@ def coarse_chunks(network: HomeNetwork) -> Iterator[None]:
         patch.object(Silence, "_ask", ask_if_still),
         # These two limits are for one real frame. The network itself breaks streams to dead machines.
         patch.object(audited, "SEND_LIMIT_S", None),
-        patch.object(download, "STALL_LIMIT_S", download.STALL_LIMIT_S * scale.finer),
+        patch.object(download, "STALL_LIMIT_S", download.STALL_LIMIT_S * scale.real.coarseness * scale.finer),
         patch.object(upload, "_UNMEASURED_BPS", scale.shrunk(upload._UNMEASURED_BPS)),
         patch.object(catchup, "_BYTES_AT_ONCE", scale.shrunk(catchup._BYTES_AT_ONCE)),
         patch.object(catchup, "_COLLECTED_BYTES", scale.shrunk(catchup._COLLECTED_BYTES)),

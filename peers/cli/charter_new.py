@@ -250,7 +250,8 @@ def write(made: Draft, start: "Start") -> manifest.Charter:
     from swarm.state.run import outer_rule
 
     charter = made.charter
-    if outer_rule(charter.outer).vectors != outer_rule(start.outer).vectors:
+    has_other_vectors = outer_rule(charter.outer).vectors != outer_rule(start.outer).vectors
+    if has_other_vectors or charter.reduce.chunk_elements != start.chunk_elements:
         digest = model.state0_digest(start.base_N, charter.outer, charter.reduce)
         charter = msgspec.structs.replace(charter, model=msgspec.structs.replace(charter.model, state_digest=digest))
     with said_with_options(options.OPTIONS):

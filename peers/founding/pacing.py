@@ -10,13 +10,17 @@ from dataclasses import dataclass, replace
 
 import msgspec
 
-from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Charter, Codec, Mean, Nesterov, Outer
+from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Charter, Codec, Mean, Nesterov, Outer, Reduce
 from swarm.charter.needs import stated
 from swarm.charter.rules import CHUNKS_A_FRAGMENT
 
 _WORTH = 0.03
 """Share of the inner steps' time. A wait up to this share costs less than steps on older weights."""
 _FRAGMENTS = 4
+_MOST_CHUNK_ELEMENTS = 2**20
+"""A piece of the state then has 4 MB, which the slowest link carries in three seconds."""
+_LEAST_CHUNKS = 64
+"""In each round, so that every peer of a full group can own one."""
 SHORT, LONG = Nesterov(lr=1.0, momentum=0.5), Nesterov(lr=1.0, momentum=0.7)
 """Outer steps for trainers that wait, for any number of peers (`tapestry bench curves`)."""
 _SHORT_ROUNDS = 400
@@ -81,6 +85,14 @@ def usual_fragments(charter: Charter) -> int:
     """Fragments for trainers that go on during rounds."""
     chunks = -(-charter.model.parameters // charter.reduce.chunk_elements)
     return max(1, min(_FRAGMENTS, chunks // CHUNKS_A_FRAGMENT, charter.training.inner_steps))
+
+
+def usual_chunk_elements(parameters: int) -> int:
+    """Elements of a chunk. Every frame costs its sender 400 bytes of disk for good, so large models get large ones."""
+    elements = Reduce().chunk_elements
+    while elements < _MOST_CHUNK_ELEMENTS and parameters >= 2 * elements * _LEAST_CHUNKS * _FRAGMENTS:
+        elements *= 2
+    return elements
 
 
 def with_codec(charter: Charter, codec: Codec, of_results: Codec | None = None) -> Charter:

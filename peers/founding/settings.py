@@ -6,7 +6,7 @@ Updates are int8 if that makes the round no longer, and else int2.
 
 from msgspec.structs import replace
 
-from peers.founding.pacing import BESIDE, PRETRAINED, usual_fragments, with_codec
+from peers.founding.pacing import BESIDE, PRETRAINED, usual_chunk_elements, usual_fragments, with_codec
 from peers.founding.recipe import Chosen, step_seconds, with_recipe
 from peers.founding.usual_recipe import usual_recipe
 from peers.machine.needs import part_bytes, result_bytes
@@ -21,7 +21,10 @@ _LEAST_ROUND_S = 1.0
 
 
 def with_settings(draft: Charter, chosen: Chosen) -> Charter:
-    """The draft with the settings of `found`. Its model, chunk size, corpora, dates, regions and people stay."""
+    """The draft with the settings of `found`. Its model, corpora, dates, regions and people stay.
+
+    The state's digest depends on the size of chunks and on the outer step, so the caller computes it afterwards.
+    """
     training = Training(
         waits=False,
         recipe=usual_recipe("diloco", "adamw", Training().inner_steps, None),
@@ -31,6 +34,7 @@ def with_settings(draft: Charter, chosen: Chosen) -> Charter:
     charter = replace(
         with_recipe(replace(draft, training=training), chosen),
         outer=PRETRAINED if draft.model.checkpoint_digest else BESIDE,
+        reduce=replace(draft.reduce, chunk_elements=usual_chunk_elements(draft.model.parameters)),
         aggregation=Mean(guarded=True),
         weights=Weights(policy="tokens"),
         deadlines=MEASURED_DEADLINES,

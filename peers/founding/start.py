@@ -32,7 +32,8 @@ class Start:
 
     base_N: np.ndarray
     outer: Outer
-    """The outer step that the charter's state digest was computed for."""
+    chunk_elements: int
+    """The charter's state digest was computed for this outer step and these chunks."""
     files: dict[str, bytes] = field(default_factory=dict[str, bytes])
     adopted_LV: "Tensor | None" = None
     """Logits of the adopted checkpoint, for `peers.models.trial`."""
@@ -44,7 +45,7 @@ def fresh(draft: Charter, corpora: Sequence[Path], seed: int) -> tuple[Charter, 
 
     state = model.initial_state(draft.model.config_json, seed, draft.outer, draft.reduce)
     tokenizer = corpora[0] / TOKENIZER_FOLDER if corpora else None
-    return _with_loss(_with_state(draft, state), tokenizer), Start(state.base, draft.outer)
+    return _with_loss(_with_state(draft, state), tokenizer), Start(state.base, draft.outer, draft.reduce.chunk_elements)
 
 
 def adopted(draft: Charter, corpora: Sequence[Path], typed: Path) -> tuple[Charter, Start]:
@@ -60,7 +61,7 @@ def adopted(draft: Charter, corpora: Sequence[Path], typed: Path) -> tuple[Chart
 
         require_shareable(typed)
         state = adopted_state(typed, draft.outer, draft.reduce)
-        return _with_state(draft, state), Start(state.base, draft.outer)
+        return _with_state(draft, state), Start(state.base, draft.outer, draft.reduce.chunk_elements)
     # Before gigabytes are downloaded.
     if corpora and tokenizer_digest_of(locate.resolve(typed, weights=False).folder) != draft.model.tokenizer_digest:
         raise UsageError(
@@ -83,7 +84,9 @@ def adopted(draft: Charter, corpora: Sequence[Path], typed: Path) -> tuple[Chart
         dtype=checkpoint.dtype,
     )
     charter = _with_state(replace(draft, model=model), checkpoint.state)
-    start = Start(checkpoint.state.base, draft.outer, checkpoint.files, checkpoint.logits_LV)
+    start = Start(
+        checkpoint.state.base, draft.outer, draft.reduce.chunk_elements, checkpoint.files, checkpoint.logits_LV
+    )
     return _with_loss(charter, found.folder if model.tokenizer_digest else None), start
 
 

@@ -19,6 +19,8 @@ from swarm.state.run import Run
 
 WINDOW_CHUNKS = 24
 """How many chunks senders may be ahead of an owner's first unfinished chunk. This bounds the memory of open sums."""
+_MOST_COARSENESS = 4
+"""Larger chunks have a shorter window, down to this part of it."""
 _PER_LEVEL = 0.5
 """An owner closes its sums later than the owners one level below, by this part of the deadline."""
 _RESPITE = 0.5
@@ -55,13 +57,17 @@ class Attempt:
         return self.limit_s * (1 + _PER_LEVEL * level) + self.respite_s * level
 
     @property
+    def window_chunks(self) -> int:
+        return -(-WINDOW_CHUNKS // min(self.run.coarseness, _MOST_COARSENESS))
+
+    @property
     def respite_s(self) -> float:
         """Seconds that owners add to a deadline for senders that they held back; 0 if all chunks fit into a window."""
-        return self.limit_s * _RESPITE if self.run.grid.chunks > WINDOW_CHUNKS else 0.0
+        return self.limit_s * _RESPITE if self.run.grid.chunks > self.window_chunks else 0.0
 
     def is_in_window(self, place: int, first_place: int) -> bool:
         """Whether an owner takes parts for the chunk at `place`, given the place of its first unfinished chunk."""
-        return place < first_place + WINDOW_CHUNKS
+        return place < first_place + self.window_chunks
 
     def lane_rate_bps(self, other: int, chunks: int) -> float | None:
         """Bits per second that a lane between this peer and another needs; None if the lane needs no limit."""

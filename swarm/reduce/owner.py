@@ -13,7 +13,7 @@ import numpy as np
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from swarm.reduce.attempt import WINDOW_CHUNKS, Attempt
+from swarm.reduce.attempt import Attempt
 from swarm.reduce.open_sums import OpenSums, Taken
 from swarm.reduce.places import Places
 from swarm.reduce.plan import Group
@@ -145,7 +145,7 @@ class Owner:
         attempt = self._attempt
         near = attempt.plan.neighbours(attempt.seat)
         stall_s = _STALL_S + _STALL_FRAMES * len(near) * attempt.run.vector_s / attempt.run.grid.chunks
-        due = [chunk for chunk in self._places.front(WINDOW_CHUNKS) if chunk in self._open]
+        due = [chunk for chunk in self._places.front(attempt.window_chunks) if chunk in self._open]
         return {
             seat: stall_s if seat in near else math.inf
             for chunk in due

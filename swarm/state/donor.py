@@ -114,6 +114,8 @@ class Donor:
         asked = set[int]()
         check_asked(request.wanted, asked, len(leaves), of="a state")
         await stream.send(wire.StateIs(leaves))
+        if stream.patience_s is not None:
+            stream.patience_s *= self._run.coarseness
         while True:
             for index in request.wanted:
                 if not state.is_whole:

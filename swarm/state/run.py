@@ -9,7 +9,7 @@ from functools import cached_property
 from statistics import median_low
 
 from swarm.charter.epochs import Rules
-from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Mean, Nesterov, Outer, SecureSum
+from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Mean, Nesterov, Outer, Reduce, SecureSum
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.gate import Border
@@ -123,6 +123,11 @@ class Run:
     @cached_property
     def grid(self) -> Grid:
         return self.fragments.grid(self.fragments.of_round(self.round)) if self.round else self.fragments.whole
+
+    @cached_property
+    def coarseness(self) -> int:
+        """How many chunks of the default size one of this run's holds. Limits for a single chunk grow by as much."""
+        return -(-self.charter.reduce.chunk_elements // Reduce().chunk_elements)
 
     @property
     def kept_rounds(self) -> int:

@@ -10,6 +10,7 @@ from typer.testing import CliRunner
 from peers.cli import charter_new
 from peers.cli.app import app
 from peers.cli.governing import governed
+from peers.models.model import initial_state
 from swarm.charter import files, passport
 from swarm.charter.admission import Admitted, admit
 from swarm.charter.signing import run_id, verify_charter
@@ -58,6 +59,16 @@ def test_an_open_run_is_one_command_away(tmp_path: Path, config: Path) -> None:
         "": key.stat().st_mode & 0o077
     }
     assert kept == {"bootstrap.key": 0, "opening.key": 0, "": 0}
+
+
+def test_state_0_fits_the_charter_if_found_chooses_other_chunks(
+    tmp_path: Path, config: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("peers.founding.settings.usual_chunk_elements", lambda _: 1024)
+    _found(tmp_path / "run", "--config", config)
+    charter = files.read(tmp_path / "run" / "charter.toml").charter
+    made = initial_state(charter.model.config_json, 0, charter.outer, charter.reduce)
+    assert (charter.reduce.chunk_elements, charter.model.state_digest) == (1024, made.state_digest)
 
 
 def test_a_members_run_takes_the_key_that_its_founder_has(tmp_path: Path, config: Path) -> None:

@@ -10,6 +10,7 @@ from peers.training.learning_rate import LEAST, share_by_tokens
 from swarm.charter.manifest import Charter, Genesis, Reduce
 from swarm.charter.rules import check_charter
 from swarm.diloco.token_count import TokenCount
+from swarm.state.run import Run
 from swarm.state.tokens import counted
 from tests.unit.charter import samples
 
@@ -45,6 +46,16 @@ def test_a_round_has_time_for_links_and_steps(parameters: float, chosen: Chosen,
     charter = founded(parameters, chosen)
     assert (charter.training.round_seconds, charter.reduce.codec) == (seconds, codec)
     assert seconds > 7 * step_seconds(charter)
+
+
+@pytest.mark.parametrize(
+    ("parameters", "elements", "chunks_a_round"),
+    [(14e6, 2**18, 18), (134e6, 2**18, 128), (135e6, 2**19, 65), (1e9, 2**20, 239), (7e9, 2**20, 1669)],
+)
+def test_large_models_get_larger_chunks(parameters: float, elements: int, chunks_a_round: int) -> None:
+    run = Run(founded(parameters, Chosen()))
+    assert (run.grid.chunk_elements, run.of_round(1).grid.chunks) == (elements, chunks_a_round)
+    assert run.coarseness == elements // 2**18
 
 
 def test_a_founder_is_warned_of_small_cards_and_short_rounds() -> None:
