@@ -72,6 +72,10 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
             return [(text, "yellow")]
         case events.HeldOutLoss():
             return [(f"base of round {event.round}: loss {event.loss:.3f} on text that is held out", "dim")]
+        case events.LossJumped():
+            return [(warnings.loss_jumped(event.good_round, event.good_loss, event.round, event.loss), "bold red")]
+        case events.LossRecovered():
+            return [(f"the alarm is over: at round {event.round} the held-out loss is usual again", "yellow")]
         case events.QuorumMissing():
             text = (
                 f"round {event.round}: {event.present:.3g} of {event.electors} voices are here (members count, not "

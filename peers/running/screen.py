@@ -50,7 +50,7 @@ class Screen(InPlace):
         self._peers = self._voters = self._refused = 0
         self._failed_round = self._tenth = -1
         self._status_at = 0.0
-        self._traffic = ""
+        self._traffic = self._alarm = ""
         self.reach = ""
         """How others reach this machine, as the user was last told."""
         super().__init__(console, self._lines())
@@ -122,6 +122,10 @@ class Screen(InPlace):
                     self.say(self._traffic)
             case events.HeldOutLoss():
                 self._figures["held out"] = f"held-out loss {event.loss:.3f}"
+            case events.LossJumped():
+                ((self._alarm, _),) = sentences(event)
+            case events.LossRecovered():
+                self._alarm = ""
             case events.BytesOut():
                 self._figures["peers"] = f"{event.peers} peers"
                 if relayed := event.by_kind.get("relayed"):
@@ -158,4 +162,6 @@ class Screen(InPlace):
     def _lines(self) -> Group:
         figures = " · ".join(filter(None, (*self._figures.values(), self._traffic)))
         work = Text(printable(self._doing), style="bold")
-        return Group(work, Text(figures), Text(self._totals.given.sentence), Text(self._how_to_stop, style="dim"))
+        alarm = [Text(self._alarm, style="bold red")] if self._alarm else []
+        given, how_to_stop = Text(self._totals.given.sentence), Text(self._how_to_stop, style="dim")
+        return Group(*alarm, work, Text(figures), given, how_to_stop)

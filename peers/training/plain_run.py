@@ -39,7 +39,8 @@ def train_on_tokens(run: Run, packed_folder: Path, seed: int, inner_state: State
         place = sampler = run.provided
     step = _step(run, packed, inner_state)
     kept = _kept(run, step)
-    scored = np.frombuffer(ranks.tell(lambda: sampler.held_out().tobytes()), np.int64).copy()
+    shared = ranks.tell(lambda: b"" if run.provided is None else run.provided.shared_held_out().tobytes())
+    scored = np.frombuffer(shared or ranks.tell(lambda: sampler.held_out().tobytes()), np.int64).copy()
     held_out = HeldOutText(scored.reshape(-1, training.sequence_length + 1), step, run.warn)
     if device.kind != "cpu" and not run.is_cut:
         step.accumulator.tell(run.when_it_fits(lambda: _compile(run, step)))  # while the node fetches the state
@@ -57,7 +58,8 @@ def train_on_tokens(run: Run, packed_folder: Path, seed: int, inner_state: State
                 with suppress(NoMemoryError):  # the next step waits for memory
                     step.accumulator.tell(_compile(run, step))
             if (nats := optimizer.of_base(held_out.loss_of)) is not None:
-                run.end.send(HeldOut(optimizer.round - 1, float(nats) if math.isfinite(nats) else None))
+                loss = float(nats) if math.isfinite(nats) else None
+                run.end.send(HeldOut(optimizer.round - 1, loss, is_shared=bool(shared)))
 
         drawn = feed if feed is not None and ranks.count == 1 else RankedFeed(feed, ranks, training)
         train_plainly(optimizer, step, drawn, run.end, kept, at_base)

@@ -15,6 +15,7 @@ from peers.watch.words import UNKNOWN, ago, bytes_of, figure, seconds
 from swarm.charter import countries
 from swarm.errors import TapestryError
 from swarm.telemetry.view import UNPLACED, Links, PeerRow, RegionRow, RoundRow, View
+from swarm.telemetry.warnings import ALARM
 
 DRAWN_EVERY_S = 5.0
 """Longest time between two drawings: the view shows how long ago each peer was heard."""
@@ -114,7 +115,9 @@ class WatchApp(App[None]):
     def draw(self, view: View) -> None:
         """Shows one view."""
         self.query_one("#head", Static).update(headline(view, self._source.name))
-        self.query_one("#remarks", Static).update(Text("\n".join(view.remarks)))
+        self.query_one("#remarks", Static).update(
+            Text("\n").join(Text(text, "bold red" if text.startswith(ALARM) else "") for text in view.remarks)
+        )
         rounds = [row for row in view.rounds if row.committed]
         losses = [sum(row.loss.values()) / len(row.loss) for row in rounds if row.loss]
         self.query_one("#loss", Sparkline).data = losses

@@ -44,6 +44,8 @@ class Offered(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Shards to draw from at the same time. Others still have room on the disk then."""
     is_withdrawn: bool = False
     """Whether no shard will come, since the charter no longer names the text."""
+    held_out: str = ""
+    """The tokens of the shard whose held-out sequences all peers score, if it is here."""
 
 
 class Trained(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

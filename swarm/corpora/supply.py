@@ -74,6 +74,7 @@ class Supply:
         limit_bytes: int,
         sink: Callable[[events.AnyEvent], None],
         only: str | None = None,
+        scored: str = "",
     ) -> None:
         """
         Args:
@@ -82,9 +83,11 @@ class Supply:
             scratch: the trainer's own folder.
             limit_bytes: the most bytes of all shards together.
             only: the digest of the one corpus to supply; None for all.
+            scored: the digest of the corpus that has the run's held-out text.
         """
         self._run_id = run_id
         self._only = only
+        self._scored = scored
         self._caller = caller
         self._giver = giver
         self._around = around
@@ -135,13 +138,15 @@ class Supply:
         if not any(begun):
             self._wait_for(f"corpus {corpora[0].name}")
             return _TRY_AGAIN_S
-        at_once = self._at_once()
         trained = desk.trained(self._scratch)
+        scored = await self._keep_scored(trained)
+        at_once = self._at_once(spared=len(scored))
         coming = await asyncio.to_thread(self._coming, trained, 2 * at_once)
-        self._offer(Offered(turns=tuple(turn for turn in coming if self._has(turn.shard)), at_once=at_once))
+        here = tuple(turn for turn in coming if self._has(turn.shard))
+        self._offer(Offered(turns=here, at_once=at_once, held_out=scored[0].path if scored else ""))
         missing = [turn for turn in coming if not self._has(turn.shard)]
         for turn in missing:
-            if not self._make_room(turn.shard, {*trained.now, *(other.shard for other in coming)}):
+            if not self._make_room(turn.shard, {*trained.now, *(other.shard for other in (*coming, *scored))}):
                 break
             if await self._fetch(turn):
                 return 0.0
@@ -173,6 +178,20 @@ class Supply:
             found = {shard: self._turn(trained.epoch + 1, shard) for shard in self._random.sample(shards, 1)}
         return list(found.values())[:most]
 
+    async def _keep_scored(self, trained: Trained) -> list[Turn]:
+        """The shard with the run's held-out text, if it can be had and leaves room for two others.
+
+        It comes before all others, since a trainer reads held-out text when it starts.
+        """
+        folder = self._folders.get(self._scored)
+        if folder is None or 3 * self._largest_bytes() > self._limit_bytes:
+            return []
+        turn = self._turn(0, (self._scored, max(range(len(folder.contents.shards)), key=folder.shard_bytes)))
+        may_fetch = not self._has(turn.shard) and turn.shard not in self._absent
+        if may_fetch and not (self._make_room(turn.shard, set(trained.now)) and await self._fetch(turn)):
+            self._absent.add(turn.shard)
+        return [turn] if self._has(turn.shard) else []
+
     def _turn(self, epoch: int, shard: ShardId) -> Turn:
         folder = self._folders[shard[0]]
         return Turn(epoch=epoch, shard=shard, path=str(folder.path / folder.contents.shards[shard[1]][0].name))
@@ -200,19 +219,22 @@ class Supply:
 
     # --- room on the disk -----------------------------------------------------------------------------------------
 
-    def _at_once(self) -> int:
-        """The number of shards to draw from at once. They may fill half of the room; the rest is for the next ones."""
-        largest = max(
+    def _largest_bytes(self) -> int:
+        return max(
             folder.shard_bytes(number)
             for folder in self._folders.values()
             for number in range(len(folder.contents.shards))
         )
+
+    def _at_once(self, spared: int) -> int:
+        """The number of shards to draw from at once. They may fill half of the room that `spared` shards leave."""
+        largest = self._largest_bytes()
         if 2 * largest > self._limit_bytes:
             raise DataError(
                 f"shards of this run take up to {largest / 1e9:.2f} GB and two must fit, but --data-disk allows "
                 f"{self._limit_bytes / 1e9:g} GB{' for each corpus' if self._only else ''}: allow more"
             )
-        return min(_AT_ONCE, self._limit_bytes // (2 * largest))
+        return min(_AT_ONCE, (self._limit_bytes - spared * largest) // (2 * largest))
 
     def _make_room(self, wanted: ShardId, kept: set[ShardId]) -> bool:
         """Deletes shards that are not needed, the oldest first. Returns whether the wanted one fits then."""

@@ -45,6 +45,8 @@ from swarm.events.rounds import (
     ChunkTakenOver,
     HardwareFault,
     HeldOutLoss,
+    LossJumped,
+    LossRecovered,
     PeerLost,
     PolicyInForce,
     PrivacyBudgetSpent,
@@ -91,6 +93,8 @@ __all__ = [
     "HandOverBegan",
     "HandOverEnded",
     "HeldOutLoss",
+    "LossJumped",
+    "LossRecovered",
     "IslandBegan",
     "IslandEnded",
     "LedgerForked",
@@ -150,6 +154,8 @@ AnyEvent = (
     | TrainingProgress
     | UpdateReady
     | HeldOutLoss
+    | LossJumped
+    | LossRecovered
     | PolicyInForce
     | UpdateDenied
     | PrivacySpent

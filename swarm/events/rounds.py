@@ -30,6 +30,21 @@ class UpdateReady(Event, frozen=True, kw_only=True, omit_defaults=True):
     steps: int
 
 
+class LossJumped(Event, frozen=True, kw_only=True):
+    """By the commit records, the base of `round` has a far higher held-out loss than that of `good_round`."""
+
+    round: int
+    loss: float
+    good_round: int
+    good_loss: float
+
+
+class LossRecovered(Event, frozen=True, kw_only=True):
+    """A jump of the held-out loss is over: the run went back, or the model has learnt the loss away."""
+
+    round: int
+
+
 class HeldOutLoss(Event, frozen=True, kw_only=True):
     """The loss of a Shared Base on text that this peer never trains on."""
 

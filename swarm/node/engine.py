@@ -30,6 +30,7 @@ from swarm.node.bytes_out import BytesOut
 from swarm.node.chains import Chains
 from swarm.node.evidence import Evidence
 from swarm.node.following import EnterAnew, Following, let_others_follow
+from swarm.node.loss_alarm import LossAlarm
 from swarm.node.membership import Membership
 from swarm.node.observatory import Observatory
 from swarm.node.presence import Presence
@@ -195,6 +196,7 @@ class Engine:
         taken = load_restarts(self._store)
         if taken:
             self.restart(taken)
+        self._alarm = LossAlarm(self.run_info, self.ctx.archive, self._sink)
         self._chains = Chains(self.ctx, self.caller, self._partials, self.checkpoints, self._sink)
         self._tasks = [
             asyncio.create_task(self._presence.keep_looking(self._leads, self._hurry)),
@@ -289,6 +291,7 @@ class Engine:
         if ctx.run.charter.is_clocked and ctx.electorate.voters != self._voters:
             self._voters = ctx.electorate.voters
             self._sink(events.VotersChanged(round=ctx.round, voters=tuple(sorted(self._voters))))
+        self._alarm.look(ctx.head)
         end = await run_round(ctx, self._pending)
         # Other peers claim to be ahead. The inner steps go on until records prove it.
         while isinstance(end, Behind) and not await self._following.follow(ctx, self._chains, pause_trainer):

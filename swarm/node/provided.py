@@ -138,6 +138,8 @@ def _supplies(
     scratch = state / SCRATCH_NAME
     digest_at = {desk.folder_of(scratch, digest): digest for digest in digests}
     folders = desk.mixture(scratch)
+    # By the founding charter, so that the held-out loss of all rounds is of one text.
+    main = max(engine.run_info.charter.data.corpora, key=lambda corpus: corpus.share, default=None)
     return [
         Supply(
             run_id=engine.run_info.id,
@@ -149,6 +151,7 @@ def _supplies(
             limit_bytes=config.corpora_bytes // len(folders),
             sink=sink,
             only=digest_at.get(folder),
+            scored=main.digest if main is not None and engine.run_info.charter.is_clocked else "",
         )
         for folder in folders
     ]

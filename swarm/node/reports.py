@@ -1,5 +1,6 @@
 """Turns a trainer's reports into events, and hands them to the parts of the node that need them."""
 
+import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -90,8 +91,11 @@ class Reports:
                         round=message.round, tokens=message.tokens, loss=_loss(message), steps=message.steps
                     )
                 )
-            case HeldOut(round_number, loss) if loss is not None:
-                self._sink(events.HeldOutLoss(round=round_number, loss=loss))
+            case HeldOut(round_number, loss):
+                if message.is_shared and self.engine is not None and self.engine.ctx is not None:
+                    self.engine.ctx.trainer.held_out = round_number, math.inf if loss is None else loss
+                if loss is not None:
+                    self._sink(events.HeldOutLoss(round=round_number, loss=loss))
             case _:
                 pass
 

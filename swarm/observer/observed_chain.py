@@ -8,12 +8,14 @@ This module does no I/O: it takes records and returns values for the projection.
 """
 
 from collections.abc import Sequence
+from functools import reduce
 
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.state.chain import Mark
 from swarm.state.forks import Fork
+from swarm.state.held_out import Curve
 from swarm.state.quality import tally_of
 from swarm.state.records import Decided, Record, round_of
 from swarm.state.run import Run
@@ -38,6 +40,8 @@ class ObservedChain:
         self._kept: list[Decided] = []
         self._back: dict[PeerId, int] = {}
         """How many rounds back to ask a peer that may be on another chain."""
+        self.curve = Curve()
+        """The held-out losses up to `mark`."""
         self._number = 0
         """The chain's number; it grows with every switch to another chain."""
 
@@ -100,11 +104,13 @@ class ObservedChain:
             self._number += 1
             told.append(seen.Parted(chain=self._number, round=fork.at.round))
             self._kept = [decided for decided in self._kept if decided.value.round <= fork.at.round]
+            self.curve = reduce(Curve.after, (decided.roster for decided in self._kept), Curve())
         self.mark = fork.at
         return [*told, *map(self._go_on, fork.theirs)]
 
     def _go_on(self, decided: Decided) -> seen.Decided:
         self.mark = Mark.after(self._run, decided)
+        self.curve = self.curve.after(decided.roster)
         self._kept.append(decided)
         if len(self._kept) > KEPT:
             self._before = Mark.after(self._run, self._kept.pop(0))

@@ -9,6 +9,7 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import astuple
 from itertools import count
 
 from swarm import growing
@@ -269,6 +270,8 @@ class Watcher:
         if self._run.charter.is_clocked:
             first, *others = self._chain.mark.electorate.voters
             self._remark("voters", "" if others else warnings.one_voter(first))
+            jump = self._chain.curve.jump
+            self._remark("held-out loss", "" if jump is None else warnings.loss_jumped(*astuple(jump)))
 
     def _read_summary(self, peer: PeerId, sealed: wire.Sealed) -> seen.Told:
         """A peer's signed figures of itself. Raises ProtocolError for figures that no peer would publish."""

@@ -6,6 +6,7 @@ from swarm.round.aggregation import entry
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.outcome import Offer
+from swarm.state.roster import MAX_HELD_OUT
 
 
 def sealed_join(ctx: Context, ballot: wire.Ballot, offer: Offer | None) -> wire.Sealed:
@@ -32,8 +33,15 @@ def sealed_join(ctx: Context, ballot: wire.Ballot, offer: Offer | None) -> wire.
             is_auxiliary=ctx.is_auxiliary,
             is_part_time=ctx.is_part_time and ctx.run.charter.is_clocked,
             leaves=ctx.is_leaving or ctx.round == ctx.last_round,
+            held_out=_held_out(ctx),
         )
     )
+
+
+def _held_out(ctx: Context) -> float | None:
+    scored, loss = ctx.trainer.held_out or (-1, 0.0)
+    may_tell = ctx.run.charter.is_clocked and ctx.gate.may_tell_loss
+    return min(max(0.0, loss), MAX_HELD_OUT) if scored == ctx.head.round and may_tell else None
 
 
 def check_accepted(ctx: Context, ballot: wire.Ballot, accepted: wire.Accepted | None) -> None:

@@ -20,5 +20,7 @@ class TrainerSide:
     """Sends the trainer on if it waits for a round's result; None if the charter lets no island train."""
     start_over: "Callable[[], asyncio.Future[Offer]] | None" = None
     """Trains anew from the head, with other batches, after an update has diverged or was spent in vain."""
+    held_out: tuple[int, float] | None = None
+    """The last round whose base the trainer has scored on the run's held-out text, and the loss."""
     hurry: Callable[[], None] = lambda: None
     """Asks for the update after the current step."""

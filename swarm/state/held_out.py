@@ -4,7 +4,9 @@ Trainers on the run's own text all score the same held-out sequences. Each state
 join, so every peer reads the same curve from the commit records. With fragments, one round in so many has a loss.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import reduce
 from statistics import median_low
 
 from swarm.state.roster import Roster
@@ -12,7 +14,7 @@ from swarm.state.roster import Roster
 RECENT = 8
 """Losses before a jump that it is measured against."""
 _LEAST_NATS, _LEAST_SHARE = 0.25, 0.1
-"""A jump is above the highest recent loss by both of these."""
+"""A jump is above the usual loss by both of these."""
 
 
 def loss_in(roster: Roster) -> float | None:
@@ -54,7 +56,39 @@ class Curve:
         return self if loss is None else self.with_loss(roster.round - 1, loss)
 
     def with_loss(self, round_number: int, loss: float) -> "Curve":
-        highest = max((earlier for _, earlier in self.recent), default=loss)
-        if loss <= highest + max(_LEAST_NATS, _LEAST_SHARE * highest):
+        # The second lowest, so that one false claim raises no alarm.
+        usual = max(sorted(earlier for _, earlier in self.recent)[:2], default=loss)
+        margin = max(_LEAST_NATS, _LEAST_SHARE * usual)
+        if loss <= usual + margin:
             return Curve((*self.recent, (round_number, loss))[-RECENT:])
-        return replace(self, jump=self.jump or Jump(*self.recent[-1], round_number, loss))
+        # A loss that was already on its way up is no good one to go back to.
+        good = next(point for point in reversed(self.recent) if point[1] <= usual + margin / 2)
+        return replace(self, jump=self.jump or Jump(*good, round_number, loss))
+
+
+def curve_at(roster_of: Callable[[int], Roster | None], head: int, fragments: int) -> Curve:
+    """The curve of a kept chain, from a number of records that grows with the logarithm of its length.
+
+    It reads the last losses, and others at doubling distances from both ends. Bisection finds the rounds of a jump.
+    """
+    losses: dict[int, float] = {}
+
+    def read(round_number: int) -> None:
+        for number in range(round_number, max(0, round_number - fragments), -1):
+            if (roster := roster_of(number)) is not None and (loss := loss_in(roster)) is not None:
+                losses[number - 1] = loss
+                return
+
+    back = 0
+    while back < head:
+        read(head - back)
+        back += fragments if back < RECENT * fragments else back
+    for power in range(head.bit_length()):
+        read(2**power)
+    curve = Curve()
+    for _ in range(head.bit_length() + 1):
+        curve = reduce(lambda curve, point: curve.with_loss(*point), sorted(losses.items()), Curve())
+        if curve.jump is None or curve.jump.round - curve.jump.good_round <= fragments:
+            break
+        read((curve.jump.good_round + curve.jump.round + fragments + 1) // 2)
+    return curve

@@ -178,6 +178,11 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
         case events.HardwareFault():
             text = warnings.hardware_fault(event.peer, event.reason, event.round, event.is_repaired)
             return apply(facts, Remark(subject=f"hardware {event.peer}", at=at, text=text))
+        case events.LossJumped():
+            text = warnings.loss_jumped(event.good_round, event.good_loss, event.round, event.loss)
+            return apply(facts, Remark(subject="held-out loss", at=at, text=text))
+        case events.LossRecovered():
+            return apply(facts, Remark(subject="held-out loss", at=at, text=""))
         case events.TooSlow():
             text = warnings.too_slow(f"…{peer[-8:]}", event.step_s, event.limit_s)
             return apply(facts, Remark(subject=f"slow {peer}", at=at, text=text))

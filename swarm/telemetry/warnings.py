@@ -1,5 +1,7 @@
 """The warnings that a peer's screen, `tapestry watch` and the dashboard have in common."""
 
+ALARM = "alarm:"
+"""Begins a warning that screens show in red."""
 CLOCK_AGREES = "this machine's clock agrees with the others' again"
 SET_CLOCK = "set it (with NTP: `timedatectl set-ntp true`)"
 
@@ -20,6 +22,14 @@ def one_voter(peer: str) -> str:
 def hardware_fault(peer: str, reason: str, round_number: int, is_repaired: bool) -> str:
     outcome = "it has repaired its copy of the model" if is_repaired else "its owner should test its memory"
     return f"round {round_number}: faulty hardware at …{peer[-8:]} ({reason}): {outcome}"
+
+
+def loss_jumped(good_round: int, good_loss: float, round_number: int, loss: float) -> str:
+    return (
+        f"{ALARM} the held-out loss has jumped from {good_loss:.2f} in round {good_round} to {loss:.2f} in round "
+        f"{round_number}. The founder can go back: `tapestry run rollback INVITE --identity KEY --before "
+        f"{good_round + 1}`"
+    )
 
 
 def too_slow(machine: str, step_s: float, limit_s: float) -> str:

@@ -63,7 +63,7 @@ function masthead(view) {
     : "";
   const remarks = $("remarks");
   remarks.hidden = !view.remarks.length;
-  remarks.replaceChildren(...view.remarks.map((text) => h("li", {}, text)));
+  remarks.replaceChildren(...view.remarks.map((text) => h("li", text.startsWith("alarm:") ? { class: "alarm" } : {}, text)));
 }
 
 function tiles(view) {

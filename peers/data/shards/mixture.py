@@ -45,6 +45,10 @@ class Mixture:
         total = min((len(part_hL) / share for part_hL, share in parts if len(part_hL)), default=0)
         return np.concatenate([part_hL[: max(1, round(total * share))] for part_hL, share in parts])
 
+    def shared_held_out(self) -> NDArray[np.int64]:
+        """[H, L+1] tokens that all peers score; H is 0 if the node offers none. Raises DataError."""
+        return np.concatenate([text.shared_held_out() for text in self._shares])
+
     def keep(self, sequences: int) -> None:
         """Notes the places for a restart."""
         for text in self._shares:

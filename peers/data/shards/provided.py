@@ -92,7 +92,14 @@ class ProvidedText:
 
     def held_out(self) -> NDArray[np.int64]:
         """[H, L+1] tokens of the first shards that no peer trains on. Raises DataError if a shard cannot be read."""
-        paths = [shard_path(Path(turn.path)) for turn in self._coming()]
+        return self._held_out_of([shard_path(Path(turn.path)) for turn in self._coming()])
+
+    def shared_held_out(self) -> NDArray[np.int64]:
+        """[H, L+1] tokens that all peers score; H is 0 if the node offers none. Raises DataError."""
+        path = desk.offered(self._scratch).held_out
+        return self._held_out_of([shard_path(Path(path))] if path else [])
+
+    def _held_out_of(self, paths: Sequence[Path]) -> NDArray[np.int64]:
         training = self._training
         if sum(len(Shard(path).tokens_T) for path in paths) <= training.sequence_length:
             return np.empty((0, training.sequence_length + 1), np.int64)

@@ -56,7 +56,7 @@ FORBIDDEN = [
 class Watched:
     """A door that shows the records of a run of three rounds, and a caller that watches it."""
 
-    def __init__(self, simulation: Simulation, label: Label = Label.OPEN) -> None:
+    def __init__(self, simulation: Simulation, label: Label = Label.OPEN, head: int = 3) -> None:
         self.run = Run(simulation.charter)
         self.network = simulation.network
         self.ledger = Ledger(None, lambda: 0.0)
@@ -70,7 +70,7 @@ class Watched:
         observatory = Observatory(
             run=self.run,
             gate=gate,
-            head=lambda: 3,
+            head=lambda: head,
             load_record=simulation.peers[0].store.load_record,
             portrait=portrait,
             wall_clock=lambda: NOW_S,

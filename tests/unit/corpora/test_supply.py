@@ -33,7 +33,14 @@ class Home:
     """One peer that trains on the run's corpora."""
 
     def __init__(
-        self, town: Town, place: Path, donors: Sequence[PeerId], roster: Sequence[PeerId] = (), *, room: int = 100
+        self,
+        town: Town,
+        place: Path,
+        donors: Sequence[PeerId],
+        roster: Sequence[PeerId] = (),
+        *,
+        room: int = 100,
+        scored: str = "",
     ) -> None:
         """The disk has room for `room` shards."""
         self.scratch = place / "trainer"
@@ -50,6 +57,7 @@ class Home:
             scratch=self.scratch,
             limit_bytes=room * (SHARD_BYTES + 50),
             sink=self.seen.append,
+            scored=scored,
         )
 
     async def steps(self) -> None:
@@ -84,6 +92,26 @@ def test_a_peer_gets_the_shards_that_are_its_own_in_its_order(source: CorpusFold
         share = [number for _, number in owned(town.run.id, 0, shards, others, ME.peer_id)]
         assert home.offered()[: len(share)] == share and len(home.offered()) == 8
         assert len([event for event in home.seen if isinstance(event, events.ShardReady)]) == 8
+
+    run_virtual(scenario())
+
+
+@pytest.mark.parametrize("room", [2, 3, 5])
+def test_the_shard_with_the_held_out_text_stays_if_two_others_fit(
+    source: CorpusFolder, tmp_path: Path, room: int
+) -> None:
+    async def scenario() -> None:
+        town = Town(source)
+        home = Home(town, tmp_path / "home", [await town.add(1, source)], room=room, scored=source.digest)
+        trained: list[int] = []
+        while len(trained) < SHARDS:
+            await home.steps()
+            path = desk.offered(home.scratch).held_out
+            assert Path(path).name == ("shard-0-000000.tokens.bin" if room > 2 else "")
+            assert room == 2 or 0 in home.held(source)
+            assert len(home.held(source)) <= room and not home.notes()
+            trained.append(next(number for number in home.offered() if number not in trained))
+            desk.note(home.scratch, Trained(done=_ids(source, trained)))
 
     run_virtual(scenario())
 

@@ -1,0 +1,48 @@
+"""A jump of the held-out loss reaches every peer and every observer through the commit records."""
+
+import asyncio
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from benchmarks.memory_network import run_virtual
+from swarm import events
+from swarm.charter.manifest import Corpus, Data
+from tests.simulated.features.test_observatory import Watched
+from tests.simulated.home import ROUND_S, context, end, more_rounds
+from tests.simulation import Simulation, clocked, make_charter
+
+TEXT = Corpus(name="text", digest="ab" * 32, bytes=1, tokens=1, licences=("CC0-1.0",))
+
+
+async def score(sim: Simulation, number: int, loss_of: Callable[[int], float]) -> None:
+    while True:
+        ctx = context(sim, number)
+        ctx.trainer.held_out = ctx.head.round, loss_of(ctx.head.round)
+        await asyncio.sleep(0.5)
+
+
+def test_peers_without_a_trainer_newcomers_and_observers_raise_the_alarm() -> None:
+    async def main() -> None:
+        sim = Simulation(clocked(replace(make_charter(1, ceiling_s=10.0), data=Data(corpora=(TEXT,))), ROUND_S))
+        await sim.start(0, trains=False)
+        for number in (1, 2, 3):
+            await sim.start(number)
+        await sim.until_round(2)
+        scoring = [asyncio.create_task(score(sim, n, lambda at: 6.0 if 7 <= at < 14 else 3.0)) for n in (1, 2)]
+        scoring.append(asyncio.create_task(score(sim, 3, lambda at: 90.0)))  # one liar among three
+        await sim.until_round(9)
+        await sim.start(4, trains=False)
+        await more_rounds(sim, 2)
+        jumped = events.LossJumped(round=7, loss=6.0, good_round=6, good_loss=3.0)
+        assert [peer.of(events.LossJumped) for peer in sim.peers.values()] == [[jumped]] * 5
+        watched = Watched(sim, head=sim.committed(0))
+        await watched.door.serve(watched.server.handle)
+        assert any("--before 7" in remark for remark in (await watched.look(b"")).remarks)
+        await sim.until_round(16)
+        assert all(len(peer.of(events.LossRecovered)) == 1 for peer in sim.peers.values())
+        for task in scoring:
+            task.cancel()
+        await end(sim)
+
+    run_virtual(main())
