@@ -103,6 +103,7 @@ class Recovery:
         self._say("handing the restart to the peers")
         restart, following = read_restart(document, self._run), set[PeerId]()
         until_s = monotonic_s() + _DELIVERY_S + self._run.vector_s  # a voter may have to catch up first
+        await self._dial(restart.peers)  # the last of several founders has made no plan
 
         async def tell(peer: PeerId) -> None:
             await self._ask(peer, wire.PushRestarts((document,)))
@@ -114,7 +115,7 @@ class Recovery:
         while silent := sorted(set(restart.peers) - following):
             if monotonic_s() > until_s:
                 raise NetworkError(f"the new voter {silent[0]} has not taken the restart: run this command again")
-            await asyncio.gather(*map(tell, sorted(self._chain.donors.keys() - following)))
+            await asyncio.gather(*map(tell, sorted({*restart.peers, *self._chain.donors} - following)))
         return sorted(following)
 
     async def _without_quorum(self, seeds: Collection[PeerId], anyway: bool) -> Electorate:
@@ -126,7 +127,7 @@ class Recovery:
         for look in range(_LOOKS):
             self._say(f"asking the run's peers and voters, try {look + 1} of {_LOOKS}")
             await asyncio.sleep(_PAUSE_S if look else 0.0)
-            peers = sorted(asked | voters.voters)
+            peers = sorted((asked | voters.voters) - voters.withdrawn(self._run.rules))
             await self._dial(peers)
             await chain.look(peers, 0)
             before = chain.end.digest

@@ -2,7 +2,8 @@
 
 import typer
 
-from peers.cli.run import recover
+from peers.cli.run import recover, sign
 
 app = typer.Typer(help="Steer a run that you founded, from any machine.")
 app.command("recover")(recover.recover)
+app.command("sign")(sign.sign)

@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from peers.cli.output import JsonFlag, show
+from peers.cli.run.signatures import Unsigned, sign_here
 from peers.cli.run.visit import InviteArgument, KeyOption, Visit, check_founder, visit
-from swarm.charter import restart as restarts
+from swarm.charter.restart import SignedRestart
 from swarm.identity.peer_id import PeerId
 
 if TYPE_CHECKING:
@@ -27,6 +28,9 @@ def recover(
     Later rounds are lost, also if their voters return. While the voters have a quorum, nothing is changed.
     """
     plan, following = visit(invite, identity, check_founder, partial(_recover, anyway=anyway))
+    if isinstance(following, Unsigned):
+        show(following.fields, following.text, as_json=as_json)
+        return
     restart = plan.restart
     document = {
         "run_id": restart.run_id,
@@ -48,12 +52,12 @@ def recover(
     show(document, "\n".join(lines), as_json=as_json)
 
 
-async def _recover(at: Visit, *, anyway: bool) -> "tuple[Plan, list[PeerId]]":
+async def _recover(at: Visit, *, anyway: bool) -> "tuple[Plan, list[PeerId] | Unsigned]":
     """Returns the plan, and the peers that follow it."""
     from swarm.observer.recovery import Recovery
 
     entrance = at.entrance
     recovery = Recovery(entrance.run, entrance.caller, entrance.known, entrance.dial, at.say)
     plan = await recovery.plan(entrance.seeds, anyway=anyway)
-    signed = restarts.sign_restart(restarts.SignedRestart(restart=plan.restart), entrance.run.genesis.charter, at.key)
-    return plan, await recovery.deliver(restarts.encode(signed))
+    signed = sign_here(at, [SignedRestart(restart=plan.restart)], entrance.run.rules)
+    return plan, signed if isinstance(signed, Unsigned) else await recovery.deliver(*signed)

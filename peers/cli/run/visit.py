@@ -62,12 +62,19 @@ def visit(
         return run_until_signal(from_outside(visitor, inside))
 
 
+def check_member(run: "Run", key: PeerId) -> None:
+    """Raises CharterError unless this key signs amendments and revocations."""
+    name = run.charter.run.name
+    if not run.rules.voters:
+        raise CharterError(f"run {name} has no members, so nobody can change its rules: found another run")
+    if key not in run.rules.voters:
+        raise CharterError(f"{key} is no member of run {name}: give --identity with the founder's or a member's key")
+
+
 def check_founder(run: "Run", key: PeerId) -> None:
     """Raises CharterError unless this key signs restarts, and peers answer its visit."""
     charter = run.charter
     if key not in charter.founders.keys:
         raise CharterError(f"{key} is no founder of run {charter.run.name}: give --identity with the founder's key")
-    if charter.founders.threshold > 1:
-        raise CharterError(f"{charter.founders.threshold} founders must sign here: use `tapestry charter restart new`")
     if not charter.admits_volunteers and all(member.key != key for member in charter.members):
         raise CharterError("peers answer only members, and this founder is none: use `tapestry charter restart new`")
