@@ -48,6 +48,10 @@ class VolatileStore:
     async def save_record(self, round_number: int, data: bytes) -> None:
         self._records[round_number] = data
 
+    async def save_records(self, first: int, records: Sequence[bytes]) -> None:
+        for number, data in enumerate(records, first):
+            await self.save_record(number, data)
+
     async def save_results(self, round_number: int, digest: bytes, results: Sequence[Buffer]) -> None:
         offsets = accumulate((len(data) for data in results), initial=0)
         self._results = (round_number, digest, dict(zip(offsets, results, strict=False)))

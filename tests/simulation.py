@@ -285,6 +285,8 @@ class Simulation:
         self.trainers: dict[int, FakeTrainer] = {}
         self.scoring_s: Callable[[], float] = lambda: 0.0
         """How long a trainer takes to score a base."""
+        self.skipped_s = 0.0
+        """Is added to the wall clocks of all peers: a test lets weeks pass."""
         self.prompt_trainers = False
         self.trainers_go_on = charter.is_clocked
         self.training_s: Callable[[], float] = lambda: self.random.uniform(0.5, 1.5)
@@ -339,7 +341,7 @@ class Simulation:
             gate=gate,
             store=self._mount(peer),
             sink=peer.see,
-            wall_clock=lambda: CREATED_S + 1000 + skew_s + asyncio.get_running_loop().time(),
+            wall_clock=lambda: CREATED_S + 1000 + skew_s + self.skipped_s + asyncio.get_running_loop().time(),
             is_dialable=dialable,
             is_part_time=is_part_time,
         )

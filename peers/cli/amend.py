@@ -56,7 +56,8 @@ def new(
     )
     check_amendment(amendment, rules.charter)
     write_document(out, epochs.encode(SignedAmendment(amendment=amendment)), CharterError)
-    note = _RENEW if amendment.charter.run.expires > rules.charter.run.expires else ""
+    is_longer = amendment.charter.run.expires > rules.charter.run.expires
+    note = _RENEW if is_longer and not rules.charter.is_clocked else ""
     show(
         _document(SignedAmendment(amendment=amendment), rules) | {"file": str(out)},
         f"epoch {amendment.epoch} of run {rules.run_id} from round {from_round} on, in {out}\n{note}"

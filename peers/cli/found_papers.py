@@ -48,8 +48,8 @@ def write_papers(folder: Path, founder: Identity, plan: Plan, say: Callable[[str
     say("writing state 0")
     charter = charter_new.write(replace(draft, charter=charter), start)
     files.write_signatures(draft.out, sign_charter(files.read(draft.out), founder))
-    (node,), run = charter.genesis.peers, charter.run
-    admitted = passport.issue(founder, charter, node, UNNAMED_JURISDICTION, run.expires, run.created)
+    (node,), until_s = charter.genesis.peers, passport.whole_run(charter)
+    admitted = passport.issue(founder, charter, node, UNNAMED_JURISDICTION, until_s, charter.run.created)
     write_document(folder / BOOTSTRAP_PASSPORT_NAME, passport.encode(admitted), PassportError)
     corpora.note_places(draft.out, charter.data.corpora, draft.corpora)
     return charter

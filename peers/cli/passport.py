@@ -45,7 +45,7 @@ def issue(
     jurisdiction: arguments.CountryOption,
     valid_days: Annotated[
         int | None,
-        typer.Option(min=1, max=36_500, help="Days until it expires; as long as the charter if left out."),
+        typer.Option(min=1, max=36_500, help="Days until it expires; as long as the run if left out."),
     ] = None,
     observer: Annotated[
         bool, typer.Option("--observer", help="For somebody who watches: it may take no part and see no update.")
@@ -62,7 +62,7 @@ def issue(
         rules.charter,
         arguments.peer_id(peer, "--peer"),
         countries.code_of(jurisdiction, "--jurisdiction", rules.charter.jurisdictions),
-        rules.charter.run.expires if valid_days is None else now_s + valid_days * arguments.DAY_S,
+        passports.whole_run(rules.charter) if valid_days is None else now_s + valid_days * arguments.DAY_S,
         now_s,
         "observer" if observer else "peer",
         run=rules.run_id,
@@ -96,7 +96,8 @@ def _document(signed: SignedPassport) -> dict[str, Any]:
 def _line(signed: SignedPassport) -> str:
     payload = signed.payload
     what = "a peer" if payload.role == "peer" else "an observer"
-    until = datetime.fromtimestamp(payload.expires, UTC).date().isoformat()
+    is_dated = payload.expires < passports.RUN_END
+    until = datetime.fromtimestamp(payload.expires, UTC).date().isoformat() if is_dated else "the run ends"
     return (
         f"{payload.peer_id} is {what} of {payload.member} in {countries.named(payload.jurisdiction)}, "
         f"region {payload.region}, until {until}"

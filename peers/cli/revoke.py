@@ -86,6 +86,8 @@ def _made(
 ) -> Revocation:
     if passport is not None:
         signed = passports.decode(read_document(passport, passports.MAX_PASSPORT_BYTES, PassportError))
+        if signed.signer == signed.payload.peer_id:  # a volunteer would sign itself another one
+            return Revocation(run_id=run, key=signed.signer, peer=signed.signer, reason=reason)
         return Revocation(run_id=run, key=signed.signer, passport=passports.digest(signed), reason=reason)
     if peer is None and member is None:
         raise UsageError("say what is withdrawn: --peer, --passport or --member")

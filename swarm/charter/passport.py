@@ -16,7 +16,7 @@ from swarm.charter import countries
 from swarm.charter.cosigning import holds, is_plain
 from swarm.charter.documents import decode_as_written
 from swarm.charter.manifest import Charter
-from swarm.charter.rules import OPEN_MEMBER
+from swarm.charter.rules import MAX_UNIX_S, OPEN_MEMBER
 from swarm.charter.signing import run_id
 from swarm.errors import PassportError
 from swarm.identity.key import Identity
@@ -28,6 +28,8 @@ _REMEMBERED = 4096
 """Passports whose decoding and signature are cached: a peer shows the same one on every stream that it opens."""
 CLOCK_SKEW_S = 300
 """A new passport is valid from this long before it was made, since not every machine's clock is right."""
+RUN_END = MAX_UNIX_S
+"""The expiry of a passport that has no end of its own. Its peer stops when the charter in force expires."""
 
 
 class Passport(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -54,6 +56,15 @@ class SignedPassport(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     signer: PeerId
     signature: str
     """128 hexadecimal digits."""
+
+
+def whole_run(charter: Charter) -> int:
+    """The expiry of a passport that is to last the run.
+
+    Where rounds go by the clock, it also lasts through amendments that extend the run. A server cannot renew its
+    passport, since it has no member's key. The member can still revoke it.
+    """
+    return RUN_END if charter.is_clocked else charter.run.expires
 
 
 def issue(

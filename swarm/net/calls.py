@@ -1,7 +1,7 @@
 """Sends requests to other peers: opens a stream, sends hello and one request, and waits within a time limit."""
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from types import UnionType
 from typing import Any, TypeVar, overload
 
@@ -17,11 +17,12 @@ _STRANGER = wire.Hello("", b"")
 
 
 class Caller:
-    """Opens requests to other peers under one hello; without one, as a stranger."""
+    """Opens requests to other peers under a hello; without one, as a stranger."""
 
-    def __init__(self, transport: AuditedTransport, hello: wire.Hello = _STRANGER) -> None:
+    def __init__(self, transport: AuditedTransport, hello: wire.Hello | Callable[[], wire.Hello] = _STRANGER) -> None:
+        """A function as `hello` is called for every stream: a passport may have been renewed."""
         self._transport = transport
-        self._hello = hello
+        self._hello = hello if callable(hello) else lambda: hello
 
     @property
     def peer_id(self) -> PeerId:
@@ -29,7 +30,7 @@ class Caller:
 
     @property
     def has_passport(self) -> bool:
-        return bool(self._hello.passport)
+        return bool(self._hello().passport)
 
     async def open(
         self, peer: PeerId, request: wire.Frame, limit_s: float, permit: Permit | None = None
@@ -89,7 +90,7 @@ class Caller:
     async def _begin(self, stream: AuditedStream, request: wire.Frame, permit: Permit | None) -> None:
         """Sends hello and request; closes the stream if that fails."""
         try:
-            await stream.send(self._hello)
+            await stream.send(self._hello())
             await stream.send(request, permit)
         except BaseException:
             stream.close()

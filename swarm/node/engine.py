@@ -11,8 +11,8 @@ from functools import partial
 from pathlib import Path
 
 from swarm import events
-from swarm.charter import passport as passports
 from swarm.charter.passport import Passport, SignedPassport
+from swarm.charter.renewal import OwnPassport
 from swarm.clock import WallClock
 from swarm.corpora.giving import Giver
 from swarm.errors import UsageError
@@ -122,13 +122,12 @@ class Engine:
         audited = AuditedDHT(dht, ledger, gate.standing)
         self._shelf = Shelf(store, seen)
         self._rulebook = Rulebook(run, self._shelf)
-        self._presence = Presence(self._rulebook, identity, passport, audited, wall_clock, self._open_round, self._say)
+        own = self.passport = OwnPassport(passport, identity, lambda: self.run_now.rules, wall_clock)
+        self._presence = Presence(self._rulebook, identity, own, audited, wall_clock, self._open_round, self._say)
         self._presence.mine.addresses, self._presence.mine.is_dialable = tuple(addresses), is_dialable
         self._gate = gate
         gate.follow(lambda: self.run_now.border)
-        encoded = passports.encode(passport)
-        self._encoded_passport = encoded
-        self.caller = Caller(self._transport, wire.Hello(run.id, encoded))
+        self.caller = Caller(self._transport, lambda: wire.Hello(run.id, own.encoded()))
         self._donor = Donor(run, store, self._upload)
         self.giver = Giver(gate, self._upload, self._say)
         """Gives shards to other peers. `swarm.corpora.supply` offers it those that this peer keeps."""
@@ -142,7 +141,7 @@ class Engine:
         self._work: Work | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self.ctx: Context | None = None
-        self._membership = Membership(self._rulebook, passport, wall_clock)
+        self._membership = Membership(self._rulebook, wall_clock)
         self._server = Server(
             transport=self._transport,
             charter=run.charter,
@@ -177,7 +176,7 @@ class Engine:
         self.ctx = Context(
             rulebook=self._rulebook,
             identity=self._identity,
-            passport=self._encoded_passport,
+            passport=self.passport,
             caller=self.caller,
             gate=self._gate,
             store=self._store,

@@ -241,7 +241,7 @@ class NodeEnd:
 
     async def _give_base(self, order: Base, record: bytes | None, vectors: StateVectors, base_N: Vector) -> None:
         """`record` is the digest of the base's record, if the schedule follows tokens."""
-        if record is not None:  # in a thread, since the first count reads all records
+        if record is not None:  # in a thread, since a newcomer's first count reads all records
             tokens = await asyncio.to_thread(self.tokens_at, order.round - 1, record)
             order = msgspec.structs.replace(order, tokens=tokens)
         await self._give(order, vectors, base_N)

@@ -1,18 +1,26 @@
 """Checks passports by the rules in force: those of other peers for every stream, and this peer's own."""
 
 import asyncio
+import math
 from dataclasses import dataclass
+from datetime import UTC, datetime
 
 from swarm.charter.admission import Admitted, Reason, Refused
-from swarm.charter.passport import SignedPassport
-from swarm.clock import WallClock
-from swarm.errors import PassportError
+from swarm.charter.holdings import newest_of
+from swarm.charter.passport import RUN_END, SignedPassport
+from swarm.clock import WallClock, monotonic_s
+from swarm.errors import CharterError, PassportError
 from swarm.identity.peer_id import PeerId
 from swarm.node.announcements import rest_s
 from swarm.round.context import Context
+from swarm.round.ruling import ask_documents
+from swarm.state.electorate import few_of
 from swarm.state.rulebook import Rulebook
 
 _LOOK_EVERY_S = 1.0
+OVERTIME_S = 600.0
+"""A peer asks this long for an extension before it ends with the run. It may have slept through the amendment."""
+_ASK_EVERY_S, _ASKED_AT_ONCE = 30.0, 3
 
 
 @dataclass
@@ -20,8 +28,6 @@ class Membership:
     """One peer's checks."""
 
     rulebook: Rulebook
-    passport: SignedPassport
-    """This peer's own passport."""
     wall_clock: WallClock
     ctx: Context | None = None
     """Set once there is a head."""
@@ -38,12 +44,37 @@ class Membership:
 
         Raises:
             PassportError: the run no longer admits this peer, and its group has ended.
+            CharterError: the run has ended, and the passport would never end by itself.
         """
+        ends_s = math.inf
         while True:
-            verdict = ctx.run.rules.admit(self.passport, ctx.me, self.wall_clock())
+            signed = ctx.passport.signed()
+            verdict = ctx.run.rules.admit(signed, ctx.me, self.wall_clock())
             if isinstance(verdict, Refused) and not ctx.is_in_group and verdict.reason is not Reason.NOT_YET_VALID:
                 raise PassportError(
                     f"the run no longer admits this peer ({verdict.reason}): its Shared Base, records and ledger stay "
                     "in the state folder; to go on it needs another passport"
                 )
-            await asyncio.sleep(_LOOK_EVERY_S if isinstance(verdict, Refused) else max(_LOOK_EVERY_S, rest_s(ctx.run)))
+            pause_s = _LOOK_EVERY_S if isinstance(verdict, Refused) else max(_LOOK_EVERY_S, rest_s(ctx.run))
+            if (ctx.passport.is_volunteer or signed.payload.expires == RUN_END) and await self._is_over(ctx):
+                ends_s, pause_s = min(ends_s, monotonic_s() + OVERTIME_S), _ASK_EVERY_S
+            else:
+                ends_s = math.inf
+            if monotonic_s() >= ends_s and not ctx.is_in_group:
+                day = datetime.fromtimestamp(self._run_end_s(), UTC).date().isoformat()
+                raise CharterError(
+                    f"the run {ctx.run.charter.run.name} ended on {day}: `tapestry export` takes its model from this "
+                    "peer's state folder"
+                )
+            await asyncio.sleep(_LOOK_EVERY_S if monotonic_s() >= ends_s else pause_s)
+
+    async def _is_over(self, ctx: Context) -> bool:
+        """Whether the run has expired, also by the amendments that a few other peers hold."""
+        if self.wall_clock() < self.rulebook.run.charter.run.expires:
+            return False
+        peers = sorted({*ctx.seeds, *ctx.announced()} - {ctx.me})
+        await asyncio.gather(*(ask_documents(ctx, peer) for peer in few_of(peers, _ASKED_AT_ONCE, f"{monotonic_s()}")))
+        return self.wall_clock() >= self._run_end_s()
+
+    def _run_end_s(self) -> int:
+        return newest_of(self.rulebook.run.rules, self.rulebook.shelf.held).charter.run.expires

@@ -17,6 +17,7 @@ from swarm.charter.countries import code_of, listed, named
 from swarm.charter.documents import read_document, write_document
 from swarm.charter.manifest import Charter
 from swarm.charter.passport import SignedPassport
+from swarm.charter.renewal import VOLUNTEER_S
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.clock import unix_s
 from swarm.corpora import model_files
@@ -34,8 +35,6 @@ from swarm.sovereignty.uses import Privacy, Use
 from swarm.state.resume import read_state_zero, state_zero
 from swarm.state.run import Run
 from swarm.state.store import Store
-
-VOLUNTEER_DAYS = 30
 
 
 class Papers:
@@ -105,7 +104,7 @@ class Papers:
                 raise PassportError(f"the passport says jurisdiction {named(says)}, not {named(typed)}")
         elif run.charter.admits_volunteers:
             jurisdiction = typed or _only_jurisdiction(run.charter)
-            expires_s = now_s + VOLUNTEER_DAYS * 86_400
+            expires_s = now_s + VOLUNTEER_S
             signed = passports.volunteer(self._identity, run.charter, jurisdiction, expires_s, now_s, run=run.id)
         else:
             raise PassportError("this run admits members' peers only: ask one for a passport and give --passport FILE")

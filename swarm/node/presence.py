@@ -7,8 +7,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from swarm.charter import passport as passports
-from swarm.charter.passport import SignedPassport
+from swarm.charter.renewal import OwnPassport
 from swarm.clock import WallClock
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -48,7 +47,7 @@ class Presence:
         self,
         rulebook: Rulebook,
         identity: Identity,
-        passport: SignedPassport,
+        passport: OwnPassport,
         dht: AuditedDHT,
         wall_clock: WallClock,
         open_round: Callable[[], int],
@@ -59,8 +58,8 @@ class Presence:
         self._rulebook = rulebook
         """Its rules say which entries count."""
         self._identity = identity
-        self.region = passport.payload.region
-        self._passport = passports.encode(passport)
+        self.region = passport.signed().payload.region
+        self._passport = passport
         self._dht = dht
         self._wall_clock = wall_clock
         self._open_round = open_round
@@ -99,7 +98,7 @@ class Presence:
             run_id=self._rulebook.run.id,
             peer=me,
             region=self.region,
-            passport=self._passport,
+            passport=self._passport.encoded(),
             addresses=mine.addresses,
             dialable=mine.is_dialable,
             relays=mine.relays,

@@ -18,7 +18,6 @@ from typing import Any, NoReturn, TypeVar
 from multiaddr import Multiaddr
 
 from swarm import events
-from swarm.charter import passport as passports
 from swarm.charter import restart as restarts
 from swarm.charter.documents import read_document
 from swarm.charter.manifest import Charter
@@ -67,7 +66,7 @@ from swarm.round import handover
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.state.run import Run
 from swarm.state.store import DiskStore
-from swarm.state.tokens import TokensOnRecord
+from swarm.state.tokens import TOKENS_NAME, TokensOnRecord
 
 _SOON_S = 1.5
 """The user is told if the trainer needs longer than this to end its step."""
@@ -240,7 +239,7 @@ class Node:
         self._services.open(gate, run, self._identity.peer_id, payload.region)
         self._stack.push_async_callback(self._services.close)
         door = AuditedTransport(transport, self._ledger, gate.standing, run.charter.needs)
-        caller = Caller(door, wire.Hello(run.id, passports.encode(passport)))
+        caller = Caller(door, lambda: wire.Hello(run.id, engine.passport.encoded()))
         relayed = Relayed(transport, caller, self._identity, run.id)
         relayed.lost = reaching.doubt
         self._stack.push_async_callback(relayed.close)
@@ -414,7 +413,8 @@ class Node:
 
     async def _rounds(self, engine: Engine, link: NodeEnd | None) -> None:
         if link is not None:
-            link.tokens_at = TokensOnRecord(engine.run_info.genesis.charter, engine.load_record).at
+            charter = engine.run_info.genesis.charter
+            link.tokens_at = TokensOnRecord(charter, engine.load_record, self._state / TOKENS_NAME).at
             await link.hello
         await engine.come_up()
         if self._private is not None:

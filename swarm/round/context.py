@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 
 from swarm import events
 from swarm.charter.epochs import GENESIS_RULES
+from swarm.charter.renewal import OwnPassport
 from swarm.charter.restart import Restart
 from swarm.clock import WallClock
 from swarm.errors import ProtocolError
@@ -58,7 +59,7 @@ class Context:
 
     rulebook: Rulebook
     identity: Identity
-    passport: bytes
+    passport: OwnPassport
     caller: Caller
     gate: Gate
     store: Store

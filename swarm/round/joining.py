@@ -18,7 +18,7 @@ def sealed_join(ctx: Context, ballot: wire.Ballot, offer: Offer | None) -> wire.
             round=ctx.round,
             ballot=ballot,
             base_digest=ctx.head.state_digest,
-            passport=ctx.passport,
+            passport=ctx.passport.encoded(),
             contributes=gives,
             dialable=ctx.is_dialable,
             tokens=0 if offer is None else offer.tokens,

@@ -22,7 +22,7 @@ class OwnHeads:
     """Signs heads of one ledger."""
 
     def __init__(self, folder: Path, identity: Identity, run_id: str, ledger: Ledger) -> None:
-        """Reads the heads that were signed before.
+        """Reads the head that was signed last.
 
         Raises:
             StateError: the file cannot be read, or the ledger is not the one whose head was signed last.
@@ -35,10 +35,11 @@ class OwnHeads:
         self.size = 0
         """Entries under the newest head."""
         root = EMPTY_ROOT
-        for signed, head in statements.opened(self._path, TreeHead.read):
+        for signed, head in statements.newest_first(self._path, TreeHead.read):
             if signed.author == identity.peer_id and head.run_id == run_id:
                 self.newest, self.size = signed, head.size
                 root = head.root
+                break
         if self.newest is not None and ledger.root(self.size) != root:
             raise StateError(
                 f"the ledger in {folder} is not the one whose first {self.size} entries this peer has signed: put the "

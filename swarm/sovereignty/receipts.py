@@ -2,12 +2,15 @@
 
     STATE/receipts/given/<peer id>.jsonl    receipts that this peer has signed, saved before they are sent
     STATE/receipts/got/<peer id>.jsonl      receipts that other peers have signed for this one
+    STATE/receipts/got/<peer id>.count      how many frames those count, up to a byte of that file; only a cache
 
 Frames arrive in another order than they were sent, and a cut stream loses some. So a receipt lists digests instead of
 chaining them. `tapestry audit reconcile` matches them with the sender's ledger entry by entry.
 """
 
 from collections import OrderedDict
+from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 from swarm.errors import ProtocolError, StateError
@@ -22,6 +25,24 @@ MAX_AT_ONCE = 16
 """Receipts in one frame."""
 MAX_UNSENT_PEERS = 256
 """Peers whose untaken receipts are kept in memory."""
+_COUNT_EVERY = 32
+"""Receipts of one peer between two writes of their count. After a start, only those since are read."""
+
+
+@dataclass
+class _Count:
+    """Sums up the receipts of one peer that countersigns."""
+
+    newest: int = 0
+    """The highest number."""
+    frames: int = 0
+    unsaved: int = 0
+    """Receipts that the count on disk lacks."""
+
+    def add(self, receipt: Receipt) -> None:
+        self.newest = max(self.newest, receipt.number)
+        self.frames += len(receipt.frames)
+        self.unsaved += 1
 
 
 class Receipts:
@@ -35,8 +56,7 @@ class Receipts:
         self._numbers: dict[PeerId, int] = {}
         self._unsent: OrderedDict[PeerId, list[Signed]] = OrderedDict()
         """Receipts that their peers have not taken. Beyond `MAX_UNSENT_PEERS` the oldest stay only in the files."""
-        self._counted: dict[PeerId, tuple[int, int]] = {}
-        """Of each peer that countersigns: number of its newest receipt, and frames on all of them."""
+        self._counted: dict[PeerId, _Count] = {}
         try:
             for path in (self._given, self._got):
                 path.mkdir(parents=True, exist_ok=True)
@@ -76,24 +96,37 @@ class Receipts:
         receipt = Receipt.read(signed)
         if (receipt.sender, receipt.run_id) != (self._identity.peer_id, self._run_id):
             raise ProtocolError("a receipt for another peer or another run")
-        number, frames = self._counts(signed.author)
-        if receipt.number <= number:
+        path = self._got / f"{signed.author}.jsonl"
+        if signed.author not in self._counted:
+            self._counted[signed.author] = _read_count(path)
+        count = self._counted[signed.author]
+        if receipt.number <= count.newest:
             return  # it was sent twice, because the answer was lost
-        frames += len(receipt.frames)
-        if frames > most_frames:
+        if count.frames + len(receipt.frames) > most_frames:
             raise ProtocolError("receipts for more frames than were sent")
-        statements.append(self._got / f"{signed.author}.jsonl", [signed])
-        self._counted[signed.author] = receipt.number, frames
+        statements.append(path, [signed])
+        count.add(receipt)
+        if count.unsaved >= _COUNT_EVERY:
+            count.unsaved = 0
+            with suppress(OSError):
+                path.with_suffix(".count").write_text(f"{path.stat().st_size} {count.newest} {count.frames}\n")
 
     def _number(self, sender: PeerId) -> int:
         if sender not in self._numbers:
-            given = statements.opened(self._given / f"{sender}.jsonl", Receipt.read)
-            self._numbers[sender] = max((receipt.number for _, receipt in given), default=0)
+            given = statements.newest_first(self._given / f"{sender}.jsonl", Receipt.read)
+            self._numbers[sender] = next((receipt.number for _, receipt in given), 0)
         return self._numbers[sender]
 
-    def _counts(self, author: PeerId) -> tuple[int, int]:
-        if author not in self._counted:
-            got = [receipt for _, receipt in statements.opened(self._got / f"{author}.jsonl", Receipt.read)]
-            newest = max((receipt.number for receipt in got), default=0)
-            self._counted[author] = newest, sum(len(receipt.frames) for receipt in got)
-        return self._counted[author]
+
+def _read_count(path: Path) -> _Count:
+    """Counts the receipts in a file, from the saved count on. Raises StateError."""
+    offset, count = 0, _Count()
+    with suppress(OSError, ValueError):
+        text = path.with_suffix(".count").read_text()
+        counted_bytes, newest, frames = map(int, text.split())
+        # A power cut may tear the count, or take the end of the receipts.
+        if text.endswith("\n") and 0 <= counted_bytes <= statements.size_bytes(path):
+            offset, count = counted_bytes, _Count(newest, frames)
+    for _, receipt in statements.opened(path, Receipt.read, offset):
+        count.add(receipt)
+    return count

@@ -13,6 +13,7 @@ from swarm.errors import ProtocolError, StateError
 from swarm.sovereignty.signed import Signed, decode_line, encode_line
 
 T = TypeVar("T")
+_BLOCK_BYTES = 64 * 1024
 
 
 @contextmanager
@@ -41,14 +42,15 @@ def replace(path: Path, statements: Iterable[Signed]) -> None:
         beside.rename(path)
 
 
-def read(path: Path) -> Iterator[Signed]:
-    """The statements in a file, signatures not yet checked; none where there is no file. Raises StateError."""
+def read(path: Path, offset: int = 0) -> Iterator[Signed]:
+    """The statements in a file from a byte on, signatures not yet checked; none without a file. Raises StateError."""
     with _told(path):
         try:
             lines = path.open("rb")
         except FileNotFoundError:
             return
         with lines:
+            lines.seek(offset)
             for line in lines:
                 try:
                     yield decode_line(line)
@@ -56,13 +58,41 @@ def read(path: Path) -> Iterator[Signed]:
                     continue
 
 
-def opened(path: Path, of: Callable[[Signed], T]) -> Iterator[tuple[Signed, T]]:
+def opened(path: Path, of: Callable[[Signed], T], offset: int = 0) -> Iterator[tuple[Signed, T]]:
     """The statements in a file with what `of` reads in them; damaged ones are skipped. Raises StateError."""
-    for signed in read(path):
+    for signed in read(path, offset):
         try:
             yield signed, of(signed)
         except ProtocolError:
             continue
+
+
+def newest_first(path: Path, of: Callable[[Signed], T]) -> Iterator[tuple[Signed, T]]:
+    """As `opened`, from the end of the file. Only as much is read as the caller takes."""
+    for line in _lines_backwards(path):
+        try:
+            signed = decode_line(line)
+            yield signed, of(signed)
+        except ProtocolError:
+            continue
+
+
+def _lines_backwards(path: Path) -> Iterator[bytes]:
+    end, rest = size_bytes(path), b""
+    while end:
+        start = max(0, end - _BLOCK_BYTES)
+        with _told(path), path.open("rb") as file:
+            file.seek(start)
+            rest, *lines = (file.read(end - start) + rest).split(b"\n")
+        yield from reversed(lines)
+        end = start
+    yield rest
+
+
+def size_bytes(path: Path) -> int:
+    """0 where there is no file. Raises StateError."""
+    with _told(path):
+        return path.stat().st_size if path.exists() else 0
 
 
 def count(path: Path) -> int:

@@ -62,9 +62,10 @@ class Witnesses:
         except OSError as error:
             raise StateError(f"cannot use {self._folder}: {error.strerror}") from None
         for path in files:
-            for signed, head in statements.opened(path, TreeHead.read):
+            for signed, head in statements.newest_first(path, TreeHead.read):
                 if signed.author == path.stem:
                     self._known[signed.author] = signed, head
+                    break
 
     def known(self, peer: PeerId) -> TreeHead | None:
         """The newest proven head of a peer."""

@@ -28,7 +28,10 @@ from swarm.state.records import (
 from swarm.state.restarts import ballot_term, named_by, read_restart, read_restarts, restarted
 from swarm.state.roster import Roster, read_roster
 from swarm.state.run import Run
-from swarm.state.store import Store
+from swarm.state.store import Store, last_round
+
+_VERIFIED_AGAIN = 8
+"""Records at the end of a kept chain that are verified at a start. All were verified before they were saved."""
 
 
 @dataclass(frozen=True)
@@ -133,9 +136,11 @@ def load_restarts(store: Store) -> tuple[bytes, ...]:
         raise StateError(f"the founders' restart in the state folder is corrupted ({error})") from None
 
 
-def kept_chain(run: Run, load_record: Callable[[int], bytes | None]) -> Iterator[tuple[Mark, Decided]]:
-    """The kept records from round 1 on, as far as they verify, each with the point that it leads to."""
-    mark = Mark.genesis(run)
+def kept_chain(
+    run: Run, load_record: Callable[[int], bytes | None], start: Mark | None = None
+) -> Iterator[tuple[Mark, Decided]]:
+    """The kept records after `start`, or from round 1 on, as far as they verify; each with the point it leads to."""
+    mark = start or Mark.genesis(run)
     while (data := load_record(mark.round + 1)) is not None:
         try:
             decided = mark.verify(run, data)
@@ -145,12 +150,24 @@ def kept_chain(run: Run, load_record: Callable[[int], bytes | None]) -> Iterator
         yield mark, decided
 
 
-def last_mark(run: Run, load_record: Callable[[int], bytes | None]) -> Mark:
-    """The point that the kept records lead to."""
-    mark = Mark.genesis(run)
-    for after, _ in kept_chain(run, load_record):
+def last_mark(run: Run, load_record: Callable[[int], bytes | None], start: Mark | None = None) -> Mark:
+    """The point that the kept records lead to from `start`, or from the charter. Verifies each of them."""
+    mark = start or Mark.genesis(run)
+    for after, _ in kept_chain(run, load_record, mark):
         mark = after
     return mark
+
+
+def kept_end(run: Run, load_record: Callable[[int], bytes | None]) -> Mark:
+    """The end of a kept chain. Verifies the last few records, and older ones only if those are damaged."""
+    last, back = last_round(lambda number: load_record(number) is not None), _VERIFIED_AGAIN
+    while back < last:
+        start = kept_mark(run, load_record, last - back)
+        # Only the next record proves that the one at `start` is whole.
+        if start is not None and (end := last_mark(run, load_record, start)) != start:
+            return end
+        back *= 2
+    return last_mark(run, load_record)
 
 
 def kept_mark(run: Run, load_record: Callable[[int], bytes | None], round_number: int) -> Mark | None:
@@ -227,11 +244,11 @@ class Chain:
     """One peer's verified chain. It grows, and goes back only if founders restart it."""
 
     def __init__(self, run: Run, store: Store) -> None:
-        """Reads the records on disk from round 1 on, as far as they verify. Raises StateError if the disk fails."""
+        """Goes on from the records on disk. Raises StateError if the disk fails."""
         self._run = run
         self._store = store
         self._lock = asyncio.Lock()
-        self.mark = last_mark(run, store.load_record)
+        self.mark = kept_end(run, store.load_record)
         documents = load_restarts(store)
         if documents and is_named(run, documents, self.mark):
             self.mark = self.mark.restarted(run, documents)

@@ -6,7 +6,7 @@ disk is a StateError of one sentence that names the file.
 
 import asyncio
 import os
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Mapping
 from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
@@ -58,6 +58,39 @@ def replace_file(path: Path, parts: "Iterable[Buffer]", *, mode: int = 0o644) ->
         raise StateError(f"cannot write {path}: {error.strerror}") from None
 
 
+def replace_files(files: Mapping[Path, bytes]) -> None:
+    """As `replace_file` for many small files of one folder, in their order. Raises StateError likewise.
+
+    All are written before any is synced, so that the disk can take them together. Each is written as NAME.new first,
+    so calls for the same names must not overlap.
+    """
+    beside = {path: half_written(path) for path in files}
+    path = Path()
+    try:
+        try:
+            for path, data in files.items():
+                with beside[path].open("wb") as file:
+                    file.write(data)
+                    file.flush()
+                    if hasattr(os, "posix_fadvise"):  # starts the write, and does not wait for it
+                        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            for path in files:
+                _sync(beside[path])
+            for path in files:
+                beside.pop(path).rename(path)
+        finally:
+            for left in beside.values():
+                left.unlink(missing_ok=True)
+        _sync(path.parent)
+    except OSError as error:
+        raise StateError(f"cannot write {path}: {error.strerror}") from None
+
+
+def half_written(path: Path) -> Path:
+    """The name under which `replace_files` writes a file first."""
+    return path.with_name(f"{path.name}.new")
+
+
 def write_at(path: Path, data: "Buffer", offset: int, *, mode: int = 0o644) -> None:
     """Writes a piece of a growing file into the page cache, which survives SIGKILL. Raises OSError."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, mode)
@@ -85,8 +118,8 @@ def sync_folder(folder: Path) -> None:
 
 def remove_half_written(folder: Path) -> None:
     """Removes files that a crash left half written. Raises OSError."""
-    for half_written in folder.glob("*.new"):
-        half_written.unlink()
+    for path in folder.glob("*.new"):
+        path.unlink()
 
 
 def _write_now(path: Path, parts: "Iterable[Buffer]", mode: int) -> None:

@@ -4,6 +4,7 @@
     STATE/restarts              the founders' restarts this peer has taken last (swarm.state.restarts)
     STATE/governance/*          amendments and revocations, one per file (swarm.state.shelf)
     STATE/records/000007        commit record of round 7
+    STATE/tokens                the tokens on record at some of these rounds; only a cache (swarm.state.tokens)
     STATE/results/000007-ab12   encoded results of a value of round 7, in grid order. The last `kept_rounds` stay,
                                 and all since the newest snapshot; with `tapestry peer --archive` all stay
     STATE/snapshots/000007      base and outer-optimiser state after round 7 (safetensors); the last two, or as many as
@@ -17,7 +18,9 @@ newest KEPT_ASIDE snapshots.
 """
 
 import asyncio
-from collections.abc import Iterable, Sequence
+import threading
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Protocol
 
@@ -25,7 +28,7 @@ import numpy as np
 
 from swarm.charter.epochs import MAX_DOCUMENT_BYTES
 from swarm.errors import StateError
-from swarm.state.disk import read_file, remove_half_written, told, write_file
+from swarm.state.disk import half_written, read_file, remove_half_written, replace_files, told, write_file
 from swarm.state.run import KEPT_ROUNDS
 from swarm.state.tensors import read_vectors, safetensors_parts
 from swarm.vector.bounds import Buffer
@@ -34,6 +37,8 @@ KEPT_SNAPSHOTS = 2
 """The newest, and the one before it in case the newest is damaged."""
 KEPT_ASIDE = 2
 """Snapshots set aside that stay. Without a limit, a run that parts again and again would fill the disk."""
+RECORDS_AT_ONCE = 256
+"""The most records in one call of `save_records`."""
 _ASIDE = ".damaged"
 _OWNER_ONLY = 0o600
 
@@ -59,6 +64,10 @@ class Store(Protocol):
     async def save_document(self, name: str, data: bytes) -> None: ...
     def load_record(self, round_number: int) -> bytes | None: ...
     async def save_record(self, round_number: int, data: bytes) -> None: ...
+    async def save_records(self, first: int, records: Sequence[bytes]) -> None:
+        """Saves the records of the rounds from `first` on."""
+        ...
+
     async def save_results(self, round_number: int, digest: bytes, results: Sequence[Buffer]) -> None: ...
     def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:
         """Bytes of one chunk of a saved value, or None if it is not here."""
@@ -121,13 +130,20 @@ class DiskStore:
         self.kept_rounds = KEPT_ROUNDS
         self._kept_snapshots = kept_snapshots
         self._archive = archive
+        self._writing_records = threading.Lock()
+        """The thread of a cancelled write goes on."""
         if read_only:
             return
         try:
-            for name in ("governance", "records", "results", "snapshots"):
-                (folder / name).mkdir(parents=True, exist_ok=True)
+            (folder / "records").mkdir(parents=True, exist_ok=True)
+            for name in ("governance", "results", "snapshots"):
+                (folder / name).mkdir(exist_ok=True)
                 remove_half_written(folder / name)
             remove_half_written(folder)
+            # Records are too many to list, and only those after the last can be half written.
+            last = last_round(lambda number: self._record_path(number).exists())
+            for number in range(last + 1, last + 1 + RECORDS_AT_ONCE):
+                half_written(self._record_path(number)).unlink(missing_ok=True)
         except OSError as error:
             raise StateError(f"cannot use the state folder {folder}: {error.strerror}") from None
 
@@ -154,10 +170,20 @@ class DiskStore:
         await write_file(self.folder / "governance" / name, [data])
 
     def load_record(self, round_number: int) -> bytes | None:
-        return read_file(self.folder / "records" / _name(round_number))
+        return read_file(self._record_path(round_number))
 
     async def save_record(self, round_number: int, data: bytes) -> None:
-        await write_file(self.folder / "records" / _name(round_number), [data])
+        await self.save_records(round_number, [data])
+
+    async def save_records(self, first: int, records: Sequence[bytes]) -> None:
+        def write() -> None:
+            with self._writing_records:
+                replace_files({self._record_path(number): data for number, data in enumerate(records, first)})
+
+        await asyncio.to_thread(write)
+
+    def _record_path(self, round_number: int) -> Path:
+        return self.folder / "records" / _name(round_number)
 
     async def save_results(self, round_number: int, digest: bytes, results: Sequence[Buffer]) -> None:
         await write_file(self._results_path(round_number, digest), results)
@@ -210,7 +236,7 @@ class DiskStore:
         _remove_old_aside(self.folder / "snapshots")
 
     def set_aside_record(self, round_number: int) -> None:
-        _set_aside(self.folder / "records" / _name(round_number))
+        _set_aside(self._record_path(round_number))
 
     async def save_residual(self, parts: Iterable[Buffer]) -> None:
         # For the owner only: unlike a base, the residual comes from this peer's data alone.
@@ -238,6 +264,14 @@ class DiskStore:
 
     def _results_path(self, round_number: int, digest: bytes) -> Path:
         return self.folder / "results" / f"{_name(round_number)}-{digest.hex()[:32]}"
+
+
+def last_round(is_kept: Callable[[int], bool]) -> int:
+    """The last round with a record, found by bisection; 0 if there is none. Records are kept from round 1 on."""
+    kept, missing = 0, 1
+    while is_kept(missing):
+        kept, missing = missing, 2 * missing
+    return kept + bisect_left(range(kept + 1, missing), True, key=lambda number: not is_kept(number))
 
 
 def snapshot_rounds(folder: Path) -> Sequence[int]:
@@ -296,6 +330,10 @@ class MemoryStore:
 
     async def save_record(self, round_number: int, data: bytes) -> None:
         self._records[round_number] = data
+
+    async def save_records(self, first: int, records: Sequence[bytes]) -> None:
+        for number, data in enumerate(records, first):
+            await self.save_record(number, data)
 
     async def save_results(self, round_number: int, digest: bytes, results: Sequence[Buffer]) -> None:
         self._results[round_number, digest] = b"".join(results)

@@ -1,11 +1,17 @@
 """Counts the tokens that a run has trained on, by its commit records. The learning rate's schedule follows them."""
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
 from statistics import median_low
 
+import msgspec
+
+from swarm import growing
 from swarm.charter.manifest import Charter
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
+from swarm.state.disk import read_file, replace_file
 from swarm.state.records import Record, Value
 
 _MOST_ROUNDS, _MOST_MEDIANS = 16, 4
@@ -13,6 +19,9 @@ _MOST_ROUNDS, _MOST_MEDIANS = 16, 4
 _MOST_FLOPS, _MOST_MEDIANS_CLOCKED = 2e15, 32
 """Where rounds go by the clock, claims follow speeds. The limits are a round's work of 200 gaming GPUs, and three
 rounds' work of a peer with ten times the median speed."""
+TOKENS_NAME = "tokens"
+SUM_EVERY = 128
+"""Rounds between two saved sums. A start or a rollback reads fewer records than this."""
 
 
 def counted(charter: Charter, claims: Sequence[int]) -> int:
@@ -27,26 +36,41 @@ def counted(charter: Charter, claims: Sequence[int]) -> int:
 
 
 class TokensOnRecord:
-    """Reads each record once, unless the peer moves to another chain."""
+    """Reads each record once. Sums are saved under their record's digest, so those of another chain are never used."""
 
-    def __init__(self, charter: Charter, load_record: Callable[[int], bytes | None]) -> None:
-        """`charter` is the founding one, so that a newcomer counts like all other peers."""
+    def __init__(self, charter: Charter, load_record: Callable[[int], bytes | None], path: Path | None = None) -> None:
+        """`charter` is the founding one, so that a newcomer counts like all other peers. `path` takes the sums."""
         self._charter = charter
         self._load_record = load_record
-        self._known = (b"", 0)
-        """The digest of a record, and the tokens up to it."""
+        self._path = path
+        self._sums: dict[bytes, int] = {}
+        if path is not None:
+            with suppress(StateError, msgspec.DecodeError):
+                self._sums = msgspec.msgpack.decode(read_file(path) or b"", type=dict[bytes, int])
+        self._last = (b"", 0, True)
+        """The digest of a record, the tokens up to it, and whether all records up to it could be read."""
 
     def at(self, round_number: int, digest: bytes) -> int:
         """The tokens of all rounds up to the record with this digest. Missing and damaged records count nothing."""
-        (known, known_tokens), total = self._known, 0
+        total, is_whole, after = 0, True, dict[bytes, int]()
         current: bytes | None = digest
         for number in range(round_number, 0, -1):
-            if current == known:
-                total += known_tokens
+            if current == self._last[0]:
+                total, is_whole = total + self._last[1], is_whole and self._last[2]
                 break
+            if current is not None and current in self._sums:
+                total += self._sums[current]
+                break
+            if current is not None and number % SUM_EVERY == 0:
+                after[current] = total
             tokens, current = self._of_round(number)
-            total += tokens
-        self._known = digest, total
+            total, is_whole = total + tokens, is_whole and current is not None
+        self._last = digest, total, is_whole
+        if after and is_whole:  # a damaged record may be fetched again
+            self._sums |= {record: total - later for record, later in after.items()}
+            if self._path is not None:
+                with suppress(StateError):
+                    replace_file(self._path, [growing.to_msgpack(self._sums)])
         return total
 
     def _of_round(self, number: int) -> tuple[int, bytes | None]:

@@ -84,6 +84,10 @@ class Mount:
         await self._disk.files.save_record(round_number, data)
         self._after()
 
+    async def save_records(self, first: int, records: Sequence[bytes]) -> None:
+        for number, data in enumerate(records, first):
+            await self.save_record(number, data)
+
     async def save_results(self, round_number: int, digest: bytes, results: Sequence[bytes]) -> None:
         await self._before(sum(map(len, results)))
         self._disk.results[digest] = tuple(results)

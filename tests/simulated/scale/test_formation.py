@@ -148,7 +148,7 @@ async def boasting(sim: Simulation, rounds: int) -> None:
     while sim.committed(0) < last:
         now_s = asyncio.get_running_loop().time()
         engine = sim.peers[0].engine
-        passport, at = peer.engine._encoded_passport, CREATED_S + 1000 + now_s
+        passport, at = peer.engine.passport.encoded(), CREATED_S + 1000 + now_s
         sealed = announcement(sim, peer.identity, passport, engine.ctx.round, at)
         sim.dht.put(peer.id, sealed, ANNOUNCEMENT_LIFETIME_S)
         await asyncio.sleep(0.2)
@@ -177,7 +177,7 @@ async def boasting_by_turns(sim: Simulation, rounds: int) -> None:
     while sim.committed(0) < last:
         engine, now_s = sim.peers[0].engine, asyncio.get_running_loop().time()
         if engine.ctx.round % 10 < 3:
-            passport, at = peer.engine._encoded_passport, CREATED_S + 1000 + now_s
+            passport, at = peer.engine.passport.encoded(), CREATED_S + 1000 + now_s
             put(peer.id, announcement(sim, peer.identity, passport, engine.ctx.round, at), 1.0)
         await asyncio.sleep(0.2)
 

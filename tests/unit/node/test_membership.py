@@ -33,7 +33,7 @@ class Standing(Context):
 def verdict(now_s: float, ctx: Context | None, *documents: bytes) -> Admitted | Refused:
     shelf = Shelf(MemoryStore(), lambda event: None)
     shelf.take(RUN.rules, documents)
-    return Membership(Rulebook(RUN, shelf), PASSPORT, lambda: now_s, ctx).judge(PASSPORT, PEER)
+    return Membership(Rulebook(RUN, shelf), lambda: now_s, ctx).judge(PASSPORT, PEER)
 
 
 @pytest.mark.parametrize("seated", [set[PeerId](), {PEER}])

@@ -204,14 +204,35 @@ def test_a_write_that_was_cancelled_does_not_spoil_the_one_after_it(
     monkeypatch.setattr(Path, "rename", rename)
 
     async def main() -> None:
-        first = asyncio.create_task(store.save_record(1, b"first" * 100))
+        first = asyncio.create_task(store.save_acceptor(b"first" * 100))
         await asyncio.to_thread(first_is_in.wait, 10)
         first.cancel()
         await asyncio.gather(first, return_exceptions=True)
+        await store.save_acceptor(b"second")
+
+    asyncio.run(main())
+    assert store.load_acceptor() == b"second"
+
+
+def test_a_write_of_records_waits_for_a_cancelled_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    store, is_in, real_fsync = DiskStore(tmp_path), threading.Event(), os.fsync
+
+    def fsync(descriptor: int) -> None:
+        if not is_in.is_set():
+            is_in.set()
+            threading.Event().wait(0.1)  # time for a second write to overtake this one
+        real_fsync(descriptor)
+
+    monkeypatch.setattr(os, "fsync", fsync)
+
+    async def main() -> None:
+        first = asyncio.create_task(store.save_records(1, [b"first" * 100, b"first"]))
+        await asyncio.to_thread(is_in.wait, 10)
+        first.cancel()
         await store.save_record(1, b"second")
 
     asyncio.run(main())
-    assert store.load_record(1) == b"second"
+    assert [path.read_bytes() for path in sorted((tmp_path / "records").iterdir())] == [b"second", b"first"]
 
 
 def test_only_the_newest_snapshots_set_aside_stay_and_every_record_does(tmp_path: Path) -> None:

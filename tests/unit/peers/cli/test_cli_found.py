@@ -49,9 +49,8 @@ def test_an_open_run_is_one_command_away(tmp_path: Path, config: Path) -> None:
     assert printed["next"] == f"tapestry bootstrap --charter '{tmp_path}/my run/charter.toml'"
     assert charter.admission.kind == "open" and (charter.quorum.kind, charter.weights.policy) == ("committee", "tokens")
     of_node = passport.decode((tmp_path / "my run" / "bootstrap.passport").read_bytes())
-    assert isinstance(
-        admit(of_node, charter.genesis.peers[0], charter, run_id(charter), charter.run.expires - 1), Admitted
-    )
+    for now_s in (charter.run.expires - 1, charter.run.expires + 10**8):  # an amendment may extend the run
+        assert isinstance(admit(of_node, charter.genesis.peers[0], charter, run_id(charter), now_s), Admitted)
     key = Path(printed["identity"])
     assert Identity.load(key).peer_id in charter.founders.keys
     assert key.parent == tmp_path, "a founder's key never lies where a node runs"
