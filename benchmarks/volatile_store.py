@@ -87,6 +87,9 @@ class VolatileStore:
     async def fetch_residual(self) -> bytes | None:
         return None
 
+    def drop_residual(self) -> None:
+        pass
+
     async def save_spent(self, round_number: int) -> None:
         """A bench ends with its process: nothing is sent after it."""
 

@@ -22,6 +22,7 @@ from swarm.charter.manifest import (
     SecureSum,
     Training,
 )
+from swarm.state import saves
 
 KEPT_RESULTS = 9
 """Rounds whose results are on the disk at once."""
@@ -102,7 +103,7 @@ def needs_of(charter: Charter, choices: Choices = Choices()) -> Needs:
     state = FLOAT_BYTES + outer
     """Bytes a parameter of the Shared Base with its outer state."""
     result = result_bytes(charter.reduce)
-    inner = _inner_state_bytes(charter, choices)
+    inner = inner_state_bytes(charter, choices)
     # The residual; and for the round's fragment the encoded results, and the rest that quantising the sums left. Where
     # members vote on a candidate base, the node makes it, and the trainer reads a copy.
     candidate = FLOAT_BYTES * isinstance(charter.quality, QualityVotes)
@@ -111,7 +112,10 @@ def needs_of(charter: Charter, choices: Choices = Choices()) -> Needs:
     shared = FLOAT_BYTES * (1 + 1 / fragments) + candidate
     # Besides states and results: the residual in int8, the Shared Base as a model, and inner states.
     states = choices.checkpoints + 1 + charter.model.is_from_folder
-    disk = states * state + KEPT_RESULTS * result + _KEPT_BYTES + FLOAT_BYTES + inner
+    # All results since the last checkpoint stay, and two rounds may pass while the next one is written.
+    replayed = saves.checkpoint_rounds(charter, state * parameters, result * parameters / fragments) + 2
+    results = max(KEPT_RESULTS, choices.has_trainer * replayed / fragments)
+    disk = states * state + results * result + _KEPT_BYTES + FLOAT_BYTES + inner
     trainer_bytes, accelerator_bytes = _trainer(charter, choices)
     if not choices.has_trainer:
         trainer_bytes = accelerator_bytes = 0
@@ -163,7 +167,7 @@ def _trainer(charter: Charter, choices: Choices) -> tuple[int, int]:
     aside = FLOAT_BYTES if isinstance(charter.quality, QualityVotes) else 0
     if not training.waits:
         aside += FLOAT_BYTES / training.fragments  # the weights of the last update
-    held = FLOAT_BYTES if choices.own_trainer else 2 * FLOAT_BYTES + _inner_state_bytes(charter, choices)
+    held = FLOAT_BYTES if choices.own_trainer else 2 * FLOAT_BYTES + inner_state_bytes(charter, choices)
     if not choices.on_accelerator:
         tokens = 0 if choices.own_trainer else training.sequence_length * cpu_micro_batch(training)
         of_rank = _TRAINER_BYTES + round(share * (held + aside) * parameters)
@@ -243,7 +247,7 @@ def _outer_vectors(outer: Outer) -> int:
     return 1 if outer.momentum else 0
 
 
-def _inner_state_bytes(charter: Charter, choices: Choices) -> float:
+def inner_state_bytes(charter: Charter, choices: Choices) -> float:
     """Bytes a parameter that the built-in trainer's inner steps keep beside weights and gradients."""
     if choices.own_trainer:
         return 0

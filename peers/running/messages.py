@@ -70,6 +70,8 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
                 "cuts that off"
             )
             return [(text, "yellow")]
+        case events.LastSaveBegan():
+            return [("this peer saves its checkpoint: a second Ctrl+C cuts that off, and slows the next start", "dim")]
         case events.HeldOutLoss():
             return [(f"base of round {event.round}: loss {event.loss:.3f} on text that is held out", "dim")]
         case events.LossJumped():
@@ -287,6 +289,8 @@ def activity(event: events.AnyEvent, *, has_trainer: bool = True) -> str | None:
             return f"round {event.round + 1}: {work}"
         case events.HandOverBegan():
             return "stopping: handing this peer's vote over"
+        case events.LastSaveBegan():
+            return "stopping: saving the checkpoint"
         case events.NodeStopped():
             return "stopping: the trainer writes the model" if has_trainer else "stopping"
         case _:

@@ -209,7 +209,9 @@ class Peer:
             if self._asked_s is None and (self._stopping or has_failed):
                 self._asked_s = process_s()
                 node.ask_to_stop()
-            if self._asked_s is not None and self._is_too_long(process_s() - self._asked_s - node.hand_over_s):
+            if self._asked_s is None or (node.is_saving and not self._is_hurried):
+                continue
+            if self._is_too_long(process_s() - self._asked_s - node.hand_over_s):
                 node.kill()
         if self._asked_s is not None and node.is_handing_over:
             self._on_event(events.Stamped(at=unix_s(), event=CUT_OFF))

@@ -37,7 +37,7 @@ class Kept(Protocol):
 
     begins: str
 
-    def keep(self, round_number: int, steps: int) -> str: ...
+    def keep(self, round_number: int, steps: int, *, is_last: bool = False) -> str: ...
 
 
 def train_plainly(
@@ -87,6 +87,8 @@ def train_plainly(
         if process_s() - looked_s > _LOOKED_EVERY_S:
             look()
             looked_s = process_s()
+    if waiting.has_stepped:
+        kept.keep(optimizer.round, optimizer.steps, is_last=True)  # the node is gone, and hears of no failure
 
 
 def _sequences_left(tokens_left: int | None, training: Training) -> int:

@@ -1,6 +1,6 @@
 """Keeps the inner optimizer's state over restarts, in one file in the trainer's scratch folder.
 
-The trainer writes the file after it has handed an update over, in at most a fiftieth of its time. The format is
+The trainer writes the file after it has handed an update over, or at its end, if `Saves` says so. The format is
 safetensors, so nothing in the file is ever executed. Under differential privacy no state is kept, and `forget` removes
 an old one.
 
@@ -22,16 +22,7 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from peers.training.inner_optimizer import States
-from peers.training.state_files import (
-    AGAIN_AFTER_S,
-    LEAST_FREE,
-    NAME,
-    PARTS,
-    SHARE_OF_TIME,
-    About,
-    UnusableError,
-    forget,
-)
+from peers.training.state_files import LEAST_FREE, NAME, PARTS, About, Saves, UnusableError, age_s, forget
 from swarm import growing
 from swarm.charter.manifest import Charter
 from swarm.clock import process_s
@@ -54,7 +45,13 @@ class InnerState:
     """One optimizer's state on disk."""
 
     def __init__(
-        self, folder: Path, model: nn.Module, inner: torch.optim.Optimizer, made_with: str, ranks: Ranks = ALONE
+        self,
+        folder: Path,
+        model: nn.Module,
+        inner: torch.optim.Optimizer,
+        made_with: str,
+        ranks: Ranks = ALONE,
+        pause_s: float = 0.0,
     ) -> None:
         """Loads the state that an earlier trainer left, if it fits.
 
@@ -62,6 +59,7 @@ class InnerState:
             folder: the trainer's scratch folder.
             made_with: the digest that the function `made_with` returns.
             ranks: ranks that each have the whole model; the first one writes.
+            pause_s: the least time between two saves.
 
         Raises:
             StateError: the disk refuses.
@@ -71,12 +69,12 @@ class InnerState:
         self._inner = inner
         self._fused = {id(each) for group in inner.param_groups if group.get("fused") for each in group["params"]}
         self._made_with = made_with
-        self._next_s = 0.0
         self._writes = ranks.is_first
         if not self._writes:
             ranks.wait()  # until the first rank has removed an unusable state
         self.begins = self._take_up()
         """The optimizer's first state, in words; empty if new."""
+        self._saves = Saves(pause_s, process_s(), age_s(folder))
         if self._writes:
             ranks.wait()
 
@@ -99,10 +97,10 @@ class InnerState:
             return f"the inner optimizer begins anew, since its state on disk {cause}"
         return f"the inner optimizer goes on from round {round_number}"
 
-    def keep(self, round_number: int, steps: int) -> str:
+    def keep(self, round_number: int, steps: int, *, is_last: bool = False) -> str:
         """Writes the state if it is due. Returns the reason if that failed, and "" otherwise."""
         began_s = process_s()
-        if began_s < self._next_s or not self._writes:
+        if not (self._writes and self._saves.is_due(began_s, is_last=is_last)):
             return ""
         tensors, numbers = self._split()
         if not tensors:
@@ -117,9 +115,9 @@ class InnerState:
             replace_file(self._path, _encoded(tensors, about), mode=0o600)
             shutil.rmtree(self._path.with_name(PARTS), ignore_errors=True)
         except (StateError, OSError) as error:
-            self._next_s = process_s() + AGAIN_AFTER_S
+            self._saves.refused(process_s())
             return f"the inner optimizer's state was not kept for a restart: {error}"
-        self._next_s = process_s() + (process_s() - began_s) / SHARE_OF_TIME
+        self._saves.made(began_s, process_s())
         return ""
 
     def _split(self) -> tuple[dict[str, Tensor], dict[str, int | float]]:

@@ -14,6 +14,7 @@ from peers.data.shards.own import packed_text
 from peers.data.shards.place import Place
 from peers.data.shards.sampler import PackedSampler
 from peers.machine.device import NoMemoryError
+from peers.machine.needs import Choices, inner_state_bytes
 from peers.models.packing import PackedText
 from peers.training.feed import Feed
 from peers.training.held_out import HeldOutText
@@ -25,6 +26,7 @@ from peers.training.run import Run
 from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.ranks import Ranks
 from swarm.node.messages import Busy, HeldOut
+from swarm.state import saves
 from swarm.vector.grid import Vector
 
 
@@ -117,8 +119,10 @@ def _kept(run: Run, step: InnerStep) -> Kept:
     """Loads the inner optimizer's state of an earlier trainer, into memory that is allocated first."""
     run.when_it_fits(step.updater.make_states)
     mark = made_with(run.charter, [file.path for file in run.given.trained], step.options.inner_state)
+    size_bytes = inner_state_bytes(run.charter, Choices(inner_state=step.options.inner_state))
+    pause_s = saves.pause_s(run.charter, size_bytes * run.charter.model.parameters)
     if not run.is_cut:
-        return InnerState(run.scratch, run.model, step.inner, mark, run.ranks)
+        return InnerState(run.scratch, run.model, step.inner, mark, run.ranks, pause_s)
     from peers.training.sharded_state import InnerParts  # torch's distributed checkpoints take a second to import
 
-    return InnerParts(run.scratch, run.model, step.inner, mark, run.ranks)
+    return InnerParts(run.scratch, run.model, step.inner, mark, run.ranks, pause_s)

@@ -21,7 +21,7 @@ from torch.distributed.checkpoint.state_dict_saver import save as save_checkpoin
 
 from peers.machine.device import cause_of
 from peers.training.sharding import local
-from peers.training.state_files import AGAIN_AFTER_S, LEAST_FREE, PARTS, SHARE_OF_TIME, About, UnusableError, forget
+from peers.training.state_files import LEAST_FREE, PARTS, About, Saves, UnusableError, age_s, forget
 from peers.training.state_files import NAME as WHOLE
 from swarm.clock import process_s
 from swarm.diloco.ranks import ALONE, Ranks
@@ -37,17 +37,23 @@ class InnerParts:
     """One optimizer's state on disk. Every rank calls the same methods."""
 
     def __init__(
-        self, folder: Path, model: nn.Module, inner: torch.optim.Optimizer, made_with: str, ranks: Ranks
+        self,
+        folder: Path,
+        model: nn.Module,
+        inner: torch.optim.Optimizer,
+        made_with: str,
+        ranks: Ranks,
+        pause_s: float = 0.0,
     ) -> None:
-        """Loads the state that an earlier trainer left, if it fits."""
+        """Loads the state that an earlier trainer left, if it fits. `pause_s` is as for `InnerState`."""
         self._path = folder / PARTS
         self._named = dict(model.named_parameters())
         self._inner = inner
         self._made_with = made_with
         self._ranks = ranks
-        self._next_s = 0.0
         self.begins = self._take_up()
         """The optimizer's first state, in words; empty if new."""
+        self._saves = Saves(pause_s, process_s(), age_s(folder))
 
     def _take_up(self) -> str:
         whole = self._path.with_name(WHOLE)
@@ -64,10 +70,10 @@ class InnerParts:
             return f"the inner optimizer begins anew, since its state on disk {cause}"
         return f"the inner optimizer goes on from round {round_number}"
 
-    def keep(self, round_number: int, steps: int) -> str:
+    def keep(self, round_number: int, steps: int, *, is_last: bool = False) -> str:
         """Writes the state if it is due. Returns the reason if that failed, and "" otherwise."""
         began_s = process_s()
-        if self._ranks.agree(began_s < self._next_s):
+        if self._ranks.agree(not self._saves.is_due(began_s, is_last=is_last)):
             return ""
         tensors, numbers = _split(self._named, self._inner)
         new = self._path.with_name(f"{PARTS}.new")
@@ -88,12 +94,12 @@ class InnerParts:
                 forget(self._path.parent)
                 new.rename(self._path)
         except (StateError, OSError, CheckpointException) as error:
-            self._next_s = process_s() + AGAIN_AFTER_S
+            self._saves.refused(process_s())
             words = cause_of(
                 next(iter(error.failures.values()))[0] if isinstance(error, CheckpointException) else error
             )
             return f"the inner optimizer's state was not kept for a restart: {words}"
-        self._next_s = process_s() + (process_s() - began_s) / SHARE_OF_TIME
+        self._saves.made(began_s, process_s())
         return ""
 
 

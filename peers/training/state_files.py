@@ -1,18 +1,23 @@
-"""Names, limits and metadata of the inner optimizer's state on disk, whole or sharded."""
+"""Names, times, limits and metadata of the inner optimizer's state on disk, whole or sharded."""
 
+import math
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
+from swarm.clock import unix_s
 from swarm.state.disk import told
 
 NAME = "inner-optimizer.safetensors"
 PARTS = "inner-optimizer"
 """The folder with the states of ranks that each had a part of the model."""
-SHARE_OF_TIME = 0.02
-AGAIN_AFTER_S = 600.0
+_SHARE_OF_TIME = 0.02
+_AGAIN_AFTER_S = 600.0
 """Seconds to the next try after the disk has refused."""
+_FIRST_SHARE = 0.1
+"""A trainer's first save waits for this part of the pause: a state of a few steps is not worth its bytes."""
 LEAST_FREE = 2.0
 """The disk must have room for so many times the state's size: votes and results come first."""
 
@@ -27,6 +32,32 @@ class About(msgspec.Struct, frozen=True, kw_only=True):
     """Inner steps of that round."""
     numbers: dict[str, int | float]
     """States that are no tensors."""
+
+
+class Saves:
+    """Says when the state is saved: in at most a fiftieth of the time. With a pause, it is also saved at the end."""
+
+    def __init__(self, pause_s: float, now_s: float, age_s: float = math.inf) -> None:
+        """`pause_s` is that of `swarm.state.saves`. It runs on over restarts: `age_s` is that of the saved state."""
+        self._pause_s = pause_s
+        self._next_s = now_s + max(_FIRST_SHARE * pause_s, pause_s - age_s)
+
+    def is_due(self, now_s: float, *, is_last: bool = False) -> bool:
+        return self._pause_s > 0 if is_last else now_s >= self._next_s
+
+    def made(self, began_s: float, now_s: float) -> None:
+        self._next_s = now_s + max(self._pause_s, (now_s - began_s) / _SHARE_OF_TIME)
+
+    def refused(self, now_s: float) -> None:
+        self._next_s = now_s + _AGAIN_AFTER_S
+
+
+def age_s(folder: Path) -> float:
+    """Seconds since the state in a scratch folder was saved; infinite if there is none."""
+    for path in (folder / NAME, folder / PARTS):
+        with suppress(OSError):
+            return max(0.0, unix_s() - path.stat().st_mtime)
+    return math.inf
 
 
 class UnusableError(Exception):

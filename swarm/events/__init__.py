@@ -26,6 +26,7 @@ from swarm.events.peers import (
     HandOverEnded,
     IslandBegan,
     IslandEnded,
+    LastSaveBegan,
     LedgerForked,
     NodeStarted,
     NodeStopped,
@@ -92,6 +93,7 @@ __all__ = [
     "FrameRefused",
     "HandOverBegan",
     "HandOverEnded",
+    "LastSaveBegan",
     "HeldOutLoss",
     "LossJumped",
     "LossRecovered",
@@ -201,6 +203,7 @@ AnyEvent = (
     | Note
     | HandOverBegan
     | HandOverEnded
+    | LastSaveBegan
     | NodeStopped
 )
 

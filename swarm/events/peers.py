@@ -280,6 +280,12 @@ class HandOverEnded(Event, frozen=True, kw_only=True):
     seconds: float
 
 
+class LastSaveBegan(Event, frozen=True, kw_only=True):
+    """This peer has left, and still writes its checkpoint and its residual."""
+
+    limit_s: float
+
+
 class NodeStopped(Event, frozen=True, kw_only=True):
     round: int
     saved: str

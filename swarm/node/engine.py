@@ -319,13 +319,13 @@ class Engine:
         self._enter("leaving")
         if self._work is not None and self.ctx is not None:
             self._work.leave(self.ctx.round, self._presence.mine.tokens)
+        if self.ctx is not None:
+            self.checkpoints.keep_last(self.ctx.head, 0 if self._work is None else self._work.carried_tokens)
         try:
             await self._presence.announce()
         except (TimeoutError, OSError):
             self._say("could not say goodbye in the DHT; the entry expires by itself")
         try:
-            if self.ctx is not None:
-                self.checkpoints.keep_state(self.ctx.head)
             await self.checkpoints.finish()
             if self._evidence is not None:
                 await self._evidence.finish(self.caller)

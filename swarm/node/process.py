@@ -23,7 +23,7 @@ from swarm.charter.documents import read_document
 from swarm.charter.manifest import Charter
 from swarm.charter.passport import SignedPassport
 from swarm.clock import process_began_s, process_s, unix_s
-from swarm.errors import CharterError, ProtocolError
+from swarm.errors import CharterError, ProtocolError, StateError
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
@@ -316,7 +316,7 @@ class Node:
         relayed.dial = contacts.dial
         await engine.start(seeds, contacts.enter_anew)
         self._hand_restart(engine)
-        self._stack.push_async_callback(_leave, engine)
+        self._stack.push_async_callback(_leave, engine, self._sink)
         relayed.park_at(reach.relays, reach.host)
         asking = self._clocks.keep_checking(Caller(strangers_door(transport, self._ledger)), contacts.everybody)
 
@@ -445,10 +445,18 @@ async def _for_ever() -> None:
     await asyncio.Event().wait()
 
 
-async def _leave(engine: Engine) -> None:
-    """Says goodbye, but not for long: a DHT that does not answer must not hold up a peer that leaves."""
+async def _leave(engine: Engine, sink: Callable[[events.AnyEvent], None]) -> None:
+    """Says goodbye, but not for long: a DHT that does not answer must not hold up a peer that leaves.
+
+    A peer that saves rarely waits for its disk.
+    """
     leaving = asyncio.create_task(engine.leave())
     await asyncio.wait((leaving,), timeout=LEAVE_LIMIT_S)
+    if not leaving.done() and (limit_s := engine.checkpoints.last_limit_s):
+        with contextlib.suppress(TimeoutError, StateError):  # a full disk refuses the event too
+            sink(events.LastSaveBegan(limit_s=limit_s))
+            await asyncio.wait_for(engine.checkpoints.finish(), limit_s)
+            await asyncio.wait((leaving,), timeout=LEAVE_LIMIT_S)
     leaving.cancel()
     await asyncio.gather(leaving, return_exceptions=True)
     if engine.ctx is not None:

@@ -26,6 +26,7 @@ from swarm.sovereignty.reasons import Reason
 STOP_LIMIT_S = 8.0
 _TICK_S = 0.2
 _MFD_CLOEXEC = 1
+_KEPT_ERRORS_BYTES = 2**20
 AGAIN_AFTER_S = 1.0
 """A second Ctrl+C after so long ends everything at once. An earlier one is the same signal by another way."""
 CUT_OFF = events.Note(
@@ -64,6 +65,7 @@ class NodeProcess:
         self.is_handing_over = False
         self.hand_over_s = 0.0
         """Seconds that limits on a stop must allow for the hand-over of the node's vote."""
+        self._saves_until_s = 0.0
         self._readers = [threading.Thread(target=read, daemon=True) for read in (self._read_events, self._read_errors)]
         for reader in self._readers:
             reader.start()
@@ -83,6 +85,11 @@ class NodeProcess:
     def ended(self) -> bool:
         """Whether the process is gone and all its events have been taken."""
         return self._process.poll() is not None and not self._readers[0].is_alive() and self._events.empty()
+
+    @property
+    def is_saving(self) -> bool:
+        """Whether the node may still be writing its last checkpoint. Limits on a stop wait for that."""
+        return process_s() < self._saves_until_s
 
     @property
     def has_exited(self) -> bool:
@@ -119,7 +126,7 @@ class NodeProcess:
         self.ask_to_stop()
         asked_s = process_s()
         while self._process.poll() is None:
-            if process_s() - asked_s > STOP_LIMIT_S + self.hand_over_s:
+            if process_s() - asked_s > STOP_LIMIT_S + self.hand_over_s and not self.is_saving:
                 self._process.kill()
             with suppress(subprocess.TimeoutExpired):
                 self._process.wait(_TICK_S)
@@ -142,6 +149,8 @@ class NodeProcess:
                     self.is_handing_over, self.hand_over_s = True, stamped.event.limit_s
                 elif isinstance(stamped.event, events.HandOverEnded):
                     self.is_handing_over, self.hand_over_s = False, stamped.event.seconds
+                elif isinstance(stamped.event, events.LastSaveBegan):
+                    self._saves_until_s = process_s() + stamped.event.limit_s
                 self._events.put(stamped)
 
     def _read_errors(self) -> None:
@@ -149,6 +158,7 @@ class NodeProcess:
         with self._process.stderr as lines:
             for line in lines:
                 self._errors += line
+                del self._errors[:-_KEPT_ERRORS_BYTES]
 
 
 def write_cause(error: TapestryError) -> None:

@@ -2,11 +2,11 @@
 
 A committed round is safe without a checkpoint. Before a peer acts on the round, its record and results are on disk
 (`swarm.round.shared_steps.commit`), and a restart replays them on the newest checkpoint. So a checkpoint is written
-only when the rounds to replay are nearly as many as other peers keep results of. Another one is written when the peer
-leaves. If the disk is slow, `keep` waits for it before results after the newest checkpoint are removed.
+only when the rounds to replay are nearly as many as other peers keep results of. A peer that trains also keeps to the
+budget of `swarm.state.saves`. Another checkpoint is written when the peer leaves. If the disk is slow, `keep` waits.
 
-The residual is in no record, so it is saved after each round. A crash between a commit and that write loses the
-residual, as it loses the current inner steps.
+The residual is in no record. It is saved after each round if the budget allows that, and else when the peer leaves. A
+crash before that write loses the residual, as it loses the current inner steps.
 """
 
 import asyncio
@@ -19,6 +19,7 @@ from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.tasks import all_of
+from swarm.state import saves
 from swarm.state.archive import Archive
 from swarm.state.head import Head
 from swarm.state.residual import LeftOver, Residual, read_left_over
@@ -30,6 +31,7 @@ from swarm.vector.grid import Vector
 
 _MARGIN_ROUNDS = 2
 """Rounds that writing a checkpoint may take before `keep` waits for it."""
+_LEAST_EXIT_S, _SLOWEST_DISK_BYTES_PER_S = 30.0, 30e6
 
 T = TypeVar("T")
 
@@ -87,6 +89,9 @@ class Checkpoints:
         self._residuals = _Newest[Iterator[Buffer]]()
         self._is_refused = False
         """Whether the disk refused the last residual. Only the first refusal is reported."""
+        self._state_bytes = 4 * run.grid.elements * (1 + run.rule.vectors)
+        self._unsaved: tuple[Residual, int] | None = None
+        """A residual that is saved at the end only, and the round after which it was last complete."""
 
     async def run(self) -> None:
         """Writes everything that `keep` hands over, until cancelled. No residual waits for a snapshot."""
@@ -94,16 +99,38 @@ class Checkpoints:
 
     async def keep(self, head: Head, residual: Residual, carried_tokens: int) -> None:
         """Hands over the residual after a round, and the head if a checkpoint is due; `run` writes them."""
-        if self._store.keeps_residual:
+        run, charter = self._run, head.rules.charter
+        if not saves.fits_every_round(charter, run.grid.elements):
+            if self._unsaved is None:
+                self._store.drop_residual()  # the coming rounds count it, and no newer one replaces it
+            self._unsaved = residual, head.round
+        elif self._store.keeps_residual:
+            self._unsaved = None
             self._residuals.put(residual.parts(head.round, carried_tokens))
-        await self.keep_head(head)
+        results_bytes = run.of_round(1).encoded_bytes_total
+        await self.keep_head(head, saves.checkpoint_rounds(charter, self._state_bytes, results_bytes))
 
-    async def keep_head(self, head: Head) -> None:
+    async def keep_head(self, head: Head, least_rounds: int = 0) -> None:
         """Hands over the head if a checkpoint is due."""
-        if self._unwritten(head) >= self._run.kept_rounds:
+        every_rounds = max(least_rounds, self._run.kept_rounds - _MARGIN_ROUNDS)
+        if self._unwritten(head) >= every_rounds + _MARGIN_ROUNDS:
             await self._states.at_rest.wait()
-        if self._unwritten(head) >= self._run.kept_rounds - _MARGIN_ROUNDS and self._states.at_rest.is_set():
+        if self._unwritten(head) >= every_rounds and self._states.at_rest.is_set():
             self.keep_state(head)
+
+    def keep_last(self, head: Head, carried_tokens: int) -> None:
+        """Hands over everything that is not saved yet. Rounds have ended, perhaps in the middle of one."""
+        if self._unsaved is not None and self._store.keeps_residual:
+            # Not the head's round: that may be unsettled. `left_over_at` then finds this peer in its roster.
+            residual, round_number = self._unsaved
+            self._residuals.put(residual.parts(round_number, carried_tokens))
+        self.keep_state(head)
+
+    @property
+    def last_limit_s(self) -> float:
+        """Seconds for which a peer that leaves waits for `keep_last`'s writes; 0 if each round has saved enough."""
+        size_bytes = self._state_bytes + self._run.grid.elements
+        return 0.0 if self._unsaved is None else _LEAST_EXIT_S + size_bytes / _SLOWEST_DISK_BYTES_PER_S
 
     def keep_state(self, head: Head) -> None:
         """Hands over a head, however new the last checkpoint is."""

@@ -97,6 +97,8 @@ class Store(Protocol):
         """As `load_residual`, without holding up the event loop."""
         ...
 
+    def drop_residual(self) -> None: ...
+
     async def save_spent(self, round_number: int) -> None: ...
     def load_spent(self) -> int:
         """The last round in which this peer revealed a self-mask (swarm.reduce.secure); 0 if there was none."""
@@ -258,7 +260,7 @@ class DiskStore:
         return int(data)
 
     def drop_residual(self) -> None:
-        """Deletes the residual, once data that it was made from is no longer used. Raises StateError."""
+        """Deletes a residual that is stale, or was made from withdrawn data. Raises StateError."""
         with told(self.folder / "residual"):
             (self.folder / "residual").unlink(missing_ok=True)
 
@@ -374,6 +376,9 @@ class MemoryStore:
 
     async def fetch_residual(self) -> bytes | None:
         return self._residual
+
+    def drop_residual(self) -> None:
+        self._residual = None
 
     async def save_spent(self, round_number: int) -> None:
         self._spent = round_number

@@ -122,6 +122,9 @@ class Mount:
     async def fetch_residual(self) -> bytes | None:
         return self.load_residual()
 
+    def drop_residual(self) -> None:
+        self._disk.files.drop_residual()
+
     async def save_spent(self, round_number: int) -> None:
         await self._before()
         await self._disk.files.save_spent(round_number)

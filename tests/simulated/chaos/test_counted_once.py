@@ -19,11 +19,13 @@ from swarm.charter import needs
 from swarm.charter.manifest import Training
 from swarm.node.trainer import Update
 from swarm.round import shared_steps
+from swarm.state import saves
 from swarm.state.head import Head
 from swarm.vector.fragments import Fragments
 from tests.long import LONG, lab_after
 from tests.memo import memoised
-from tests.simulation import ELEMENTS, Simulation, make_charter, peer_identity
+from tests.simulated.chaos.interrupt import interrupt
+from tests.simulation import ELEMENTS, Simulation, clocked, make_charter, peer_identity
 
 PEERS = 4
 PLANNED = 5
@@ -140,12 +142,12 @@ class Given:
         return np.rint(total_N)
 
 
-async def swarm(way: tuple[bool, int], seed: int, monkeypatch: pytest.MonkeyPatch) -> Simulation:
+async def swarm(way: tuple[bool, int], seed: int, monkeypatch: pytest.MonkeyPatch, round_s: float = 0.0) -> Simulation:
     waits, count = way
     charter = make_charter(PEERS, codec="float32", chunk_elements=128, ceiling_s=6.0)
     training = Training(inner_steps=PLANNED * count, waits=waits, fragments=count)
     charter = needs.stated(msgspec.structs.replace(charter, training=training))
-    sim = Simulation(charter, seed=seed, link=Link())
+    sim = Simulation(clocked(charter, round_s, kind="majority") if round_s else charter, seed=seed, link=Link())
     monkeypatch.setattr(SteppingTrainer, "waits", waits, raising=False)
     monkeypatch.setattr(SteppingTrainer, "fragments", sim.run_info.fragments, raising=False)
     for number in range(PEERS):
@@ -211,6 +213,40 @@ def test_no_step_is_counted_twice_whoever_is_killed_or_cut_off(
                 missing = int((counted_N[:last] == 0).sum())
                 said = [event.tokens for event in sim.peers[number].of(events.UpdateLate) if not event.kept]
                 assert missing * STEP_TOKENS <= sum(said), "steps are lost without a word"
+        await sim.finish()
+        sim.check()
+
+    with memoised():
+        run_virtual(main())
+
+
+@pytest.mark.parametrize("seed", lab_after(1, range(12)))
+@LONG
+def test_no_step_is_counted_twice_if_residuals_are_saved_only_at_a_stop(
+    given: Given, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    monkeypatch.setattr(saves, "BYTES_A_DAY", 1e6)
+
+    async def main() -> None:
+        rng = random.Random(seed)
+        sim = await swarm((False, 3), seed, monkeypatch, round_s=2.0)
+        for _ in range(4):
+            number = rng.randrange(PEERS)
+            await asyncio.sleep(rng.uniform(2, 6))
+            sim.network.partition([IDS[number]], [peer for peer in IDS if peer != IDS[number]])
+            await asyncio.sleep(rng.uniform(4, 8))
+            sim.network.heal()
+            for _ in range(100):  # until a whole update lies in its residual
+                await asyncio.sleep(0.05)
+                if sim.peers[number].engine._work.carried_tokens:
+                    break
+            for is_clean in (True, rng.random() < 0.3):
+                await interrupt(sim, number) if is_clean else sim.kill(number)
+                await sim.start(number, training_s=lambda: sim.random.uniform(0.1, 0.3))
+                await asyncio.sleep(rng.uniform(0, 10))
+        await sim.until_round(max(map(sim.committed, range(PEERS))) + 4, within_s=120)
+        rounds = min(map(sim.committed, range(PEERS)))
+        assert [given.counted(sim, number, rounds).max() for number in range(PEERS)] == [1] * PEERS
         await sim.finish()
         sim.check()
 

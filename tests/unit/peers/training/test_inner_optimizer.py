@@ -213,6 +213,29 @@ def test_keeping_takes_a_fiftieth_of_the_time_and_a_full_disk_is_said(
     assert not kept.keep(5, 1) and written == 2, "a trainer may not complain all the time"
 
 
+def test_a_large_state_is_saved_after_its_pause_over_restarts_and_at_the_end(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now_s, path = 0.0, tmp_path / NAME
+    monkeypatch.setattr(inner_state, "process_s", lambda: now_s)
+    model = llama()
+    inner = inner_optimizer(model, ADAMW)
+    step(model, inner, 1)
+
+    def saves_at(kept: InnerState, at_s: float, *, is_last: bool = False) -> bool:
+        nonlocal now_s
+        now_s, before = at_s, path.exists() and path.read_bytes()
+        assert not kept.keep(int(at_s), 1, is_last=is_last)
+        return (path.exists() and path.read_bytes()) != before
+
+    kept = InnerState(tmp_path, model, inner, "these", pause_s=1000.0)
+    assert [at_s for at_s in range(0, 2500, 50) if saves_at(kept, at_s)] == [100, 1100, 2100]
+    assert saves_at(kept, 2500, is_last=True)
+    restarted = InnerState(tmp_path, model, inner, "these", pause_s=1000.0)
+    assert not saves_at(restarted, 3400) and saves_at(restarted, 3500)
+    assert not saves_at(InnerState(tmp_path, model, inner, "these"), 4000, is_last=True), "runs without a clock"
+
+
 def test_states_of_8_bits_work_or_say_why_not(monkeypatch: pytest.MonkeyPatch) -> None:
     from bitsandbytes.optim import adamw
 

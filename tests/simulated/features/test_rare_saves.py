@@ -1,0 +1,62 @@
+"""A trainer whose vectors exceed the budget of writes saves rarely, and loses nothing but its residual in a crash."""
+
+import asyncio
+
+import pytest
+
+from benchmarks.memory_network import run_virtual
+from swarm import events
+from swarm.state import saves
+from swarm.state.residual import read_left_over
+from tests.simulated.chaos.interrupt import say_goodbye
+from tests.simulated.home import ROUND_S, counted, end, home_run, more_rounds, until
+from tests.simulation import ELEMENTS
+
+EVERY_ROUNDS = 12
+
+
+@pytest.fixture(autouse=True)
+def small_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The state has a base and a momentum."""
+    monkeypatch.setattr(saves, "BYTES_A_DAY", 8 * ELEMENTS * saves.DAY_S / ((EVERY_ROUNDS - 0.5) * ROUND_S))
+
+
+def test_checkpoints_keep_to_the_budget_and_a_crash_is_replayed_from_the_disk() -> None:
+    async def main() -> None:
+        sim = await home_run(2, behind_nat=[2], rounds=1)
+        server, pc = sim.peers[0], sim.peers[2]
+        await until(lambda: pc.store.snapshots()[:1] > [5])
+        newest = pc.store.snapshots()[0]
+        assert newest - pc.store.snapshots()[1] == EVERY_ROUNDS
+        await until(lambda: sim.committed(2) == newest + EVERY_ROUNDS - 1)
+        assert (pc.store.snapshots()[0], pc.store.load_residual()) == (newest, None)
+        assert server.store.snapshots()[0] - server.store.snapshots()[1] == 6, "others take old states from it"
+        sim.kill(2)
+        pc.seen.clear()
+        await sim.start(2, dialable=False)
+        await more_rounds(sim, 3)
+        assert pc.of(events.StateReady)[0].round >= newest + EVERY_ROUNDS - 1 and not pc.of(events.StateProgress)
+        assert 2 in counted(sim, 0)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_clean_stop_saves_all_and_the_next_start_uses_the_residual_once() -> None:
+    async def main() -> None:
+        sim = await home_run(2, behind_nat=[2])
+        pc = sim.peers[2]
+        await say_goodbye(sim, 2)
+        left = await read_left_over(pc.store.load_residual() or b"", sim.run_info.fragments)
+        assert left is not None and left.round == pc.store.snapshots()[0] == sim.committed(2)
+        residual_N = await left.residual.values(0)
+        assert residual_N.any()
+        await sim.start(2, dialable=False)
+        await until(lambda: pc.store.load_residual() is None, every_s=0.01)
+        assert pc.engine is not None and pc.engine._work is not None
+        assert (await pc.engine._work._residual.values(0) == residual_N).all()
+        await more_rounds(sim, 2)
+        assert pc.store.load_residual() is None, "a crash now finds nothing to add again"
+        await end(sim)
+
+    run_virtual(main())
