@@ -17,6 +17,7 @@ from peers.demo.workbench import Job
 from swarm import events
 from swarm.clock import pause_s, process_s
 from swarm.errors import NetworkError, TapestryError
+from swarm.events.tail import LOG_NAME, Tail
 from swarm.net.lifeline import tie_to_parent
 
 A = TypeVar("A")
@@ -105,8 +106,7 @@ class PeerCommand(Command):
     ) -> None:
         self.papers = papers
         self.state = state
-        self._events = state / "events.jsonl"
-        self._read_bytes = 0
+        self._events = Tail(state / LOG_NAME)
         super().__init__(
             "peers",
             [
@@ -118,15 +118,10 @@ class PeerCommand(Command):
 
     def new_events(self) -> list[events.Stamped]:
         """Events written since the last call. An incomplete last line waits for the next call."""
-        try:
-            with self._events.open("rb") as file:
-                file.seek(self._read_bytes)
-                data = file.read()
-        except FileNotFoundError:
-            return []
-        whole = data[: data.rfind(b"\n") + 1]
-        self._read_bytes += len(whole)
-        return [events.decode_line(line) for line in whole.splitlines()]
+        lines = self._events.lines()
+        while self._events.has_more:
+            lines += self._events.lines()
+        return [events.decode_line(line) for line in lines]
 
 
 def start_bootstrap(charter: Path, identity: Path, state: Path) -> tuple[Command, str]:

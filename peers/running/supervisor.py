@@ -5,6 +5,7 @@ the node, the trainer and the daemon end too.
 """
 
 import math
+import os
 import shutil
 import signal
 import socket
@@ -36,6 +37,7 @@ from swarm.node.paths import CORPORA_NAME
 from swarm.node.scouting import ScoutProcess
 from swarm.node.sinks.keys import HOLD_KEYS
 from swarm.node.spawn import AGAIN_AFTER_S, CUT_OFF, NodeProcess, describe_exit, read_cause
+from swarm.output_log import trim
 from swarm.sandbox.levels import LADDER, NONE
 from swarm.sandbox.places import program
 from swarm.sandbox.start import Scratch, start_sandboxed
@@ -56,6 +58,7 @@ EXPORT_LIMIT_S = 3600.0
 _TICK_S = 0.2
 OUTPUT = "output.log"
 """The output of a user's own script, in its scratch folder."""
+MOST_OUTPUT_BYTES = 16_000_000
 
 
 class PeerError(TapestryError):
@@ -128,6 +131,7 @@ class Peer:
         self._trainer_until_s = math.inf
         self._trainer: subprocess.Popen[bytes] | None = None
         self._scratch: Scratch | None = None
+        self._output_fd: int | None = None
         self._words: LastWords | None = None
         self._movement: Movement | None = None
         self.exported: Path | None = None
@@ -162,6 +166,12 @@ class Peer:
             self._trainer.kill()
             self._trainer.wait()
             self._trainer = None
+            self._close_output()
+
+    def _close_output(self) -> None:
+        if self._output_fd is not None:
+            os.close(self._output_fd)
+            self._output_fd = None
 
     def run(self) -> None:
         """Takes part until the last round, until `stop`, or until something breaks.
@@ -185,6 +195,7 @@ class Peer:
                 complaint = trainer and self._end_trainer(trainer, failed=node.exit_code != 0 and not obeyed)
                 if self._scratch is not None:
                     clear(self._scratch.path)
+                self._close_output()
         if complaint:
             raise PeerError(complaint)
         if code == 0 or (self._stopping and code < 0):
@@ -203,6 +214,8 @@ class Peer:
             if read is not None and (count := read.hear()) is not None:
                 note = events.Note(text=f"the trainer has packed {in_bytes(count)} of text so far", holds_up="trainer")
                 self._on_event(events.Stamped(at=unix_s(), event=note))
+            if self._output_fd is not None:
+                trim(self._output_fd, MOST_OUTPUT_BYTES)
             if trainer is not None and self._is_trainer_overdue and trainer.poll() is None:
                 trainer.kill()
             has_failed = trainer is not None and trainer.poll() not in (None, 0)
@@ -270,7 +283,8 @@ class Peer:
             launch = Launch(ranks=ranks, threads=threads, control_fd=control_fd, shared_fd=shared_fd)
             launcher = [sys.executable, "-P", "-m", "peers.training.launcher"]
             command = [*launcher, msgspec.json.encode(launch).decode(), *command]
-        with (scratch.path / OUTPUT).open("wb") as output:
+        with (scratch.path / OUTPUT).open("a+b") as output:
+            output.truncate(0)
             trainer = start_sandboxed(
                 command,
                 control_fd=control_fd,
@@ -286,6 +300,7 @@ class Peer:
                 own=() if self._training.packed is None else (self._training.packed,),
                 withheld=() if self._training.command else HOLD_KEYS,
             )
+            self._output_fd = os.dup(output.fileno())
         assert trainer.stderr is not None
         self._words = LastWords(trainer.stderr)
         self._movement = Movement(trainer.pid, scratch.path, OUTPUT)

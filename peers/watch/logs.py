@@ -14,16 +14,14 @@ from swarm import events
 from swarm.charter import files, signing
 from swarm.clock import unix_s
 from swarm.errors import CharterError, StateError, UsageError
+from swarm.events.tail import LOG_NAME, Tail
 from swarm.telemetry.seen import Logged, Remark, RunSeen, Seen
 
 if TYPE_CHECKING:
     from peers.watch.kept import KeptRecords
 
-LOG = "events.jsonl"
 LOOK_EVERY_S = 0.5
 _MOST_LOGS = 256
-_AT_ONCE_BYTES = 8 * 1024 * 1024
-"""Bytes read before other tasks get a turn."""
 _DEPTHS = ("", "*/", "*/*/", "*/*/*/")
 """Depths of the search for logs: a state folder, a folder of them, a pilot's output, and a folder of those."""
 
@@ -57,7 +55,7 @@ class Logs:
                 self._tell_run(path.with_name("charter.toml"))
                 self._look_for_records(path.parent)
         if not found:
-            self._remark("logs", f"no {LOG} lies in {self._path} yet")
+            self._remark("logs", f"no {LOG_NAME} lies in {self._path} yet")
         elif len(self._logs) == len(found):
             self._remark("logs", "")
         has_more = False
@@ -71,7 +69,7 @@ class Logs:
                     self._remark("lines", f"{self._bad_lines} lines are no events and are passed over")
                 else:
                     self._take(seen)
-            has_more |= log.has_more
+            has_more |= log.tail.has_more
         return has_more
 
     def _look_for_records(self, folder: Path) -> None:
@@ -88,7 +86,7 @@ class Logs:
             yield self._path
         else:
             for depth in _DEPTHS:
-                yield from self._path.glob(f"{depth}{LOG}")
+                yield from self._path.glob(f"{depth}{LOG_NAME}")
 
     def _tell_run(self, path: Path) -> None:
         """Reports the run from a state folder's charter, if it can be read. The peer verified it before keeping it."""
@@ -119,24 +117,18 @@ class _Log:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._at_bytes = 0
+        self.tail = Tail(path)
         self._peer = ""
         self._before: list[events.Stamped] = []
         """Events before the log named its peer."""
-        self.has_more = False
 
     def new(self) -> Iterator[Logged | None]:
         """Events written since the last call; None for a line that is no event. Raises StateError."""
         try:
-            with self._path.open("rb") as file:
-                file.seek(self._at_bytes)
-                data = file.read(_AT_ONCE_BYTES)
+            lines = self.tail.lines()
         except OSError as error:
             raise StateError(f"cannot read {self._path}: {error.strerror}") from None
-        self.has_more = len(data) == _AT_ONCE_BYTES
-        whole = data[: data.rfind(b"\n") + 1]  # a line still being written waits for the next look
-        self._at_bytes += len(whole)
-        for line in whole.splitlines():
+        for line in lines:
             try:
                 stamped = events.decode_line(line)
             except msgspec.DecodeError:

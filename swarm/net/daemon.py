@@ -20,6 +20,7 @@ from swarm.clock import monotonic_s
 from swarm.errors import NetworkError
 from swarm.net.lifeline import tie_to_parent
 from swarm.net.private_folder import PrivateFolder
+from swarm.output_log import trim
 
 START_LIMIT_S = 60.0
 _ATTEMPT_LIMIT_S = 20.0
@@ -28,6 +29,7 @@ _POLL_S = 0.02
 _WATCH_EVERY_S = 0.5
 _LOG_LINES_SHOWN = 8
 _LOG_BYTES_READ = 65_536
+_MOST_LOG_BYTES = 1_000_000
 _CONTROL = "control.sock"
 _LOG = "p2pd.log"
 _SETTINGS = "p2pd.json"
@@ -140,7 +142,8 @@ class Daemon:
 
     async def watch(self) -> NoReturn:
         """Waits until the daemon ends, and raises NetworkError. Other parts of this peer would notice it late."""
-        while (code := self._process.poll()) is None:  # noqa: ASYNC110 - a process sets no event
+        while (code := self._process.poll()) is None:
+            trim(self._log.fileno(), _MOST_LOG_BYTES)
             await asyncio.sleep(_WATCH_EVERY_S)
         raise NetworkError(
             f"the libp2p daemon (p2pd) ended with code {code}; its log ends with: {self.log() or 'nothing'}"

@@ -1,16 +1,21 @@
 """Writes a node's events as JSON lines: in the state folder to stay, and on stdout for the program that started it.
 
 A full disk or a power cut can cut a line short. Such a line is closed before the next one, so that only it is lost.
+A log that has grown to `MOST_BYTES` is rotated: `swarm.events.tail` has the files, and reads them.
 """
 
 import os
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 from swarm import events
 from swarm.clock import unix_s
 from swarm.errors import StateError
+from swarm.events.tail import LOG_NAME, older
+
+MOST_BYTES = 16_000_000
 
 
 def print_event(at: float, event: events.AnyEvent) -> None:
@@ -23,7 +28,8 @@ class EventLog:
 
     def __init__(self, folder: Path, tell: Callable[[float, events.AnyEvent], None] = print_event) -> None:
         self._tell = tell
-        self._path = folder / "events.jsonl"
+        self._path = folder / LOG_NAME
+        self._started = b""
         try:
             self._file = self._path.open("ab+", buffering=0)
             if self._file.seek(0, os.SEEK_END):
@@ -39,7 +45,21 @@ class EventLog:
         line = events.encode_line(at, event)
         self._tell(at, event)
         try:
-            while line:
-                line = line[self._file.write(line) :]  # an unbuffered write may take only a part; the next says why
+            if self._file.tell() >= MOST_BYTES:
+                self._rotate()
+            self._write(line)
         except OSError as error:
             raise StateError(f"cannot write {self._path}: {error.strerror}") from None
+        if isinstance(event, events.NodeStarted):
+            self._started = line
+
+    def _rotate(self) -> None:
+        with suppress(FileNotFoundError):  # a user may delete the log
+            self._path.replace(older(self._path))
+        full, self._file = self._file, self._path.open("ab+", buffering=0)
+        full.close()
+        self._write(self._started)
+
+    def _write(self, line: bytes) -> None:
+        while line:
+            line = line[self._file.write(line) :]  # an unbuffered write may take only a part; the next says why

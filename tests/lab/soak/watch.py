@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarm import events
+from swarm.events.tail import Tail
 from swarm.identity.peer_id import PeerId
 
 
@@ -33,7 +34,7 @@ class Watch:
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._read_bytes: Counter[str] = Counter()
+        self._tails: dict[str, Tail] = {}
         self._digests: dict[int, tuple[str, str]] = {}
         """By round: the state digest, and the peer that said it first."""
         self.commits: dict[int, Commit] = {}
@@ -57,9 +58,8 @@ class Watch:
         """Reads new events. Raises DivergedError."""
         for path in sorted(self._folder.glob("*/events.jsonl")):
             name = path.parent.name
-            if path.stat().st_size > self._read_bytes[name]:
-                for stamped in self._new(path, name):
-                    self.take(name, stamped)
+            for stamped in self._new(path, name):
+                self.take(name, stamped)
 
     def take(self, name: str, stamped: events.Stamped) -> None:
         """One event of a peer. Raises DivergedError."""
@@ -95,12 +95,9 @@ class Watch:
             raise DivergedError(f"round {number}: {who} has state {known[:16]}, {name} has {digest[:16]}")
 
     def _new(self, path: Path, name: str) -> list[events.Stamped]:
-        with path.open("rb") as file:
-            file.seek(self._read_bytes[name])
-            whole, newline, _ = file.read().rpartition(b"\n")
-        self._read_bytes[name] += len(whole) + len(newline)
+        lines = self._tails.setdefault(name, Tail(path)).lines()
         # A peer killed while it wrote leaves half a line, and its next life goes on behind it.
-        return [stamped for line in whole.split(b"\n") if (stamped := _decode(line)) is not None]
+        return [stamped for line in lines if (stamped := _decode(line)) is not None]
 
 
 def _decode(line: bytes) -> events.Stamped | None:

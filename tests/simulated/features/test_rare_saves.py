@@ -1,7 +1,5 @@
 """A trainer whose vectors exceed the budget of writes saves rarely, and loses nothing but its residual in a crash."""
 
-import asyncio
-
 import pytest
 
 from benchmarks.memory_network import run_virtual

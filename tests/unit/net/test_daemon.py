@@ -77,6 +77,33 @@ def test_a_daemon_that_dies_is_noticed(identity: Path, tmp_path: Path, monkeypat
         asyncio.run(scenario())
 
 
+def test_the_log_of_a_talkative_daemon_is_bounded(
+    identity: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    talk = f"echo Peer ID: made up; until [ -e {tmp_path}/go ]; do sleep 0.01; done; seq 400000; touch {tmp_path}/said"
+    fake_binary(tmp_path / "p2pd", f"{talk}; exec sleep 60", monkeypatch)
+
+    async def scenario() -> None:
+        running = await Daemon.start(identity=identity, listen=LISTEN, say=lambda text: None)
+        log = running.control.parent / "p2pd.log"
+
+        async def until_trimmed() -> None:
+            while log.stat().st_size > 1_000_000:  # noqa: ASYNC110 - a file sets no event
+                await asyncio.sleep(0.01)
+
+        try:
+            (tmp_path / "go").touch()
+            while not (tmp_path / "said").exists():  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
+            assert log.stat().st_size > 2_000_000
+            await asyncio.wait_for(running.during(until_trimmed()), 30)
+            assert running.log().endswith("399999 | 400000")
+        finally:
+            running.stop()
+
+    asyncio.run(scenario())
+
+
 def test_work_over_a_daemon_ends_when_the_daemon_does(
     identity: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,9 +4,11 @@ from pathlib import Path
 
 import pytest
 
+from peers.watch.logs import Logs
 from swarm import events
 from swarm.errors import StateError
 from swarm.node.event_log import EventLog
+from swarm.telemetry.seen import Seen
 
 NOTE = events.Note(text="hello")
 
@@ -46,3 +48,39 @@ def test_a_full_disk_is_one_sentence(tmp_path: Path) -> None:
     (tmp_path / "events.jsonl").symlink_to("/dev/full")
     with pytest.raises(StateError, match=r"cannot write .*events\.jsonl: No space left on device"):
         log(tmp_path, NOTE)
+
+
+def test_a_long_log_is_rotated_and_its_readers_get_each_event_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("swarm.node.event_log.MOST_BYTES", 2000)
+    started = events.NodeStarted(
+        peer="me",
+        run_id="",
+        region="",
+        member="",
+        address="",
+        min_contributors=1,
+        electors=1,
+        witnesses=0,
+        admission="open",
+    )
+    sent = [started, *(events.Note(text=str(number)) for number in range(200))]
+    sink, along, late = EventLog(tmp_path, lambda *_: None), list[Seen](), list[Seen]()
+
+    def read(logs: Logs) -> None:
+        while logs.read():
+            pass
+
+    watching = Logs(tmp_path, along.append)
+    for number, event in enumerate(sent):
+        sink(event)
+        if number % 7 == 0 or event is sent[-1]:
+            read(watching)
+    sink._file.close()
+    assert [seen.event for seen in along] == sent
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["events.jsonl", "events.jsonl.1"]
+    assert all(path.stat().st_size < 2100 for path in tmp_path.iterdir())
+    read(Logs(tmp_path, late.append))
+    assert len(lines(tmp_path)) < len(late) < 100 and {seen.peer for seen in late} == {"me"}
+    assert [seen.event for seen in late] == [started, *sent[1 - len(late) :]]

@@ -118,3 +118,15 @@ def test_an_adopted_tokenizer_is_kept_as_soon_as_the_charter_is_known(is_the_run
     peer._follow(cast(NodeProcess, Node(ready)), cast("subprocess.Popen[bytes]", Trainer()))
     assert [stamped.event for stamped in seen] == [ready]
     assert (tokenizer_digest_of(state / "tokenizer") == charter.model.tokenizer_digest) == is_the_runs
+
+
+def test_the_output_of_a_script_keeps_its_newest_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peers.running.supervisor.MOST_OUTPUT_BYTES", 1000)
+    training = Training(given=Given(trained=()), data=tmp_path)
+    peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, lambda _: None)
+    with (tmp_path / "output.log").open("a+b", buffering=0) as output:
+        output.write(b"".join(b"%d\n" % number for number in range(1000)))
+        peer._output_fd = output.fileno()
+        peer._follow(cast(NodeProcess, Node(events.Note(text=""))), cast("subprocess.Popen[bytes]", Trainer()))
+        output.write(b"1000\n")
+    assert list(map(int, (tmp_path / "output.log").read_bytes().split())) == list(range(876, 1001))

@@ -10,11 +10,12 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.watch.app import WatchApp
-from peers.watch.logs import LOG, Logs
+from peers.watch.logs import Logs
 from peers.watch.source import OWN_KEY, Source
 from peers.watch.words import ago, bytes_of
 from swarm import events
 from swarm.errors import NetworkError, UsageError
+from swarm.events.tail import LOG_NAME
 from swarm.telemetry.seen import Announced, Decided, Remark, RunSeen, Seen
 from tests.simulation import peer_identity
 from tests.unit.peers.lineage.folders import make_state
@@ -140,12 +141,12 @@ def test_logs_are_read_as_they_grow_and_torn_lines_wait(tmp_path: Path) -> None:
     seen: list[Seen] = []
     logs = Logs(tmp_path, seen.append)
     logs.read()
-    assert [each.text for each in seen if isinstance(each, Remark)] == [f"no {LOG} lies in {tmp_path} yet"]
+    assert [each.text for each in seen if isinstance(each, Remark)] == [f"no {LOG_NAME} lies in {tmp_path} yet"]
     seen.clear()
     write_logs(tmp_path, told[:40])
     logs.read()
     torn = events.encode_line(BEGAN_AT, events.Note(text="torn"))
-    path = tmp_path / told[0].peer / LOG
+    path = tmp_path / told[0].peer / LOG_NAME
     before = len(seen)
     with path.open("ab") as file:
         file.write(torn[:-5])
@@ -161,7 +162,7 @@ def test_logs_are_read_as_they_grow_and_torn_lines_wait(tmp_path: Path) -> None:
 def test_what_happened_before_a_log_named_its_peer_is_that_peers(tmp_path: Path) -> None:
     told = [each for each in story() if each.peer == story()[0].peer]
     first = told[0]
-    path = tmp_path / LOG
+    path = tmp_path / LOG_NAME
     path.write_bytes(events.encode_line(1.0, events.Note(text="coming up")) + events.encode_line(first.at, first.event))
     seen: list[Seen] = []
     Logs(path, seen.append).read()
