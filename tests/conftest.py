@@ -26,12 +26,20 @@ settings.load_profile("tapestry")
 for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
     del os.environ[name]
 
+# Visits of the tests' runs leave nothing in the user's cache.
+_RECORDS = tempfile.TemporaryDirectory()
+os.environ["TAPESTRY_RECORD_CACHE"] = _RECORDS.name
+
 
 @pytest.fixture
 def short_folder() -> Iterator[Path]:
     """A folder for sockets: the kernel takes 107 bytes as a socket's path, and `tmp_path` may have more."""
     with tempfile.TemporaryDirectory(dir="/tmp") as folder:
         yield Path(folder)
+
+
+def pytest_unconfigure() -> None:
+    _RECORDS.cleanup()
 
 
 @pytest.fixture(scope="session", autouse=True)

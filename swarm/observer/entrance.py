@@ -23,9 +23,10 @@ from swarm.node.charters import ask_charter, ask_documents, governed
 from swarm.node.network import Network
 from swarm.node.outside import strangers_door
 from swarm.node.way_in import by_peer, connects, no_way_in, reach
+from swarm.observer.record_cache import cached_records
 from swarm.sovereignty.ledger import Ledger
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore
+from swarm.state.store import MemoryStore, Store
 
 
 @dataclass(frozen=True)
@@ -50,6 +51,8 @@ class Entrance:
     """The invite's nodes that answered."""
     caller: Caller
     known: dict[PeerId, wire.Announcement]
+    records: Store
+    """For `TakingHome`: the records that earlier visits from this machine have verified."""
     _transport: LibP2PTransport
     _dht: DHT
 
@@ -91,4 +94,5 @@ async def enter(network: Network, invite: Invite, visitor: Visitor) -> Entrance:
     known: dict[PeerId, wire.Announcement] = {}
     relayed.announced = lambda: known
     caller = Caller(strangers_door(relayed, ledger, charter.needs), hello)
-    return Entrance(run, data, seeds, caller, known, transport, dht)
+    records = network.stack.enter_context(cached_records(run.id))
+    return Entrance(run, data, seeds, caller, known, records, transport, dht)

@@ -24,6 +24,7 @@ from swarm.state.electorate import Electorate, few_of
 from swarm.state.guests import BUSY
 from swarm.state.restarts import ballot_term, named_by, next_term, read_restart
 from swarm.state.run import Run
+from swarm.state.store import Store
 from swarm.vector.digest import root_of_state
 
 _LOOKS, _PAUSE_S = 3, 2.0
@@ -53,14 +54,15 @@ class Recovery:
         announced: Mapping[PeerId, wire.Announcement],
         dial: Callable[[Collection[PeerId]], Awaitable[None]],
         say: Callable[[str], None],
+        records: Store | None = None,
     ) -> None:
-        """`run` is under the newest rules. `dial` connects to peers, and `say` gets the current work."""
+        """`run` is under the newest rules. `dial` connects to peers, `say` gets the work, `records` keeps the chain."""
         self._run = run
         self._caller = caller
         self._announced = announced
         self._dial = dial
         self._say = say
-        self._chain = TakingHome(run.genesis, caller, say)
+        self._chain = TakingHome(run.genesis, caller, say, records)
 
     async def plan(self, seeds: Collection[PeerId], *, anyway: bool = False) -> Plan:
         """The restart from the newest record whose state a reachable peer holds.

@@ -1,34 +1,39 @@
-"""Fetches the Shared Base of one round from donors, for a program that takes no part in the run. Writes no file.
+"""Fetches the Shared Base of one round from donors, for a program that takes no part in the run.
 
 Records are verified from the charter on, and each piece of the state against its record (`swarm.state.download`).
+Records that an earlier visit has kept spare their download. They count as far as a donor stands on them.
 Unlike `CatchUp`, this aims at one round, chooses between forks, and leaves out the outer optimiser's state if it can.
 """
 
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import NoReturn
 
 import numpy as np
 
 from swarm import events
 from swarm.charter.restart import Restart
-from swarm.errors import NetworkError, ProtocolError
+from swarm.errors import NetworkError, ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.node.observatory import MAX_SUMMARY_BYTES
-from swarm.state.chain import Mark
+from swarm.state.chain import Mark, kept_digest, kept_end
 from swarm.state.download import Download
-from swarm.state.fetching import fetch_records
-from swarm.state.forks import Fork
+from swarm.state.fetching import take_records
+from swarm.state.forks import find_fork
 from swarm.state.head import Head, foresee, take_step, unchanged
 from swarm.state.holders import fetch_results
+from swarm.state.old_records import OldRecords
 from swarm.state.partial import Partials, Target
 from swarm.state.records import Decided
+from swarm.state.records_ahead import RecordsAhead
 from swarm.state.restarts import ballot_term, read_restarts
 from swarm.state.run import Run
+from swarm.state.store import MemoryStore, Store
 from swarm.state.vectors import StateVectors
 
 _ASK_LIMIT_S = 5.0
@@ -50,13 +55,18 @@ class Taken:
 class TakingHome:
     """Call `look`, then `take`. Both may be repeated with other donors: verified records and pieces are kept."""
 
-    def __init__(self, run: Run, caller: Caller, say: Callable[[str], None]) -> None:
-        """`say` gets the current work, for a display of progress."""
+    def __init__(self, run: Run, caller: Caller, say: Callable[[str], None], store: Store | None = None) -> None:
+        """`say` gets the current work, for a display of progress. `store` keeps the records (`record_cache.py`)."""
         self._run = run
         self._caller = caller
         self._say = say
         self._partials = Partials(run, None, say)
-        self._chain: list[Decided] = []
+        self._store = store or MemoryStore()
+        self.end = Mark.genesis(run)
+        """The end of the best chain that donors have proven."""
+        self._kept = RecordsAhead(run, self._store, self.end)
+        """The chain in the store. It leads to `end`, and may go on."""
+        self._kept.last = kept_end(run, self._store.load_record)
         self.restart: Restart | None = None
         """The newest restart that a donor has shown."""
         self._claimed = 0
@@ -83,9 +93,9 @@ class TakingHome:
         if round_number != 0:
             await self.follow()
         doubt = self._doubt() if round_number is None else ""
-        wanted = len(self._chain) if round_number is None else round_number
-        if wanted > len(self._chain):
-            raise NetworkError(f"the nodes that answer are at round {len(self._chain)}: try round {wanted} later")
+        wanted = self.end.round if round_number is None else round_number
+        if wanted > self.end.round:
+            raise NetworkError(f"the nodes that answer are at round {self.end.round}: try round {wanted} later")
         vectors = await self._download(wanted, 1)
         base_N = await self._replayed(wanted) if vectors is None else vectors[0]
         if base_N is not None:
@@ -93,7 +103,7 @@ class TakingHome:
         remedy = "take the newest round, or the state folder of a `tapestry peer --archive`"
         if wanted and all(status.phase == BOOTSTRAP for status in self.donors.values()):
             remedy = "only peers keep it, so try again while one is online"
-        elif wanted == len(self._chain):
+        elif wanted == self.end.round:
             remedy = "try again" if wanted else "try again while the run's bootstrap node is online"
         raise NetworkError(f"no node that answers gave the model of round {wanted}: {remedy}")
 
@@ -120,47 +130,94 @@ class TakingHome:
 
     async def follow(self) -> None:
         """Goes to the end of the best chain that a donor proves."""
-        self._say("verifying the run's records, from the charter on")
-        for donor, status in sorted(self.donors.items(), key=lambda each: -each[1].head):
-            if self.has(status):
-                continue
-            more = await self._records(donor, self.end)
-            theirs = self._chain + more if more else await self._records(donor, self.mark(0))
-            self._proven = max(self._proven, len(theirs))
-            shared = sum(one.digest == other.digest for one, other in zip(self._chain, theirs, strict=False))
-            if Fork(self._run, self.mark(shared), (*self._chain[shared:],), (*theirs[shared:],)).is_theirs_better:
-                self._chain = theirs
+        self._say("verifying the run's records")
+        for donor, status in sorted(self.donors.items(), key=lambda each: (-each[1].term, -each[1].head)):
+            if not self.has(status):
+                await self._follow(donor, status)
+                self._proven = max(self._proven, self.end.round)
         if self.restart is not None and ballot_term(self._run, self.restart) > self.end.electorate.term:
-            del self._chain[self.restart.round :]  # the founders have taken the later rounds back
+            self.end = self.mark(min(self.end.round, self.restart.round))  # the founders have taken later rounds back
 
-    async def _records(self, donor: PeerId, mark: Mark) -> list[Decided]:
-        found, _ = await fetch_records(self._run, self._caller, donor, mark)
-        return found
+    async def _follow(self, donor: PeerId, status: wire.Status) -> None:
+        """Moves `end` to a donor's chain, if that leads further or is the better one."""
+        kept = self._kept
+        if self._is_kept(status, kept.last.round):
+            self.end = self.mark(status.head)
+        elif status.term < kept.last.electorate.term:  # its chain has lost
+            self.end, self._proven = kept.last, max(self._proven, status.head)
+        elif await self._extend(donor) or await self._go_over(donor, status):
+            self.end = kept.last
+
+    async def _extend(self, donor: PeerId) -> bool:
+        """Adds the records that follow the kept ones. Returns whether there were any."""
+        kept, before = self._kept, self._kept.last
+
+        def tell(size_bytes: int = 0) -> None:
+            self._say(f"verifying the run's records: round {kept.last.round} of {max(self._claimed, kept.last.round)}")
+
+        async def take(decided: Decided) -> None:
+            await kept.add(decided)
+            tell()
+
+        term = self.donors[donor].term
+        alike = {peer: status for peer, status in self.donors.items() if status.term == term}
+        await OldRecords(self._run, self._caller, kept, tell, self._say).take(alike)
+        await take_records(self._run, self._caller, donor, kept.last, take)
+        return kept.last is not before
+
+    async def _go_over(self, donor: PeerId, status: wire.Status) -> bool:
+        """Exchanges kept records for those of a donor's chain, if that is the better one. Returns whether it is."""
+        run, kept = self._run, self._kept
+        fork = await find_fork(
+            run, self._store, self._caller, donor, our_round=kept.last.round, their_round=status.head, first_look=1
+        )
+        if fork is None or not fork.theirs:
+            return False
+        self._proven = max(self._proven, fork.theirs[-1].value.round)
+        if not replace(fork, ours=fork.ours[: max(0, self.end.round - fork.at.round)]).is_theirs_better:
+            return False
+        kept.cut(fork.at)
+        for decided in fork.theirs:
+            await kept.add(decided)
+        await self._extend(donor)
+        return True
 
     def _doubt(self) -> str:
         """Why the chain's end may not be the run's. Raises NetworkError rather than pass off state 0 as trained."""
         claimed = max(self._claimed, self._witnessed)
         is_behind = claimed > self._proven
         is_alone = all(status.phase == BOOTSTRAP for status in self.donors.values())
-        if not self._chain and (is_behind or (is_alone and self.restart is not None)):
+        if not self.end.round and (is_behind or (is_alone and self.restart is not None)):
             raise NetworkError(
                 "the run has begun, but no peer with its rounds answers: try again while one is online, "
                 "or give --round 0 for the model before training"
             )
         if is_behind:
-            return f"a node speaks of round {claimed}, but those that answer prove only round {len(self._chain)}"
+            return f"a node speaks of round {claimed}, but those that answer prove only round {self.end.round}"
         return "no peer is online, and the bootstrap node knows of no round: this is round 0" if is_alone else ""
 
     def has(self, status: wire.Status) -> bool:
         """Whether a peer with this status stands on the verified chain."""
-        return 0 <= status.head <= len(self._chain) and self.mark(status.head).digest == status.head_digest
+        return self._is_kept(status, self.end.round)
 
-    @property
-    def end(self) -> Mark:
-        return self.mark(len(self._chain))
+    def _is_kept(self, status: wire.Status, last: int) -> bool:
+        return 0 <= status.head <= last and kept_digest(self._store.load_record, status.head) == status.head_digest
+
+    def load_record(self, round_number: int) -> bytes | None:
+        """The verified record of a round; None after `end`."""
+        return self._store.load_record(round_number) if 1 <= round_number <= self.end.round else None
 
     def mark(self, round_number: int) -> Mark:
-        return Mark.after(self._run, self._chain[round_number - 1]) if round_number > 0 else Mark.genesis(self._run)
+        """The point after a round of the chain. Raises StateError if its record is damaged."""
+        return self._kept.mark(round_number) or self._damaged(round_number)
+
+    def decided(self, round_number: int) -> Decided:
+        """A round of the chain, from 1 on. Raises StateError if its record is damaged."""
+        return self._kept.after(self.mark(round_number - 1)) or self._damaged(round_number)
+
+    def _damaged(self, round_number: int) -> NoReturn:
+        self._kept.cut(self.mark(round_number - 1))
+        raise StateError(f"the kept record of round {round_number} was damaged, and is set aside: try again")
 
     # --- the state ----------------------------------------------------------------------------------------------------
 
@@ -189,7 +246,8 @@ class TakingHome:
         if len(run.under(self.end.rules).charter.regions) > 1:
             return None  # donors give means by the passport's region, and a visitor's passport names any
         later: list[tuple[Decided, list[bytes]]] = []
-        for decided in reversed(self._chain[max(0, wanted - 2 * run.kept_rounds) : wanted]):
+        for number in range(wanted, max(0, wanted - 2 * run.kept_rounds), -1):
+            decided = self.decided(number)
             results = [] if decided.value.keeps_base else await self._results(decided)
             if results is None:
                 return None

@@ -59,7 +59,7 @@ class Visit:
         run, now, caller, known = entrance.run.genesis, entrance.run, entrance.caller, entrance.known
         if run.charter.model.tokenizer_digest and not model_files.digest_of(now.charter):
             raise ModelError("this run's nodes do not pass its tokenizer on: give a peer's state folder instead")
-        taking = TakingHome(run, caller, self.say)
+        taking = TakingHome(run, caller, self.say, entrance.records)
         for tries_left in reversed(range(_TRIES)):
             await entrance.look()
             donors = _some_donors(caller.peer_id, known, tries_left)

@@ -1,6 +1,7 @@
 """Brings a peer to the swarm's head, from nothing or from an older head.
 
-    records     verified one by one from the charter on, and saved at once           records_ahead.py
+    old records in batches from all donors at once, checked by their certificates    old_records.py
+    new records verified one by one, and saved at once                               records_ahead.py
     replay      the results of missed rounds, unless the state has fewer bytes       holders.py
     download    pieces of the newest state, from all donors at once                  download.py
 
@@ -28,6 +29,7 @@ from swarm.state.fetching import take_records
 from swarm.state.forks import find_fork
 from swarm.state.head import Head, foresee, take_step, unchanged
 from swarm.state.holders import fetch_results
+from swarm.state.old_records import OldRecords
 from swarm.state.partial import Partials, Target
 from swarm.state.records import Decided
 from swarm.state.records_ahead import RecordsAhead
@@ -138,6 +140,7 @@ class CatchUp:
         """Takes new records. A peer that `is_close` asks only the best donor, since silent ones cost time."""
         if not is_close:
             await self._survey()
+            await OldRecords(self._run, self._caller, self.records, self._took, self._say).take(self.answers.statuses)
         for donor in self.answers.donors[: 1 if is_close else None]:
             if not is_close and 0 <= self.answers.furthest <= self.records.last.round:
                 break
@@ -152,12 +155,15 @@ class CatchUp:
     async def _take_records(self, donor: PeerId) -> None:
         async def take(decided: Decided) -> None:
             await self.records.add(decided)
-            self.received_bytes += len(decided.record)
-            if decided.value.round < self.answers.furthest:
-                self._tell(f"verifying the run's records: round {decided.value.round} of {self.answers.furthest}")
+            self._took(len(decided.record))
 
         if fault := await take_records(self._run, self._caller, donor, self.records.last, take):
             self._say(f"{donor} gave records up to round {self.records.last.round}: {fault}")
+
+    def _took(self, size_bytes: int) -> None:
+        self.received_bytes += size_bytes
+        if self.records.last.round < self.answers.furthest:
+            self._tell(f"verifying the run's records: round {self.records.last.round} of {self.answers.furthest}")
 
     async def _leave_lost_records(self) -> None:
         """Exchanges the records ahead for those of a better chain, if a donor proves one."""
@@ -166,6 +172,8 @@ class CatchUp:
             last = self.records.last.round
             if last == floor or status.head <= floor or self._on_chain(donor) is not None:
                 continue
+            if status.term < self.records.last.electorate.term:
+                continue  # its chain has lost, and may have parted months ago
             fork = await find_fork(
                 self._run, self._store, self._caller, donor, our_round=last, their_round=status.head, first_look=1
             )

@@ -52,6 +52,7 @@ class Donor:
     def __init__(self, run: Run, store: Store, upload: Upload) -> None:
         self._run = run
         self._store = store
+        self._upload = upload
         self._guests = Guests(MAX_NEWCOMERS, upload)
         self._held: dict[bytes, _Held] = {}
         """By state digest, since after a change of chains a round has another state."""
@@ -65,10 +66,14 @@ class Donor:
         """Sends the records from a round on, then `Missing`."""
         if not 1 <= request.first <= wire.MAX_ROUND:
             raise ProtocolError(f"there is no round {request.first}")
-        for round_number in range(request.first, request.first + MAX_RECORDS_PER_REQUEST):
+        count = request.count if 0 < request.count < MAX_RECORDS_PER_REQUEST else MAX_RECORDS_PER_REQUEST
+        for round_number in range(request.first, request.first + count):
             record = self._store.load_record(round_number)
             if record is None:
                 break
+            if request.count:
+                await self._upload.turn(len(record))
+                await asyncio.sleep(0)
             await stream.send(wire.RecordIs(record))
             self.gave_s = monotonic_s()
         await stream.send(wire.Missing())

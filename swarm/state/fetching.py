@@ -20,26 +20,33 @@ from swarm.state.run import Run
 from swarm.vector.bounds import Buffer
 
 _ASK_LIMIT_S = 5.0
-_STALL_LIMIT_S = 10.0
+STALL_LIMIT_S = 10.0
 MOST_ASKED = 8_192
 """Chunks in one request: their numbers take 40 KiB of the 64 that a request may have."""
 DONOR_LIMIT_S = 60.0
-_RECORD_S = 2.0
+RECORD_S = 2.0
 """A donor has `DONOR_LIMIT_S` for its records, and this much more for each. So only one that trickles them is left."""
 
 
-async def fetch_records(run: Run, caller: Caller, donor: PeerId, mark: Mark) -> tuple[list[Decided], str]:
-    """The donor's records after `mark`, and the fault that ended the fetch early; empty if there was none."""
+async def fetch_records(
+    run: Run, caller: Caller, donor: PeerId, mark: Mark, until: int = wire.MAX_ROUND
+) -> tuple[list[Decided], str]:
+    """The donor's records after `mark` up to round `until`, and the fault that ended the fetch early, if any."""
     found: list[Decided] = []
 
     async def take(decided: Decided) -> None:
         found.append(decided)
 
-    return found, await take_records(run, caller, donor, mark, take)
+    return found, await take_records(run, caller, donor, mark, take, until)
 
 
 async def take_records(
-    run: Run, caller: Caller, donor: PeerId, mark: Mark, take: Callable[[Decided], Awaitable[None]]
+    run: Run,
+    caller: Caller,
+    donor: PeerId,
+    mark: Mark,
+    take: Callable[[Decided], Awaitable[None]],
+    until: int = wire.MAX_ROUND,
 ) -> str:
     """As `fetch_records`, but hands each verified record to `take`, and returns only the fault."""
     until_s = monotonic_s() + DONOR_LIMIT_S
@@ -51,7 +58,7 @@ async def take_records(
             return ""  # a lost donor is no fault of its records
         try:
             while True:
-                async with asyncio.timeout(max(0.0, min(_STALL_LIMIT_S, until_s - monotonic_s()))):
+                async with asyncio.timeout(max(0.0, min(STALL_LIMIT_S, until_s - monotonic_s()))):
                     answer = await stream.receive(wire.RecordIs | wire.Missing | wire.Refusal, wire.MAX_CONTROL_BYTES)
                 if isinstance(answer, wire.Refusal):
                     return answer.reason
@@ -59,7 +66,9 @@ async def take_records(
                     break
                 decided = mark.verify(run, answer.record)
                 await take(decided)
-                mark, until_s = Mark.after(run, decided), until_s + _RECORD_S
+                mark, until_s = Mark.after(run, decided), until_s + RECORD_S
+                if mark.round >= until:
+                    return ""
         except TimeoutError:
             return "then it stalled"
         except (StreamLostError, ProtocolError) as error:
@@ -88,12 +97,12 @@ async def results_from(
     for start in range(0, len(chunks), MOST_ASKED):
         batch = tuple(chunks[start : start + MOST_ASKED])
         try:
-            stream = await caller.open_bulk(donor, wire.GetResults(value.round, digest, batch), _STALL_LIMIT_S)
+            stream = await caller.open_bulk(donor, wire.GetResults(value.round, digest, batch), STALL_LIMIT_S)
         except StreamLostError:
             return
         try:
             for chunk in batch:
-                async with asyncio.timeout(_STALL_LIMIT_S + run.chunk_s):
+                async with asyncio.timeout(STALL_LIMIT_S + run.chunk_s):
                     answer = await stream.receive(wire.ChunkResult | wire.Missing, limit_bytes)
                 if isinstance(answer, wire.Missing):
                     yield chunk, None

@@ -14,15 +14,19 @@ Records count once they are verified, from the last common one on.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import islice
 
 from swarm.identity.peer_id import PeerId
 from swarm.net.calls import Caller
-from swarm.state.chain import Mark, kept_mark
+from swarm.state.chain import Mark, kept_chain, kept_mark
 from swarm.state.fetching import fetch_records
 from swarm.state.records import Decided
 from swarm.state.run import Run
 from swarm.state.store import Store
+
+_BEYOND = 256
+"""Rounds beyond this peer's chain after which a better chain is not read on: more records only make it better."""
 
 
 @dataclass(frozen=True)
@@ -76,9 +80,13 @@ async def find_fork(
         start = max(0, min(our_round, their_round) - back)
         mark = kept_mark(run, store.load_record, start)
         if mark is not None:
-            theirs, _ = await fetch_records(run, caller, donor, mark)
+            theirs, _ = await fetch_records(run, caller, donor, mark, our_round + _BEYOND)
             if theirs:
-                return _parted(run, store, mark, theirs, our_round)
+                fork = _parted(run, store, mark, theirs, our_round)
+                if fork.is_theirs_better or theirs[-1].value.round < our_round + _BEYOND:
+                    return fork
+                more, _ = await fetch_records(run, caller, donor, Mark.after(run, theirs[-1]))
+                return replace(fork, theirs=(*fork.theirs, *more))
         if start == 0:
             return None
         back *= 2
@@ -97,11 +105,7 @@ def _parted(run: Run, store: Store, mark: Mark, theirs: Sequence[Decided], our_r
 
 def _kept_records(run: Run, store: Store, mark: Mark, last: int) -> list[Decided]:
     """This peer's own records after a point of its chain, up to round `last`."""
-    found: list[Decided] = []
-    while mark.round < last and (data := store.load_record(mark.round + 1)) is not None:
-        found.append(mark.verify(run, data))
-        mark = Mark.after(run, found[-1])
-    return found
+    return [decided for _, decided in islice(kept_chain(run, store.load_record, mark), max(0, last - mark.round))]
 
 
 def _term_of(chain: Sequence[Decided]) -> int:

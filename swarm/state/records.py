@@ -310,19 +310,26 @@ def _verify(
     value, roster = read_value(
         record.value, run, electorate, round_number=round_number, previous=previous, base_digest=base_digest
     )
-    if len(record.votes) > len(electorate.voters):
-        raise ProtocolError("a record with more votes than there are electors")
     rules = rules_after(run.rules, value)
+    check_votes(record.votes, run, electorate, rules, roster, digest)
+    return Decided(data, digest, value, roster, electorate, rules)
+
+
+def check_votes(
+    votes: Sequence[wire.Sealed], run: Run, electorate: Electorate, rules: Rules, roster: Roster, digest: bytes
+) -> None:
+    """Raises ProtocolError unless a quorum voted for the value with this digest, roster and rules."""
+    if len(votes) > len(electorate.voters):
+        raise ProtocolError("a record with more votes than there are electors")
     silent = electorate.withdrawn(rules).difference(roster.peers)  # peers with a seat have another passport by now
-    by_ballot = count_votes(record.votes, run, round_number, digest)
+    by_ballot = count_votes(votes, run, roster.round, digest)
     in_term = [voters - silent for ballot, voters in by_ballot.items() if ballot.term == electorate.term]
     if not any(electorate.decides(voters, roster.peers) for voters in in_term):
         most = float(max((electorate.voices.count(voters) for voters in in_term), default=0))
         raise ProtocolError(
-            f"a record of round {round_number} with votes of {most:.3g} of {electorate.voices.all} voices: no quorum"
+            f"a record of round {roster.round} with votes of {most:.3g} of {electorate.voices.all} voices: no quorum"
             + (", those of peers whose passports are withdrawn left out" if silent else "")
         )
-    return Decided(data, digest, value, roster, electorate, rules)
 
 
 _remembered = lru_cache(_REMEMBERED)(_verify)

@@ -1,14 +1,15 @@
 """Keeps the verified records that lie beyond a peer's state.
 
-Each record goes into the store as soon as it is verified. So a long chain takes no memory, and the next process goes on
+Records go into the store as soon as they are verified. So a long chain takes no memory, and the next process goes on
 after the last record.
 """
 
 import asyncio
+from collections.abc import Sequence
 
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
-from swarm.state.chain import Mark, keep, kept_mark
+from swarm.state.chain import Mark, encode_restarts, keep, kept_mark
 from swarm.state.records import Decided, Record, Value, value_digest
 from swarm.state.run import Run
 from swarm.state.store import Store
@@ -36,6 +37,13 @@ class RecordsAhead:
         """Saves the verified record after `last`."""
         await keep(self._store, decided)
         self.last = Mark.after(self._run, decided)
+
+    async def add_batch(self, records: Sequence[bytes], last: Mark, restarts: tuple[bytes, ...]) -> None:
+        """Saves checked records that lead to `last`, and the last restarts that they carry."""
+        if restarts:
+            await self._store.save_restarts(encode_restarts(restarts))
+        await self._store.save_records(self.last.round + 1, records)
+        self.last = last
 
     def cut(self, mark: Mark) -> None:
         """Sets the records after a point aside."""

@@ -57,7 +57,7 @@ async def _recover(at: Visit, *, anyway: bool) -> "tuple[Plan, list[PeerId] | Un
     from swarm.observer.recovery import Recovery
 
     entrance = at.entrance
-    recovery = Recovery(entrance.run, entrance.caller, entrance.known, entrance.dial, at.say)
+    recovery = Recovery(entrance.run, entrance.caller, entrance.known, entrance.dial, at.say, entrance.records)
     plan = await recovery.plan(entrance.seeds, anyway=anyway)
     signed = sign_here(at, [SignedRestart(restart=plan.restart)], entrance.run.rules)
     return plan, signed if isinstance(signed, Unsigned) else await recovery.deliver(*signed)

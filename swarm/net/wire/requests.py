@@ -58,6 +58,8 @@ class GetRecords(Frame, frozen=True):
     """Answered by one `RecordIs` per round from `first` on, then `Missing`."""
 
     first: int
+    count: int = 0
+    """The size of a batch of old records, which shares the uplink like a download; 0 for the newest records."""
 
 
 class GetState(Frame, frozen=True):

@@ -89,7 +89,9 @@ class Crowd:
                         result = wire.ChunkResult(chunk, value.contributors[chunk], data)
                         await stream.send(result, self.permit(stream.remote))
                 case wire.GetStatus():
-                    await stream.send(wire.Status(head.round, head.record_digest, 0, ""))
+                    await stream.send(wire.Status(head.round, head.record_digest, 0, "", head.electorate.term))
+                case wire.GetRestarts():
+                    await stream.send(wire.RestartsAre(()))
                 case _:
                     raise AssertionError(request)
 

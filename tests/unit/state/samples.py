@@ -111,9 +111,15 @@ def ballot_of(run: Run, head: Head, crew: Sequence[Identity]) -> wire.Ballot:
 
 
 async def make_round(
-    run: Run, head: Head, crew: Sequence[Identity], *, seed: int = 0, documents: tuple[bytes, ...] = ()
+    run: Run,
+    head: Head,
+    crew: Sequence[Identity],
+    *,
+    seed: int = 0,
+    documents: tuple[bytes, ...] = (),
+    voters: Sequence[Identity] = (),
 ) -> MadeRound:
-    """A round that a crew commits with a random mean; every member of the crew votes.
+    """A round that a crew commits with a random mean; the `voters` vote, or else all of the crew.
 
     `run` is under the rules after the record before; `documents` come into force with this one.
     """
@@ -141,7 +147,9 @@ async def make_round(
     )
     encoded = wire.encode(value)
     vote = vote_for(run, value.round, ballot, value_digest(encoded))
-    record = wire.encode(Record(encoded, tuple(wire.seal(one, vote) for one in crew), head.electorate.restarts))
+    record = wire.encode(
+        Record(encoded, tuple(wire.seal(one, vote) for one in voters or crew), head.electorate.restarts)
+    )
     decided = verify_record(
         record,
         before,

@@ -1,0 +1,293 @@
+"""Starting and joining on a long chain. The tests count reads, bytes and checks; `make lab NAME=age` takes times."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from benchmarks.memory_network import run_virtual
+from swarm import events
+from swarm.charter import restart as restarts
+from swarm.clock import monotonic_s
+from swarm.errors import ProtocolError, StateError
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.audited import AuditedStream
+from swarm.observer.record_cache import PLACE_VARIABLE, cached_records
+from swarm.observer.taking_home import TakingHome
+from swarm.state import roster, tokens
+from swarm.state.certificates import check_batch
+from swarm.state.chain import Chain, Mark, load_restarts
+from swarm.state.old_records import RECENT
+from swarm.state.records import Record
+from swarm.state.run import Run
+from swarm.state.store import DiskStore, MemoryStore, Store
+from swarm.state.tokens import TokensOnRecord
+from tests.governing import amendment
+from tests.simulation import MEMBER_KEYS, peer_identity
+from tests.unit.state.crowd import Answer, Crowd, assert_is
+from tests.unit.state.samples import MadeRound, make_chain, make_round, small_charter
+
+RUN = Run(small_charter())
+ROUNDS, BACK_TO = 200, 70
+
+
+@cache
+def chain() -> list[MadeRound]:
+    return make_chain(RUN, ROUNDS)
+
+
+async def rolled_back(rounds: int) -> list[MadeRound]:
+    """The chain after a rollback to `BACK_TO`: two peers go on, then a third comes, and then an amendment."""
+    head, crew = chain()[BACK_TO - 1].after, [peer_identity(number) for number in (0, 1, 5)]
+    named = restarts.Restart(
+        run_id=RUN.id, term=1, round=BACK_TO, record=head.record_digest.hex(), peers=(crew[0].peer_id,)
+    )
+    signed = restarts.sign_restart(restarts.SignedRestart(restart=named), RUN.charter, MEMBER_KEYS[0])
+    head = replace(head, electorate=head.mark.restarted(RUN, [restarts.encode(signed)]).electorate)
+    made = chain()[:BACK_TO]
+    for number in range(rounds):
+        run, voters = RUN.under(head.rules), [one for one in crew if one.peer_id in head.electorate.voters]
+        documents = (amendment(head.rules, MEMBER_KEYS[:9], deadlines={"floor_s": 0.5}),) * (number == 9)
+        seated = crew[: 2 if number < 5 else 3]
+        made.append(await make_round(run, head, seated, seed=1000 + number, documents=documents, voters=voters))
+        head = made[-1].after
+    return made
+
+
+class Counting(MemoryStore):
+    def __init__(self, made: Sequence[MadeRound] = ()) -> None:
+        super().__init__()
+        self._records = {each.value.round: each.record for each in made}
+        self.reads = 0
+        self.batches: list[int] = []
+
+    def load_record(self, round_number: int) -> bytes | None:
+        self.reads += 1
+        return super().load_record(round_number)
+
+    async def save_records(self, first: int, records: Sequence[bytes]) -> None:
+        self.batches.append(len(records))
+        await super().save_records(first, records)
+
+
+@pytest.fixture
+def rosters_read(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[int]]:
+    """The rounds whose joins are verified."""
+    chain()
+    rounds, read_join = set[int](), roster.read_join
+
+    def noted(sealed: wire.Sealed, run: Run) -> object:
+        rounds.add(wire.decode(sealed.payload, wire.Join).round)
+        return read_join(sealed, run)
+
+    monkeypatch.setattr(roster, "read_join", noted)
+    return rounds
+
+
+# --- starting ---------------------------------------------------------------------------------------------------------
+
+
+def test_a_witness_reads_a_few_records_at_its_start_and_goes_on_before_a_damaged_one() -> None:
+    store = Counting(chain())
+    assert Chain(RUN, store).mark == chain()[-1].after.mark and store.reads < 30
+    for damaged in (ROUNDS, ROUNDS - 7, ROUNDS - 8):
+        asyncio.run(store.save_record(damaged, b"damaged"))
+        assert Chain(RUN, store).mark == chain()[damaged - 2].after.mark
+
+
+def test_a_state_folder_opens_without_a_listing_of_its_records(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    asyncio.run(DiskStore(tmp_path).save_records(1, [b"a"] * 5))
+    (tmp_path / "records" / "000000009.new").touch()
+    listed, glob = list[str](), Path.glob
+    monkeypatch.setattr(Path, "glob", lambda folder, pattern: listed.append(folder.name) or glob(folder, pattern))
+    DiskStore(tmp_path)
+    assert listed and "records" not in listed and len(list((tmp_path / "records").iterdir())) == 5
+
+
+def test_saved_sums_of_tokens_spare_the_reads_and_stay_right_after_a_rollback(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tokens, "SUM_EVERY", 16)
+    path, other = tmp_path / "tokens", asyncio.run(rolled_back(30))
+
+    def count(made: Sequence[MadeRound], lost: int = 0) -> tuple[int, int]:
+        store = Counting(made)
+        store.set_aside_record(lost)
+        return TokensOnRecord(RUN.charter, store.load_record, path).at(len(made), made[-1].digest), store.reads
+
+    assert count(chain(), lost=3) == (3000 * (ROUNDS - 1), ROUNDS), "a sum without a round is not saved"
+    assert count(chain()) == (3000 * ROUNDS, ROUNDS)
+    assert count(chain()) == (3000 * ROUNDS, ROUNDS % 16)
+    assert count(chain()[:BACK_TO]) == (3000 * BACK_TO, BACK_TO % 16)
+    assert count(other) == (3000 * len(other) - 5000, len(other) - 64)
+    path.write_bytes(b"damaged")
+    assert count(other) == (3000 * len(other) - 5000, len(other))
+
+
+# --- joining ----------------------------------------------------------------------------------------------------------
+
+
+def test_certificates_lead_where_full_verification_leads() -> None:
+    made = asyncio.run(rolled_back(12))
+    for last in range(BACK_TO + 1, len(made) + 1):
+        mark, carried = check_batch(RUN, made[BACK_TO - 3].after.mark, [one.record for one in made[BACK_TO - 2 : last]])
+        assert mark == made[last - 1].after.mark and carried == made[BACK_TO].before.electorate.restarts
+    assert mark.rules.epoch == 1
+
+
+def _with(record: bytes, **fields: object) -> bytes:
+    return wire.encode(msgspec.structs.replace(wire.decode(record, Record), **fields))
+
+
+def test_an_old_record_needs_the_votes_of_a_quorum_and_the_hash_of_the_one_before() -> None:
+    first, second, third = chain()[:3]
+    votes = wire.decode(second.record, Record).votes
+    strangers = tuple(wire.seal(peer_identity(n), wire.decode(votes[0].payload, wire.Vote)) for n in (7, 8, 9))
+    forged = (votes[0], msgspec.structs.replace(votes[1], signature=votes[2].signature))
+    other = make_chain(RUN, 2, crew=2)[1]
+    for record, cause in (
+        (_with(second.record, votes=votes[:1]), "no quorum"),
+        (_with(second.record, votes=votes[:1] * 3), "no quorum"),
+        (_with(second.record, votes=strangers), "no quorum"),
+        (_with(second.record, votes=forged), "not its author's"),
+        (_with(second.record, value=wire.with_fields(second.encoded, state_digest=bytes(32))), "something else"),
+        (other.record, "another history"),
+        (third.record, "another run or round"),
+    ):
+        with pytest.raises(ProtocolError, match=cause):
+            check_batch(RUN, Mark.genesis(RUN), [first.record, record, third.record])
+
+
+def test_a_newcomer_takes_batches_from_all_donors_and_verifies_few_joins(rosters_read: set[int]) -> None:
+    async def main() -> None:
+        crowd = Crowd(RUN, chain())
+        store = crowd.store = Counting()
+        donors = [await crowd.add(number) for number in (50, 51, 52)]
+        given = Counter[PeerId]()
+        crowd.network.on_send = lambda source, target: given.update([source])
+        caught = await crowd.catch_up(donors)
+        assert_is(caught.head, chain()[-1].after)
+        assert [store.load_record(one.value.round) for one in chain()] == [one.record for one in chain()]
+        assert sum(store.batches) == ROUNDS - RECENT and len(store.batches) <= 11
+        assert len(rosters_read) <= RECENT + len(store.batches)
+        assert min(given[donor] for donor in donors) >= 16 and sum(given[donor] for donor in donors) < 2 * ROUNDS
+
+    run_virtual(main())
+
+
+def for_batches(send: Answer) -> Answer:
+    async def answer(stream: AuditedStream, request: wire.Request) -> bool:
+        return isinstance(request, wire.GetRecords) and request.count > 0 and await send(stream, request)
+
+    return answer
+
+
+def sending(pause_s: float, change: object = None) -> Answer:
+    """Sends all records from the first that is asked for, as an older release does."""
+
+    async def send(stream: AuditedStream, request: wire.Request) -> bool:
+        assert isinstance(request, wire.GetRecords)
+        for one in chain()[request.first - 1 :]:
+            await asyncio.sleep(pause_s)
+            await stream.send(wire.RecordIs(one.record if change is None else _with(one.record, votes=change)))
+        return True
+
+    return for_batches(send)
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [sending(1000), sending(1.5), sending(0, ()), sending(0)],
+    ids=["stalls", "trickles", "gives no votes", "sends more"],
+)
+def test_one_bad_donor_costs_a_newcomer_seconds(answer: Answer) -> None:
+    async def main() -> None:
+        crowd = Crowd(RUN, chain())
+        crowd.store = Counting()
+        caught = await crowd.catch_up([await crowd.add(50, answer), await crowd.add(51)])
+        assert_is(caught.head, chain()[-1].after)
+        assert monotonic_s() < 5 and sum(crowd.store.batches) == ROUNDS - RECENT
+
+    run_virtual(main())
+
+
+def test_a_newcomer_shows_progress_and_goes_on_where_it_was_stopped() -> None:
+    async def main() -> None:
+        crowd = Crowd(RUN, chain())
+        donor = await crowd.add(50)
+        crowd.network.limit_link(donor, 4 * len(chain()[0].record))
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(crowd.catch_up([donor]), 30)
+        kept = Chain(RUN, crowd.store).mark.round
+        assert kept > ROUNDS / 4
+        assert any(isinstance(note, events.Note) and f"of {ROUNDS}" in note.text for note in crowd.seen)
+        caught = await crowd.catch_up([donor])
+        assert_is(caught.head, chain()[-1].after)
+        assert caught.bytes_received < (ROUNDS - kept + 5) * len(chain()[-1].record)
+
+    run_virtual(main())
+
+
+def test_a_newcomer_reads_nothing_of_a_chain_that_founders_gave_up() -> None:
+    async def main() -> None:
+        other = await rolled_back(80)
+        crowd = Crowd(RUN, other)
+        stale = await crowd.add(50, chain=chain())
+        assert_is((await crowd.catch_up([stale, await crowd.add(51)])).head, other[-1].after)
+        assert load_restarts(crowd.store) == other[BACK_TO].before.electorate.restarts
+
+    run_virtual(main())
+
+
+# --- visitors ---------------------------------------------------------------------------------------------------------
+
+
+async def visit(crowd: Crowd, store: Store, *donors: PeerId) -> TakingHome:
+    taking = TakingHome(RUN, crowd.caller(), lambda text: None, store)
+    await taking.look(donors, 0)
+    await taking.follow()
+    return taking
+
+
+def test_a_second_visit_fetches_only_new_records_and_follows_a_rollback() -> None:
+    async def main() -> None:
+        other, crowd, store = await rolled_back(10), Crowd(RUN, chain()), Counting()
+        behind, ahead = await crowd.add(50, chain=chain()[:-3]), await crowd.add(51)
+        assert (await visit(crowd, store, behind)).end == chain()[-4].after.mark
+        frames, store.reads = Counter[PeerId](), 0
+        crowd.network.on_send = lambda source, target: frames.update([source])
+        taking = await visit(crowd, store, ahead)
+        assert taking.end == chain()[-1].after.mark and frames[ahead] < 10 and store.reads < 40
+        assert taking.load_record(7) == chain()[6].record and taking.decided(7).digest == chain()[6].digest
+        taking = await visit(crowd, store, behind)
+        assert taking.end.round == ROUNDS - 3 and taking.load_record(ROUNDS) is None, "no donor stands on later ones"
+        restarted = await crowd.add(52, chain=other)
+        for donors in ((ahead, restarted), (ahead,)):
+            assert (await visit(crowd, store, *donors)).end == other[-1].after.mark
+        await store.save_record(5, b"damaged")
+        with pytest.raises(StateError, match="round 5 was damaged"):
+            (await visit(crowd, store, restarted)).mark(5)
+        assert (await visit(crowd, store, restarted)).mark(5) == other[4].after.mark
+
+    run_virtual(main())
+
+
+def test_commands_at_one_time_have_caches_of_their_own_and_need_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(PLACE_VARIABLE, str(tmp_path))
+    with cached_records(RUN.id) as first, cached_records(RUN.id) as second:
+        asyncio.run(first.save_record(1, b"one"))
+        assert second.load_record(1) is None
+    with cached_records(RUN.id) as again:
+        assert again.load_record(1) == b"one"
+    monkeypatch.setenv(PLACE_VARIABLE, str(first.folder / "lock"))
+    with cached_records(RUN.id) as temporary:
+        asyncio.run(temporary.save_record(1, b"one"))
+    assert not temporary.folder.exists()
