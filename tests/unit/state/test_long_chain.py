@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from benchmarks.memory_network import run_virtual
-from swarm import events
+from swarm import events, growing
 from swarm.charter import restart as restarts
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError, StateError
@@ -58,6 +58,12 @@ async def rolled_back(rounds: int) -> list[MadeRound]:
         made.append(await make_round(run, head, seated, seed=1000 + number, documents=documents, voters=voters))
         head = made[-1].after
     return made
+
+
+def crowd_of(made: Sequence[MadeRound]) -> Crowd:
+    crowd = Crowd(RUN, made)
+    crowd.network.releases.update({peer_identity(number).peer_id: growing.THIS for number in (50, 51, 52)})
+    return crowd
 
 
 class Counting(MemoryStore):
@@ -166,7 +172,7 @@ def test_an_old_record_needs_the_votes_of_a_quorum_and_the_hash_of_the_one_befor
 
 def test_a_newcomer_takes_batches_from_all_donors_and_verifies_few_joins(rosters_read: set[int]) -> None:
     async def main() -> None:
-        crowd = Crowd(RUN, chain())
+        crowd = crowd_of(chain())
         store = crowd.store = Counting()
         donors = [await crowd.add(number) for number in (50, 51, 52)]
         given = Counter[PeerId]()
@@ -208,9 +214,11 @@ def sending(pause_s: float, change: object = None) -> Answer:
 )
 def test_one_bad_donor_costs_a_newcomer_seconds(answer: Answer) -> None:
     async def main() -> None:
-        crowd = Crowd(RUN, chain())
+        crowd = crowd_of(chain())
         crowd.store = Counting()
-        caught = await crowd.catch_up([await crowd.add(50, answer), await crowd.add(51)])
+        bad = await crowd.add(50, answer)
+        caught = await crowd.catch_up([bad, await crowd.add(51)])
+        assert crowd.asked.count(bad) > 1
         assert_is(caught.head, chain()[-1].after)
         assert monotonic_s() < 5 and sum(crowd.store.batches) == ROUNDS - RECENT
 
@@ -219,7 +227,7 @@ def test_one_bad_donor_costs_a_newcomer_seconds(answer: Answer) -> None:
 
 def test_a_newcomer_shows_progress_and_goes_on_where_it_was_stopped() -> None:
     async def main() -> None:
-        crowd = Crowd(RUN, chain())
+        crowd = crowd_of(chain())
         donor = await crowd.add(50)
         crowd.network.limit_link(donor, 4 * len(chain()[0].record))
         with pytest.raises(TimeoutError):
@@ -237,7 +245,7 @@ def test_a_newcomer_shows_progress_and_goes_on_where_it_was_stopped() -> None:
 def test_a_newcomer_reads_nothing_of_a_chain_that_founders_gave_up() -> None:
     async def main() -> None:
         other = await rolled_back(80)
-        crowd = Crowd(RUN, other)
+        crowd = crowd_of(other)
         stale = await crowd.add(50, chain=chain())
         assert_is((await crowd.catch_up([stale, await crowd.add(51)])).head, other[-1].after)
         assert load_restarts(crowd.store) == other[BACK_TO].before.electorate.restarts
@@ -257,7 +265,7 @@ async def visit(crowd: Crowd, store: Store, *donors: PeerId) -> TakingHome:
 
 def test_a_second_visit_fetches_only_new_records_and_follows_a_rollback() -> None:
     async def main() -> None:
-        other, crowd, store = await rolled_back(10), Crowd(RUN, chain()), Counting()
+        other, crowd, store = await rolled_back(10), crowd_of(chain()), Counting()
         behind, ahead = await crowd.add(50, chain=chain()[:-3]), await crowd.add(51)
         assert (await visit(crowd, store, behind)).end == chain()[-4].after.mark
         frames, store.reads = Counter[PeerId](), 0

@@ -31,7 +31,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "swarm.node.chains.Chains": ("bench home",),  # it prints no notes of its peers
     "peers.running.state_folders.lock": _READERS,  # they lock only a folder that nobody holds
     "swarm.node.paths.default_state": _READERS,  # they catch the error
-    "swarm.node.state_lock.StateLock": _READERS,  # `state_folders` replaces the message
+    "swarm.node.state_lock.StateLock": (*_READERS, "run recover", "run sign"),  # they replace the message
     "swarm.sovereignty.audit.audit": ("demo", "exit write", "exit verify", "exit restore"),  # they name the peer
     # A bootstrap node runs a peer's code, with its papers at hand and without a trainer.
     "peers.running.messages._skipped": ("bootstrap",),
