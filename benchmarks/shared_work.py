@@ -17,7 +17,9 @@ from swarm.net import wire
 from swarm.net.wire import codec
 from swarm.reduce.plan import Plan
 from swarm.state import records, roster
+from swarm.state.committee import helpers
 from swarm.state.electorate import Electorate
+from swarm.state.lengths import Limits
 from swarm.state.records import Record, Value
 from swarm.state.run import Run
 from swarm.vector.bounds import Buffer
@@ -60,6 +62,8 @@ def shared_work(run: Run) -> Iterator[None]:
         patch("swarm.net.wire.encode", _shared_encode(wire.encode)),
         patch("swarm.net.wire.decode", _shared_decode(wire.decode)),
         patch("swarm.round.shared_steps.Plan", plain_plan),
+        patch("swarm.round.lengths.Limits", lru_cache(8)(Limits)),
+        patch("swarm.round.lengths.helpers", lru_cache(8)(helpers)),
         patch("swarm.state.roster._remembered_roster", lru_cache(256)(roster._read_roster)),
         patch("swarm.state.records._remembered", lru_cache(256)(records._verify)),
         patch("swarm.state.records._remembered_value", lru_cache(256)(records._read_value)),

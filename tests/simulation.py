@@ -114,12 +114,16 @@ def make_charter(
     )
 
 
-def clocked(charter: Charter, round_seconds: float = 5.0, *, kind: str = "committee") -> Charter:
+def clocked(
+    charter: Charter, round_seconds: float = 5.0, *, kind: str = "committee", is_guarded: bool = False
+) -> Charter:
     """The charter with rounds by the clock. A committee has one member, which has the genesis peers, and volunteers."""
     training = msgspec.structs.replace(charter.training, round_seconds=round_seconds, waits=False)
     made = msgspec.structs.replace(
         charter, training=training, weights=Weights(policy="tokens"), quorum=Quorum(kind=kind)
     )
+    if is_guarded:
+        made = msgspec.structs.replace(made, aggregation=Mean(guarded=True))
     if kind == "committee":
         made = msgspec.structs.replace(made, members=made.members[:1], admission=Admission(kind="mixed"))
     return stated(made)

@@ -62,6 +62,10 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
         case events.HardwareFault():
             text = warnings.hardware_fault(event.peer, event.reason, event.round, event.is_repaired)
             return [(text, "yellow" if event.is_repaired else "red")]
+        case events.OwnerRefused():
+            return [(warnings.owner_refused(event.peer, event.reason, event.round), "bold red")]
+        case events.OwnerBarred():
+            return [(f"after round {event.round}: {warnings.owner_barred(event.peer)}", "yellow")]
         case events.TooSlow():
             return [(warnings.too_slow("this machine", event.step_s, event.limit_s), "bold yellow")]
         case events.HandOverBegan():

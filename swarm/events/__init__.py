@@ -48,6 +48,8 @@ from swarm.events.rounds import (
     HeldOutLoss,
     LossJumped,
     LossRecovered,
+    OwnerBarred,
+    OwnerRefused,
     PeerLost,
     PolicyInForce,
     PrivacyBudgetSpent,
@@ -104,6 +106,8 @@ __all__ = [
     "NodeStarted",
     "NodeStopped",
     "Note",
+    "OwnerBarred",
+    "OwnerRefused",
     "PeerLost",
     "PrivacyBudgetSpent",
     "PrivacySpent",
@@ -179,6 +183,8 @@ AnyEvent = (
     | RoundEmpty
     | VotersChanged
     | HardwareFault
+    | OwnerRefused
+    | OwnerBarred
     | TooSlow
     | RoundInDoubt
     | CaughtUp

@@ -288,6 +288,22 @@ class HardwareFault(Event, frozen=True, kw_only=True):
     is_repaired: bool
 
 
+class OwnerRefused(Event, frozen=True, kw_only=True):
+    """A peer has signed a mean that no honest owner makes. That peer may be this one."""
+
+    round: int
+    peer: str
+    reason: str
+
+
+class OwnerBarred(Event, frozen=True, kw_only=True):
+    """By the record of this round, a peer owns no chunks for so many rounds of updates, if another peer can."""
+
+    round: int
+    peer: str
+    rounds: int
+
+
 class TooSlow(Event, frozen=True, kw_only=True):
     """An inner step takes this machine so long that it is too old for any round."""
 

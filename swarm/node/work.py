@@ -36,6 +36,7 @@ from swarm.state.residual import Residual
 from swarm.state.roster import Roster
 from swarm.state.rulebook import Rulebook
 from swarm.state.run import Run
+from swarm.vector import turns
 from swarm.vector.grid import Vector
 
 NOT_READY = "it was not ready when the round was committed"
@@ -167,7 +168,11 @@ class Work:
             await asyncio.sleep(self._left_s() or 0.0)
         self._state, self._began_s, self._step_s = Unasked.HANDED_OVER, monotonic_s(), update.step_s
         fragment, x_F = self._fragment(round_number), self._part(update, round_number)
-        tokens = update.tokens + self._carried[fragment]
+        is_void = is_clocked and update.tokens > 0 and await turns.is_zero(x_F)
+        if is_void:  # it must not weigh, or earn the ownership of chunks
+            text = f"round {round_number}: the trainer's steps have changed no weight, so they count for nothing"
+            self._sink(events.Note(text=f"{text}. Look at its device and its script", is_warning=True))
+        tokens = (0 if is_void else update.tokens) + self._carried[fragment]
         with self._adding():
             await self._residual.add_to(fragment, x_F)
         is_spent = round_number <= self.spent_round

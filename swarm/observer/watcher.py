@@ -28,6 +28,7 @@ from swarm.node.announcements import read_announcement
 from swarm.node.observatory import MAX_SUMMARY_BYTES, MOST_RECORDS, TOO_OFTEN
 from swarm.observer.observed_chain import ObservedChain
 from swarm.printable import printable
+from swarm.state.committee import barred
 from swarm.state.electorate import few_of
 from swarm.state.run import Run
 from swarm.state.shelf import Shelf
@@ -43,6 +44,7 @@ MOST_RELAYED = 4
 """Peers behind NATs that are asked at each look: each answer costs a relay twice its bytes."""
 _ASK_LIMIT_S = 4.0
 _LONGEST_TEXT = 80
+_MOST_BARRED = 8
 _MOST_LISTED = 128
 NO_PASSPORT = "admission"
 """Subject of the remark that an observer without a passport is told little."""
@@ -270,6 +272,8 @@ class Watcher:
         if self._run.charter.is_clocked:
             first, *others = self._chain.mark.electorate.voters
             self._remark("voters", "" if others else warnings.one_voter(first))
+            owners = sorted(barred(self._chain.mark.electorate.origin.service))[:_MOST_BARRED]
+            self._remark("owners", ". ".join(map(warnings.owner_barred, owners)))
             jump = self._chain.curve.jump
             self._remark("held-out loss", "" if jump is None else warnings.loss_jumped(*astuple(jump)))
 

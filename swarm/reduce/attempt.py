@@ -10,6 +10,7 @@ from swarm.net import wire
 from swarm.net.tasks import Signal
 from swarm.reduce.delivery import Delivery
 from swarm.reduce.gathered import Gathered
+from swarm.reduce.inspector import Inspector, WrongMeanError
 from swarm.reduce.pace import Pace
 from swarm.reduce.plan import Plan
 from swarm.sovereignty.gate import Denied, Gate
@@ -43,6 +44,8 @@ class Attempt:
     """Deadline of the lowest owners."""
     sink: Callable[[events.AnyEvent], None]
     changed: Signal
+    inspector: Inspector | None = None
+    """Signs and checks means, where rounds go by the clock."""
     is_closed: bool = False
     """Whether this peer sends nothing more for it."""
     failed: set[int] = field(default_factory=set[int])
@@ -93,9 +96,13 @@ class Attempt:
         return verdict
 
     def adopt(self, result: wire.ChunkResult, peer: PeerId) -> None:
-        """Takes a result from a peer. Raises and reports a ProtocolError if the result is not well-formed."""
+        """Takes a result from a peer. Raises and reports a ProtocolError if the result is not well-formed, or wrong."""
         try:
+            if self.inspector is not None:
+                self.inspector.check(result, peer)
             self.results.adopt(result)
+        except WrongMeanError:
+            raise  # its maker is named, which may be another peer
         except ProtocolError as error:
             self.sink(events.FrameRefused(peer=peer, reason=str(error)))
             raise

@@ -55,7 +55,7 @@ class Gathered:
         begin = chunk * self._run.encoded_bytes(0)
         data = self._encoded[begin : begin + len(result.data)]
         data[:] = result.data
-        self._results[chunk], self._digests[chunk] = ChunkResult(chunk, result.contributors, data), digest
+        self._results[chunk], self._digests[chunk] = ChunkResult(chunk, result.contributors, data, result.made), digest
         for asker in self._askers.pop(chunk, ()):
             asker.put_nowait(chunk)
         self._on_result(chunk)

@@ -10,6 +10,7 @@ from swarm.net import wire
 from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.judge import Judge
 from swarm.reduce.open_sums import OpenSums, Taken
+from swarm.state.lengths import Limits
 from swarm.state.roster import Roster
 from swarm.state.run import Run, quantised
 from swarm.vector.codec import Buffer
@@ -19,8 +20,10 @@ from swarm.vector.grid import Vector
 class GuardedOpenSums(OpenSums):
     """All open sums of one peer in one attempt."""
 
-    def __init__(self, run: Run, roster: Roster, judge: Judge) -> None:
+    def __init__(self, run: Run, roster: Roster, judge: Judge, limits: Limits | None = None) -> None:
+        """With `limits`, updates that no inner steps can have made are left out."""
         super().__init__(run, roster)
+        self._limits = limits
         self._judge = judge
         judge.peaks.begin(roster.round, run.charter.training)
         self._weight = sum(roster.weights[seat] for seat in self._givers)
@@ -45,7 +48,11 @@ class GuardedOpenSums(OpenSums):
             return
         self._run.check_part(data, length)
         self._sum(chunk).add_part(
-            self._roster.peers[seat], data, self._roster.weights[seat], may_be_noise=self._roster.seats[seat].adds_noise
+            self._roster.peers[seat],
+            data,
+            self._roster.weights[seat],
+            may_be_noise=self._roster.seats[seat].adds_noise,
+            most_rms=self._most_rms(seat),
         )
         self._count(self._open_sum(chunk), {seat}, self._sum(chunk).sum_n)
 
@@ -64,6 +71,7 @@ class GuardedOpenSums(OpenSums):
                 x_n,
                 self._roster.weights[seat],
                 may_be_noise=self._roster.seats[seat].adds_noise,
+                most_rms=self._most_rms(seat),
             )
             self._count(self._open_sum(chunk), {seat}, self._sum(chunk).sum_n)
 
@@ -79,12 +87,15 @@ class GuardedOpenSums(OpenSums):
         weight = sum(self._roster.weights[one] for one in counted)
         own = self._roster.weights[seat] * self._own_factors.get(chunk, 0.0)
         own_share = weight / own if seat in counted and own else 0.0
-        return Taken(counted, merged.values_n, own_share, merged.length if goes_up else 0.0)
+        return Taken(counted, merged.values_n, own_share, merged.length if goes_up else 0.0, merged.length)
 
     def discard(self, chunk: int) -> None:
         super().discard(chunk)
         self._own_factors.pop(chunk, None)
         self._open.pop(chunk, None)
+
+    def _most_rms(self, seat: int) -> float:
+        return math.inf if self._limits is None else self._limits.most_update_rms(seat)
 
     def _may_count(self, chunk: int, seats: Set[int]) -> bool:
         return not seats & self._open_sum(chunk).settled and seats <= self._givers

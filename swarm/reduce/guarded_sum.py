@@ -94,20 +94,28 @@ class GuardedSum:
         self._summed: dict[_Key, float] = {}
         """Updates in `sum_n`, with their factors. The judge may change its mind after an update was added."""
         self._own: PeerId | None = None
+        self._too_long: set[PeerId] = set()
 
-    def add_part(self, peer: PeerId, data: Buffer, weight: int, *, may_be_noise: bool = False) -> None:
+    def add_part(
+        self, peer: PeerId, data: Buffer, weight: int, *, may_be_noise: bool = False, most_rms: float = math.inf
+    ) -> None:
         """Adds a single encoded update. Its bytes were checked.
 
-        `may_be_noise` is for peers that add noise for differential privacy.
+        `may_be_noise` is for peers that add noise for differential privacy. An update above `most_rms` is left out,
+        even if most are: the median would be a broken one's.
         """
         norm = self._norm(data)
+        self._note_length(peer, norm, most_rms)
         found = None if may_be_noise else pattern(self._scratch_n)
         self._take(peer, _Given(bytes(data), weight, norm, norm, self._peak([peer], norm), may_be_noise, found))
 
-    def add_own(self, peer: PeerId, x_n: Vector, weight: int, *, may_be_noise: bool = False) -> None:
+    def add_own(
+        self, peer: PeerId, x_n: Vector, weight: int, *, may_be_noise: bool = False, most_rms: float = math.inf
+    ) -> None:
         """Adds this peer's own update unquantised. It is judged like all others."""
         norm = math.sqrt(squares(x_n))
         self._own = peer
+        self._note_length(peer, norm, most_rms)
         found = None if may_be_noise else pattern(x_n)
         self._take(peer, _Given(x_n, weight, norm, norm, self._peak([peer], norm), may_be_noise, found))
 
@@ -129,6 +137,11 @@ class GuardedSum:
         left_out = frozenset(key for key in self._given.keys() - counted.keys() if isinstance(key, str))
         return Merged(self.sum_n, length, own_factor, left_out)
 
+    def _note_length(self, peer: PeerId, norm: float, most_rms: float) -> None:
+        if norm > most_rms * self._length_per_rms:
+            self._too_long.add(peer)
+            self._judge.found_too_long(peer)
+
     def _take(self, key: _Key, given: _Given) -> None:
         self._given[key] = given
         if not self._is_left_out(key):
@@ -142,7 +155,7 @@ class GuardedSum:
         return {key for key in self._given if not self._is_left_out(key)} or set(self._given)
 
     def _is_left_out(self, key: _Key) -> bool:
-        return isinstance(key, str) and self._judge.leaves_out(key)
+        return isinstance(key, str) and (key in self._too_long or self._judge.leaves_out(key))
 
     def _bounded(self, allowed: Iterable[_Key]) -> dict[_Key, _Given]:
         """Scales down allowed updates that are too long. Then `sum_n` is the sum of exactly the allowed ones."""

@@ -90,6 +90,7 @@ class Judge:
         self._me = me
         self._records: dict[PeerId, _Record] = {}
         self._long: set[PeerId] = set()
+        self._too_long: set[PeerId] = set()
         self.peaks = Peaks()
 
     def leaves_out(self, peer: PeerId) -> bool:
@@ -131,6 +132,12 @@ class Judge:
         elif peer not in self._long:
             self._long.add(peer)
             self._say(f"an update of {peer} is {times:.3g} times as long as most: it counts as {most:g} times")
+
+    def found_too_long(self, peer: PeerId) -> None:
+        """Reports, once, a peer whose update no inner steps at the charter's rate can have made."""
+        if peer not in self._too_long and len(self._too_long) < _MOST_PEERS:
+            self._too_long.add(peer)
+            self._say(f"{self._updates_of(peer)} are too long for the charter's inner_lr: this peer leaves them out")
 
     def _leave_out(self, peer: PeerId, record: _Record) -> None:
         record.left_out_for = record.fault

@@ -3,6 +3,7 @@
 `owner.py` decides when a sum is closed. Memory is used again from chunk to chunk.
 """
 
+import math
 from collections.abc import Iterable, Set
 from dataclasses import dataclass, field
 
@@ -30,6 +31,8 @@ class Taken:
     """The sum's weight / this peer's weight: scales the loss from quantising the mean for this peer's residual."""
     length: float = 0.0
     """As in `wire.Sum`."""
+    length_of_updates: float = math.inf
+    """The same for results too, if guards have measured it. No mean is longer."""
 
 
 @dataclass

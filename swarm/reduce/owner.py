@@ -14,10 +14,13 @@ from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.attempt import Attempt
+from swarm.reduce.inspector import Mean, WrongMeanError
 from swarm.reduce.open_sums import OpenSums, Taken
 from swarm.reduce.places import Places
 from swarm.reduce.plan import Group
+from swarm.reduce.rounding import Rounding
 from swarm.reduce.speakers import Speakers
+from swarm.state.proofs import is_proof
 from swarm.vector.codec import Codec, Encoded
 
 _STALL_S = 20.0
@@ -54,7 +57,7 @@ class Owner:
             passed = self.sums.get(chunk)
             if passed is not None:  # the owner above failed and this peer is its heir: its own sum counts first
                 seats = frozenset(self._attempt.roster.contributors(passed.contributors))
-                if seats:  # an empty sum is all zeros, and has no weight
+                if seats and not _is_confessed(passed):  # an empty sum is all zeros, and has no weight
                     self._open_sums.add_sum(seats, passed)
                 self._open_sums.settle(chunk, self._attempt.plan.neighbours(self._attempt.seat))
 
@@ -123,6 +126,8 @@ class Owner:
         if chunk in attempt.results:
             return
         is_open = chunk in self._open
+        if isinstance(given, wire.Sum):
+            given = self._checked(seat, given)
         if not isinstance(given, wire.Part):
             self.speakers.hear(seat, chunk, given, self._scope(chunk)[1].seats if is_open else frozenset())
         elif seat not in attempt.plan.neighbours(attempt.seat):
@@ -130,6 +135,16 @@ class Owner:
         elif is_open:
             self._open_sums.add_part(chunk, seat, given.data)
         self._close_if_whole(chunk)
+
+    def _checked(self, seat: int, passed: wire.Sum) -> wire.Sum | wire.GetReduced:
+        """A wrong sum counts as none, and its lane stays open: else its sender would take this owner for failed."""
+        attempt = self._attempt
+        try:
+            if attempt.inspector is not None:
+                attempt.inspector.check(passed, attempt.roster.peers[seat])
+        except WrongMeanError:
+            return wire.GetReduced(attempt.roster.round, attempt.roster.ballot, (passed.chunk,))
+        return passed
 
     def owes(self, seat: int, asked: set[int]) -> bool:
         """Whether a seat has yet to send something for a chunk whose sum is open."""
@@ -240,31 +255,55 @@ class Owner:
         taken = self._open_sums.take(chunk, attempt.seat, goes_up=False)
         if not attempt.roster.may_cross(taken.counted, attempt.run.least_members):
             taken = Taken(frozenset(), np.zeros_like(taken.values_n))
-        codec, rounding = attempt.run.result_codec, attempt.delivery.rounding if taken.counted else None
-        data = self._encode(chunk, taken, codec) if rounding is None else rounding.encode(chunk, taken.values_n, codec)
-        digest = attempt.results.put(wire.ChunkResult(chunk, attempt.roster.bitmap(taken.counted), memoryview(data)))
+        rounding = attempt.delivery.rounding
+        taken, data = self._make(chunk, taken, attempt.run.result_codec, rounding)
+        result = wire.ChunkResult(chunk, attempt.roster.bitmap(taken.counted), memoryview(data))
+        digest = attempt.results.put(self._signed(result))
         if attempt.seat in taken.counted:
             attempt.delivery.made(chunk, digest)
-        elif rounding is not None:
+        elif rounding is not None and taken.counted:
             rounding.digests[chunk] = digest
 
     def _pass_up(self, chunk: int) -> None:
         """Quantises the group's mean and gives it to the lane above, as an owner below the root."""
         attempt = self._attempt
-        taken = self._open_sums.take(chunk, attempt.seat, goes_up=True)
-        data = self._encode(chunk, taken, attempt.run.codec)
+        taken, data = self._make(
+            chunk, self._open_sums.take(chunk, attempt.seat, goes_up=True), attempt.run.codec, None
+        )
         if attempt.seat in taken.counted:
             attempt.delivery.made(chunk, attempt.roster.bitmap(taken.counted))
         self._send_up(chunk, taken.counted, data, taken.length)
 
     def _send_up(self, chunk: int, counted: frozenset[int], data: Encoded, length: float = 0.0) -> None:
         """Keeps the sum for the chunk's owner above, and tells the lane to that owner."""
-        self.sums[chunk] = wire.Sum(chunk, self._attempt.roster.bitmap(counted), memoryview(data), length)
+        self.sums[chunk] = self._signed(wire.Sum(chunk, self._attempt.roster.bitmap(counted), memoryview(data), length))
         outbox = self._outboxes.pop(chunk, None)
         if outbox is not None:
             outbox.put_nowait(chunk)
 
+    def _make(self, chunk: int, taken: Taken, codec: Codec, rounding: Rounding | None) -> tuple[Taken, Encoded]:
+        """Brings a mean within the round's limits, and encodes it."""
+        inspector = self._attempt.inspector
+        if inspector is None:
+            return taken, self._encode(chunk, taken, codec)
+        taken = inspector.bounded(chunk, taken, rounding)
+        try:
+            return taken, self._encode(chunk, taken, codec)
+        except ValueError:  # NaN from checked parts: this machine's fault, which its signed statement then shows
+            return taken, b""
+
     def _encode(self, chunk: int, taken: Taken, codec: Codec) -> Encoded:
+        delivery = self._attempt.delivery
         if self._attempt.seat in taken.counted:
-            return self._attempt.delivery.encode_mean(chunk, taken.values_n, taken.own_share, codec)
+            return delivery.encode_mean(chunk, taken.values_n, taken.own_share, codec)
+        if delivery.rounding is not None and taken.counted and self._scope(chunk)[1] is self._attempt.plan.root:
+            return delivery.rounding.encode(chunk, taken.values_n, codec)
         return codec.encode(taken.values_n)
+
+    def _signed(self, mean: Mean) -> Mean:
+        return mean if self._attempt.inspector is None else self._attempt.inspector.signed(mean)
+
+
+def _is_confessed(passed: wire.Sum) -> bool:
+    """Whether this peer has found its own sum wrong."""
+    return passed.made is not None and is_proof(wire.decode(passed.made.payload, wire.MeanMade))

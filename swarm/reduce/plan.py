@@ -42,12 +42,14 @@ class Owning:
     """The rate that carries one encoded vector within a round."""
     unknown_bps: int
     """Stands for a rate that is not measured yet."""
+    refused: frozenset[PeerId] = frozenset()
+    """Peers whose means were wrong. They own chunks only if no other peer can be dialled."""
 
     @classmethod
-    def of(cls, run: Run, unproven: frozenset[PeerId]) -> "Owning":
+    def of(cls, run: Run, unproven: frozenset[PeerId], refused: frozenset[PeerId] = frozenset()) -> "Owning":
         bits = 8 * max(run.encoded_bytes_total, run.part_bytes_total)
         busy_ms = int(run.charter.training.round_seconds * _BUSY_MS_PER_S)
-        return cls(unproven, 1000 * bits // busy_ms + 1, run.charter.deadlines.slowest_bps or MAX_RATE_BPS)
+        return cls(unproven, 1000 * bits // busy_ms + 1, run.charter.deadlines.slowest_bps or MAX_RATE_BPS, refused)
 
     def halved(self, weights: list[int], rates_bps: Sequence[int], peers: int) -> list[int]:
         """Shares in which no owner has more than half, if the other owners can carry the rest within the round.
@@ -234,6 +236,8 @@ class Plan:
     def _peers(self, numbers: Sequence[int]) -> Group:
         seats = self._roster.seats
         dialable = [number for number in numbers if seats[number].dialable]
+        if self._owning is not None:
+            dialable = [number for number in dialable if seats[number].peer not in self._owning.refused] or dialable
         # A trainer that gives nothing has no residual for the loss from quantising a mean. So it owns chunks only if no
         # other can. A peer that is alone in its group owns the group's chunks, even if it cannot be dialled.
         alone = numbers if len(numbers) == 1 else ()

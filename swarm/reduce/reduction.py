@@ -7,10 +7,11 @@ An owner below the root quantises its group's mean once and sends it on as a `Su
 of all once, and those bytes come back down verbatim. A chunk counts the parts that arrive before its deadline. A peer
 that gives nothing sends `GetReduced` instead of parts, which only asks for the results.
 
-When an owner fails, its unfinished chunks go to its heir, the next owner in the group's order. The heir first asks the
-group for results that the failed owner may have sent. It reduces only the chunks without such a result. Two peers may
-still end with different results of one chunk. No peer acts on a result before the round's proposal has named its
-digest. Peers with another result then fetch the right one by its digest (`swarm.round.results`).
+When an owner fails, or a result of it is refused (`inspector.py`), its unfinished chunks go to its heir, the next owner
+in the group's order. The heir first asks the group for results that the failed owner may have sent. It reduces only the
+chunks without such a result. Two peers may still end with different results of one chunk. No peer acts on a result
+before the round's proposal has named its digest. Peers with another result then fetch the right one by its digest
+(`swarm.round.results`).
 """
 
 import asyncio
@@ -30,6 +31,7 @@ from swarm.reduce.arrivals import Arrivals
 from swarm.reduce.attempt import Attempt
 from swarm.reduce.exchange import exchange
 from swarm.reduce.gathered import Gathered, check_asked
+from swarm.reduce.inspector import Inspector
 from swarm.reduce.pace import Pace
 from swarm.reduce.plan import Plan
 from swarm.reduce.silence import Silence
@@ -63,9 +65,11 @@ class Reduction:
         vectors: Recycler,
         limit_s: float,
         sink: Callable[[events.AnyEvent], None],
+        inspector: Inspector | None = None,
     ) -> None:
         self.roster = roster
         self.plan = plan
+        self.inspector = inspector
         seat = roster.index[caller.peer_id]
         self.sums = sums
         self.delivery = sums.delivery
@@ -85,6 +89,7 @@ class Reduction:
             limit_s=limit_s,
             sink=sink,
             changed=self._changed,
+            inspector=inspector,
         )
         self._silence = Silence(caller, roster.undialable, self._give_up)
         if self._watches:
@@ -119,7 +124,15 @@ class Reduction:
         while not self.results.are_complete:
             if self._errors:
                 raise self._errors[0]
+            self._end_if_leader_is_wrong()
             await self._changed.wait()
+        self._end_if_leader_is_wrong()
+
+    def _end_if_leader_is_wrong(self) -> None:
+        """A leader cannot propose its own wrong result. The next attempt's roster gives its chunks to others."""
+        is_leader = self.roster.peers[self.seat] == self.roster.ballot.leader
+        if is_leader and self.inspector is not None and self.inspector.own_fault:
+            raise ProtocolError(f"this leader's own result {self.inspector.own_fault}")
 
     def close(self) -> None:
         """Ends all tasks and streams of this attempt, including lanes that other peers opened."""

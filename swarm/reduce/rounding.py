@@ -34,11 +34,14 @@ class Rounding:
         self._fragment, self._lost, self.digests = fragments.of_round(round_number), {}, {}
         return self
 
-    def encode(self, chunk: int, mean_n: Vector, codec: Codec) -> Encoded:
-        """Adds the chunk's earlier loss to a mean, float32 [n], in place, and encodes it."""
+    def add_loss(self, chunk: int, mean_n: Vector) -> None:
+        """Adds the chunk's earlier loss to a mean, float32 [n], in place."""
         kept = self._kept.get((self._fragment, chunk))
         if kept is not None:
             self._codec.accumulate(kept, mean_n.size, 1.0, mean_n, is_checked=True)
+
+    def encode(self, chunk: int, mean_n: Vector, codec: Codec) -> Encoded:
+        """Encodes a mean after `add_loss`, and notes the new loss."""
         lost_n = np.empty_like(mean_n)
         data = codec.encode(mean_n, lost_n)
         self._lost[chunk] = bytes(self._codec.encode(lost_n))

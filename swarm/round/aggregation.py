@@ -24,6 +24,7 @@ from swarm.round.context import Context
 from swarm.round.contributing import contribution
 from swarm.round.outcome import Offer
 from swarm.sovereignty.reasons import Reason
+from swarm.state.lengths import Limits
 from swarm.state.records import Decided, Value
 from swarm.state.roster import Roster
 from swarm.state.run import Run
@@ -31,7 +32,7 @@ from swarm.vector.grid import Vector
 from swarm.vector.secure_codes import pack_ranges
 
 
-async def sums_of(ctx: Context, roster: Roster, plan: Plan, offer: Offer | None) -> Sums:
+async def sums_of(ctx: Context, roster: Roster, plan: Plan, offer: Offer | None, limits: Limits | None) -> Sums:
     """The sums of a roster, with what the gate lets out of this peer's offer.
 
     Raises:
@@ -40,7 +41,7 @@ async def sums_of(ctx: Context, roster: Roster, plan: Plan, offer: Offer | None)
     run = ctx.run
     if run.secure is None:
         given = await contribution(ctx, roster, plan, offer)
-        open_sums = GuardedOpenSums(run, roster, ctx.judge) if run.is_guarded else OpenSums(run, roster)
+        open_sums = GuardedOpenSums(run, roster, ctx.judge, limits) if run.is_guarded else OpenSums(run, roster)
         return Sums(Delivery(run, given), open_sums)
     masking = Masking(ctx, roster, plan)
     taken = offer if offer is not None and masking.takes(offer) else None

@@ -29,6 +29,7 @@ from swarm.round.deadlines import DeadlineBook, Phase, with_size
 from swarm.round.news import FORMING, MAX_CLOCKED_STEP, MAX_STEP, News
 from swarm.round.open_round import OpenRound
 from swarm.round.seats import Seats
+from swarm.round.suspects import Suspects
 from swarm.round.timer import Timer
 from swarm.round.told_votes import ToldVotes
 from swarm.round.trainer import TrainerSide
@@ -101,12 +102,14 @@ class Context:
     """This peer's keys and ranges for secure sums."""
     judge: Judge = field(init=False)
     """Remembers which peers' updates contradict all others, as this peer has seen it."""
+    suspects: Suspects = field(init=False)
     _background: set[asyncio.Task[None]] = field(default_factory=set[asyncio.Task[None]])
 
     def __post_init__(self) -> None:
         self.archive = Archive(self.run, self.store)
         self.masks = Standing(self.store, self.archive)
         self.judge = Judge(lambda text: self.sink(events.Note(text=text)), self.me)
+        self.suspects = Suspects(self.run.id, lambda event: self.sink(event))
         self.others = Attendance(self)
         self.has_whole_state.set()
         self.adopt_rules()
@@ -173,6 +176,12 @@ class Context:
             guess_s = 5 * rule.floor_s + (sized.ceiling_s - rule.ceiling_s if rule.slowest_bps else both_ways_s)
         return self.book.limit_s(phase, attempt, sized, guess_s)
 
+    def warn(self, text: str) -> None:
+        """Shows a warning, once in a round."""
+        if text not in self.open.has_warned:
+            self.open.has_warned.add(text)
+            self.sink(events.Note(text=text, is_warning=True))
+
     def seal(self, statement: wire.Frame) -> wire.Sealed:
         return wire.seal(self.identity, statement)
 
@@ -202,6 +211,7 @@ class Context:
         self.adopt_rules()
         if self.run.charter.is_clocked:
             self._set_timer(ended)
+            self.suspects.follow(self.head.round, self.electorate.origin.service)
 
     def _set_timer(self, ended: OpenRound) -> None:
         last = self.archive.committed(self.head.round)

@@ -42,7 +42,7 @@ async def follow(ctx: Context, ballot: wire.Ballot, offer: Offer | None) -> Outc
     await weigh(ctx, offer)
     join = sealed_join(ctx, ballot, offer)
     try:
-        stream = await ctx.caller.open(ballot.leader, wire.JoinRound(join), SHORT_CALL_S)
+        stream = await ctx.caller.open(ballot.leader, wire.JoinRound(join, ctx.suspects.statements), SHORT_CALL_S)
     except StreamLostError as error:
         return Aborted(f"the leader cannot be reached: {error}")
     follower = _Follower(ctx, ballot, offer, stream)

@@ -17,7 +17,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.reduce.silence import Silence
-from swarm.round import hardware
+from swarm.round import hardware, lengths
 from swarm.round.aggregation import check_counted, current_ranges, weigh
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
@@ -141,7 +141,8 @@ class _Leader:
         """Closes the roster, and makes the value to vote on."""
         ctx = self._ctx
         joins = (self._own_join, *(guest.sealed for guest in self._forming.guests))
-        sealed = ctx.seal(wire.Roster(ctx.run.id, ctx.round, self._ballot, joins, ctx.run.rules.in_force))
+        closed = wire.Roster(ctx.run.id, ctx.round, self._ballot, joins, ctx.run.rules.in_force)
+        sealed = ctx.seal(msgspec.structs.replace(closed, refused=ctx.suspects.statements))
         roster = read_roster(sealed, ctx.run, ctx.head.state_digest)
         empty = Value(
             run_id=ctx.run.id,
@@ -156,7 +157,8 @@ class _Leader:
             state_digest=ctx.head.state_digest,
             documents=ctx.rulebook.brings,
             amended_in=ctx.head.rules.since,
-            service=ctx.electorate.origin.service,
+            service=service_after(ctx.run, ctx.electorate.origin.service, roster, ()),
+            lengths=lengths.on_record(ctx),
         )
         if roster.has_updates or not ctx.run.charter.is_clocked:
             return await self._reduce(roster, empty)
@@ -201,7 +203,7 @@ class _Leader:
             raise ProtocolError(_NO_UPDATE)
         check_contributors(ctx.run, roster, contributors)
         check_counted(ctx, ctx.run, roster, contributors)
-        service = service_after(ctx.run, empty.service, roster, contributors)
+        service = service_after(ctx.run, ctx.electorate.origin.service, roster, contributors)
         if not self._could_go_on(roster, service):
             raise ProtocolError("too many of this roster were lost on the way to commit anything after it")
         encoded = [result.data for result in results]
@@ -220,6 +222,7 @@ class _Leader:
             service=service,
             ranges=current_ranges(ctx) if verdict.is_rejected else verdict.successor.ranges,
         )
+        value = msgspec.structs.replace(value, lengths=await lengths.summary(ctx, value, roster, encoded))
         data = wire.encode(value)
         results = () if verdict.is_rejected else encoded
         return Candidate(data, value_digest(data), value, results, verdict.successor)

@@ -35,6 +35,8 @@ class OpenRound:
     """Since when this peer knows that a clocked round wants an attempt."""
     rests_until_s: float = 0.0
     """Until this time, this voter asks for no record without updates."""
+    has_warned: set[str] = field(default_factory=set[str])
+    """Warnings that later attempts need not repeat."""
 
     def want(self) -> None:
         if self.wanted_s is None:

@@ -29,7 +29,9 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
     match request:
         case wire.GetStatus():
             await stream.send(ctx.status())
-        case wire.JoinRound(sealed):
+        case wire.JoinRound(sealed, refused):
+            if refused and ctx.run.charter.is_clocked:
+                ctx.suspects.hear(refused, ctx.announced().keys() | dict(ctx.electorate.origin.service).keys())
             await _seat(ctx, stream, sealed)
         case wire.OpenReduce(round_number, ballot):
             reduction = await _reduction_of(ctx, round_number, ballot)

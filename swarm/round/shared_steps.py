@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from swarm import events
@@ -12,14 +13,14 @@ from swarm.net import wire
 from swarm.net.transport import Buffer
 from swarm.reduce.plan import Owning, Plan
 from swarm.reduce.reduction import Reduction
-from swarm.round import hardware
+from swarm.round import hardware, lengths
 from swarm.round.aggregation import check_sums, sums_of
 from swarm.round.context import Context
 from swarm.round.deadlines import reduce_limit_s
 from swarm.round.outcome import Committed, Offer
 from swarm.round.results import complete, helpers_in
 from swarm.state.chain import keep
-from swarm.state.committee import unproven
+from swarm.state.committee import refused, unproven
 from swarm.state.head import Successor, foresee, unchanged
 from swarm.state.records import Record, Value, value_digest
 from swarm.state.roster import Roster
@@ -52,9 +53,11 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None) -> 
         ProtocolError: this roster's updates cannot be summed as the charter demands.
     """
     run = ctx.run
-    owning = Owning.of(run, unproven(roster, ctx.electorate.origin.service)) if run.charter.is_clocked else None
+    service, is_clocked = ctx.electorate.origin.service, run.charter.is_clocked
+    owning = Owning.of(run, unproven(roster, service), refused(roster, service)) if is_clocked else None
     plan = Plan(roster, run.grid.chunks, run.charter.reduce.levels, run.least_members, owning)
-    sums = await sums_of(ctx, roster, plan, offer)
+    inspector = lengths.inspector_of(ctx, roster, plan) if is_clocked else None
+    sums = await sums_of(ctx, roster, plan, offer, None if inspector is None else inspector.limits)
     ctx.end_reduction()
     if ctx.is_auxiliary:
         sums.delivery.rounding = ctx.rounding.begin(run.fragments, roster.round)
@@ -68,6 +71,7 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None) -> 
         vectors=ctx.vectors,
         limit_s=reduce_limit_s(ctx.run, roster, plan),
         sink=ctx.sink,
+        inspector=inspector,
     )
     ctx.others.saw_roster(roster)
     ctx.use_reduction(reduction)
@@ -155,7 +159,11 @@ async def vote(ctx: Context, ballot: wire.Ballot, held: Candidate) -> wire.Seale
     """This peer's vote, or None if it has promised a later ballot. The results are on disk before the vote is.
 
     The vote of a peer outside the electorate counts for no quorum. It tells the leader that both got the same digest.
+
+    Raises:
+        ProtocolError: a result has a length that no honest owner makes.
     """
+    await lengths.check(ctx, held.encoded, held.results)
     await hold(ctx, held)
     if ctx.keeps_promises and not await ctx.acceptor.accept(held.value.round, ballot, held.encoded):
         return None
@@ -173,6 +181,8 @@ async def commit(ctx: Context, record: bytes, held: Candidate | None, holders: S
     if held is None or held.digest != decided.digest:
         encoded = wire.decode(record, Record).value
         held = await candidate(ctx, encoded, [*holders, *decided.roster.peers])
+        with suppress(ProtocolError):  # a quorum has decided: all that is left is to name its leader
+            await lengths.check(ctx, held.encoded, held.results)
         if not held.value.keeps_base:
             await ctx.store.save_results(held.value.round, held.digest, held.results)
     await keep(ctx.store, decided)

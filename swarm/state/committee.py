@@ -11,18 +11,20 @@ Within each class, peers that run at certain hours only come last. Otherwise the
 counts the rounds that a peer has helped in, and every record carries it. Identities are free, and service is not.
 """
 
+from collections import Counter
 from collections.abc import Sequence
 
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.identity.peer_id import PeerId
+from swarm.state.proofs import convicted
 from swarm.state.roster import Roster, Seat
 from swarm.state.run import Run
 
 Service = tuple[tuple[PeerId, int], ...]
-"""Rounds of service, sorted by peer."""
+"""Rounds of service, sorted by peer; negative for a barred owner."""
 VOTERS, _DIALABLE_VOTERS = 3, 2
 PROVEN_ROUNDS = 2
-"""The service from which a volunteer owns chunks."""
+"""The service from which a volunteer owns chunks. Guards leave noise out of most chunks by its second round."""
 
 
 def committee(roster: Roster, service: Service) -> list[Seat]:
@@ -44,16 +46,34 @@ def committee(roster: Roster, service: Service) -> list[Seat]:
 def service_after(run: Run, before: Service, roster: Roster, contributors: Sequence[bytes]) -> Service:
     """The service that a value must state, given its bitmaps of contributors.
 
-    A peer gains a round if its update is in the mean, or if it is a member's auxiliary peer. Every other peer loses
-    half of its service. So one missed round does not cost all of it, and peers that are gone drop out.
+    A peer gains a round if it has helped, or if it is a member's auxiliary peer. Every other peer loses half of its
+    service. So one missed round does not cost all of it, and peers that are gone drop out. A proof in the roster makes
+    its author's service negative, and every round of updates pays one back.
     """
-    if not run.charter.is_clocked or not roster.has_updates:
+    if not run.charter.is_clocked:
         return before
-    helped = {roster.peers[seat] for bitmap in set(contributors) for seat in roster.contributors(bitmap)}
-    helped |= {seat.peer for seat in roster.seats if seat.is_auxiliary and seat.member != OPEN_MEMBER}
-    served = dict(before)
-    after = {peer: rounds // 2 for peer, rounds in before if rounds > 1}
-    return tuple(sorted((after | {peer: served.get(peer, 0) + 1 for peer in helped}).items()))
+    after = served = dict(before)
+    if roster.has_updates:
+        helped = helpers(roster, contributors)
+        helped |= {seat.peer for seat in roster.seats if seat.is_auxiliary and seat.member != OPEN_MEMBER}
+        after = {peer: rounds + 1 if rounds < 0 else rounds // 2 for peer, rounds in before}
+        after |= {peer: served.get(peer, 0) + 1 for peer in helped}
+    after |= {peer: -rounds for peer, rounds in convicted(roster.refused, roster.round).items()}
+    return tuple(sorted(pair for pair in after.items() if pair[1]))
+
+
+def helpers(roster: Roster, contributors: Sequence[bytes]) -> set[PeerId]:
+    """Peers whose updates have tokens, and are in more than half of the results that have any update.
+
+    One chunk is not enough: an owner that has just started has yet to find noise, and an owner may count itself.
+    """
+    bitmaps = Counter(bitmap for bitmap in contributors if any(bitmap))
+    chunks = [0] * len(roster.seats)
+    for bitmap, count in bitmaps.items():
+        for seat in roster.contributors(bitmap):
+            chunks[seat] += count
+    total = bitmaps.total()
+    return {seat.peer for seat, count in zip(roster.seats, chunks, strict=True) if seat.tokens and 2 * count > total}
 
 
 def unproven(roster: Roster, service: Service) -> frozenset[PeerId]:
@@ -61,3 +81,13 @@ def unproven(roster: Roster, service: Service) -> frozenset[PeerId]:
     served = dict(service)
     volunteers = (seat.peer for seat in roster.seats if seat.member == OPEN_MEMBER)
     return frozenset(peer for peer in volunteers if served.get(peer, 0) < PROVEN_ROUNDS)
+
+
+def barred(service: Service) -> dict[PeerId, int]:
+    """Peers with a proof against them on record, and the rounds of updates for which they still own no chunks."""
+    return {peer: -rounds for peer, rounds in service if rounds < 0}
+
+
+def refused(roster: Roster, service: Service) -> frozenset[PeerId]:
+    """Peers that own chunks only if not even an unproven volunteer can. Members' peers may be among them."""
+    return frozenset((*barred(service), *(sealed.author for sealed in roster.refused)))

@@ -16,6 +16,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.state.committee import Service, service_after
 from swarm.state.electorate import Electorate
+from swarm.state.lengths import Lengths
 from swarm.state.quality import check_quality
 from swarm.state.restarts import in_force
 from swarm.state.roster import Roster, read_roster
@@ -63,6 +64,8 @@ class Value(wire.Frame, frozen=True):
     """Ranges for the secure sums of the next round, which follow from this round's mean; empty without secure sums."""
     service: Service = ()
     """Each peer's rounds of service, this one included (swarm.state.committee); empty unless rounds go by the clock."""
+    lengths: Lengths = Lengths()
+    """The recent lengths of results, this round's included; empty unless rounds go by the clock."""
 
     @property
     def is_empty(self) -> bool:

@@ -19,6 +19,7 @@ from swarm.identity.remembered import Remembered
 from swarm.net import wire
 from swarm.net.transport import Buffer
 from swarm.sovereignty.privacy import fault_of
+from swarm.state.proofs import read_refused
 from swarm.state.run import Run
 from swarm.state.voices import Voices, voices
 from swarm.vector.masks import KEY_BYTES
@@ -83,6 +84,8 @@ class Roster:
     """SHA-256 of the bytes its leader signed."""
     capped: tuple[str, ...] = ()
     """Members whose claims the charter's cap has lowered."""
+    refused: tuple[wire.Sealed, ...] = ()
+    """Verified statements of owners whose means were refused (`swarm.state.proofs`)."""
 
     @cached_property
     def index(self) -> dict[PeerId, int]:
@@ -306,7 +309,10 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
     if max(seat.valid_from_s for seat in ordered) >= min(seat.expires_s for seat in ordered):
         raise ProtocolError("a roster with a passport that had expired before another one in it began")
     weights, capped = _weights(run, ordered)
-    return Roster(roster.round, roster.ballot, ordered, weights, hashlib.sha256(sealed.payload).digest(), capped)
+    if read_refused(roster.refused, run.id) and not run.charter.is_clocked:
+        raise ProtocolError("a roster with refused owners, which only rounds by the clock have")
+    digest = hashlib.sha256(sealed.payload).digest()
+    return Roster(roster.round, roster.ballot, ordered, weights, digest, capped, roster.refused)
 
 
 def _weights(run: Run, seats: tuple[Seat, ...]) -> tuple[tuple[int, ...], tuple[str, ...]]:

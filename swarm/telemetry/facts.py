@@ -183,6 +183,11 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
             return apply(facts, Remark(subject="held-out loss", at=at, text=text))
         case events.LossRecovered():
             return apply(facts, Remark(subject="held-out loss", at=at, text=""))
+        case events.OwnerRefused():
+            text = warnings.owner_refused(event.peer, event.reason, event.round)
+            return apply(facts, Remark(subject=f"owner {event.peer}", at=at, text=text))
+        case events.OwnerBarred():
+            return apply(facts, Remark(subject=f"owner {event.peer}", at=at, text=warnings.owner_barred(event.peer)))
         case events.TooSlow():
             text = warnings.too_slow(f"…{peer[-8:]}", event.step_s, event.limit_s)
             return apply(facts, Remark(subject=f"slow {peer}", at=at, text=text))

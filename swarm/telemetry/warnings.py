@@ -1,5 +1,8 @@
 """The warnings that a peer's screen, `tapestry watch` and the dashboard have in common."""
 
+from collections.abc import Sequence
+
+_MOST_NAMED = 8
 ALARM = "alarm:"
 """Begins a warning that screens show in red."""
 CLOCK_AGREES = "this machine's clock agrees with the others' again"
@@ -30,6 +33,43 @@ def loss_jumped(good_round: int, good_loss: float, round_number: int, loss: floa
         f"{round_number}. The founder can go back: `tapestry run rollback INVITE --identity KEY --before "
         f"{good_round + 1}`"
     )
+
+
+def owner_refused(peer: str, reason: str, round_number: int) -> str:
+    return (
+        f"round {round_number}: refused a wrong mean of …{peer[-8:]} ({reason}). Its owner should test its memory and "
+        f"processor. {_ban([peer])}"
+    )
+
+
+def owner_barred(peer: str) -> str:
+    return f"…{peer[-8:]} has signed a wrong mean, and owns no chunks for now if another peer can. {_ban([peer])}"
+
+
+def cannot_replace(peer: str) -> str:
+    return (
+        f"no other peer can average in place of …{peer[-8:]}, whose means were wrong. Rounds may stand still until it "
+        "is repaired, or until another peer opens its port"
+    )
+
+
+def scaled_down(round_number: int, scaled: int, chunks: int) -> str:
+    return (
+        f"round {round_number}: {scaled} of {chunks} means were scaled down to their limit. Most updates are far "
+        "longer than recent ones, or than the charter's inner_lr allows: watch the held-out loss"
+    )
+
+
+def of_no_use(round_number: int, peers: Sequence[str], givers: int) -> str:
+    return (
+        f"round {round_number}: the updates of {len(peers)} of {givers} peers were empty, late or left out as broken. "
+        f"If that goes on, look at those machines. {_ban(peers[:_MOST_NAMED])}"
+    )
+
+
+def _ban(peers: Sequence[str]) -> str:
+    whom = "it" if len(peers) == 1 else "them"
+    return f"The founder can remove {whom}: `tapestry run ban INVITE --identity KEY {' '.join(peers)}`"
 
 
 def too_slow(machine: str, step_s: float, limit_s: float) -> str:

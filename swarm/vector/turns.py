@@ -41,6 +41,14 @@ async def copy(into_N: Vector, from_N: Vector) -> None:
         into_N[part] = from_N[part]
 
 
+async def is_zero(vector_N: Vector) -> bool:
+    """Whether all elements are 0. The first slice nearly always tells."""
+    async for part in slices(vector_N.size):
+        if vector_N[part].any():
+            return False
+    return True
+
+
 async def clear(vector_N: Vector) -> None:
     """vector_N = 0"""
     async for part in slices(vector_N.size):

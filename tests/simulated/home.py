@@ -5,14 +5,17 @@ from collections.abc import Callable, Collection
 
 import numpy as np
 
+from swarm.charter.manifest import Charter
 from swarm.round.context import Context
 from tests.simulation import Simulation, clocked, make_charter
 
 ROUND_S = 6.0
 
 
-async def home_run(trainers: int, *, behind_nat: Collection[int] = (), rounds: int = 3) -> Simulation:
-    sim = Simulation(clocked(make_charter(1, ceiling_s=10.0), ROUND_S))
+async def home_run(
+    trainers: int, *, behind_nat: Collection[int] = (), rounds: int = 3, charter: Charter | None = None
+) -> Simulation:
+    sim = Simulation(charter or clocked(make_charter(1, ceiling_s=10.0), ROUND_S))
     await sim.start(0, trains=False)
     for number in range(1, trainers + 1):
         await sim.start(number, dialable=number not in behind_nat)

@@ -120,6 +120,8 @@ class Sum(Frame, frozen=True):
     data: memoryview
     length: float = 0.0
     """Mean length of the updates, if the charter has guards."""
+    made: Sealed | None = None
+    """Its owner's `MeanMade`, where rounds go by the clock."""
 
 
 class ChunkResult(Frame, frozen=True):
@@ -128,6 +130,8 @@ class ChunkResult(Frame, frozen=True):
     chunk: int
     contributors: bytes
     data: memoryview
+    made: Sealed | None = None
+    """Its owner's `MeanMade`, where rounds go by the clock. Left out for a result that was asked for by its digest."""
 
 
 class KeptIs(Frame, frozen=True):

@@ -29,6 +29,8 @@ class JoinRound(Frame, frozen=True):
     """Peer to leader. Answered by any number of `Waiting`, then another `LeaderFrame`."""
 
     join: Sealed
+    refused: tuple[Sealed, ...] = ()
+    """`MeanMade` of owners whose means were refused, until a record bars them."""
 
 
 class OpenReduce(Frame, frozen=True):

@@ -116,6 +116,26 @@ class Roster(Frame, frozen=True):
     joins: tuple[Sealed, ...]
     rules: RulesId = GENESIS_RULES
     """The rules in force for the roster and every join in it."""
+    refused: tuple[Sealed, ...] = ()
+    """`MeanMade` of owners whose means were refused. They own no chunks under this roster if others can."""
+
+
+class MeanMade(Frame, frozen=True):
+    """`author` has made this result or sum as an owner. Only where rounds go by the clock."""
+
+    run_id: str
+    round: int
+    roster: bytes
+    """The roster's digest."""
+    chunk: int
+    is_sum: bool
+    digest: bytes
+    """Of the mean's bytes and its contributors."""
+    rms: float
+    """The root mean square of the encoded mean."""
+    least_rms: float
+    most_rms: float
+    """Its limits, as they follow from the last record and the roster."""
 
 
 class PartsKept(Frame, frozen=True):

@@ -78,7 +78,9 @@ def test_an_auxiliary_peers_rounding_does_not_add_up() -> None:
     mean_n = np.random.default_rng(0).standard_normal(512).astype(np.float32)
     total_n = np.zeros_like(mean_n)
     for number in range(1, 41):
-        data = rounding.begin(Fragments(Grid(512, 512)), number).encode(0, mean_n.copy(), codec)
+        carried_n = mean_n.copy()
+        rounding.begin(Fragments(Grid(512, 512)), number).add_loss(0, carried_n)
+        data = rounding.encode(0, carried_n, codec)
         rounding.digests[0] = b"ours"
         rounding.settle([b"ours" if number % 2 else b"an heir's"])
         total_n += number % 2 * codec.decode(data, 512)

@@ -29,6 +29,8 @@ def watched(*story: events.AnyEvent) -> str:
     [
         (ALONE, "hangs on its one voter, …server"),
         (events.HardwareFault(round=3, peer="bo", reason="a wrong digest", is_repaired=False), "hardware at …bo"),
+        (events.OwnerRefused(round=3, peer="bo", reason="zeros"), "`tapestry run ban INVITE --identity KEY bo`"),
+        (events.OwnerBarred(round=4, peer="bo", rounds=255), "…bo has signed a wrong mean, and owns no chunks"),
         (events.TooSlow(round=3, step_s=900.0, limit_s=600.0), "too slow to help with training: a step takes 900"),
         (events.LossJumped(round=44, loss=5.1, good_round=40, good_loss=2.8), "--identity KEY --before 41`"),
     ],

@@ -1,0 +1,203 @@
+"""A wrong mean is refused, its owner is named and replaced, and the round goes on."""
+
+import asyncio
+import math
+from collections.abc import Iterator
+from contextlib import ExitStack
+from unittest.mock import patch
+
+import msgspec
+import pytest
+
+from benchmarks.memory_network import run_virtual
+from benchmarks.shared_work import memoised
+from swarm import events
+from swarm.net import wire
+from swarm.reduce.guarded_sum import GuardedSum, Merged
+from swarm.reduce.inspector import Inspector, Mean, rms_of
+from swarm.round import lengths
+from swarm.state.archive import Archive
+from swarm.state.committee import barred
+from swarm.state.proofs import BARRED_ROUNDS
+from tests.faulty_owner import Fault, faulty_owners
+from tests.long import LAB
+from tests.simulated.chaos.test_hardware import victim
+from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until, voters
+from tests.simulation import Simulation, clocked, make_charter, peer_identity
+
+
+@pytest.fixture
+def fault() -> Iterator[Fault]:
+    with memoised(), faulty_owners() as made:
+        yield made
+
+
+def named(sim: Simulation, number: int) -> set[str]:
+    return {event.peer for event in sim.peers[number].of(events.OwnerRefused)}
+
+
+def warned(sim: Simulation, number: int, words: str) -> bool:
+    return any(note.is_warning and words in note.text for note in sim.peers[number].of(events.Note))
+
+
+def result_lengths(sim: Simulation, number: int, round_number: int) -> list[float]:
+    decided, run = sim.decided(number, round_number), sim.run_info.of_round(round_number)
+    results = Archive(run, sim.peers[number].store).results(decided.value, decided.digest) or ()
+    return [rms_of(run.result_codec.decode(data, run.grid.length(chunk))) for chunk, data in enumerate(results)]
+
+
+def is_sound(sim: Simulation, number: int, first: int) -> bool:
+    """Whether the committed results from a round on are as long as the simulated trainers' updates."""
+    found = [rms for each in range(first, sim.committed(number) + 1) for rms in result_lengths(sim, number, each)]
+    return bool(found) and all(0.005 < rms < 0.2 for rms in found)
+
+
+def owned(sim: Simulation, number: int) -> int:
+    reduction = context(sim, number).reduction
+    assert reduction is not None
+    return reduction.plan.root.owned[reduction.seat]
+
+
+def hiding() -> ExitStack:
+    """Owners state that their means are within the limits, and find no fault with them."""
+
+    def signed(self: Inspector, mean: Mean) -> Mean:
+        made = self._statement(mean)
+        return msgspec.structs.replace(
+            mean, made=wire.seal(self._identity, msgspec.structs.replace(made, rms=made.most_rms))
+        )
+
+    stack = ExitStack()
+    stack.enter_context(patch.object(Inspector, "signed", signed))
+    return stack
+
+
+@pytest.mark.parametrize(
+    ("leads", "factor"),
+    [(False, 1000.0), (True, 50.0), (False, 0.0), (False, math.nan), pytest.param(True, math.inf, marks=LAB)],
+)
+def test_a_wrong_result_is_refused_and_its_owner_barred(leads: bool, factor: float, fault: Fault) -> None:
+    async def main() -> None:
+        sim = await home_run(3)
+        number = victim(sim, leads=leads)
+        peer = sim.peers[number].id
+        fault.factors[peer] = factor
+        await sim.until_round(5, within_s=2 * ROUND_S + 3)
+        assert fault.struck and is_sound(sim, 0, 4) and counted(sim, 0, 4) == {1, 2, 3}
+        assert sim.decided(0, 4).roster.ballot.attempt == (2 if leads else 1)
+        assert barred(sim.decided(0, 5).value.service) == {peer: BARRED_ROUNDS - 1}
+        assert owned(sim, number) == 0
+        for each, other in sim.peers.items():
+            assert named(sim, each) == {peer} == {event.peer for event in other.of(events.OwnerBarred)}
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_fault_before_the_scaling_is_found_too(fault: Fault) -> None:
+    merge = GuardedSum.merge
+
+    async def main() -> None:
+        charter = clocked(make_charter(1, ceiling_s=10.0), ROUND_S, is_guarded=True)
+        sim = await home_run(3, charter=charter)
+
+        def wrong(self: GuardedSum) -> Merged:
+            merged = merge(self)
+            merged.values_n[:] *= 1000 if self._judge is context(sim, 3).judge else 1
+            return merged
+
+        with patch.object(GuardedSum, "merge", wrong):
+            await more_rounds(sim, 1)
+        assert named(sim, 0) == {sim.peers[3].id} and is_sound(sim, 0, 4)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_unproven_volunteers_replace_the_only_proven_owner_in_the_first_round(fault: Fault) -> None:
+    async def main() -> None:
+        server = peer_identity(0).peer_id
+        fault.factors[server] = 1000.0
+        sim = await home_run(2)
+        assert is_sound(sim, 1, 1) and named(sim, 1) == {server} and server in barred(sim.decided(1, 1).value.service)
+        await sim.start(3)  # without any history of its own
+        await until(lambda: 3 in counted(sim, 0))
+        assert named(sim, 3) == set() and [event.peer for event in sim.peers[3].of(events.OwnerBarred)] == [server]
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_the_only_dialable_peer_commits_nothing_wrong_and_all_say_so(fault: Fault) -> None:
+    async def main() -> None:
+        sim = await home_run(2, behind_nat={1, 2})
+        server = sim.peers[0].id
+        fault.factors[server] = 1000.0
+        await asyncio.sleep(2 * ROUND_S)
+        assert sim.committed(0) == 3
+        assert all(named(sim, each) == {server} and warned(sim, each, "no other peer can average") for each in range(3))
+        fault.factors.clear()
+        await more_rounds(sim, 1)
+        assert is_sound(sim, 1, 4)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_an_owner_that_hides_its_length_is_refused_but_no_record_bars_it(fault: Fault) -> None:
+    async def main() -> None:
+        sim = await home_run(3)
+        (number,) = sim.peers.keys() - voters(sim, 0)
+        fault.factors[sim.peers[number].id] = 1000.0
+        with hiding():
+            await more_rounds(sim, 2)
+        assert is_sound(sim, 0, 4) and named(sim, 0) == {sim.peers[number].id}
+        assert owned(sim, number) == 0 and not barred(sim.decided(0, 5).value.service)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_voters_refuse_a_leader_that_proposes_its_own_wrong_result(fault: Fault) -> None:
+    summary = lengths.summary
+
+    async def main() -> None:
+        sim = await home_run(3)
+        number = victim(sim, leads=True)
+        fault.factors[sim.peers[number].id] = 50.0
+
+        async def unchecked(ctx, value, roster, results):
+            return value.lengths if ctx is context(sim, number) else await summary(ctx, value, roster, results)
+
+        with hiding(), patch.object(lengths, "summary", unchecked):
+            await more_rounds(sim, 1)
+        other = (number + 1) % 4
+        assert is_sound(sim, other, 4) and named(sim, other) == {sim.peers[number].id}
+        assert any("proposed" in event.reason for event in sim.peers[other].of(events.OwnerRefused))
+        await end(sim)
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("layout", ["regions", "cohorts"])
+@pytest.mark.parametrize("spoils", ["sums", "results"])
+def test_a_wrong_mean_blames_no_owner_above_or_below(layout: str, spoils: str, fault: Fault) -> None:
+    async def main() -> None:
+        sim = Simulation(clocked(make_charter(4, ceiling_s=10.0, chunk_elements=256), ROUND_S, kind="majority"))
+        for number in range(4):
+            await sim.start(number, jurisdiction="JP" if layout == "regions" and number % 2 else "DE")
+        await sim.until_round(2)
+        number = victim(sim, leads=False)
+        fault.factors[sim.peers[number].id], fault.spoils = 50.0, {spoils}
+        await sim.until_round(4, within_s=2 * ROUND_S + 3)
+        assert fault.struck and sim.decided(0, 3).roster.ballot.attempt == 1
+        assert all(named(sim, each) == {sim.peers[number].id} for each in range(4))
+        lost = {
+            event.peer for peer in sim.peers.values() for event in peer.of(events.PeerLost) if event.role == "owner"
+        }
+        assert lost <= {sim.peers[number].id} and barred(sim.decided(0, 4).value.service).keys() == named(sim, 0)
+        assert max(result_lengths(sim, 0, 3)) < 0.2 and is_sound(sim, 0, 4)
+        await end(sim)
+
+    with patch("swarm.reduce.plan.MAX_GROUP_PEERS", 2 if layout == "cohorts" else 64):
+        run_virtual(main())
