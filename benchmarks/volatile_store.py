@@ -15,6 +15,7 @@ class VolatileStore:
     """`swarm.state.store.Store` of one peer of one bench."""
 
     keeps_residual = False
+    kept_snapshots = 1
     keeps_zero = False
     kept_rounds = 1
 
@@ -98,6 +99,15 @@ class VolatileStore:
 
     def set_aside_snapshot(self, round_number: int) -> None:
         self._snapshot = None
+
+    async def remove_snapshot(self, round_number: int) -> None:
+        self._snapshot = None
+
+    def remove_aside(self) -> None:
+        """It keeps none."""
+
+    def written_at(self, round_number: int) -> Sequence[float]:
+        return ()
 
     def set_aside_record(self, round_number: int) -> None:
         self._records.pop(round_number, None)

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 from multiaddr import Multiaddr
@@ -13,6 +14,7 @@ from swarm.clock import process_s
 from swarm.corpora.folder import CorpusFolder
 from swarm.identity.key import Identity
 from swarm.node.config import NodeConfig
+from swarm.node.full_disk import outlast_full_disk
 from swarm.node.hosting import Hosting
 from swarm.node.paths import OPENING_KEY_NAME
 from swarm.node.process import Node
@@ -21,10 +23,27 @@ from swarm.node.spawn import AGAIN_AFTER_S, CUT_OFF
 from swarm.state.store import snapshot_rounds
 
 
-async def serve(
+def serve(
     config: NodeConfig, corpora: Sequence[CorpusFolder], announce: Announce, sink: Callable[[events.AnyEvent], None]
 ) -> None:
     """Serves until it is told to stop. A second signal cuts the hand-over off. Raises as `Node.run`."""
+    announced: list[Entrance] = []
+
+    def announce_once(entrance: Entrance) -> None:
+        if not announced:  # `--json` prints one document
+            announced.append(entrance)
+            announce(entrance)
+
+    outlast_full_disk(config, partial(_serve, corpora, announce_once, sink), sink)
+
+
+async def _serve(
+    corpora: Sequence[CorpusFolder],
+    announce: Announce,
+    sink: Callable[[events.AnyEvent], None],
+    config: NodeConfig,
+    on_stop: Callable[[], None],
+) -> None:
     asked_s: float | None = None
 
     def opened(own: Sequence[Multiaddr], outside: Sequence[Multiaddr]) -> None:
@@ -38,6 +57,7 @@ async def serve(
         nonlocal asked_s
         if asked_s is None:
             asked_s = process_s()
+            on_stop()
             node.stop()
         elif process_s() - asked_s > AGAIN_AFTER_S and node.is_handing_over:
             sink(CUT_OFF)

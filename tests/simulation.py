@@ -51,6 +51,7 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.state.archive import Archive
 from swarm.state.chain import Chain
 from swarm.state.head import Head
+from swarm.state.history import History
 from swarm.state.records import Decided
 from swarm.state.resume import state_zero
 from swarm.state.run import Run
@@ -308,6 +309,7 @@ class Simulation:
         expires_in_s: float = 10**7,
         trains: bool = True,
         is_part_time: bool = False,
+        history: History | None = None,
     ) -> SimPeer:
         """Starts (or restarts, with its old disk) a peer. Genesis peers hold state 0 already.
 
@@ -348,6 +350,7 @@ class Simulation:
             wall_clock=lambda: CREATED_S + 1000 + skew_s + self.skipped_s + asyncio.get_running_loop().time(),
             is_dialable=dialable,
             is_part_time=is_part_time,
+            history=history,
         )
         peer.trains = trains
         peer.task = asyncio.create_task(self._live(peer, training_s or self.training_s))

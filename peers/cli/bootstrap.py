@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from peers.cli.output import JsonFlag, show
-from peers.running.options import ANNOUNCE_HELP, FORWARD_HELP
+from peers.running.options import ANNOUNCE_HELP, CHECKPOINT_DISK_HELP, FORWARD_HELP, checkpoint_bytes
 from swarm.node.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, IDENTITY_NAME
 
 if TYPE_CHECKING:
@@ -51,6 +51,7 @@ def bootstrap(
         list[str] | None,
         typer.Option(metavar="INVITE", help="Invite or multiaddr of a peer with the model, if the state was lost."),
     ] = None,
+    checkpoint_disk: Annotated[float | None, typer.Option(metavar="GB", help=CHECKPOINT_DISK_HELP)] = None,
     plain: Annotated[bool, typer.Option("--plain", help="Only let peers in: keep no model, and do not vote.")] = False,
     anyway: Annotated[
         bool, typer.Option("--anyway", help="Be an auxiliary peer even on a small machine, or with a new state folder.")
@@ -89,6 +90,7 @@ def bootstrap(
     leave_imports_out_of_collections()
     address = parse_listen_address(listen)
     chosen = parse_announced(announce or ())
+    budget_bytes = checkpoint_bytes(checkpoint_disk)
     signed = files.read(charter)
     folder = state or place_of(signed.charter)
     folder.mkdir(parents=True, exist_ok=True)
@@ -99,8 +101,9 @@ def bootstrap(
     joins = ways_in(join or (), run.id).addresses
     start = Start(path=charter, charter=run.charter, me=me, state=folder, plain=plain, anyway=anyway, joins=bool(join))
     is_peer = is_auxiliary(start, _say)
-    if join and not is_peer:
-        raise UsageError("--join is for an auxiliary peer, and this node only lets peers in: leave it out")
+    if (join or budget_bytes is not None) and not is_peer:
+        option = "--join" if join else "--checkpoint-disk"
+        raise UsageError(f"{option} is for an auxiliary peer, and this node only lets peers in: leave it out")
     # A second start must not touch the files that a running peer is writing.
     lock_fd = StateLock(folder).descriptor if is_peer else -1
     named = asyncio.run(governed(run, (), DiskStore(folder))).charter.data.corpora
@@ -146,9 +149,11 @@ def bootstrap(
             charter=str(charter),
             run_id=run.id,
             has_trainer=False,
+            checkpoint_bytes=budget_bytes,
             lock_fd=lock_fd,
         )
-        serving = serve(config, list(served.values()), open_door, log)
+        with outlasting_output():
+            serve(config, list(served.values()), open_door, log)
     else:
         node = BootstrapNode(
             charter=charter,
@@ -161,9 +166,8 @@ def bootstrap(
         )
         for each in served.values():
             node.serve(each)
-        serving = node.run(open_door)
-    with outlasting_output():
-        uvloop.run(serving)
+        with outlasting_output():
+            uvloop.run(node.run(open_door))
 
 
 def _say(text: str) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from peers.data.policy_help import faults, policy_text, unlabelled
-from peers.running.options import Options, sandbox_level
+from peers.running.options import Options, checkpoint_bytes, sandbox_level
 from swarm.charter import passport as passports
 from swarm.charter import restart
 from swarm.charter.countries import named
@@ -58,6 +58,8 @@ def _check_no_trainer(typed: Options) -> None:
     if typed.no_trainer and names:
         given = ", ".join(f"--{name.replace('_', '-')}" for name in names)
         raise UsageError(f"--no-trainer trains nothing: leave out {given}")
+    if checkpoint_bytes(typed.checkpoint_disk) is not None and not typed.no_trainer:
+        raise UsageError("--checkpoint-disk is for an auxiliary peer: add --no-trainer, or keep more --checkpoints")
 
 
 def _check_together(typed: Options) -> list[str]:

@@ -20,7 +20,7 @@ from peers.machine.resources import room_here
 from peers.machine.sandbox_level import HIGHEST, Allowed, choose_level
 from peers.models.locate import resolve
 from peers.running.checks import script_words
-from peers.running.options import Options, sandbox_level
+from peers.running.options import Options, checkpoint_bytes, sandbox_level
 from peers.running.screen import Screen
 from peers.running.sinks import parse_sink
 from peers.running.supervisor import Training
@@ -52,6 +52,7 @@ def for_node(options: Options, lock_fd: int) -> NodeConfig:
         is_part_time=options.hours is not None,
         max_rounds=options.max_rounds,
         checkpoints=options.checkpoints,
+        checkpoint_bytes=checkpoint_bytes(options.checkpoint_disk),
         archive=options.archive,
         listen=tuple(options.listen or ANY_PORT),
         announce=tuple(options.announce or ()),

@@ -3,6 +3,7 @@
 from pathlib import Path
 
 from peers.running import pausing, reachability
+from peers.terminal.figures import counted
 from swarm import events
 from swarm.telemetry import warnings
 
@@ -104,6 +105,19 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
                 f"{part}"
             )
             return [(text, "bold")]
+        case events.RolledBack():
+            founders = " and ".join(f"founder …{key[-8:]}" for key in event.founders)
+            text = (
+                f"the run went back to round {event.round}, by the word of {founders} (term {event.term}): at least "
+                f"{counted(event.undone, 'later round')} given up"
+            )
+            return [(text, "bold yellow")]
+        case events.CheckpointsGivenUp():
+            text = (
+                f"the disk is nearly full: {counted(len(event.rounds), 'older checkpoint')} given up, of rounds "
+                f"{event.rounds[0]} to {event.rounds[-1]}. This peer has {event.left} left for rollbacks: make room"
+            )
+            return [(text, "yellow")]
         case events.RestartRefused():
             return [(f"the founders' restart of term {event.term} cannot be followed here: {event.reason}", "red")]
         case events.DocumentTaken():

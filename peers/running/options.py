@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from swarm.net.invite import Invite
 
 ANNOUNCE_HELP = "Name, address or multiaddr for others to dial, such as a router's that forwards the port. Repeatable."
+CHECKPOINT_DISK_HELP = "An auxiliary peer's disk space for older checkpoints; a third of the free space if left out."
+_MOST_DISK_GB = 1e6
 FORWARD_HELP = "Ask the router to forward the port to this machine while it runs, by NAT-PMP or UPnP."
 _LEVELS = ", ".join(map(levels.typed, levels.LADDER))
 SANDBOX_HELP = f"Level of the trainer's sandbox: {_LEVELS}. The highest that works if left out."
@@ -93,6 +95,7 @@ class Options:
     state: Annotated[Path | None, _disk("State folder, one per peer; in ~/.local/state/tapestry if left out.")] = None
     data_disk: Annotated[float, _disk("Disk space for the run's text.", metavar="GB", min=0.001)] = DEFAULT_DISK_GB
     checkpoints: Annotated[int, _disk("Checkpoints to keep.", min=1)] = 2
+    checkpoint_disk: Annotated[float | None, _disk(CHECKPOINT_DISK_HELP, metavar="GB")] = None
     archive: Annotated[bool, _disk("Keep all rounds' results and state 0, to replay the run.", "--archive")] = False
 
     metrics: Annotated[str | None, _output("Serve metrics for Prometheus, such as at 127.0.0.1:9100.")] = None
@@ -131,3 +134,10 @@ class Options:
     @property
     def upload_bps(self) -> int:
         return int(1e6 * (self.upload_limit or 0))
+
+
+def checkpoint_bytes(typed_gb: float | None) -> int | None:
+    """The value of `--checkpoint-disk`. Raises UsageError."""
+    if typed_gb is not None and not 0 <= typed_gb <= _MOST_DISK_GB:
+        raise UsageError(f"--checkpoint-disk {typed_gb:g}: give 0 to {_MOST_DISK_GB:,.0f} GB")
+    return None if typed_gb is None else round(typed_gb * 1e9)

@@ -25,6 +25,7 @@ from peers.machine.accelerator import Choice, Split
 from peers.machine.sandbox_level import HIGHEST, Chosen
 from peers.terminal.figures import in_bytes
 from peers.training.launcher import NODE_GONE, Launch
+from peers.training.state_files import forget
 from peers.training.trainer import TrainerConfig
 from peers.training.watchdog import LastWords, Movement
 from swarm import events
@@ -210,6 +211,8 @@ class Peer:
             if stamped is not None:
                 if isinstance(stamped.event, events.CharterReady):
                     self._keep_tokenizer(Path(stamped.event.path))
+                if isinstance(stamped.event, events.ChainSwitched) and stamped.event.rounds_lost and self._scratch:
+                    forget(self._scratch.path)  # a restart must not bring back the optimizer's state of lost rounds
                 self._on_event(stamped)
             if read is not None and (count := read.hear()) is not None:
                 note = events.Note(text=f"the trainer has packed {in_bytes(count)} of text so far", holds_up="trainer")

@@ -18,17 +18,20 @@ _AT_LAST = 2**62
 """A round after every `from_round`."""
 
 
-def in_force_for(rules: Rules, held: Iterable[bytes], round_number: int) -> tuple[Rules, tuple[bytes, ...]]:
+def in_force_for(
+    rules: Rules, held: Iterable[bytes], round_number: int, least_epoch: int = 0
+) -> tuple[Rules, tuple[bytes, ...]]:
     """The rules of a round for a peer that holds these valid documents, and the documents that lead there from `rules`.
 
-    The order depends on the set only: revocations that are valid, then the next epoch, then again.
+    The order depends on the set only: revocations that are valid, then the next epoch, then again. Amendments up to
+    `least_epoch` were in force before a rollback, and count in any round.
     """
     revocations: list[bytes] = []
     amendments: dict[int, bytes] = {}
     for data in sorted(held, key=digest_of):
         document = decode(data)
         if isinstance(document, SignedAmendment):
-            if document.amendment.from_round <= round_number:
+            if document.amendment.from_round <= round_number or document.amendment.epoch <= least_epoch:
                 amendments.setdefault(document.amendment.epoch, data)
         else:
             revocations.append(data)

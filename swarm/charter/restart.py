@@ -12,6 +12,7 @@ import msgspec
 import rfc8785
 
 from swarm import growing
+from swarm.charter.amendment import MAX_EPOCH
 from swarm.charter.checks import HEX_DIGEST, check_peer_id
 from swarm.charter.cosigning import Signature, check_quorum, signers, with_signature
 from swarm.charter.documents import decode_as_written
@@ -46,6 +47,10 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     members: tuple[str, ...] = ()
     """The member of each of `peers`, as in a charter's genesis; members that an amendment has added count too. From the
     next record on passports name each peer's member."""
+    undoes: int = 0
+    """In a rollback, the rounds after `round` that its founders knew of. Only where rounds go by the clock."""
+    epoch: int = 0
+    """In a rollback, the epoch that was in force. Amendments up to it count at once, whatever their `from_round`."""
 
 
 class SignedRestart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -141,6 +146,10 @@ def check_restart(restart: Restart, charter: Charter) -> None:
         raise CharterError(f"the restart's term is {restart.term}, expected 1 to {MAX_TERM}")
     if not 0 <= restart.round <= MAX_RESTART_ROUND:
         raise CharterError(f"the restart follows round {restart.round}, expected 0 to {MAX_RESTART_ROUND}")
+    if not (0 <= restart.undoes <= MAX_RESTART_ROUND and 0 <= restart.epoch <= MAX_EPOCH):
+        raise CharterError(f"the restart undoes {restart.undoes} rounds in epoch {restart.epoch}, which cannot be")
+    if (restart.undoes or restart.epoch) and not charter.is_clocked:
+        raise CharterError("the restart has fields of a rollback, which only runs with training.round_seconds know")
     if not (HEX_DIGEST.fullmatch(restart.record) if restart.round else restart.record == ""):
         raise CharterError("the restart's record must be 64 lowercase hexadecimal digits, and empty for round 0")
     if not 1 <= len(restart.peers) <= MAX_GENESIS_PEERS or len(restart.witnesses) > MAX_GENESIS_PEERS:

@@ -18,6 +18,7 @@ from swarm.events.peers import (
     CharterReady,
     CheckpointFailed,
     CheckpointSaved,
+    CheckpointsGivenUp,
     ClockWrong,
     DirectoryKept,
     FirstCounted,
@@ -34,6 +35,7 @@ from swarm.events.peers import (
     Reachable,
     Restarted,
     RestartRefused,
+    RolledBack,
     SentTo,
     ShardReady,
     StateProgress,
@@ -116,6 +118,8 @@ __all__ = [
     "Reduced",
     "RestartRefused",
     "Restarted",
+    "RolledBack",
+    "CheckpointsGivenUp",
     "RosterReady",
     "RoundAborted",
     "RoundCommitted",
@@ -191,6 +195,8 @@ AnyEvent = (
     | IslandBegan
     | IslandEnded
     | Restarted
+    | RolledBack
+    | CheckpointsGivenUp
     | RestartRefused
     | DocumentTaken
     | DocumentRefused

@@ -125,6 +125,14 @@ class CheckpointFailed(Event, frozen=True, kw_only=True):
     """The round of the newest checkpoint, from which a restart would begin."""
 
 
+class CheckpointsGivenUp(Event, frozen=True, kw_only=True):
+    """An auxiliary peer has removed older checkpoints, since its disk is nearly full."""
+
+    rounds: tuple[int, ...]
+    left: int
+    """Checkpoints that it still has."""
+
+
 class IslandBegan(Event, frozen=True, kw_only=True):
     """Too few electors answer this peer to commit anything: it is cut off, or they are gone."""
 
@@ -155,6 +163,16 @@ class Restarted(Event, frozen=True, kw_only=True):
     """The last round that counts."""
     voters: int
     is_elector: bool
+
+
+class RolledBack(Event, frozen=True, kw_only=True):
+    """Founders have taken the run back to an earlier round. This peer follows them."""
+
+    term: int
+    round: int
+    undone: int
+    """Later rounds that the founders knew of."""
+    founders: tuple[str, ...]
 
 
 class RestartRefused(Event, frozen=True, kw_only=True):

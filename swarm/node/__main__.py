@@ -26,7 +26,7 @@ def main() -> None:
         for line in sys.stdin.buffer:
             order = msgspec.json.decode(line, type=Look | Become)
             if isinstance(order, Become):
-                uvloop.run(run_node(order.node))
+                run_node(order.node)
                 return
             found = uvloop.run(Scout(config, waits=order.waits).run())
             print(msgspec.json.encode(found).decode(), flush=True)

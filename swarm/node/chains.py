@@ -9,6 +9,7 @@ import asyncio
 import itertools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 import numpy as np
 
@@ -20,8 +21,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
+from swarm.node.rollbacks import donors_in_term, say_rollback
 from swarm.round.context import SHORT_CALL_S, Context
-from swarm.state.catchup import CatchUp
+from swarm.state.catchup import CatchUp, Choose
 from swarm.state.chain import Mark, encode_restarts, kept_digest, kept_mark, load_restarts
 from swarm.state.checkpoints import Checkpoints
 from swarm.state.electorate import few_of
@@ -29,8 +31,8 @@ from swarm.state.forks import Fork, find_fork
 from swarm.state.head import Head
 from swarm.state.partial import Partials
 from swarm.state.restarts import ballot_term, read_restarts
-from swarm.state.resume import resume
-from swarm.state.store import MemoryStore
+from swarm.state.restorer import Restorer
+from swarm.state.store import MemoryStore, Store
 from swarm.state.survey import survey
 
 COMPARE_EVERY_S = 2.0
@@ -44,6 +46,14 @@ _IGNORED_S = 600.0
 class _Staged(MemoryStore):
     """Holds another chain until the peer goes over."""
 
+    def __init__(self, shared: Store, until: int) -> None:
+        super().__init__()
+        self._shared, self._until = shared, until
+
+    def load_record(self, round_number: int) -> bytes | None:
+        """The rules of a record may follow from those before the fork."""
+        return (self._shared if round_number <= self._until else super()).load_record(round_number)
+
     async def save_snapshot(self, round_number: int, vectors: Sequence[np.ndarray]) -> None:
         """Keeps none: the new head has the state, and a copy may not fit into memory."""
 
@@ -56,7 +66,11 @@ class Chains:
     caller: Caller
     partials: Partials
     checkpoints: Checkpoints
+    restorer: Restorer
     sink: Callable[[events.AnyEvent], None]
+    has_gone_back: bool = field(default=False, init=False)
+    """Whether founders have taken back this peer's base. The engine clears it when the trainer's work is dropped."""
+    _said: Restart | None = field(default=None, init=False)
     _awaited: Restart | None = field(default=None, init=False)
     _failures: int = field(default=0, init=False)
     _ignored_until_s: dict[PeerId, float] = field(default_factory=dict[PeerId, float], init=False)
@@ -149,11 +163,15 @@ class Chains:
         if ballot_term(ctx.run, newest) <= ctx.electorate.term:
             ctx.news.restarts = ()  # a record has brought it meanwhile
             return False
+        if self._said != newest:
+            self._said = newest
+            say_rollback(ctx.run, ctx.news.restarts, self.sink)
         mark = kept_mark(ctx.run, ctx.store.load_record, newest.round)
         if mark is None or mark.digest.hex() != newest.record or mark.round > ctx.head.round:
             return await self._follow_unknown(donors)
         lost = ctx.head.round - mark.round
-        if not await self._switch(mark, mark.restarted(ctx.run, ctx.news.restarts), donors):
+        followers = partial(donors_in_term, ctx, ballot_term(ctx.run, newest), donors)
+        if not await self._switch(mark, mark.restarted(ctx.run, ctx.news.restarts), followers):
             text = f"nobody gives the state of round {mark.round} yet, where founders restart"
             self.sink(events.Note(text=text, holds_up="peer"))
             await asyncio.sleep(1.0)
@@ -203,7 +221,8 @@ class Chains:
             if not is_named and Mark.after(ctx.run, fork.theirs[-1]).electorate.term < ctx.electorate.term:
                 continue
             before = ctx.head.record_digest
-            if await self._switch(fork.at, fork.at, list(heads)) and ctx.head.record_digest != before:
+            followers = partial(donors_in_term, ctx, term, list(heads))
+            if await self._switch(fork.at, fork.at, followers) and ctx.head.record_digest != before:
                 if fork.ours:
                     self._report(fork.at, len(fork.ours), 0, 0, f"the chain of the founders' term {restart.term}")
                 return True
@@ -244,15 +263,15 @@ class Chains:
         self._ignored_until_s[peer] = now_s + _IGNORED_S
         self._say(f"{peer} does not give the state of its heavier chain: this peer goes on, and asks again later")
 
-    async def _switch(self, at: Mark, start: Mark, donors: Sequence[PeerId]) -> bool:
+    async def _switch(self, at: Mark, start: Mark, donors: Sequence[PeerId] | Choose) -> bool:
         """Goes on from the latest verified state after `at`. Returns False if there is none.
 
         `start` is the same point as the other chain has it: under a restart it has another electorate.
         """
         ctx, store = self.ctx, self.ctx.store
-        staged = _Staged()
+        staged = _Staged(store, at.round)
         catching = CatchUp(ctx.run.whole, staged, self.caller, donors, self.partials, self.sink)
-        base = await resume(ctx.run.whole, store, self._say, until=at.round)
+        base = await self.restorer.take(at)
         if base is not None:
             base = replace(base, electorate=start.electorate) if base.mark == at else None
         try:
@@ -273,7 +292,11 @@ class Chains:
                 await store.save_restarts(encode_restarts(start.electorate.restarts))
             # Votes that founders take back must not decide again.
             await ctx.acceptor.begin_term(at.round, term)
-        await self._move(at, head, staged)
+        if term > ctx.electorate.term and at.round < ctx.head.round:
+            self.has_gone_back = True
+            store.drop_residual()
+        async with self.restorer.lock:
+            await self._move(at, head, staged)
         ctx.head = head
         ctx.begin_round()
         return True

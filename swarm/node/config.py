@@ -79,6 +79,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Stop when the head has reached this round."""
     checkpoints: int = 2
     """How many states of past rounds stay on disk."""
+    checkpoint_bytes: int | None = None
+    """An auxiliary peer's disk space for older checkpoints; None for a share of the free space."""
     archive: bool = False
     """Whether the committed means of all rounds stay on disk, and state 0."""
     upload_bps: int = 0

@@ -35,6 +35,7 @@ from swarm.node.membership import Membership
 from swarm.node.observatory import Observatory
 from swarm.node.presence import Presence
 from swarm.node.reach import Reach
+from swarm.node.rollbacks import say_rollback, serve_rollback
 from swarm.node.round_length import is_round_over
 from swarm.node.trainer import Trainer
 from swarm.node.work import SPENT, TOO_OLD, Work, most_missed
@@ -53,8 +54,10 @@ from swarm.state.chain import load_restarts
 from swarm.state.checkpoints import Checkpoints
 from swarm.state.donor import Donor
 from swarm.state.head import Head
+from swarm.state.history import History
 from swarm.state.partial import Partials
 from swarm.state.residual import LeftOver, Residual
+from swarm.state.restorer import Restorer
 from swarm.state.rulebook import Rulebook
 from swarm.state.run import Run
 from swarm.state.shelf import Shelf
@@ -91,6 +94,7 @@ class Engine:
         observatory: Observatory | None = None,
         throttle: Throttle | None = None,
         ends: relay.Ends | None = None,
+        history: History | None = None,
     ) -> None:
         """Puts the peer's parts together; nothing is sent before `start`.
 
@@ -101,6 +105,7 @@ class Engine:
             observatory: answers observers; without it, nobody may watch this peer.
             throttle: limits what this peer sends.
             ends: opens and answers the streams of peers behind a proxy; without it, none are forwarded.
+            history: keeps an auxiliary peer's older checkpoints; without it, only the newest stay.
         """
         self.run_info = run
         self._identity = identity
@@ -134,6 +139,7 @@ class Engine:
         self._evidence = evidence
         self._partials = Partials(run, downloads, self._say)
         self.checkpoints = Checkpoints(run, identity.peer_id, store, sink)
+        self._history, self._restorer = history, Restorer(run, store, wall_clock, self._say)
         self._following = Following(
             run, identity.peer_id, store, self.caller, self._presence, self._partials, self._sink
         )
@@ -172,6 +178,7 @@ class Engine:
         await self._transport.serve(self._server.handle)
         await self._presence.look()
         acceptor = Acceptor(self._store)
+        known = load_restarts(self._store) if self._store.snapshots() else None
         head = await self._following.arrive(seeds, enter_anew)
         self.ctx = Context(
             rulebook=self._rulebook,
@@ -195,8 +202,10 @@ class Engine:
         taken = load_restarts(self._store)
         if taken:
             self.restart(taken)
+            if known not in (None, taken):  # it has slept through a rollback to a round that it had not reached
+                say_rollback(self.run_info, taken, self._sink)
         self._alarm = LossAlarm(self.run_info, self.ctx.archive, self._sink)
-        self._chains = Chains(self.ctx, self.caller, self._partials, self.checkpoints, self._sink)
+        self._chains = Chains(self.ctx, self.caller, self._partials, self.checkpoints, self._restorer, self._sink)
         self._tasks = [
             asyncio.create_task(self._presence.keep_looking(self._leads, self._hurry)),
             asyncio.create_task(self._presence.keep_announcing()),
@@ -205,6 +214,9 @@ class Engine:
             asyncio.create_task(self._chains.keep_comparing()),
             asyncio.create_task(self._membership.keep(self.ctx)),
         ]
+        if self._history is not None:
+            self._sink(self._history.note)
+            self._tasks.append(asyncio.create_task(self._history.keep(lambda: self.run_now)))
         return head
 
     async def come_up(self) -> None:
@@ -243,6 +255,8 @@ class Engine:
             read_documents(ctx)
             self._enter("auxiliary")
             await self.checkpoints.keep_head(ctx.head)
+            if self._history is not None and self._history.is_due(ctx.head.round):
+                self.checkpoints.keep_state(ctx.head)
             await self._round()
             self._report_round()
 
@@ -261,6 +275,7 @@ class Engine:
         work.spent_round = ctx.masks.spent_before
         ctx.trainer.scorer, ctx.trainer.reads_base = Scorer(trainer.score), trainer.reads
         ctx.trainer.hurry = work.hurry
+        self._drop_if_taken_back(work)
         while max_rounds is None or ctx.head.round < max_rounds:
             read_documents(ctx)
             ctx.trainer.train_on = partial(self._train_on, work) if ctx.run.charter.quorum.island else None
@@ -277,12 +292,19 @@ class Engine:
                 offer = await work.ended(self._pending, given)
             finally:
                 self._pending.cancel()
-            decided = ctx.archive.committed(opened)
-            await work.end(opened, offer, decided, ctx.reduction, self._presence.mine.tokens)
-            if ctx.run.charter.is_clocked and not 0 <= ctx.head.round - opened < most_missed(ctx.run):
-                work.drop_all(ctx.head.round, self._presence.mine.tokens)
+            if not self._drop_if_taken_back(work):
+                decided = ctx.archive.committed(opened)
+                await work.end(opened, offer, decided, ctx.reduction, self._presence.mine.tokens)
+                if ctx.run.charter.is_clocked and not 0 <= ctx.head.round - opened < most_missed(ctx.run):
+                    work.drop_all(ctx.head.round, self._presence.mine.tokens)
             self._report_round()
         await self.checkpoints.keep(ctx.head, residual, work.carried_tokens)
+
+    def _drop_if_taken_back(self, work: Work) -> bool:
+        has_gone_back, self._chains.has_gone_back = self._chains.has_gone_back, False
+        if has_gone_back:
+            work.give_up(self.head.round, self._presence.mine.tokens)
+        return has_gone_back
 
     async def _round(self, pause_trainer: Callable[[], None] = lambda: None) -> Offer | None:
         """Returns when the head has moved, with the offer that the open round was given."""
@@ -409,6 +431,8 @@ class Engine:
                 await self._relay.attend(stream, request, is_observer=passport.role == "observer")
             case _ if self.ctx is None:
                 await stream.send(wire.Refusal("joining", "this peer has no state yet"))
+            case wire.GetRestorable() | wire.OfferRestart():
+                await serve_rollback(self.ctx, self._restorer, stream, request)
             case wire.GetState():
                 await self.ctx.has_whole_state.wait()
                 await self._donor.give_state(stream, request, self.ctx.head)

@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
+import uvloop
 from multiaddr import Multiaddr
 
 from swarm import events
@@ -44,6 +45,7 @@ from swarm.node.contacts import Contacts
 from swarm.node.engine import Engine
 from swarm.node.event_log import EventLog, print_event
 from swarm.node.evidence import Evidence
+from swarm.node.full_disk import outlast_full_disk
 from swarm.node.hosting import Hosting
 from swarm.node.key_in_use import KeyInUse
 from swarm.node.link import NodeEnd
@@ -282,6 +284,7 @@ class Node:
             throttle=Throttle(self._config.upload_bps) if self._config.upload_bps else None,
             is_part_time=self._config.is_part_time,
             ends=relayed,
+            history=session.history(self._config, run_now(), store, self._sink),
         )
         has_model_files = False
         if self._hosting is not None:
@@ -434,11 +437,18 @@ class Node:
         self._sink(events.Note(text=text))
 
 
-async def run_node(config: NodeConfig) -> None:
+def run_node(config: NodeConfig) -> None:
     """Runs a node for the program that has started this process."""
-    node = Node(config, print_event)
-    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, node.stop)
-    await node.run()
+
+    async def life(config: NodeConfig, on_stop: Callable[[], None] = lambda: None) -> None:
+        node = Node(config, print_event)
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, lambda: (on_stop(), node.stop()))
+        await node.run()
+
+    if config.has_trainer:
+        uvloop.run(life(config))
+    else:
+        outlast_full_disk(config, life, lambda event: print_event(unix_s(), event))
 
 
 async def _for_ever() -> None:

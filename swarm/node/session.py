@@ -1,5 +1,6 @@
 """Makes the parts that last as long as a node: its store, its gate, and the record of the data it trains on."""
 
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,6 +13,8 @@ from swarm.sovereignty.dispatch import protections_of
 from swarm.sovereignty.gate import Gate, InForce
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.privacy import Budget
+from swarm.state.disk import told
+from swarm.state.history import History
 from swarm.state.run import Run
 from swarm.state.store import DiskStore
 
@@ -19,6 +22,16 @@ from swarm.state.store import DiskStore
 def open_store(config: NodeConfig) -> DiskStore:
     """Opens this peer's state folder as the settings say. Raises StateError."""
     return DiskStore(Path(config.state), kept_snapshots=config.checkpoints, archive=config.archive)
+
+
+def history(config: NodeConfig, run: Run, store: DiskStore, sink: Callable[[events.AnyEvent], None]) -> History | None:
+    """An auxiliary peer's keeper of older checkpoints. Raises StateError."""
+
+    def free_bytes() -> int:
+        with told(store.folder):
+            return shutil.disk_usage(store.folder).free
+
+    return None if config.has_trainer else History(run, store, config.checkpoint_bytes, free_bytes, sink)
 
 
 def make_gate(config: NodeConfig, run: Run, region: str, ledger: Ledger, budget: Budget | None) -> Gate:

@@ -47,6 +47,7 @@ TOO_LARGE = "it is above the charter's norm bound"
 SPENT = "its self-mask had gone out when its secure sum failed"
 DAMAGED = "a bit of its base had flipped"
 RESTARTED = "the round counted one from before this peer's restart"
+TAKEN_BACK = "founders have taken back the rounds that it was made on"
 LEFT = "this peer left before the next round"
 UNKNOWN = "rounds went by without this peer, and nobody can say what they counted"
 
@@ -380,6 +381,16 @@ class Work:
         self._missed = 0
         if self._steps is Steps.KEPT:
             self._steps = Steps.DROPPED
+
+    def give_up(self, round_number: int, tokens: int) -> None:
+        """Drops all that the trainer has made, and its optimizer's state: founders have taken their bases back."""
+        if tokens := max(tokens, self.carried_tokens):
+            self._say(round_number, tokens, TAKEN_BACK, kept=False)
+        self._forget_all()
+        self._missed = self._left_out = self._carried_before = 0
+        self._steps = Steps.DIVERGED
+        if self._state is Unasked.ISLAND:
+            self._state = Unasked.HANDED_OVER
 
     def leave(self, round_number: int, tokens: int) -> None:
         """Reports late steps that are lost because this peer stops."""

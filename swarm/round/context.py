@@ -40,7 +40,7 @@ from swarm.state.chain import load_restarts, news_of
 from swarm.state.electorate import Electorate
 from swarm.state.head import Head
 from swarm.state.records import Value, carried_documents, kept_rules, round_of, rules_after, value_digest
-from swarm.state.restarts import ballot_term, read_restarts
+from swarm.state.restarts import ballot_term, read_restart, read_restarts
 from swarm.state.roster import Roster, is_still_admitted, read_roster
 from swarm.state.rulebook import Rulebook
 from swarm.state.run import Run
@@ -227,7 +227,8 @@ class Context:
             shelf.carried_since = since
             if new := shelf.hold(carried_documents(self.store.load_record, since)):
                 self.in_background(shelf.save(new))
-        is_changed = self.rulebook.adopt(self.head.rules, self.round)
+        restarts = (read_restart(document, self.run) for document in (*self.electorate.restarts, *self.news.restarts))
+        is_changed = self.rulebook.adopt(self.head.rules, self.round, max((one.epoch for one in restarts), default=0))
         self.open.outlaws = self._outlaws()
         if is_changed:
             rules = self.run.rules

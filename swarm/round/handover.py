@@ -13,6 +13,7 @@ from swarm.round.context import SHORT_CALL_S, Context
 from swarm.round.timer import grace_s
 from swarm.state.committee import service_after
 from swarm.state.electorate import Electorate
+from swarm.state.restarts import read_restart
 from swarm.state.roster import Roster
 from swarm.state.run import Run
 
@@ -35,6 +36,9 @@ def wants_record(ctx: Context) -> bool:
         return not _has_left(ctx)
     if monotonic_s() < max(ctx.open.rests_until_s, ctx.open.began_s + 2 * grace_s(ctx.run)):
         return False  # announcements of new voters may still be on their way
+    # After a rollback, trainers may download for an hour. The founder waits for the record, and newcomers need it.
+    if any(read_restart(document, ctx.run).undoes for document in ctx.electorate.restarts):
+        return True
     return bool(ctx.others.unheard()) or (_has_documents(ctx) and not ctx.others.have_trainer())
 
 

@@ -26,6 +26,14 @@ def loss_in(roster: Roster) -> float | None:
     return median_low(losses) if losses else None
 
 
+def loss_near(roster_of: Callable[[int], Roster | None], state: int, fragments: int) -> tuple[int, float] | None:
+    """The nearest round with a measured loss, and that loss. Later rounds come first: they show a state's damage."""
+    for number in (*range(state, state + fragments), *range(state - 1, max(-1, state - 1 - fragments), -1)):
+        if (roster := roster_of(number + 1)) is not None and (loss := loss_in(roster)) is not None:
+            return number, loss
+    return None
+
+
 @dataclass(frozen=True)
 class Jump:
     good_round: int

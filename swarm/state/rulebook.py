@@ -22,12 +22,12 @@ class Rulebook:
         """The run under the rules in force. Before this peer has a head, these are the newest that it holds."""
         return self._adopted or self._genesis.under(newest_of(self._genesis.rules, self.shelf.held))
 
-    def adopt(self, on_record: Rules, round_number: int) -> bool:
+    def adopt(self, on_record: Rules, round_number: int, least_epoch: int = 0) -> bool:
         """Puts held documents in force that govern the open round, on top of the rules on record.
 
         Returns whether the rules have changed.
         """
         before = (self._adopted or self._genesis).rules.in_force
-        rules, self.brings = in_force_for(on_record, self.shelf.held, round_number)
+        rules, self.brings = in_force_for(on_record, self.shelf.held, round_number, least_epoch)
         self._adopted = self._genesis.under(rules)
         return rules.in_force != before

@@ -8,7 +8,8 @@
     STATE/results/000007-ab12   encoded results of a value of round 7, in grid order. The last `kept_rounds` stay,
                                 and all since the newest snapshot; with `tapestry peer --archive` all stay
     STATE/snapshots/000007      base and outer-optimiser state after round 7 (safetensors); the last two, or as many as
-                                `tapestry peer --checkpoints` says. State 0 stays too if `Model.is_from_folder`
+                                `tapestry peer --checkpoints` says. State 0 stays too if `Model.is_from_folder`. An
+                                auxiliary peer keeps older ones as well (swarm.state.history)
     STATE/residual              the rest of this peer's updates that no round has taken (swarm.state.checkpoints)
     STATE/spent                 the last round in which this peer revealed a self-mask (swarm.reduce.secure)
 
@@ -21,6 +22,7 @@ import asyncio
 import threading
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
@@ -50,6 +52,8 @@ class Store(Protocol):
     """Whether `save_residual` is worth the work of encoding one."""
     kept_rounds: int
     """Rounds back for which results are kept."""
+    kept_snapshots: int
+    """The newest snapshots that stay when one is saved."""
     keeps_zero: bool
     """Whether the snapshot of state 0 stays beside the newest ones."""
 
@@ -85,6 +89,15 @@ class Store(Protocol):
 
     def set_aside_snapshot(self, round_number: int) -> None:
         """Sets a damaged snapshot aside, so that a good one can replace it. The newest `KEPT_ASIDE` stay."""
+        ...
+
+    async def remove_snapshot(self, round_number: int) -> None: ...
+    def remove_aside(self) -> None:
+        """Removes the snapshots that were set aside."""
+        ...
+
+    def written_at(self, round_number: int) -> Sequence[float]:
+        """When a round's record and snapshot were written, in Unix seconds, as far as that is known."""
         ...
 
     def set_aside_record(self, round_number: int) -> None:
@@ -130,7 +143,7 @@ class DiskStore:
         assert kept_snapshots >= 1, kept_snapshots
         self.folder = folder
         self.kept_rounds = KEPT_ROUNDS
-        self._kept_snapshots = kept_snapshots
+        self.kept_snapshots = kept_snapshots
         self._archive = archive
         self._writing_records = threading.Lock()
         """The thread of a cancelled write goes on."""
@@ -215,7 +228,7 @@ class DiskStore:
 
     def _remove_old_snapshots(self) -> None:
         with told(self.folder / "snapshots"):
-            for old in self.snapshots()[self._kept_snapshots :]:
+            for old in self.snapshots()[self.kept_snapshots :]:
                 if old == 0 and (self._archive or self.keeps_zero):
                     continue
                 (self.folder / "snapshots" / _name(old)).unlink(missing_ok=True)
@@ -235,7 +248,22 @@ class DiskStore:
 
     def set_aside_snapshot(self, round_number: int) -> None:
         _set_aside(self.folder / "snapshots" / _name(round_number))
-        _remove_old_aside(self.folder / "snapshots")
+        _remove_old_aside(self.folder / "snapshots", KEPT_ASIDE)
+
+    async def remove_snapshot(self, round_number: int) -> None:
+        path = self.folder / "snapshots" / _name(round_number)
+        with told(path):
+            await asyncio.to_thread(path.unlink, missing_ok=True)
+
+    def remove_aside(self) -> None:
+        _remove_old_aside(self.folder / "snapshots", 0)
+
+    def written_at(self, round_number: int) -> Sequence[float]:
+        found: list[float] = []
+        for kind in ("records", "snapshots"):
+            with suppress(OSError):
+                found.append((self.folder / kind / _name(round_number)).stat().st_mtime)
+        return found
 
     def set_aside_record(self, round_number: int) -> None:
         _set_aside(self._record_path(round_number))
@@ -299,7 +327,7 @@ class MemoryStore:
     keeps_zero = False
 
     def __init__(self) -> None:
-        self.kept_rounds = KEPT_ROUNDS
+        self.kept_rounds, self.kept_snapshots = KEPT_ROUNDS, KEPT_SNAPSHOTS
         self._residual: bytes | None = None
         self._spent = 0
         self._acceptor: bytes | None = None
@@ -349,7 +377,7 @@ class MemoryStore:
 
     async def save_snapshot(self, round_number: int, vectors: Sequence[np.ndarray]) -> None:
         self._snapshots[round_number] = tuple(vector.copy() for vector in vectors)
-        for old in self.snapshots()[KEPT_SNAPSHOTS:]:
+        for old in self.snapshots()[self.kept_snapshots :]:
             if old or not self.keeps_zero:
                 del self._snapshots[old]
 
@@ -364,6 +392,15 @@ class MemoryStore:
 
     def set_aside_snapshot(self, round_number: int) -> None:
         self._snapshots.pop(round_number, None)
+
+    async def remove_snapshot(self, round_number: int) -> None:
+        self._snapshots.pop(round_number, None)
+
+    def remove_aside(self) -> None:
+        """It keeps none."""
+
+    def written_at(self, round_number: int) -> Sequence[float]:
+        return ()
 
     def set_aside_record(self, round_number: int) -> None:
         self._records.pop(round_number, None)
@@ -411,9 +448,9 @@ def _set_aside(path: Path) -> None:
             path.rename(path.with_name(f"{path.name}{_ASIDE}"))
 
 
-def _remove_old_aside(folder: Path) -> None:
-    """Keeps the `KEPT_ASIDE` snapshots that were written last."""
+def _remove_old_aside(folder: Path, kept: int) -> None:
+    """Keeps the snapshots that were written last."""
     with told(folder):
         aside = [path for path in folder.glob(f"*{_ASIDE}") if path.stem.isdecimal()]
-        for path in sorted(aside, key=lambda path: (path.stat().st_mtime, path.name), reverse=True)[KEPT_ASIDE:]:
+        for path in sorted(aside, key=lambda path: (path.stat().st_mtime, path.name), reverse=True)[kept:]:
             path.unlink(missing_ok=True)

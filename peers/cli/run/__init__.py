@@ -2,8 +2,9 @@
 
 import typer
 
-from peers.cli.run import recover, sign
+from peers.cli.run import recover, rollback, sign
 
 app = typer.Typer(help="Steer a run that you founded, from any machine.")
+app.command("rollback")(rollback.rollback)
 app.command("recover")(recover.recover)
 app.command("sign")(sign.sign)

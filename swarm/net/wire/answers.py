@@ -201,6 +201,15 @@ class RestartsAre(Frame, frozen=True):
     documents: tuple[bytes, ...]
 
 
+class Restorable(Frame, frozen=True):
+    """A past state that the peer has checked against its record, and can restore."""
+
+    round: int
+    record: bytes
+    """Digest of that round's record; empty for round 0."""
+    age_s: float | None
+
+
 class DocumentsAre(Frame, frozen=True):
     """The known amendments and revocations, in no order. Each verifies from the charter and earlier documents."""
 

@@ -155,6 +155,21 @@ class GetRestarts(Frame, frozen=True):
     """Answered by `RestartsAre`, for the newest restart that the other end knows."""
 
 
+class GetRestorable(Frame, frozen=True):
+    """Answered by one `Restorable` per state up to `until`, newest first, then `Missing`. Only in clocked runs."""
+
+    until: int
+
+
+class OfferRestart(Frame, frozen=True):
+    """A founders' rollback, to its voter first (swarm.node.rollbacks). Only in clocked runs.
+
+    Answered by `RestartsAre` with the restart that the voter follows now, or by `Missing` if it lacks the state.
+    """
+
+    document: bytes
+
+
 class Observe(Frame, frozen=True):
     """An observer asks for this peer's `Summary`, and for records from round `first` on.
 
@@ -233,6 +248,8 @@ Request = (
     | PushRestarts
     | ShowHead
     | GetRestarts
+    | GetRestorable
+    | OfferRestart
     | GetDocuments
     | PushDocuments
     | Observe

@@ -136,6 +136,9 @@ class Mount:
     def set_aside_snapshot(self, round_number: int) -> None:
         self._write_now(lambda: self._disk.files.set_aside_snapshot(round_number))
 
+    def written_at(self, round_number: int) -> Sequence[float]:
+        return self._disk.files.written_at(round_number)
+
     def set_aside_record(self, round_number: int) -> None:
         self._write_now(lambda: self._disk.files.set_aside_record(round_number))
 

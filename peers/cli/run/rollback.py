@@ -1,0 +1,127 @@
+"""`tapestry run rollback`: a founder takes a run back to a past state, or lists those that can be restored."""
+
+from dataclasses import asdict
+from functools import partial
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from peers.cli.output import JsonFlag, show
+from peers.cli.run.signatures import Unsigned, sign_here
+from peers.cli.run.visit import InviteArgument, KeyOption, Visit, check_founder, visit
+from peers.terminal.figures import counted
+from swarm.charter import restart as restarts
+from swarm.charter.restart import MAX_RESTART_ROUND, SignedRestart
+from swarm.errors import UsageError
+
+if TYPE_CHECKING:
+    from swarm.observer.rollback import Rollback
+
+Said = tuple[dict[str, object], str]
+"""A command's result for `--json`, and for people."""
+_TRIES = 3
+
+
+def rollback(
+    invite: InviteArgument,
+    identity: KeyOption,
+    round_number: Annotated[
+        int | None,
+        typer.Option("--round", metavar="N", min=0, max=MAX_RESTART_ROUND, help="Go back to the state after round N."),
+    ] = None,
+    before: Annotated[
+        int | None,
+        typer.Option(metavar="N", min=1, max=MAX_RESTART_ROUND, help="Go back to the newest state before round N."),
+    ] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Take the model back to an earlier round. Without --round and --before, list what can be restored.
+
+    All later rounds are given up for good. Bans and amendments stay in force, so ban the cause of a damage first.
+    """
+    if round_number is not None and before is not None:
+        raise UsageError("give --round or --before, not both")
+    wanted = round_number if before is None else before - 1
+    work = _list if wanted is None else partial(_go_back, wanted, or_earlier=before is not None)
+    show(*visit(invite, identity, check_founder, work), as_json=as_json)
+
+
+async def deliver_signed(at: Visit, document: bytes) -> Said:
+    """Delivers a rollback that the last of several founders has signed."""
+    return await _deliver(await _looked(at), document)
+
+
+async def _looked(at: Visit) -> "Rollback":
+    from swarm.observer.rollback import Rollback
+
+    entrance = at.entrance
+    found = Rollback(entrance.run, entrance.caller, entrance.known, entrance.dial, at.say)
+    await found.look(entrance.seeds)
+    return found
+
+
+async def _list(at: Visit) -> Said:
+    found = await _looked(at)
+    head, states = found.head, await found.states()
+    figures = found.figures([past.round for past in states])
+    rows = [asdict(past) | asdict(figures[past.round]) for past in states]
+    document: dict[str, object] = {"run_id": at.entrance.run.id, "head": head, "restorable": rows}
+    if not states:
+        return document, f"the run stands at round {head}, and no peer that answers can restore an earlier one"
+    lines = [f"{'round':>9} {'age':>9} {'tokens':>19}  held-out loss"]
+    for past in states:
+        of = figures[past.round]
+        loss = "-" if of.held_out is None else f"{of.held_out:.3f}"
+        loss += "" if of.held_out_round in (None, past.round) else f" (of round {of.held_out_round})"
+        lines.append(f"{past.round:>9} {_age(past.age_s):>9} {of.tokens:>19,}  {loss}")
+    lines.append(f"the run stands at round {head}. To go back, type this command again with --round N")
+    return document, "\n".join(lines)
+
+
+async def _go_back(wanted: int, at: Visit, *, or_earlier: bool) -> Said:
+    from swarm.observer.rollback import GoneError
+
+    found = await _looked(at)
+    for tries_left in reversed(range(_TRIES)):
+        restart = await found.plan(wanted, or_earlier=or_earlier)
+        signed = sign_here(at, [SignedRestart(restart=restart)], at.entrance.run.rules)
+        if isinstance(signed, Unsigned):
+            return signed.fields | {"round": restart.round}, f"rollback to round {restart.round}: {signed.text}"
+        try:
+            return await _deliver(found, *signed)
+        except GoneError:  # rounds go on, and peers thin their checkpoints
+            if not tries_left:
+                raise
+    raise AssertionError("the last try returns or raises")
+
+
+async def _deliver(found: "Rollback", document: bytes) -> Said:
+    restart, head = restarts.decode(document).restart, found.head
+    committed = await found.deliver(document)
+    figures = found.figures([restart.round, head])
+    lost_rounds, lost_tokens = head - restart.round, figures[head].tokens - figures[restart.round].tokens
+    fields: dict[str, object] = {
+        "run_id": restart.run_id,
+        "term": restart.term,
+        "round": restart.round,
+        "record": restart.record,
+        "voters": list(restart.peers),
+        "committed": committed,
+        "lost_rounds": lost_rounds,
+        "lost_tokens": lost_tokens,
+    }
+    lines = [
+        f"the run went back to round {restart.round}, and has committed round {committed} on top of it",
+        f"given up: {counted(lost_rounds, 'round')} with {counted(lost_tokens, 'token')}, and any after round {head}",
+        "bans and amendments stay in force; peers that are away follow when they return",
+    ]
+    return fields, "\n".join(lines)
+
+
+def _age(age_s: float | None) -> str:
+    if age_s is None:
+        return "-"
+    for unit, unit_s in (("days", 86_400), ("h", 3600), ("min", 60)):
+        if age_s >= 2 * unit_s:
+            return f"{age_s / unit_s:.0f} {unit}"
+    return f"{age_s:.0f} s"

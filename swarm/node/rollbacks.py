@@ -1,0 +1,80 @@
+"""A peer's side of `tapestry run rollback`: it lists its past states, takes a restart first, and finds donors.
+
+A rollback goes first to the one peer that it names as the voter. That peer takes it only with the state in memory, and
+only if it knows no other restart of that term. The command spreads no restart that was refused. So of two rollbacks the
+winner always has a voter with its state, although the other one discards checkpoints.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from swarm import events
+from swarm.charter import restart as documents_of_founders
+from swarm.errors import ProtocolError
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.audited import AuditedStream
+from swarm.round.context import Context
+from swarm.state.chain import Mark, load_restarts
+from swarm.state.electorate import few_of
+from swarm.state.restarts import ballot_term, next_term, read_restart, read_restarts
+from swarm.state.restorer import Restorer
+from swarm.state.run import Run
+from swarm.state.survey import survey
+
+_NAMED, _OTHERS = 3, 6
+
+
+async def serve_rollback(
+    ctx: Context, restorer: Restorer, stream: AuditedStream, request: wire.GetRestorable | wire.OfferRestart
+) -> None:
+    """Raises ProtocolError for a restart that is not valid, or does not name this peer."""
+    if not ctx.run.charter.is_clocked:
+        raise ProtocolError(f"{type(request).__name__} is for runs whose rounds go by the clock")
+    if isinstance(request, wire.GetRestorable):
+        async for offer in restorer.offers(min(request.until, ctx.head.round)):
+            await stream.send(offer)
+        await stream.send(wire.Missing())
+        return
+    restart = read_restart(request.document, ctx.run)
+    if ctx.me not in restart.peers:
+        raise ProtocolError("a restart that names other voters")
+    # Round 0 may lie only at a bootstrap node that does not vote. It stays there for good.
+    is_had = restart.term >= _next_term(ctx) and (
+        await restorer.prepare(restart.round, bytes.fromhex(restart.record)) or not restart.round
+    )
+    if restart.term < _next_term(ctx):
+        if not ctx.news.restarts:
+            restorer.let_go()
+        await stream.send(wire.RestartsAre(ctx.news.restarts or load_restarts(ctx.store)))
+    elif is_had:
+        ctx.told_restarts((request.document,))
+        await stream.send(wire.RestartsAre((request.document,)))
+    else:
+        await stream.send(wire.Missing())
+
+
+def _next_term(ctx: Context) -> int:
+    awaited = ballot_term(ctx.run, read_restarts(ctx.news.restarts, ctx.run)) if ctx.news.restarts else 0
+    return next_term(ctx.run, max(ctx.electorate.term, awaited))
+
+
+async def donors_in_term(ctx: Context, term: int, donors: Sequence[PeerId], last: Mark) -> Sequence[PeerId]:
+    """Peers that have gone over to a term already; `donors` as long as none has.
+
+    Peers of the old chain claim later rounds, and would be asked first. Each peer that has come over is one more donor.
+    """
+    near = [peer for peer, entry in ctx.announced().items() if entry.dialable and 0 <= entry.round - last.round <= 2]
+    salt = f"{ctx.me}/{asyncio.get_running_loop().time()}"
+    named = few_of(sorted(last.electorate.leading), _NAMED, salt)
+    answers = await survey(ctx.caller, [*named, *few_of(sorted(near), _OTHERS, salt), *donors])
+    found = {peer: status for peer, status in answers.statuses.items() if status.term >= term}
+    return list(found) if any(status.phase != "bootstrap" for status in found.values()) else donors
+
+
+def say_rollback(run: Run, documents: Sequence[bytes], sink: Callable[[events.AnyEvent], None]) -> None:
+    """Reports the newest of these restarts, if it is a rollback."""
+    restart = read_restarts(documents, run)
+    if restart.undoes:
+        founders = tuple(sorted(documents_of_founders.valid_signers(documents_of_founders.decode(documents[-1]))))
+        sink(events.RolledBack(term=restart.term, round=restart.round, undone=restart.undoes, founders=founders))

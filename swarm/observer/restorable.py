@@ -1,0 +1,121 @@
+"""Asks a run's peers which past states they can restore, and describes those by the verified records."""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from swarm.errors import ProtocolError
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.calls import Caller
+from swarm.net.transport import StreamLostError
+from swarm.observer.taking_home import BOOTSTRAP, TakingHome
+from swarm.state.chain import kept_digest
+from swarm.state.held_out import loss_near
+from swarm.state.records import Record, Value
+from swarm.state.roster import Roster, read_roster
+from swarm.state.run import Run
+from swarm.state.tokens import TokensOnRecord
+from swarm.vector.digest import root_of_state
+
+ASK_LIMIT_S = 10.0
+_MOST_OFFERS = 100_000
+_PASSES = 4
+"""A peer reads and hashes a checkpoint and the results after it, and may meet a damaged one first."""
+
+
+@dataclass(frozen=True)
+class Past:
+    """A state of the verified chain that can be restored."""
+
+    round: int
+    holder: PeerId
+    age_s: float | None
+    """By the holder's files; None if it does not know."""
+
+
+@dataclass(frozen=True)
+class Figures:
+    """What the records say of a state."""
+
+    tokens: int
+    held_out: float | None
+    held_out_round: int | None
+    """The nearest round whose loss was measured."""
+
+
+def restore_limit_s(run: Run) -> float:
+    """The longest time in which a peer restores one state."""
+    return 3 * ASK_LIMIT_S + (_PASSES + run.kept_rounds / run.fragments.count) * run.pass_s
+
+
+async def past_states(
+    run: Run,
+    caller: Caller,
+    chain: TakingHome,
+    holders: Sequence[PeerId],
+    say: Callable[[str], None],
+    *,
+    newest_until: int | None = None,
+) -> list[Past]:
+    """The states before the chain's end, oldest first. Each has the first of `holders` that offers it.
+
+    With `newest_until`, each holder is asked only for its newest state up to that round. That spares it much reading.
+    """
+    last = chain.end.round - 1 if newest_until is None else min(newest_until, chain.end.round - 1)
+    if last < 0 or not holders:
+        return []
+
+    async def ask(holder: PeerId) -> list[Past]:
+        found: list[Past] = []
+        with suppress(StreamLostError, ProtocolError, TimeoutError):
+            stream = await caller.open(holder, wire.GetRestorable(last), ASK_LIMIT_S)
+            try:
+                below = last + 1
+                for _ in range(_MOST_OFFERS if newest_until is None else 1):
+                    async with asyncio.timeout(restore_limit_s(run)):
+                        offer = await stream.receive(wire.Restorable | wire.Missing, wire.MAX_REQUEST_BYTES)
+                    if isinstance(offer, wire.Missing) or not 0 <= offer.round < below:
+                        break
+                    below = offer.round
+                    say(f"peers check their checkpoints against the records: round {below}")
+                    if offer.record == kept_digest(chain.record, below):
+                        is_age = offer.age_s is not None and 0 <= offer.age_s < wire.MAX_ROUND
+                        found.append(Past(below, holder, offer.age_s if is_age else None))
+            finally:
+                stream.close()
+        return found
+
+    say("peers check their checkpoints against the records")
+    answers = await asyncio.gather(*map(ask, holders))
+    by_round = {past.round: past for found in reversed(answers) for past in found}
+    if 0 not in by_round and await _has_state_zero(run, caller, chain):
+        by_round[0] = Past(0, holders[0], None)
+    return [by_round[number] for number in sorted(by_round)]
+
+
+async def _has_state_zero(run: Run, caller: Caller, chain: TakingHome) -> bool:
+    """Whether a bootstrap node that does not vote shows state 0. Any voter can fetch it there."""
+    for node in (peer for peer, status in chain.donors.items() if status.phase == BOOTSTRAP):
+        with suppress(StreamLostError, ProtocolError):
+            limit_s = restore_limit_s(run)
+            shown = await caller.ask(node, wire.GetState(0, ()), wire.StateIs, wire.MAX_CONTROL_BYTES, limit_s)
+            if shown.leaves and root_of_state(shown.leaves).hex() == run.charter.model.state_digest:
+                return True
+    return False
+
+
+def figures(run: Run, chain: TakingHome, rounds: Sequence[int]) -> dict[int, Figures]:
+    tokens, found = TokensOnRecord(run.genesis.charter, chain.record), dict[int, Figures]()
+
+    def roster_of(number: int) -> Roster | None:
+        if (record := chain.record(number)) is None:
+            return None
+        value = wire.decode(wire.decode(record, Record).value, Value)
+        return read_roster(value.roster, run.under(chain.mark(number).rules), value.base_digest)
+
+    for number in sorted(rounds):  # upwards, so that each record is counted once
+        measured, loss = loss_near(roster_of, number, run.fragments.count) or (None, None)
+        found[number] = Figures(tokens.at(number, kept_digest(chain.record, number) or b""), loss, measured)
+    return found

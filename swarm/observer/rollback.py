@@ -1,0 +1,242 @@
+"""Plans and delivers a rollback, for a founder who runs no peer: a restart from a past state that a peer can restore.
+
+That peer is the restart's only voter, so nobody has to download before the rollback is on record. The first record
+names the next voters. `swarm.node.rollbacks` has the peers' side.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from typing import NoReturn
+
+from msgspec.structs import replace
+
+from swarm.charter import passport as passports
+from swarm.charter.admission import Admitted
+from swarm.charter.restart import Restart, new_restart
+from swarm.charter.rules import OPEN_MEMBER
+from swarm.clock import monotonic_s
+from swarm.errors import NetworkError, ProtocolError, StateError, UsageError
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.calls import Caller
+from swarm.net.transport import StreamLostError
+from swarm.node.charters import governed
+from swarm.observer.restorable import ASK_LIMIT_S, Figures, Past, figures, past_states, restore_limit_s
+from swarm.observer.taking_home import BOOTSTRAP, TakingHome
+from swarm.state.electorate import few_of
+from swarm.state.fetching import fetch_records
+from swarm.state.restarts import ballot_term, next_term, read_restart, read_restarts
+from swarm.state.run import Run
+from swarm.state.store import MemoryStore
+
+_MOST_ASKED, _MOST_HOLDERS = 32, 8
+_PAUSE_S = 1.0
+_COMMIT_S = 120.0
+
+
+class GoneError(StateError):
+    """The voter could restore a state when it was asked, and no longer can."""
+
+
+class Rollback:
+    """Call `look` first. Then list `states`, or sign the restart of `plan` and `deliver` it."""
+
+    def __init__(
+        self,
+        run: Run,
+        caller: Caller,
+        announced: Mapping[PeerId, wire.Announcement],
+        dial: Callable[[Collection[PeerId]], Awaitable[None]],
+        say: Callable[[str], None],
+    ) -> None:
+        """`dial` connects to peers, and `say` gets the current work. Raises UsageError for a run without a clock."""
+        if not run.charter.is_clocked:
+            raise UsageError(
+                f"the rounds of run {run.charter.run.name} do not go by the clock, so its peers offer no checkpoints: "
+                "go back with `tapestry charter restart new --state FOLDER --round N`"
+            )
+        self._run = run
+        self._caller = caller
+        self._announced = announced
+        self._dial = dial
+        self._say = say
+        self._chain = TakingHome(run.genesis, caller, say)
+        self._asked: list[PeerId] = []
+        self._documents: tuple[bytes, ...] = ()
+        self._first_term: int | None = None
+
+    @property
+    def head(self) -> int:
+        """The last verified round."""
+        return self._chain.end.round
+
+    async def look(self, seeds: Collection[PeerId]) -> None:
+        """Verifies the chain, and collects the bans and amendments. Raises NetworkError if no peer answers."""
+        chain, dialable = self._chain, [peer for peer, entry in self._announced.items() if entry.dialable]
+        furthest = sorted(self._announced, key=lambda peer: self._announced[peer].round)[-1:]
+        self._asked = [*seeds, *furthest, *sorted(dialable, key=self._rank)[:_MOST_ASKED]]
+        self._say("asking the run's peers")
+        await self._follow()
+        if not chain.end.electorate.witnesses.issubset(self._asked):
+            self._asked += chain.end.electorate.witnesses
+            await self._follow()
+        if self._first_term is None:
+            self._first_term = self._term
+        few = [*few_of(sorted(chain.donors), _MOST_HOLDERS, self._caller.peer_id), *seeds]
+        answers = await asyncio.gather(*(self._ask(peer, wire.GetDocuments()) for peer in few))
+        held = (data for answer in answers if isinstance(answer, wire.DocumentsAre) for data in answer.documents)
+        valid = MemoryStore()
+        found = await governed(self._run.genesis, tuple(dict.fromkeys(held)), valid)
+        self._run, self._documents = found if valid.load_documents() else self._run, tuple(valid.load_documents())
+
+    async def states(self, newest_until: int | None = None) -> list[Past]:
+        """The states that can be restored, oldest first. Raises NetworkError if no peer could vote on one."""
+        holders = sorted(filter(self._may_vote, self._chain.donors), key=self._rank)[:_MOST_HOLDERS]
+        if not holders:
+            await self._refuse_if_overtaken()
+            raise NetworkError(
+                "no peer that others can dial answers with the model: start the run's auxiliary peer, or another one "
+                "with an open port"
+            )
+        return await past_states(self._run, self._caller, self._chain, holders, self._say, newest_until=newest_until)
+
+    def figures(self, rounds: Sequence[int]) -> dict[int, Figures]:
+        return figures(self._run, self._chain, rounds)
+
+    async def plan(self, wanted: int, *, or_earlier: bool = False) -> Restart:
+        """The unsigned restart from round `wanted`, or from the newest state up to it.
+
+        Raises:
+            StateError: no peer can restore such a state, or another restart has come meanwhile.
+        """
+        chain, found = self._chain, await self.states(wanted) if wanted < self.head else []
+        if not found or not (or_earlier or found[-1].round == wanted):
+            await self._refuse(wanted, or_earlier)
+        past, end = found[-1], chain.end
+        restart = new_restart(
+            self._run.genesis.charter,
+            term=next_term(self._run, self._term),
+            round_number=past.round,
+            record=chain.mark(past.round).digest.hex(),
+            electors=[(self._member(past.holder), past.holder)],
+            witnesses=sorted(end.electorate.witnesses.intersection(chain.donors) - {past.holder}),
+        )
+        epoch = max(end.rules.epoch, 0 if chain.restart is None else chain.restart.epoch)
+        return replace(restart, undoes=end.round - past.round, epoch=epoch)
+
+    async def deliver(self, document: bytes) -> int:
+        """Puts a signed rollback in force. Returns a round that the run has committed on top of it.
+
+        Raises:
+            StateError: another restart has won, or the state is gone (`GoneError`).
+            NetworkError: the voter does not answer, or commits nothing.
+        """
+        restart = read_restart(document, self._run)
+        voter, kept = restart.peers[0], "Nothing was changed"
+        if not self._may_vote(voter):
+            await self._refuse_if_overtaken()
+            raise NetworkError(f"{voter}, the rollback's voter, is away or banned. {kept}: begin the rollback again")
+        self._say(f"the voter restores round {restart.round}")
+        await self._ask(voter, wire.PushDocuments(self._documents))
+        answer = await self._ask(voter, wire.OfferRestart(document), restore_limit_s(self._run))
+        if isinstance(answer, wire.Missing):
+            raise GoneError(f"round {restart.round} can no longer be restored. {kept}: choose another round")
+        if not isinstance(answer, wire.RestartsAre):
+            raise NetworkError(
+                f"{voter}, the rollback's voter, did not answer: `tapestry watch` shows whether the run went back. "
+                "If it did not, type this command again"
+            )
+        if (taken := self._read(answer)) != restart:
+            raise StateError(_lost(taken))
+        await asyncio.gather(*(self._ask(peer, wire.PushRestarts((document,))) for peer in self._chain.donors))
+        return await self._committed(restart, document)
+
+    async def _committed(self, restart: Restart, document: bytes) -> int:
+        self._say(f"waiting for the first record after round {restart.round}")
+        run, voter = self._run, restart.peers[0]
+        until_s = monotonic_s() + _COMMIT_S + run.charter.training.round_seconds + restore_limit_s(run)
+        start = self._chain.mark(restart.round).restarted(run.genesis, (document,))
+        while monotonic_s() < until_s:
+            await asyncio.sleep(_PAUSE_S)
+            status = await self._ask(voter, wire.GetStatus())
+            is_on_top = isinstance(status, wire.Status) and status.term == start.electorate.term
+            records, _ = await fetch_records(run.genesis, self._caller, voter, start) if is_on_top else ([], "")
+            others = few_of(sorted(self._chain.donors), _MOST_HOLDERS, f"{monotonic_s()}")
+            for answer in await asyncio.gather(*(self._ask(peer, wire.GetRestarts()) for peer in {voter, *others})):
+                if (other := self._read(answer)) is not None and ballot_term(run, other) > start.electorate.term:
+                    raise StateError(_lost(other))
+            if records:
+                return records[-1].value.round
+        raise NetworkError(
+            f"the peers have taken the rollback to round {restart.round}, and its voter {voter} has committed nothing "
+            "yet: see its screen. If it is lost, `tapestry run recover` names another"
+        )
+
+    async def _follow(self) -> None:
+        peers = sorted(set(self._asked))
+        await self._dial(peers)
+        await self._chain.look(peers, 0)
+        await self._chain.follow()
+
+    @property
+    def _term(self) -> int:
+        told = self._chain.restart
+        return max(self._chain.end.electorate.term, 0 if told is None else ballot_term(self._run, told))
+
+    async def _refuse_if_overtaken(self) -> None:
+        await self._follow()
+        if self._term != self._first_term:
+            raise StateError(_lost(self._chain.restart))
+
+    async def _refuse(self, wanted: int, or_earlier: bool) -> NoReturn:
+        head, rounds = self.head, [past.round for past in await self.states()]
+        await self._refuse_if_overtaken()
+        last = self._chain.restart
+        cause = f"no peer that answers can restore round {wanted}{' or an earlier one' * or_earlier}"
+        if wanted >= head:
+            cause = f"the run stands at round {head}, so it cannot go back to round {wanted}"
+        if last is not None and last.round < wanted <= last.round + last.undoes:
+            cause += f". A rollback to round {last.round} has given up the earlier round {wanted} for good"
+        nearest = [*[each for each in rounds if each < wanted][-1:], *[each for each in rounds if each > wanted][:1]]
+        remedy = f"The nearest: {', '.join(f'--round {each}' for each in nearest)}" if nearest else "None can be had"
+        raise StateError(f"{cause}. {remedy}. Nothing was changed")
+
+    def _may_vote(self, peer: PeerId) -> bool:
+        """Whether a peer is dialable, stays, and is admitted by the newest rules."""
+        entry, status = self._announced.get(peer), self._chain.donors.get(peer)
+        if entry is None or status is None or status.phase == BOOTSTRAP or entry.phase == "leaving":
+            return False
+        signed = passports.decode(entry.passport)
+        is_banned = self._chain.end.rules.revoked.withdraws(signed)
+        return entry.dialable and not is_banned and isinstance(self._run.rules.admit(signed, peer, entry.at), Admitted)
+
+    def _rank(self, peer: PeerId) -> tuple[bool, bool, int, PeerId]:
+        """Admitted peers come first, then auxiliary ones, then those with the longer service."""
+        served = dict(self._chain.end.electorate.service).get(peer, 0)
+        return self._member(peer) == OPEN_MEMBER, self._announced[peer].phase != "auxiliary", -served, peer
+
+    def _member(self, peer: PeerId) -> str:
+        return passports.decode(self._announced[peer].passport).payload.member
+
+    def _read(self, answer: wire.Frame | None) -> Restart | None:
+        with suppress(ProtocolError):
+            return read_restarts(answer.documents, self._run) if isinstance(answer, wire.RestartsAre) else None
+        return None
+
+    async def _ask(self, peer: PeerId, request: wire.Frame, limit_s: float = ASK_LIMIT_S) -> wire.Frame | None:
+        """The answer; None if there is none."""
+        expected = wire.Status | wire.RestartsAre | wire.DocumentsAre | wire.Missing
+        with suppress(StreamLostError, ProtocolError):
+            return await self._caller.ask(peer, request, expected, wire.MAX_CONTROL_BYTES, limit_s)
+        return None
+
+
+def _lost(winner: Restart | None) -> str:
+    if winner is None:
+        return "the voter follows another restart, so this rollback was not made: `tapestry watch` shows the run"
+    kind = "rollback" if winner.undoes else "restart"
+    return (
+        f"another {kind} has won (term {winner.term}): the run goes on after round {winner.round}, and not where this "
+        "command asked. Without --round and --before, the command lists what can be restored now"
+    )

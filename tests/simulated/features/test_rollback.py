@@ -1,0 +1,343 @@
+"""A founder takes a run by the clock back to an earlier round, and every peer ends on one chain."""
+
+import asyncio
+from collections.abc import Callable, Collection
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from benchmarks.memory_network import run_virtual
+from swarm import events
+from swarm.charter import epochs, proposal
+from swarm.charter import passport as passports
+from swarm.charter.restart import Restart
+from swarm.charter.revocation import Revocation, SignedRevocation
+from swarm.errors import NetworkError, StateError, UsageError
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.calls import Caller
+from swarm.node.outside import strangers_door
+from swarm.node.work import TAKEN_BACK
+from swarm.observer.rollback import GoneError, Rollback
+from swarm.observer.taking_home import TakingHome
+from swarm.round.ruling import told_documents
+from swarm.sovereignty.ledger import Ledger
+from swarm.state.history import History, room_for_rounds, state_bytes
+from swarm.state.restarts import ballot_term
+from tests.long import LAB, LONG
+from tests.simulated.chaos import checks
+from tests.simulated.features.test_recovery import signed
+from tests.simulated.home import ROUND_S, context, counted, more_rounds, voters
+from tests.simulation import CREATED_S, MEMBER_KEYS, FakeTrainer, Simulation, clocked, make_charter, peer_identity
+
+FOUNDER, OTHER_FOUNDER = 99, 98
+_PLENTY_BYTES = 10**9
+
+
+async def start_auxiliary(
+    sim: Simulation, number: int = 0, states: int = 8, free_bytes: Callable[[], int] = lambda: _PLENTY_BYTES
+) -> None:
+    peer = sim._machine(number)
+    peer.store.kept_snapshots, peer.store.keeps_zero = 2, True
+    history = History(sim.run_info, peer.store, states * state_bytes(sim.run_info), free_bytes, peer.see)
+    await sim.start(number, trains=False, history=history)
+
+
+async def long_run(trainers: int, rounds: int = 20, round_s: float = ROUND_S) -> Simulation:
+    """Only the auxiliary peer, number 0, can restore round 6 by then."""
+    sim = Simulation(clocked(make_charter(1, ceiling_s=10.0), round_s))
+    await start_auxiliary(sim)
+    for number in range(1, trainers + 1):
+        await sim.start(number)
+    await sim.until_round(rounds, within_s=2 * rounds * round_s + 60)
+    return sim
+
+
+def caller_of(sim: Simulation, number: int) -> Caller:
+    visitor = peer_identity(number)
+    passport = passports.volunteer(visitor, sim.charter, "DE", CREATED_S + 10**7, CREATED_S)
+    door = strangers_door(sim.network.transport(visitor.peer_id), Ledger(None, lambda: 0.0), sim.charter.needs)
+    return Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport)))
+
+
+async def visit(sim: Simulation, number: int = FOUNDER, through: int = 0) -> Rollback:
+    async def dial(peers: Collection[PeerId]) -> None:
+        """The in-memory network needs no connections."""
+
+    if sim.network.is_alive(peer_identity(number).peer_id):
+        sim.network.kill(peer_identity(number).peer_id)
+    found = Rollback(sim.run_info, caller_of(sim, number), dict(context(sim, through).announced()), dial, print)
+    await found.look([sim.peers[through].id])
+    return found
+
+
+async def roll_back(sim: Simulation, wanted: int, *, or_earlier: bool = False, through: int = 0) -> Restart:
+    founder = await visit(sim, through=through)
+    restart = await founder.plan(wanted, or_earlier=or_earlier)
+    assert await founder.deliver(signed(sim, restart)) > restart.round
+    return restart
+
+
+async def all_follow(sim: Simulation, winner: Restart) -> None:
+    """Waits until all living trainers count in the winner's term, and checks that one model remains."""
+    living = [number for number in sim.peers if sim.is_alive(number)]
+    engines, term = [sim.peers[number].engine for number in living], ballot_term(sim.run_info, winner)
+    every_s = sim.charter.training.round_seconds / 20
+    async with asyncio.timeout(40 * sim.charter.training.round_seconds):
+        while not all(engine and engine.ctx and engine.ctx.electorate.term == term for engine in engines):  # noqa: ASYNC110
+            await asyncio.sleep(every_s)
+        trainers = {number for number in living if sim.peers[number].trains}
+        while sim.committed(living[0]) <= winner.round or counted(sim, living[0]) != trainers:  # noqa: ASYNC110
+            await asyncio.sleep(every_s)
+    await sim.finish()
+    assert not sim.errors or all("no longer admits" in str(error) for error in sim.errors)
+    last = min(map(sim.committed, living))
+    assert len({sim.decided(number, last).digest for number in living}) == 1
+    assert sim.decided(living[0], winner.round + 1).value.previous.hex() == winner.record
+
+
+def govern(sim: Simulation, document: proposal.Document) -> None:
+    ctx = context(sim, 0)
+    assert told_documents(ctx, [epochs.encode(proposal.signed(document, ctx.run.rules, MEMBER_KEYS[0]))])
+
+
+def ban(sim: Simulation, number: int) -> None:
+    peer = sim.peers[number].id
+    govern(sim, SignedRevocation(revocation=Revocation(run_id=sim.run_info.id, key=peer, peer=peer, reason="broken")))
+
+
+def test_a_run_goes_back_while_half_of_its_peers_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
+    fresh, begin = set[FakeTrainer](), FakeTrainer.begin
+
+    def watched(trainer: FakeTrainer, *given: object, keeps: bool = False, is_fresh: bool = False) -> object:
+        fresh.update([trainer] if is_fresh and not keeps else [])
+        return begin(trainer, *given, keeps=keeps, is_fresh=is_fresh)
+
+    monkeypatch.setattr(FakeTrainer, "begin", watched)
+
+    async def main() -> None:
+        sim = await long_run(4)
+        asleep = voters(sim, 0) - {0}
+        for number in asleep:
+            sim.kill(number)
+        old = sim.decided(0, 6).value.state_digest
+        restart = await roll_back(sim, 8, or_earlier=True)
+        assert (restart.round, restart.peers, restart.undoes) == (6, (sim.peers[0].id,), 14)
+        assert sim.decided(0, 7).value.base_digest == old
+        # The sleepers are a quorum of the old committee, and go on by themselves.
+        sim.network.partition(
+            [sim.peers[n].id for n in asleep], [p.id for n, p in sim.peers.items() if n not in asleep]
+        )
+        for number in asleep:
+            await sim.start(number)
+        await sim.until_round(23, *asleep)
+        sim.network.heal()
+        await all_follow(sim, restart)
+        for peer in sim.peers.values():
+            said = [(event.round, event.founders) for event in peer.of(events.RolledBack)]
+            assert said == [(6, (MEMBER_KEYS[0].peer_id,))]
+        assert fresh == set(sim.trainers.values())
+        checks.check_bugs(sim)
+        checks.check_replay(sim, checks.check_records(sim))
+
+    run_virtual(main())
+
+
+def test_nothing_that_was_made_on_a_lost_base_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After one lost round the head is near enough for late updates to be carried."""
+    made, is_first_time = FakeTrainer.made, [True]
+
+    def only_from_lost_bases(trainer: FakeTrainer, head: object) -> object:
+        update = made(trainer, head)
+        is_spoilt = head.state_digest.hex() != head.rules.charter.model.state_digest
+        update.update_N[:] *= is_spoilt or (head.round == 3 and is_first_time[0])
+        return update
+
+    monkeypatch.setattr(FakeTrainer, "made", only_from_lost_bases)
+
+    async def main() -> None:
+        sim = await long_run(2, rounds=4)
+        await asyncio.sleep(ROUND_S / 2)
+        assert not np.array_equal(context(sim, 0).head.base_N, sim.base_zero())
+        is_first_time[0] = False
+        restart = await roll_back(sim, 3)
+        await more_rounds(sim, 3)
+        assert np.array_equal(context(sim, 0).head.base_N, sim.base_zero())
+        assert all(TAKEN_BACK in [late.reason for late in sim.peers[n].of(events.UpdateLate)] for n in (1, 2))
+        await all_follow(sim, restart)
+
+    run_virtual(main())
+
+
+def test_only_sound_states_are_offered_and_exported() -> None:
+    async def main() -> None:
+        sim = await long_run(1, rounds=26)
+        sim.kill(1)
+        store = sim.peers[0].store
+        store.load_snapshot(12)[0][7] += 1
+        founder = await visit(sim)
+        rounds = [past.round for past in await founder.states()]
+        assert rounds == [0, 6, *range(18, 26)]
+        assert any("round 12 is damaged" in note.text for note in sim.peers[0].of(events.Note))
+        assert founder.figures([6])[6].tokens == 1000 * sum(len(counted(sim, 0, n)) for n in range(1, 7))
+        with pytest.raises(StateError, match=r"restore round 12. The nearest: --round 6, --round 18. Nothing"):
+            await founder.plan(12)
+        with pytest.raises(StateError, match=r"stands at round 26.*nearest: --round 25"):
+            await founder.plan(40, or_earlier=True)
+        taking = TakingHome(sim.run_info, caller_of(sim, OTHER_FOUNDER), print)
+        await taking.look([sim.peers[0].id], 0)
+        assert np.array_equal((await taking.take(6)).base_N, store.load_snapshot(6)[0])
+        restart = await founder.plan(6)
+        store.load_snapshot(6)[0][7] += 1
+        with pytest.raises(GoneError, match="Nothing was changed"):
+            await founder.deliver(signed(sim, restart))
+        assert (context(sim, 0).electorate.term, sim.committed(0)) == (0, 26)
+        await sim.finish()
+
+    run_virtual(main())
+
+
+@LONG
+def test_bans_and_amendments_outlast_two_rollbacks_and_all_processes() -> None:
+    async def main() -> None:
+        sim = await long_run(3, rounds=14)
+        banned = min(voters(sim, 0) - {0})
+        ban(sim, banned)
+        longer = replace(sim.charter, run=replace(sim.charter.run, expires=sim.charter.run.expires + 1))
+        govern(sim, proposal.next_epoch(sim.run_info.rules, longer, "more days", from_round=16))
+        await sim.until_round(18, 0)
+        sim.kill(banned)
+        in_force = context(sim, 0).head.rules.in_force
+        assert in_force.epoch == 1 and in_force.revocations
+        await roll_back(sim, 12)
+        assert context(sim, 0).head.rules.in_force == in_force
+        with pytest.raises(StateError, match="rollback to round 12 has given up the earlier round 17 for good"):
+            await (await visit(sim)).plan(17)
+        restart = await roll_back(sim, 0)
+        assert restart.term == 2
+        for number in set(sim.peers) - {banned}:
+            sim.kill(number)
+        await start_auxiliary(sim)
+        for number in {1, 2, 3, 4} - {banned}:
+            await sim.start(number)
+        await all_follow(sim, restart)
+        assert context(sim, 4).head.rules.in_force == in_force
+        assert sim.committed(0) < 16
+
+    run_virtual(main())
+
+
+def test_a_banned_peer_is_no_voter_even_if_only_it_has_the_state() -> None:
+    async def main() -> None:
+        sim = await long_run(2, rounds=3)
+        await start_auxiliary(sim, 3)
+        await more_rounds(sim, 2)
+        sim.kill(0)
+        founder = await visit(sim, through=1)
+        restart = await founder.plan(4)
+        assert restart.peers == (sim.peers[3].id,)
+        revocation = Revocation(run_id=sim.run_info.id, key=restart.peers[0], peer=restart.peers[0], reason="broken")
+        document = proposal.signed(SignedRevocation(revocation=revocation), sim.run_info.rules, MEMBER_KEYS[0])
+        context(sim, 1).rulebook.shelf.hold([epochs.encode(document)])
+        await founder.look([sim.peers[1].id])
+        with pytest.raises(NetworkError, match="away or banned"):
+            await founder.deliver(signed(sim, restart))
+        assert sim.peers[3].id not in (await founder.plan(4)).peers
+        await sim.finish()
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("wanted", [(0, 3), (3, 0)])
+def test_of_two_rollbacks_at_once_one_wins_and_the_other_says_so(wanted: tuple[int, int]) -> None:
+    async def main() -> None:
+        sim = await long_run(2, rounds=5)
+        founders = [await visit(sim, FOUNDER), await visit(sim, OTHER_FOUNDER)]
+        plans = [await founder.plan(number) for founder, number in zip(founders, wanted, strict=True)]
+        deliveries = (founder.deliver(signed(sim, plan)) for founder, plan in zip(founders, plans, strict=True))
+        ends = await asyncio.gather(*deliveries, return_exceptions=True)
+        (winner,) = (plan for plan, end in zip(plans, ends, strict=True) if isinstance(end, int))
+        (refusal,) = (str(end) for end in ends if isinstance(end, StateError))
+        assert f"another rollback has won (term 1): the run goes on after round {winner.round}" in refusal
+        await all_follow(sim, winner)
+
+    run_virtual(main())
+
+
+@LONG
+@pytest.mark.parametrize("deeper_wins", [False, pytest.param(True, marks=LAB)])
+def test_two_rollbacks_on_both_sides_of_a_partition_end_in_one_model(deeper_wins: bool) -> None:
+    async def main() -> None:
+        sim = await long_run(2, rounds=2)
+        await start_auxiliary(sim, 3)
+        await sim.until_round(10)
+        ids = {number: peer_identity(number).peer_id for number in (*sim.peers, FOUNDER, OTHER_FOUNDER)}
+        sim.network.partition([ids[0], ids[1], ids[FOUNDER]], [ids[2], ids[3], ids[OTHER_FOUNDER]])
+        here, there = await visit(sim), await visit(sim, OTHER_FOUNDER, through=3)
+        deep, shallow = await here.plan(0), await there.plan(8)
+        while (ballot_term(sim.run_info, deep) > ballot_term(sim.run_info, shallow)) != deeper_wins:
+            deep = replace(deep, undoes=deep.undoes + 1)  # another digest
+        await asyncio.gather(here.deliver(signed(sim, deep)), there.deliver(signed(sim, shallow)))
+        await asyncio.sleep(3 * ROUND_S)
+        sim.network.heal()
+        winner = deep if deeper_wins else shallow
+        await all_follow(sim, winner)
+        assert {peer.of(events.RolledBack)[-1].round for peer in sim.peers.values()} == {winner.round}
+
+    run_virtual(main())
+
+
+@LONG
+@pytest.mark.parametrize("trainers", [7, pytest.param(24, marks=LAB)])
+def test_more_peers_than_a_donor_serves_download_the_old_state(trainers: int) -> None:
+    async def main() -> None:
+        sim = await long_run(1, rounds=19, round_s=40.0)
+        for number in range(2, trainers + 1):
+            await sim.start(number)
+        await sim.until_round(21)
+        restart = await roll_back(sim, 6)
+        await all_follow(sim, restart)
+        assert sim.committed(0) <= 6 + 4
+
+    run_virtual(main())
+
+
+def test_a_full_disk_costs_old_checkpoints_and_no_round() -> None:
+    async def main() -> None:
+        sim = Simulation(clocked(make_charter(1, ceiling_s=10.0), ROUND_S))
+        store, size_bytes = sim._machine(0).store, state_bytes(sim.run_info)
+        disk = {"states": 100}
+
+        def free_bytes() -> int:
+            return room_for_rounds(sim.run_info) + (disk["states"] - len(store.snapshots())) * size_bytes
+
+        await start_auxiliary(sim, free_bytes=free_bytes)
+        await sim.start(1)
+        await sim.until_round(25)
+        assert store.snapshots() == [24, 18, 12, 6, 0]
+        disk["states"] = 5
+        await more_rounds(sim, 2)
+        assert [(event.rounds, event.left) for event in sim.peers[0].of(events.CheckpointsGivenUp)] == [((6,), 4)]
+        disk["states"] = 100
+        await sim.until_round(32)
+        assert store.snapshots() == [30, 24, 18, 12, 0]
+        await sim.finish()
+        sim.check()
+
+    run_virtual(main())
+
+
+def test_long_rounds_leave_a_checkpoint_in_every_hour() -> None:
+    async def main() -> None:
+        sim = await long_run(1, rounds=4, round_s=1200.0)
+        assert sim.peers[0].store.snapshots() == [3, 0]
+        assert "hourly ones for 3 h, and daily ones for 2 days" in sim.peers[0].of(events.Note)[0].text
+        await sim.finish()
+
+    run_virtual(main())
+
+
+def test_a_run_without_a_clock_is_sent_to_charter_restart() -> None:
+    with pytest.raises(UsageError, match="charter restart new"):
+        Rollback(Simulation(make_charter(1)).run_info, None, {}, None, print)

@@ -1,0 +1,55 @@
+"""Which checkpoints an auxiliary peer keeps, over a run of months."""
+
+from collections.abc import Callable
+from itertools import pairwise
+
+import pytest
+
+from swarm.state.retention import by_worth, reach
+
+ROUND_S, HOUR, DAY = 300.0, 12, 288
+NEWEST = 2
+
+
+def kept_after(
+    rounds: int, count: int, loss: Callable[[int], float] | None = None, every: int = HOUR, round_s: float = ROUND_S
+) -> list[int]:
+    """Thins after each new checkpoint, as `History` does."""
+    kept: list[int] = []
+    for number in range(0, rounds + 1, every):
+        kept.append(number)
+        worthy = by_worth(kept, round_s, {} if loss is None else {each: loss(each) for each in kept})
+        kept = sorted([each for each in worthy if each not in kept[-NEWEST:]][:count] + kept[-NEWEST:])
+    return kept
+
+
+@pytest.mark.parametrize("count", [5, 6, 25, 60])
+@pytest.mark.parametrize("hours_more", [0, 1, 13])
+def test_recent_hours_and_older_days_reach_as_far_as_the_peer_says(count: int, hours_more: int) -> None:
+    now = (count // 2 + 6) * DAY + hours_more * HOUR
+    # Two places go to the losses.
+    kept = kept_after(now, count, lambda number: {3 * HOUR: 1.0, 8 * HOUR: 9.0}.get(number, 4.0))
+    hours, days = reach(count)
+    assert len(kept) <= count + NEWEST
+    assert set(range(now - hours * HOUR, now + 1, HOUR)) <= set(kept)
+    assert set(range((now // DAY - days) * DAY, now + 1, DAY)) <= set(kept)
+
+
+@pytest.mark.parametrize("count", [1, 6])
+def test_the_checkpoint_before_a_damage_outlasts_weeks(count: int) -> None:
+    damage = 3 * DAY + 5 * HOUR + 3
+    kept = kept_after(20 * DAY, count, lambda number: 4 - number / 1e4 + 3 * (number >= damage))
+    assert damage - 3 in kept
+
+
+def test_a_damage_after_a_change_of_text_is_found_too() -> None:
+    def loss(number: int) -> float:
+        return 1.0 if number < DAY else 1.3 if number < 2 * DAY + 5 * HOUR else 6.0
+
+    assert 2 * DAY + 4 * HOUR in kept_after(20 * DAY, 4, loss)
+
+
+def test_a_run_of_minutes_has_checkpoints_from_its_start_on_and_the_newest_lie_closest() -> None:
+    kept = kept_after(600, 1000, every=6, round_s=1.0)
+    gaps = [later - earlier for earlier, later in pairwise(kept)]
+    assert kept[0] == 0 and set(gaps[-5:]) == {6} and max(gaps) <= 132 and len(kept) < 30
