@@ -1,9 +1,11 @@
 """`tapestry charter restart`: founders give a run a new electorate when its majority is lost for good."""
 
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import replace
 
 from peers.cli import arguments
 from peers.cli.output import JsonFlag, show
@@ -20,6 +22,7 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 
 if TYPE_CHECKING:
+    from swarm.charter.epochs import Rules
     from swarm.state.chain import Mark
 
 app = typer.Typer(help="Give a run a new electorate when the majority of its old one is lost for good.")
@@ -62,9 +65,13 @@ def new(
     if state is None and round_number is None:
         raise UsageError("give --state, --round, or both")
     known: dict[PeerId, str] = {}
-    in_force = rules
+    in_force, banned, taken_back = rules, set[str](), dict[str, int]()
     if state is not None:
-        mark, usual_term = _mark(rules, arguments.existing_file(state, "--state"), round_number)
+        mark, last, newest, usual_term = _marks(rules, arguments.existing_file(state, "--state"), round_number)
+        banned = {entry.peer for entry in newest.revoked.entries if entry.key == entry.peer}
+        banned |= last.electorate.withdrawn(newest) | (mark.electorate.withdrawn(newest) - last.electorate.peers)
+        if rules.is_clocked and mark.round < last.round:
+            taken_back = {"undoes": last.round - mark.round, "epoch": last.rules.epoch}
         number, digest = mark.round, mark.digest.hex()
         known, in_force = dict(mark.electorate.members), mark.rules.charter
     else:
@@ -79,7 +86,11 @@ def new(
         witnesses=[arguments.peer_id(text, "--witness") for text in witness or []],
     )
     check_electors_members("--peer", document.peers, document.members, in_force)
-    write_document(out, restarts.encode(SignedRestart(restart=document)), CharterError)
+    if named := sorted(banned.intersection(document.peers)):
+        raise UsageError(f"--peer {named[0]} is banned, so its vote would not count: name another peer")
+    write_document(out, restarts.encode(SignedRestart(restart=replace(document, **taken_back))), CharterError)
+    if doubt := _doubt(state, number):
+        print(f"warning: {doubt}. If no peer has that state, all peers wait for ever", file=sys.stderr)
     needed, founders = rules.founders.threshold, len(rules.founders.keys)
     show(
         {"file": str(out), "run_id": document.run_id, "term": document.term, "round": number, "record": digest},
@@ -133,10 +144,24 @@ def _read(file: Path) -> SignedRestart:
     return restarts.decode(read_document(file, restarts.MAX_RESTART_BYTES, CharterError))
 
 
-def _mark(rules: CharterPayload, state: Path, round_number: int | None) -> "tuple[Mark, int]":
+def _doubt(state: Path | None, round_number: int) -> str:
+    """Why the state after a round may be gone; empty if the folder has it. A bootstrap node keeps state 0."""
+    from swarm.state.trails import restorable
+
+    if not round_number:
+        return ""
+    if state is None:
+        return f"without --state, nothing shows that round {round_number} can be restored"
+    reached, _ = restorable([state], round_number) or (0, state)
+    if reached == round_number:
+        return ""
+    return f"{state} cannot restore round {round_number}; the nearest earlier one is --round {reached}"
+
+
+def _marks(rules: CharterPayload, state: Path, round_number: int | None) -> "tuple[Mark, Mark, Rules, int]":
     """Verifies the chain in a state folder from the charter on. Returns the point after a round (None: the last one).
 
-    Also returns the next term: a restart that takes rounds back needs a later term than all of them. Raises
+    Also returns the chain's end, the newest rules, and the next term, which is later than that of any round. Raises
     CharterError if the run is over by the newest charter in the folder, since an amendment may have moved its end.
     """
     from swarm.charter.holdings import newest_of
@@ -157,5 +182,6 @@ def _mark(rules: CharterPayload, state: Path, round_number: int | None) -> "tupl
     shelf = Shelf(DiskStore(state, read_only=True), lambda event: None)
     if (state / "governance").is_dir():
         shelf.look(last.rules)
-    check_not_expired(newest_of(last.rules, shelf.held).charter, unix_s())
-    return found, next_term(Run(rules), last.electorate.term)
+    newest = newest_of(last.rules, shelf.held)
+    check_not_expired(newest.charter, unix_s())
+    return found, last, newest, next_term(Run(rules), last.electorate.term)

@@ -22,10 +22,10 @@ from tests.processes.processes import ENVIRONMENT, STAND_IN, Peer, digests_of, d
 class Founded:
     """An open run, and its machines."""
 
-    def __init__(self, folder: Path, stack: ExitStack) -> None:
+    def __init__(self, folder: Path, stack: ExitStack, *more: object) -> None:
         self.folder, self._stack, self.invite = folder, stack, ""
         (folder / "model.json").write_text(json.dumps(MODEL | {"max_position_embeddings": 256}))
-        made = done("found", folder / "run", "--name", "x", "--config", folder / "model.json", "--open")
+        made = done("found", folder / "run", "--name", "x", "--config", folder / "model.json", "--open", *more)
         _, *self._next = shlex.split(made["next"])
         self._data = write_data(folder / "data", "ada")
 

@@ -1,0 +1,44 @@
+"""`tapestry run rollback` with a bootstrap node and volunteers, one of whom sleeps meanwhile."""
+
+import signal
+from contextlib import ExitStack
+from pathlib import Path
+
+from swarm import events
+from swarm.identity.key import Identity
+from tests.processes.processes import digests_of, done, in_process
+from tests.processes.test_found import Founded
+
+PAST = 6
+"""A checkpoint that only the auxiliary peer still has in round 20."""
+
+
+def test_a_founder_takes_a_run_back_to_an_old_checkpoint(tmp_path: Path) -> None:
+    with ExitStack() as stack:
+        run, key = Founded(tmp_path, stack, "--round-seconds", 0.25), tmp_path / "run-founder.key"
+        server, ada, bo = run.bootstrap("--checkpoint-disk", 0.5), run.train("ada"), run.train("bo")
+        rollback = ("run", "rollback", run.invite, "--identity")
+        for peer in (ada, bo):
+            peer.wait_for(events.FirstCounted)
+            peer.wait_for_round(20)
+        assert "older checkpoints in 0.5 GB" in server.stderr
+        assert bo.end(signal.SIGTERM) == 0
+        assert "is no founder" in in_process(*rollback, tmp_path / "run/bootstrap.key", "--round", PAST).stderr
+        listed = {row["round"]: row for row in done(*rollback, key)["restorable"]}
+        assert listed[0]["tokens"] == 0 < listed[PAST]["tokens"] and listed[PAST]["age_s"] > 0
+        exported = done("export", server.state, "--round", PAST, "--out", tmp_path / "old")
+        assert {exported["state_digest"]} == digests_of(server)[PAST]
+
+        said = done(*rollback, key, "--before", PAST + 1)
+        assert (said["round"], said["voters"]) == (PAST, [server.id])
+        assert said["committed"] > PAST and said["lost_rounds"] >= 20 - PAST and said["lost_tokens"] > 0
+        bo = run.train("bo")
+        founder = Identity.load(key).peer_id[-8:]
+        for peer in (ada, bo):
+            switched = peer.wait_for(events.ChainSwitched)
+            assert switched.fork_round == PAST
+        both = {ada.id, bo.id}
+        last = bo.wait_for(events.RoundCommitted, lambda event: set(event.contributors) == both)
+        server.wait_for(events.RoundCommitted, lambda event: event.state_digest == last.state_digest)
+        for screen in (server.stderr, ada.stdout, bo.stdout):
+            assert f"the run went back to round {PAST}, by the word of founder …{founder}" in screen
