@@ -37,7 +37,7 @@ class Past:
 
 @dataclass(frozen=True)
 class Figures:
-    """What the records say of a state."""
+    """The tokens and the held-out loss of a state, by the records."""
 
     tokens: int
     held_out: float | None
