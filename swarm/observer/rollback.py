@@ -28,7 +28,7 @@ from swarm.state.electorate import few_of
 from swarm.state.fetching import fetch_records
 from swarm.state.restarts import ballot_term, next_term, read_restart, read_restarts
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore
+from swarm.state.store import MemoryStore, Store
 
 _MOST_ASKED, _MOST_HOLDERS = 32, 8
 _PAUSE_S = 1.0
@@ -49,8 +49,9 @@ class Rollback:
         announced: Mapping[PeerId, wire.Announcement],
         dial: Callable[[Collection[PeerId]], Awaitable[None]],
         say: Callable[[str], None],
+        records: Store | None = None,
     ) -> None:
-        """`dial` connects to peers, and `say` gets the current work. Raises UsageError for a run without a clock."""
+        """The arguments are those of `Recovery`. Raises UsageError for a run without a clock."""
         if not run.charter.is_clocked:
             raise UsageError(
                 f"the rounds of run {run.charter.run.name} do not go by the clock, so its peers offer no checkpoints: "
@@ -61,7 +62,7 @@ class Rollback:
         self._announced = announced
         self._dial = dial
         self._say = say
-        self._chain = TakingHome(run.genesis, caller, say)
+        self._chain = TakingHome(run.genesis, caller, say, records)
         self._asked: list[PeerId] = []
         self._documents: tuple[bytes, ...] = ()
         self._first_term: int | None = None
@@ -102,6 +103,7 @@ class Rollback:
         return await past_states(self._run, self._caller, self._chain, holders, self._say, newest_until=newest_until)
 
     def figures(self, rounds: Sequence[int]) -> dict[int, Figures]:
+        self._say("counting the tokens on record")
         return figures(self._run, self._chain, rounds)
 
     async def plan(self, wanted: int, *, or_earlier: bool = False) -> Restart:
@@ -126,7 +128,7 @@ class Rollback:
         return replace(restart, undoes=end.round - past.round, epoch=epoch)
 
     async def deliver(self, document: bytes) -> int:
-        """Puts a signed rollback in force. Returns a round that the run has committed on top of it.
+        """Puts a signed rollback in force. Returns the first round that the run has committed on top of it.
 
         Raises:
             StateError: another restart has won, or the state is gone (`GoneError`).
@@ -161,7 +163,9 @@ class Rollback:
             await asyncio.sleep(_PAUSE_S)
             status = await self._ask(voter, wire.GetStatus())
             is_on_top = isinstance(status, wire.Status) and status.term == start.electorate.term
-            records, _ = await fetch_records(run.genesis, self._caller, voter, start) if is_on_top else ([], "")
+            records, _ = (
+                await fetch_records(run.genesis, self._caller, voter, start, start.round + 1) if is_on_top else ([], "")
+            )
             others = few_of(sorted(self._chain.donors), _MOST_HOLDERS, f"{monotonic_s()}")
             for answer in await asyncio.gather(*(self._ask(peer, wire.GetRestarts()) for peer in {voter, *others})):
                 if (other := self._read(answer)) is not None and ballot_term(run, other) > start.electorate.term:

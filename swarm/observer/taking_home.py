@@ -209,7 +209,7 @@ class TakingHome:
 
     def record(self, round_number: int) -> bytes | None:
         """A record of the verified chain; None if it has none of that round."""
-        return self._chain[round_number - 1].record if 1 <= round_number <= len(self._chain) else None
+        return self._store.load_record(round_number) if 1 <= round_number <= self.end.round else None
 
     def mark(self, round_number: int) -> Mark:
         """The point after a round of the chain. Raises StateError if its record is damaged."""

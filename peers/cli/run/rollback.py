@@ -55,7 +55,7 @@ async def _looked(at: Visit) -> "Rollback":
     from swarm.observer.rollback import Rollback
 
     entrance = at.entrance
-    found = Rollback(entrance.run, entrance.caller, entrance.known, entrance.dial, at.say)
+    found = Rollback(entrance.run, entrance.caller, entrance.known, entrance.dial, at.say, entrance.records)
     await found.look(entrance.seeds)
     return found
 

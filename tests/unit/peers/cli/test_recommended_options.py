@@ -26,12 +26,17 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.leaving.guide.guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
     # Two never ask for 8 bits, and `bench device` reports on that option of a peer.
     "peers.training.inner_optimizer._adamw_of_8_bits": ("demo", "bench train", "bench device"),
-    "swarm.net.port._remedy": ("admit", "watch", "dashboard", "run recover", *_READERS),  # they listen on no address
+    "swarm.net.port._remedy": ("admit", "watch", "dashboard", "run recover", "run rollback", *_READERS),  # no address
     "swarm.observer.taking_home.TakingHome": ("run recover",),  # it takes no model
     "swarm.node.chains.Chains": ("bench home",),  # it prints no notes of its peers
     "peers.running.state_folders.lock": _READERS,  # they lock only a folder that nobody holds
     "swarm.node.paths.default_state": _READERS,  # they catch the error
-    "swarm.node.state_lock.StateLock": (*_READERS, "run recover", "run sign"),  # they replace the message
+    "swarm.node.state_lock.StateLock": (
+        *_READERS,
+        "run recover",
+        "run rollback",
+        "run sign",
+    ),  # they replace the message
     "swarm.sovereignty.audit.audit": ("demo", "exit write", "exit verify", "exit restore"),  # they name the peer
     # A bootstrap node runs a peer's code, with its papers at hand and without a trainer.
     "peers.running.messages._skipped": ("bootstrap",),
