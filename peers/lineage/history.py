@@ -183,7 +183,7 @@ def spans_of(run: Run, steps: Iterable[Step]) -> tuple[Span, ...]:
         roster, value = each.roster, each.value
         seats = tuple(
             (seat.peer, seat.member, seat.region, weight)
-            for seat, weight in zip(roster.seats, value.weights, strict=True)
+            for seat, weight in zip(roster.seats, roster.weights, strict=True)
         )
         if not found or found[-1].seats != seats:
             found.append(_Open(value.round, value.round, seats))
@@ -201,7 +201,7 @@ def _summed(decided: Sequence[Decided]) -> Span:
         for number in each.counted:
             seat = each.roster.seats[number]
             weight, rounds, tokens = sums.get(key := (seat.peer, seat.member, seat.region), (0, 0, 0))
-            sums[key] = weight + each.value.weights[number], rounds + 1, tokens + seat.tokens
+            sums[key] = weight + each.roster.weights[number], rounds + 1, tokens + seat.tokens
     roster = tuple(
         Counted(peer=peer, member=member, region=region, weight=weight, rounds=rounds, tokens=tokens)
         for (peer, member, region), (weight, rounds, tokens) in sorted(sums.items())

@@ -25,8 +25,9 @@ from swarm.round.ruling import ask_documents, told_documents
 from swarm.round.seats import HEARTBEAT_S
 from swarm.round.shared_steps import Candidate, ComputedState, begin_reduction, candidate, commit, reduce, vote
 from swarm.round.timer import grace_s
-from swarm.state.records import VALUE_LEFT_OUT, Record, value_digest, with_roster
-from swarm.state.roster import read_roster
+from swarm.state.records import VALUE_LEFT_OUT, Record, stated_weights, value_digest, with_roster
+from swarm.state.roster import read_join, read_roster
+from swarm.state.short_seats import says_the_same
 
 _HEARTBEATS_MISSED = 8
 _HEARTBEATS_MISSED_SIZED = 30
@@ -45,7 +46,7 @@ async def follow(ctx: Context, ballot: wire.Ballot, offer: Offer | None) -> Outc
         stream = await ctx.caller.open(ballot.leader, wire.JoinRound(join, ctx.suspects.statements), SHORT_CALL_S)
     except StreamLostError as error:
         return Aborted(f"the leader cannot be reached: {error}")
-    follower = _Follower(ctx, ballot, offer, stream)
+    follower = _Follower(ctx, ballot, offer, join, stream)
     try:
         return await follower.run()
     finally:
@@ -53,10 +54,13 @@ async def follow(ctx: Context, ballot: wire.Ballot, offer: Offer | None) -> Outc
 
 
 class _Follower:
-    def __init__(self, ctx: Context, ballot: wire.Ballot, offer: Offer | None, stream: AuditedStream) -> None:
+    def __init__(
+        self, ctx: Context, ballot: wire.Ballot, offer: Offer | None, join: wire.Sealed, stream: AuditedStream
+    ) -> None:
         self._ctx = ctx
         self._ballot = ballot
         self._offer = offer
+        self._join = join
         self._stream = stream
         self._reducing: asyncio.Task[None] | None = None
         self._reducing_since_s = 0.0
@@ -154,11 +158,14 @@ class _Follower:
             raise ProtocolError("a roster for another attempt, or without this peer")
         if self._roster is not None:
             raise ProtocolError("a second roster in one attempt")
+        own = roster.seats[roster.index[ctx.me]]
+        if own.is_short and not says_the_same(own, read_join(self._join, ctx.run)[1]):
+            raise ProtocolError("a roster in which this peer's seat differs from its join")
         now_unix_s = ctx.wall_clock()
         for seat in roster.seats:
             if seat.expires_s <= now_unix_s:
                 raise ProtocolError(f"a roster with {seat.peer}, whose passport has expired")
-        self._roster = sealed, roster.weights
+        self._roster = sealed, stated_weights(ctx.run, roster)
         ctx.open.is_forming = False
         ctx.open.seated(roster)
         if ctx.run.charter.is_clocked and not roster.has_updates:

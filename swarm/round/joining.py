@@ -6,7 +6,7 @@ from swarm.round.aggregation import entry
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.outcome import Offer
-from swarm.state.roster import MAX_HELD_OUT
+from swarm.state.seat import MAX_HELD_OUT
 
 
 def sealed_join(ctx: Context, ballot: wire.Ballot, offer: Offer | None) -> wire.Sealed:

@@ -39,11 +39,14 @@ from swarm.state.records import (
     Record,
     Value,
     check_contributors,
+    packed,
     rules_after,
+    stated_weights,
     value_digest,
     without_roster,
 )
-from swarm.state.roster import Roster, read_roster
+from swarm.state.roster import Roster, read_join, read_roster
+from swarm.state.seating import roster_for
 
 _NO_UPDATE = "nobody gave an update"
 
@@ -140,9 +143,9 @@ class _Leader:
     async def _make_value(self) -> Candidate:
         """Closes the roster, and makes the value to vote on."""
         ctx = self._ctx
-        joins = (self._own_join, *(guest.sealed for guest in self._forming.guests))
-        closed = wire.Roster(ctx.run.id, ctx.round, self._ballot, joins, ctx.run.rules.in_force)
-        sealed = ctx.seal(msgspec.structs.replace(closed, refused=ctx.suspects.statements))
+        _, own_seat = read_join(self._own_join, ctx.run)
+        joins = ((self._own_join, own_seat), *((guest.sealed, guest.seat) for guest in self._forming.guests))
+        sealed = ctx.seal(roster_for(ctx.run, ctx.electorate, ctx.round, self._ballot, joins, ctx.suspects.statements))
         roster = read_roster(sealed, ctx.run, ctx.head.state_digest)
         empty = Value(
             run_id=ctx.run.id,
@@ -151,7 +154,7 @@ class _Leader:
             previous=ctx.head.record_digest,
             base_digest=ctx.head.state_digest,
             roster=sealed,
-            weights=roster.weights,
+            weights=stated_weights(ctx.run, roster),
             chunk_digests=(),
             contributors=(),
             state_digest=ctx.head.state_digest,
@@ -168,7 +171,7 @@ class _Leader:
                 guest.tell(wire.Refusal(NOT_NEEDED, _NO_UPDATE))
             raise ProtocolError(_NO_UPDATE)
         self._tell_roster(roster, sealed)
-        data = wire.encode(empty)
+        data = packed(ctx.run, empty)
         return Candidate(data, value_digest(data), empty, (), unchanged(ctx.head))
 
     def _tell_roster(self, roster: Roster, sealed: wire.Sealed) -> None:
@@ -223,7 +226,7 @@ class _Leader:
             ranges=current_ranges(ctx) if verdict.is_rejected else verdict.successor.ranges,
         )
         value = msgspec.structs.replace(value, lengths=await lengths.summary(ctx, value, roster, encoded))
-        data = wire.encode(value)
+        data = packed(ctx.run, value)
         results = () if verdict.is_rejected else encoded
         return Candidate(data, value_digest(data), value, results, verdict.successor)
 
@@ -305,7 +308,7 @@ class _Leader:
 
     def _propose(self, proposal: wire.Sealed, held: Candidate) -> list[Guest]:
         """Sends the proposal to the guests that are here, and returns them."""
-        whole, brief = wire.Propose(proposal, held.encoded), wire.Propose(proposal, without_roster(held.value))
+        whole, brief = wire.Propose(proposal, held.encoded), wire.Propose(proposal, without_roster(held.encoded))
         guests = self._forming.guests
         for guest in guests:
             guest.tell(brief if guest in self._told else whole)

@@ -12,7 +12,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.tasks import Signal, all_of
 from swarm.net.transport import StreamLostError
-from swarm.state.roster import Seat
+from swarm.state.seat import Seat
 
 HEARTBEAT_S = 0.5
 LOOK_S_PER_GUEST = 50e-6

@@ -17,8 +17,9 @@ from collections.abc import Sequence
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.identity.peer_id import PeerId
 from swarm.state.proofs import convicted
-from swarm.state.roster import Roster, Seat
+from swarm.state.roster import Roster
 from swarm.state.run import Run
+from swarm.state.seat import Seat
 
 Service = tuple[tuple[PeerId, int], ...]
 """Rounds of service, sorted by peer; negative for a barred owner."""

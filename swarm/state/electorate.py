@@ -147,7 +147,7 @@ class Electorate:
         if voters is not None and roster.ballot.term < voters.term:
             return cls(voters.peers, voters.witnesses, term=voters.term, members=voters.members, service=service)
         is_committee = run.charter.quorum.kind == "committee"
-        seats = committee(roster, service) if is_committee else [seat for seat in roster.seats if not seat.leaves]
+        seats = committee(roster.signed, service) if is_committee else [s for s in roster.seats if not s.leaves]
         if not any(seat.dialable for seat in seats):
             seats = roster.seats  # the peers that stay could not lead
         return cls(

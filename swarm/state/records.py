@@ -9,6 +9,7 @@ from functools import cached_property, lru_cache
 
 import blake3
 import msgspec
+from msgspec.structs import force_setattr
 
 from swarm.charter.epochs import Rules, followed
 from swarm.errors import CharterError, ProtocolError
@@ -17,10 +18,12 @@ from swarm.net import wire
 from swarm.state.committee import Service, service_after
 from swarm.state.electorate import Electorate
 from swarm.state.lengths import Lengths
+from swarm.state.packing import packed_bitmaps, packed_service, unpacked_bitmaps, unpacked_service
 from swarm.state.quality import check_quality
 from swarm.state.restarts import in_force
 from swarm.state.roster import Roster, read_roster
 from swarm.state.run import Run
+from swarm.state.seating import check_voters_signed
 from swarm.vector.secure_codes import unpack_ranges
 
 DIGEST_BYTES = 32
@@ -45,6 +48,7 @@ class Value(wire.Frame, frozen=True):
     """State digest before this round."""
     roster: wire.Sealed
     weights: tuple[int, ...]
+    """Empty where rounds go by the clock: read `Roster.weights`."""
     chunk_digests: tuple[bytes, ...]
     contributors: tuple[bytes, ...]
     """Per chunk, a bitmap over the roster."""
@@ -66,6 +70,21 @@ class Value(wire.Frame, frozen=True):
     """Each peer's rounds of service, this one included (swarm.state.committee); empty unless rounds go by the clock."""
     lengths: Lengths = Lengths()
     """The recent lengths of results, this round's included; empty unless rounds go by the clock."""
+    bitmap_of: tuple[int, ...] = ()
+    """Only in the bytes of `packed`: each chunk's place in `contributors`, which then has every bitmap once."""
+    seated_service: tuple[int, ...] = ()
+    """Only in the bytes of `packed`: the service of the roster's peers, which `service` then leaves out."""
+
+    def __post_init__(self) -> None:
+        """Unpacks the two short forms, so that no reader meets them. `read_value` refuses forms that do not fit."""
+        if self.bitmap_of and (bitmaps := unpacked_bitmaps(self.contributors, self.bitmap_of)):
+            force_setattr(self, "contributors", bitmaps)
+            force_setattr(self, "bitmap_of", ())
+        if self.seated_service:
+            service = unpacked_service(self.service, self.seated_service, self.roster)
+            if service is not None:
+                force_setattr(self, "service", service)
+                force_setattr(self, "seated_service", ())
 
     @property
     def is_empty(self) -> bool:
@@ -92,9 +111,19 @@ VALUE_LEFT_OUT = b""
 """Stands for the value in records that a leader sends to peers which hold it already. All other records are whole."""
 
 
-def without_roster(value: Value) -> bytes:
-    """The value for peers that have its roster, which is nearly all of it."""
-    return wire.encode(msgspec.structs.replace(value, roster=_ROSTER_LEFT_OUT, weights=()))
+def packed(run: Run, value: Value) -> bytes:
+    """The bytes of a leader's new value: in short forms where rounds go by the clock (`packing.py`)."""
+    if not run.charter.is_clocked:
+        return wire.encode(value)
+    bitmaps, places = packed_bitmaps(value.contributors)
+    absent, seated = packed_service(value.service, value.roster)
+    short = msgspec.structs.replace(value, weights=(), contributors=bitmaps, service=absent)
+    return wire.with_fields(wire.encode(short), bitmap_of=places, seated_service=seated)
+
+
+def without_roster(data: bytes) -> bytes:
+    """An encoded value for peers that have its roster, which is nearly all of it."""
+    return wire.with_fields(data, roster=_ROSTER_LEFT_OUT, weights=())
 
 
 def with_roster(data: bytes, roster: wire.Sealed, weights: tuple[int, ...]) -> bytes:
@@ -136,6 +165,11 @@ class Decided:
     def trained(self) -> frozenset[int]:
         """The counted seats whose updates had tokens. A trainer that waits for memory hands in an update without."""
         return frozenset(seat for seat in self.counted if self.roster.seats[seat].tokens)
+
+
+def stated_weights(run: Run, roster: Roster) -> tuple[int, ...]:
+    """The weights in a value with this roster."""
+    return () if run.charter.is_clocked else roster.weights
 
 
 def rules_after(rules: Rules, value: Value) -> Rules:
@@ -211,13 +245,18 @@ def _read_value(
         raise ProtocolError(f"a value of round {round_number} that follows another history")
     run = run.under(rules_after(run.rules, value)).of_round(round_number)
     roster = read_roster(value.roster, run, base_digest)
-    if roster.round != round_number or value.weights != roster.weights:
+    if roster.round != round_number or value.weights not in (stated_weights(run, roster), roster.weights):
         raise ProtocolError("a value whose weights are not its roster's by the charter's policy")
     closed_by = electorate.of_term(roster.ballot.term)
     if closed_by is None or not closed_by.has_ballot(run.id, round_number, roster.ballot):
         raise ProtocolError(f"a value whose roster is of a ballot that no attempt of round {round_number} has")
     if not closed_by.may_close(roster.peers):
         raise ProtocolError(f"a value whose roster has no quorum of round {round_number}'s electorate in it")
+    check_voters_signed(run, closed_by, roster)
+    if value.bitmap_of or value.seated_service:
+        raise ProtocolError("a value with short forms that do not fit its bitmaps or its roster")
+    if not run.charter.is_clocked and wire.decode(data, _ShortForms) != _ShortForms():
+        raise ProtocolError("a value in short forms, which only rounds by the clock have")
     if value.service != service_after(run, electorate.origin.service, roster, value.contributors):
         raise ProtocolError("a value with another service than follows from the last record")
     if run.charter.is_clocked and not roster.has_updates:
@@ -345,6 +384,11 @@ class _RecordHead(msgspec.Struct):
 
 class _ValueHead(msgspec.Struct):
     round: int
+
+
+class _ShortForms(msgspec.Struct):
+    bitmap_of: tuple[int, ...] | None = None
+    seated_service: tuple[int, ...] | None = None
 
 
 class _RosterOf(msgspec.Struct):

@@ -1,9 +1,8 @@
-"""The roster of an attempt: a leader's sealed list of sealed joins, checked, and in the same order at every peer."""
+"""The roster of an attempt: a leader's sealed list of joins and short seats, checked, in one order at every peer."""
 
 import hashlib
-import math
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
 from functools import cached_property, lru_cache
 from statistics import median_high
 
@@ -12,7 +11,6 @@ import blake3
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Refused
 from swarm.charter.epochs import RulesId
-from swarm.charter.passport import SignedPassport
 from swarm.errors import PassportError, ProtocolError, RulesApartError
 from swarm.identity.peer_id import PeerId
 from swarm.identity.remembered import Remembered
@@ -21,13 +19,11 @@ from swarm.net.transport import Buffer
 from swarm.sovereignty.privacy import fault_of
 from swarm.state.proofs import read_refused
 from swarm.state.run import Run
+from swarm.state.seat import MAX_BPS, MAX_HELD_OUT, Seat
+from swarm.state.short_seats import SEAT_BYTES, unpack
 from swarm.state.voices import Voices, voices
 from swarm.vector.masks import KEY_BYTES
 
-MAX_BPS = 2**43
-"""Bits per second that a join may claim. Only the division of chunks among owners depends on it."""
-MAX_HELD_OUT = 1000.0
-"""Nats a token. A higher held-out loss, or one that is no number, is stated as this."""
 _REMEMBERED_BITMAPS = 64
 _REMEMBERED_ROSTERS = 4
 """One round shows each peer the same roster up to four times: closed, proposed, voted for, on record."""
@@ -37,35 +33,6 @@ _REMEMBERED_JOINS = 2
 """For each author. A leader reads each join twice: when it arrives, and in the roster."""
 _REMEMBERED_JOIN_BYTES = 4 * 1024
 """Longer joins are read anew each time: one that carries a vote for a value is as long as that value."""
-
-
-@dataclass(frozen=True)
-class Seat:
-    """One peer's place in a roster."""
-
-    peer: PeerId
-    member: str
-    region: str
-    contributes: bool
-    dialable: bool
-    tokens: int
-    up_bps: int = 0
-    down_bps: int = 0
-    reduce_s: float = 0.0
-    tokens_per_s: float = 0.0
-    mask_key: bytes = b""
-    adds_noise: bool = False
-    """Whether the peer says that it trains with differential privacy."""
-    valid_from_s: float = 0.0
-    """When its passport begins, in Unix seconds."""
-    expires_s: float = math.inf
-    """When its passport ends, in Unix seconds."""
-    passport: SignedPassport | None = field(default=None, repr=False)
-    is_auxiliary: bool = False
-    is_part_time: bool = False
-    leaves: bool = False
-    held_out: float | None = None
-    """The loss of the round's base on the run's held-out text, by this peer's word."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -94,6 +61,13 @@ class Roster:
     @cached_property
     def peers(self) -> tuple[PeerId, ...]:
         return tuple(seat.peer for seat in self.seats)
+
+    @cached_property
+    def signed(self) -> "Roster":
+        """The seats that have signed joins. Its indices are not this roster's."""
+        numbers = [number for number, seat in enumerate(self.seats) if not seat.is_short]
+        seats, weights = (self.seats[n] for n in numbers), (self.weights[n] for n in numbers)
+        return replace(self, seats=tuple(seats), weights=tuple(weights))
 
     @cached_property
     def has_updates(self) -> bool:
@@ -291,18 +265,19 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
         raise ProtocolError("a roster that is not its leader's, or of another run")
     if roster.rules != run.rules.in_force:
         raise RulesApartError(f"a roster under {told_rules(roster.rules)}; here it is {told_rules(run.rules.in_force)}")
-    if not 1 <= len(roster.joins) <= wire.MAX_PEERS:
-        raise ProtocolError(f"a roster of {len(roster.joins)} peers")
-    seats: dict[PeerId, Seat] = {}
+    count = len(roster.joins) + len(roster.short_seats) // SEAT_BYTES
+    if not 1 <= count <= wire.MAX_PEERS:
+        raise ProtocolError(f"a roster of {count} peers")
+    seats = {seat.peer: seat for seat in unpack(roster.short_seats, run)}
     for sealed_join in roster.joins:
         join, seat = read_join(sealed_join, run)
         if (join.round, join.ballot, join.base_digest) != (roster.round, roster.ballot, base_digest):
             raise ProtocolError("a roster with a join for another round, ballot or base")
         if join.rules != roster.rules:
             raise ProtocolError(f"a roster under {told_rules(roster.rules)} with a join under {told_rules(join.rules)}")
-        if seat.peer in seats:
-            raise ProtocolError("a roster with a peer in it twice")
         seats[seat.peer] = seat
+    if len(seats) != count:
+        raise ProtocolError("a roster with a peer in it twice")
     ordered = tuple(seats[peer] for peer in sorted(seats))
     if not any(seat.dialable for seat in ordered):
         raise ProtocolError("a roster in which nobody can be dialled")

@@ -13,6 +13,7 @@ from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
 from swarm.state.disk import read_file, replace_file
 from swarm.state.records import Record, Value
+from swarm.state.short_seats import claims_in
 
 _MOST_ROUNDS, _MOST_MEDIANS = 16, 4
 """Nobody can check a claim. So an update counts for at most so many usual updates, and so many medians of its round."""
@@ -78,8 +79,9 @@ class TokensOnRecord:
         try:
             value = wire.decode(wire.decode(self._load_record(number) or b"", Record).value, Value)
             roster = wire.decode(value.roster.payload, wire.Roster)
-            joins = [] if value.keeps_base else [wire.decode(sealed.payload, wire.Join) for sealed in roster.joins]
+            joins = [wire.decode(sealed.payload, wire.Join) for sealed in roster.joins]
+            claims = [*(join.tokens for join in joins if join.contributes), *claims_in(roster.short_seats)]
         except (ProtocolError, StateError):
             return 0, None
-        claims = [join.tokens for join in joins if join.contributes and join.tokens > 0]
+        claims = [] if value.keeps_base else [tokens for tokens in claims if tokens > 0]
         return counted(self._charter, claims), value.previous

@@ -7,7 +7,7 @@ import numpy as np
 
 from swarm.charter.manifest import Charter
 from swarm.round.context import Context
-from tests.simulation import Simulation, clocked, make_charter
+from tests.simulation import REGIONS, Simulation, clocked, make_charter
 
 ROUND_S = 6.0
 
@@ -15,7 +15,7 @@ ROUND_S = 6.0
 async def home_run(
     trainers: int, *, behind_nat: Collection[int] = (), rounds: int = 3, charter: Charter | None = None
 ) -> Simulation:
-    sim = Simulation(charter or clocked(make_charter(1, ceiling_s=10.0), ROUND_S))
+    sim = Simulation(charter or clocked(make_charter(1, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S))
     await sim.start(0, trains=False)
     for number in range(1, trainers + 1):
         await sim.start(number, dialable=number not in behind_nat)

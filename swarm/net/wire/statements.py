@@ -116,6 +116,8 @@ class Roster(Frame, frozen=True):
     joins: tuple[Sealed, ...]
     rules: RulesId = GENESIS_RULES
     """The rules in force for the roster and every join in it."""
+    short_seats: bytes = b""
+    """Further seats, of volunteers, on the leader's word (`swarm.state.short_seats`)."""
     refused: tuple[Sealed, ...] = ()
     """`MeanMade` of owners whose means were refused. They own no chunks under this roster if others can."""
 

@@ -106,7 +106,7 @@ def test_a_released_word_needs_nothing_and_a_newer_one_its_release() -> None:
 def test_a_value_comes_back_with_its_roster_in_the_bytes_it_was_made_of() -> None:
     """This holds for a value of a newer release, too, whose other fields this release cannot read."""
     newer = grown(VALUE, newer=7)
-    brief = without_roster(newer)
+    brief = without_roster(wire.encode(newer))
     assert with_roster(brief, VALUE.roster, VALUE.weights) == wire.encode(newer)
     with pytest.raises(ProtocolError, match="newer"):
         wire.decode(brief, Value)

@@ -15,8 +15,9 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.permit import Permit
 from swarm.state.records import Decided, Value
-from swarm.state.roster import Roster, Seat, result_digest
+from swarm.state.roster import Roster, result_digest
 from swarm.state.run import Run
+from swarm.state.seat import Seat
 from tests.unit.state.samples import small_charter
 
 RUN = Run(small_charter())

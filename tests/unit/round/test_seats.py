@@ -2,8 +2,8 @@
 
 from swarm.net import wire
 from swarm.round.seats import Guest, Seats
-from swarm.state.roster import Seat
 from swarm.state.run import Run
+from swarm.state.seat import Seat
 from tests.simulation import peer_identity
 from tests.unit.state.samples import join_of, small_charter, zero_head
 

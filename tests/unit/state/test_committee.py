@@ -12,8 +12,9 @@ from swarm.net.wire import Ballot
 from swarm.reduce.plan import Owning, Plan
 from swarm.reduce.rounding import Rounding
 from swarm.state.committee import committee, service_after, unproven
-from swarm.state.roster import Roster, Seat
+from swarm.state.roster import Roster
 from swarm.state.run import Run
+from swarm.state.seat import Seat
 from swarm.vector.codec import make_codec
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid

@@ -10,7 +10,8 @@ import pytest
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.state.held_out import Curve, Jump, curve_at, loss_in
-from swarm.state.roster import Roster, Seat
+from swarm.state.roster import Roster
+from swarm.state.seat import Seat
 
 
 def roster(round_number: int, *losses: float | None) -> Roster:

@@ -267,7 +267,7 @@ def test_the_next_electorate_is_the_roster_and_the_charters_witnesses() -> None:
 def test_a_value_goes_without_its_roster_and_is_whole_again_byte_for_byte() -> None:
     made = MADE
     value = wire.decode(made.encoded, Value)
-    brief = without_roster(value)
+    brief = without_roster(made.encoded)
     assert len(brief) < len(made.encoded) / 3
     assert with_roster(brief, value.roster, value.weights) == made.encoded
     assert with_roster(made.encoded, value.roster, ()) == made.encoded

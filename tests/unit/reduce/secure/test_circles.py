@@ -14,8 +14,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.plan import Plan
 from swarm.reduce.secure.circles import circles_of
-from swarm.state.roster import Roster, Seat
+from swarm.state.roster import Roster
 from swarm.state.run import Run
+from swarm.state.seat import Seat
 from swarm.vector.secure_codes import SecureCodes
 from tests.simulation import Simulation, make_charter
 

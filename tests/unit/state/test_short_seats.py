@@ -1,0 +1,203 @@
+"""Rosters with short seats, and values in short forms: their sizes, and what a leader cannot make of them."""
+
+import math
+import random
+import struct
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+from swarm.charter import passport as passports
+from swarm.charter.epochs import followed
+from swarm.charter.manifest import Admission, Quorum
+from swarm.errors import ProtocolError
+from swarm.net import wire
+from swarm.sovereignty.privacy import Spent
+from swarm.state.chain import Mark
+from swarm.state.committee import service_after
+from swarm.state.records import Record, Value, packed, value_digest
+from swarm.state.roster import read_join, read_roster
+from swarm.state.run import Run
+from swarm.state.seating import roster_for
+from swarm.state.short_seats import SEAT_BYTES, has_short_seats, pack, says_the_same, unpack
+from swarm.state.tokens import TokensOnRecord
+from tests.governing import revocation
+from tests.long import LONG
+from tests.simulation import CREATED_S, MEMBER_KEYS, REGIONS, clocked, make_charter, peer_identity
+from tests.unit.state.samples import passport_of
+
+RUN = Run(clocked(make_charter(1, elements=240 * 64, chunk_elements=64, regions=REGIONS[:1])))
+SPENT = Spent("sequence", 1.0, 1e-6, 1.0, 1.0, 3, "made up")
+
+
+class Table:
+    """The joins of the round after `mark`. Peer 0 is the member's; four of five volunteers are behind NAT."""
+
+    def __init__(self, peers: int, mark: Mark | None = None, run: Run = RUN) -> None:
+        self.run, self.mark = run, mark or Mark.genesis(run)
+        self.keys = {peer_identity(number).peer_id: peer_identity(number) for number in range(peers)}
+        self.ballot = self.mark.electorate.ballot(run.id, self.mark.round + 1, 1)
+        self.joins = [self.join(number) for number in range(peers)]
+
+    def join(self, number: int, **changes: object):
+        key, run = peer_identity(number), self.run
+        own = passports.encode(passports.volunteer(key, run.charter, "DE", CREATED_S + 10**7, CREATED_S))
+        join = wire.Join(
+            run_id=run.id,
+            round=self.mark.round + 1,
+            ballot=self.ballot,
+            base_digest=self.mark.state_digest,
+            passport=own if number else passport_of(run, key),
+            contributes=True,
+            dialable=number % 5 == 0,
+            tokens=1_000_000 + number,
+            up_bps=20_000_001,
+            down_bps=99_999_999,
+            accepted=None,
+            reduce_s=200.1,
+            tokens_per_s=3333.3,
+            rules=run.rules.in_force,
+            held_out=3.1,
+        )
+        sealed = wire.seal(key, msgspec.structs.replace(join, **changes))
+        return sealed, read_join(sealed, run)[1]
+
+    @property
+    def listed(self) -> wire.Roster:
+        return roster_for(self.run, self.mark.electorate, self.mark.round + 1, self.ballot, self.joins)
+
+    def read(self, listed: wire.Roster):
+        return read_roster(wire.seal(self.keys[self.ballot.leader], listed), self.run, self.mark.state_digest)
+
+    def value(self, listed: wire.Roster) -> Value:
+        """Its chunks have ten different sets of contributors."""
+        roster, draw = self.read(listed), random.Random(self.mark.round)
+        seats = range(len(roster.seats))
+        bitmaps = tuple(roster.bitmap(set(seats) - {chunk % 10 or -1}) for chunk in range(240))
+        return Value(
+            run_id=self.run.id,
+            epoch=0,
+            round=self.mark.round + 1,
+            previous=self.mark.digest,
+            base_digest=self.mark.state_digest,
+            roster=wire.seal(self.keys[self.ballot.leader], listed),
+            weights=(),
+            chunk_digests=tuple(draw.randbytes(32) for _ in bitmaps),
+            contributors=bitmaps,
+            state_digest=draw.randbytes(32),
+            service=service_after(self.run, self.mark.electorate.service, roster, bitmaps),
+        )
+
+    def record(self, listed: wire.Roster | None = None) -> bytes:
+        data, voters = packed(self.run, self.value(listed or self.listed)), self.mark.electorate
+        vote = wire.Vote(self.run.id, self.mark.round + 1, self.ballot, value_digest(data))
+        quorum = voters.first_quorum(sorted(voters.peers))
+        return wire.encode(Record(data, tuple(wire.seal(self.keys[peer], vote) for peer in quorum)))
+
+    def committed(self) -> Mark:
+        return Mark.after(self.run, self.mark.verify(self.run, self.record()))
+
+
+@pytest.mark.parametrize(("peers", "most_bytes"), [(50, 17_000), pytest.param(1000, 85_000, marks=LONG)])
+def test_a_record_of_240_chunks_is_short(peers: int, most_bytes: int) -> None:
+    table = Table(peers, Table(peers).committed())
+    record = table.record()
+    assert len(record) < most_bytes
+    assert len(table.mark.verify(RUN, record).roster.seats) == peers
+
+
+def test_a_short_seat_says_what_the_join_said() -> None:
+    table = Table(20)
+    table.joins[7] = table.join(7, contributes=False, is_auxiliary=True, leaves=True, is_part_time=True, held_out=None)
+    roster = table.read(table.listed)
+    assert len(roster.signed.seats) == 3
+    for _, signed in table.joins:
+        seat = roster.seats[roster.index[signed.peer]]
+        rates = {"up_bps": 20_000_000, "down_bps": 100_000_000, "reduce_s": pytest.approx(200.1)}
+        unproven = {"passport": None, "valid_from_s": 0.0, "expires_s": math.inf, "is_short": True}
+        short = replace(signed, **rates, **unproven, tokens_per_s=pytest.approx(3333.3))
+        assert seat == signed or (seat == short and says_the_same(seat, signed))
+        assert not says_the_same(replace(seat, tokens=1), signed)
+
+
+def test_a_value_in_short_forms_reads_like_the_value_and_its_tokens_count() -> None:
+    table = Table(20, Table(20, Table(20).committed()).committed())
+    table.joins = [join for join in table.joins if join[1].dialable]
+    value = table.value(table.listed)
+    assert len(value.service) == 20 and wire.decode(packed(RUN, value), Value) == value
+    first = Table(12)
+    tokens = TokensOnRecord(RUN.charter, lambda _: first.record()).at(1, first.committed().digest)
+    assert tokens == sum(seat.tokens for _, seat in first.joins)
+
+
+@pytest.mark.parametrize("forms", [{"bitmap_of": (10,)}, {"bitmap_of": (-1,)}, {"seated_service": (1, 2)}])
+def test_short_forms_that_do_not_fit_are_refused(forms: dict[str, object]) -> None:
+    table = Table(12)
+    with pytest.raises(ProtocolError, match="a value with"):
+        table.mark.read(RUN, wire.with_fields(packed(RUN, table.value(table.listed)), **forms))
+
+
+def test_members_and_statements_of_privacy_keep_their_signatures() -> None:
+    table = Table(12)
+    table.joins[3] = table.join(3, passport=passport_of(RUN, peer_identity(3)))
+    table.joins[4] = table.join(4, privacy=SPENT, is_part_time=True)
+    assert {peer_identity(3).peer_id, peer_identity(4).peer_id} < set(table.read(table.listed).signed.peers)
+
+
+def test_a_voter_of_this_round_or_the_next_cannot_have_a_short_seat() -> None:
+    first = Table(12)
+    second = Table(12, first.committed())
+    for table in (first, second):
+        listed = table.listed
+        for sealed in (sealed for sealed in listed.joins if sealed.author != peer_identity(0).peer_id):
+            short = listed.short_seats + pack([read_join(sealed, RUN)[1]])
+            lie = msgspec.structs.replace(listed, joins=tuple(set(listed.joins) - {sealed}), short_seats=short)
+            with pytest.raises(ProtocolError, match="lacks the signed join of a voter"):
+                table.mark.verify(RUN, table.record(lie))
+    assert len(second.mark.electorate.passports) == 3
+
+
+def test_a_peer_has_one_seat_and_a_banned_one_none() -> None:
+    table = Table(12)
+    listed = table.listed
+    twice = msgspec.structs.replace(listed, short_seats=listed.short_seats + listed.short_seats[:SEAT_BYTES])
+    with pytest.raises(ProtocolError, match="twice"):
+        table.read(twice)
+    banned = unpack(listed.short_seats, RUN)[0].peer
+    ban = revocation(RUN.id, banned, MEMBER_KEYS[:1])
+    with pytest.raises(ProtocolError, match=f"{banned}, which may not take part"):
+        unpack(listed.short_seats, RUN.under(followed(RUN.rules, [ban], 1)))
+
+
+@pytest.mark.parametrize(
+    ("place", "data"),
+    [
+        (32, b"\x40"),
+        (32, b"\x05"),
+        (33, b"\xff" * 8),
+        *((place, struct.pack("<f", bad)) for place in (41, 45, 49, 53) for bad in (math.nan, -1.0, 1e30)),
+        (57, struct.pack("<d", 1e9)),
+        (SEAT_BYTES, b"\0"),
+    ],
+)
+def test_a_short_seat_keeps_the_limits_of_a_join(place: int, data: bytes) -> None:
+    good = pack([Table(2).joins[1][1]])
+    with pytest.raises(ProtocolError, match="short seat"):
+        unpack(good[:place] + data + good[place + len(data) :], RUN)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"regions": REGIONS},
+        {"admission": Admission(kind="member")},
+        {"quorum": Quorum(kind="majority")},
+        {"training": msgspec.structs.replace(RUN.charter.training, round_seconds=0.0)},
+    ],
+)
+def test_other_runs_take_signed_joins_only(changes: dict[str, object]) -> None:
+    other = Run(msgspec.structs.replace(RUN.charter, **changes))
+    assert has_short_seats(RUN) and not has_short_seats(other)
+    with pytest.raises(ProtocolError, match="signed joins only"):
+        unpack(Table(12).listed.short_seats, other)
