@@ -295,6 +295,7 @@ class Chains:
         if term > ctx.electorate.term and at.round < ctx.head.round:
             self.has_gone_back = True
             store.drop_residual()
+            ctx.forget_updates()
         async with self.restorer.lock:
             await self._move(at, head, staged)
         ctx.head = head

@@ -213,6 +213,10 @@ class Context:
             self._set_timer(ended)
             self.suspects.follow(self.head.round, self.electorate.origin.service)
 
+    def forget_updates(self) -> None:
+        """Forgets what this peer has kept of others' updates as an owner: founders have taken their rounds back."""
+        self.rounding, self.judge = Rounding(), Judge(lambda text: self.sink(events.Note(text=text)), self.me)
+
     def _set_timer(self, ended: OpenRound) -> None:
         last = self.archive.committed(self.head.round)
         was_seated = ended.roster is not None and ended.roster.round == self.head.round
