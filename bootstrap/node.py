@@ -244,7 +244,7 @@ class BootstrapNode:
                 await self._donor.give_state(stream, request, self._head)
             case wire.GetCorpus() | wire.GetCorpusPieces() if self._giver is not None:
                 await self._giver.answer(stream, request, self._run_now.charter.shared)
-            case wire.GetRecords() | wire.GetState() | wire.GetResults():
+            case wire.GetRecords() | wire.GetState() | wire.GetResults() | wire.TellName() | wire.GetNames():
                 await stream.send(wire.Missing())
             case wire.Prepare() if self._is_witness:
                 await stream.send(await self._witness.prepare(request, stream.remote))

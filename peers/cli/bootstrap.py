@@ -1,7 +1,9 @@
 """`tapestry bootstrap`: the well-known address of a run."""
 
+import shlex
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -10,7 +12,7 @@ import typer
 
 from peers.cli.output import JsonFlag, show
 from peers.running.options import ANNOUNCE_HELP, CHECKPOINT_DISK_HELP, FORWARD_HELP, checkpoint_bytes
-from swarm.node.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, IDENTITY_NAME
+from swarm.node.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, IDENTITY_NAME, INVITE_NAME
 
 if TYPE_CHECKING:
     from swarm import events
@@ -73,7 +75,7 @@ def bootstrap(
     from peers.cli.invite import invite_to
     from swarm.charter import files
     from swarm.charter.signing import verify_charter
-    from swarm.errors import UsageError
+    from swarm.errors import StateError, UsageError
     from swarm.identity.key import Identity
     from swarm.net.addresses import parse_listen_address
     from swarm.net.invite import ways_in
@@ -83,6 +85,7 @@ def bootstrap(
     from swarm.node.heap import keep_freed_chunks, leave_imports_out_of_collections
     from swarm.node.signals import outlasting_output
     from swarm.node.state_lock import StateLock
+    from swarm.state.disk import replace_file
     from swarm.state.run import Run
     from swarm.state.store import DiskStore
 
@@ -112,6 +115,8 @@ def bootstrap(
     def open_door(entrance: Entrance) -> None:
         offered = entrance.offered
         join, invite = offered.addresses[0], invite_to(entrance.run_id, offered)
+        with suppress(StateError):  # only `tapestry page` reads it, and the run must start on a full disk too
+            replace_file(folder / INVITE_NAME, [invite.encode()])
         document = {"join": join, "run_id": entrance.run_id, "serves_state_0": entrance.serves_state_0}
         notes = [
             "serves the charter" + (" and state 0" if entrance.serves_state_0 else "; no state 0 file lies beside it")
@@ -127,6 +132,7 @@ def bootstrap(
         show(
             document | {"witness": entrance.is_witness, "invite": invite, "corpora": [str(each) for each in served]},
             f"{join}\nrun {entrance.run_id}: {', '.join(notes)}. Ctrl+C to stop.\n"
+            f"a public page of the run: tapestry page {shlex.quote(str(folder if is_peer else charter.parent))} --serve 8471\n"
             f"others take part with this line:\ntapestry join {invite}",
             as_json=as_json,
         )

@@ -11,7 +11,7 @@ from peers.machine.accelerator import Device
 from peers.machine.fit import Planned, check_fit
 from peers.models.brought import bring
 from peers.models.hub import cached
-from peers.running import estimate, jurisdiction
+from peers.running import estimate, jurisdiction, public_name
 from peers.running.checks import read_passport
 from peers.running.options import Options
 from peers.running.screen import Screen
@@ -24,9 +24,10 @@ from swarm.errors import UsageError
 from swarm.net.invite import MAX_ADDRESSES, Invite, encode
 from swarm.node.auxiliary import require_clock
 from swarm.node.config import NodeConfig
-from swarm.node.paths import CHARTER_NAME
+from swarm.node.paths import CHARTER_NAME, INVITE_NAME
 from swarm.node.scouting import PASSPORT_NAME, ScoutProcess
 from swarm.sovereignty.policy import POLICY_NAME, read_policy
+from swarm.state.disk import replace_file
 from swarm.state.run import Run
 
 _KEPT = "jurisdiction"
@@ -61,12 +62,15 @@ def enter(
     screen.warn(check_fit(options.folder / CHARTER_NAME, plan))
     for line in estimate.lines(options, charter, found, device, plan):
         screen.say(line)
+    for line in public_name.told(options.folder, options.name, found.peer_id, charter):
+        screen.say(line)
     if found.reachable is not None:
         screen.reach = found.reachable.how
         if found.reachable.how == "direct":
             node = msgspec.structs.replace(node, seen_host=found.reachable.host)
     if screen.asks and not typer.confirm("take part?", default=True, err=options.as_json):
         raise typer.Exit
+    replace_file(options.folder / INVITE_NAME, [_invite(options).encode()])
     if options.passport is None and charter.admits_volunteers:
         node = msgspec.structs.replace(node, jurisdiction=_jurisdiction(options, charter, screen))
     elif options.passport is None:
@@ -76,6 +80,11 @@ def enter(
     if charter.model.origin and options.adopt is None and found.round <= Run(charter).kept_rounds:
         bring(cached(charter.model.origin), options.folder, screen.say)
     return node
+
+
+def _invite(options: Options) -> str:
+    assert options.invited is not None
+    return encode(Invite(options.invited.run_id, options.invited.addresses[:MAX_ADDRESSES]))
 
 
 def _jurisdiction(options: Options, charter: Charter, screen: Screen) -> str:
@@ -129,10 +138,9 @@ def _choice(charter: Charter) -> str:
 
 def _passport(options: Options, charter: Charter, me: str, scout: ScoutProcess, screen: Screen) -> Path:
     """The passport that a member has signed for this peer. Waits until there is one."""
-    assert options.invited is not None
-    path, invited, codes = options.folder / PASSPORT_NAME, options.invited, charter.jurisdictions
+    path, codes = options.folder / PASSPORT_NAME, charter.jurisdictions
     if not path.exists() or (kept := read_passport(path)).peer_id != me or unix_s() >= kept.expires:
-        invite = encode(Invite(invited.run_id, invited.addresses[:MAX_ADDRESSES]))
+        invite = _invite(options)
         code = codes[0] if len(codes) == 1 and options.jurisdiction is None else _stated(options, charter, screen)
         rest = " and your country for COUNTRY" if code is None else f"; it puts this machine in {named(code)}"
         screen.say(f"members let peers into this run: send one this line. They type their key file for KEY{rest}")

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from peers.data.policy_help import faults, policy_text, unlabelled
 from peers.running.options import Options, checkpoint_bytes, sandbox_level
+from peers.running.public_name import typed_name
 from swarm.charter import passport as passports
 from swarm.charter import restart
 from swarm.charter.countries import named
@@ -36,6 +37,7 @@ def check_ready(typed: Options) -> list[str]:
         TapestryError: the first cause's type, with all causes in the message. Text to paste is in the notes.
     """
     _check_no_trainer(typed)
+    typed_name(typed.name)
     causes = [*_addresses(typed), *_papers(typed), *_data(typed)]
     if not causes:
         script_words(typed.trainer)

@@ -54,6 +54,9 @@ class Options:
     ] = None
     run_id: Annotated[str | None, _run("Refuse any other run than this one.")] = None
     yes: Annotated[bool, _run("Ask no questions; say what was assumed.", "--yes")] = False
+    name: Annotated[
+        str | None, _run('A public name for the run\'s page. It is remembered; "" withdraws it.', metavar="TEXT")
+    ] = None
     passport: Annotated[Path | None, _run("Passport that a member issued to this peer.")] = None
     identity: Annotated[Path | None, _run("Key file; made in the state folder if left out.")] = None
     adopt: Annotated[Path | None, _run("Folder of the model that the run began from; spares its download.")] = None

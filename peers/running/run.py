@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from peers.machine.fit import check_fit
 from peers.models.brought import bring
-from peers.running import by_invite, configs, pausing, state_folders, supervisor
+from peers.running import by_invite, configs, pausing, public_name, state_folders, supervisor
 from peers.running.hours import parse_hours
 from peers.running.options import Options
 from peers.running.schedule import Schedule
@@ -60,6 +60,7 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
                     screen.say_sandbox(training.sandbox)
         elif charter.exists():
             screen.warn(check_fit(charter, planned))
+        public_name.remember(state, options.name)  # only now has the volunteer agreed
         is_compared = charter.exists()
         if text is not None:
             node, training = text.add_to(node, training, screen)

@@ -74,12 +74,18 @@ def code_of(text: str, option: str, known: Collection[str] = ()) -> str:
 
 def named(code: str) -> str:
     """A code with its country's name, such as "DE (Germany)"; the code alone if it is no country's."""
+    name = name_of(code)
+    return code if name == code else f"{code} ({name})"
+
+
+def name_of(code: str) -> str:
+    """A country's English name; the code if it is no country's."""
     import pycountry
 
     if code == UNNAMED_JURISDICTION:
-        return f"{code} (no country named)"
+        return "no country named"
     country = pycountry.countries.get(alpha_2=TAKEN_FOR_CODES.get(code, code))
-    return code if country is None else f"{code} ({getattr(country, 'common_name', country.name)})"
+    return code if country is None else getattr(country, "common_name", country.name)
 
 
 @cache

@@ -32,6 +32,7 @@ from swarm.node.evidence import Evidence
 from swarm.node.following import EnterAnew, Following, let_others_follow
 from swarm.node.loss_alarm import LossAlarm
 from swarm.node.membership import Membership
+from swarm.node.naming import Naming
 from swarm.node.observatory import Observatory
 from swarm.node.presence import Presence
 from swarm.node.reach import Reach
@@ -148,6 +149,8 @@ class Engine:
         self._tasks: list[asyncio.Task[None]] = []
         self.ctx: Context | None = None
         self._membership = Membership(self._rulebook, wall_clock)
+        self.naming: Naming | None = None
+        """Keeps names for the public page; without it, this peer keeps none."""
         self._server = Server(
             transport=self._transport,
             charter=run.charter,
@@ -425,6 +428,8 @@ class Engine:
                 await self._donor.give_records(stream, request)
             case wire.ShowHead() if self._evidence is not None:
                 await self._evidence.serve(stream, request)
+            case wire.TellName() | wire.GetNames():
+                await (self.naming.answer(stream, request, passport) if self.naming else stream.send(wire.Missing()))
             case wire.GetCorpus() | wire.GetCorpusPieces():
                 await self.giver.answer(stream, request, self.run_now.charter.shared)
             case wire.Park() | wire.RelayTo() | wire.ForwardTo() | wire.ForwardFrom():

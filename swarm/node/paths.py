@@ -7,6 +7,8 @@ from swarm.errors import UsageError
 
 CHARTER_NAME = "charter.toml"
 """In the state folder, once a peer has met the run."""
+INVITE_NAME = "invite"
+"""In the state folder: the invite that `tapestry bootstrap` printed or `tapestry join` got, for `tapestry page`."""
 BROUGHT_NAME = "brought.safetensors"
 """In the state folder: state 0 from weights that were on this machine, until the node has checked and stored it."""
 IDENTITY_NAME = "identity.key"

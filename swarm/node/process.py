@@ -49,6 +49,7 @@ from swarm.node.full_disk import outlast_full_disk
 from swarm.node.hosting import Hosting
 from swarm.node.key_in_use import KeyInUse
 from swarm.node.link import NodeEnd
+from swarm.node.naming import Naming
 from swarm.node.network import Network, open_peer_network
 from swarm.node.observatory import Observatory
 from swarm.node.outside import strangers_door
@@ -317,6 +318,10 @@ class Node:
             sink=self._sink,
         )
         relayed.dial = contacts.dial
+        if run.charter.is_clocked:
+            engine.naming = Naming(run, self._identity, payload.jurisdiction, self._state, unix_s(), self._say)
+            self._keeping.append(asyncio.create_task(engine.naming.keep(engine.caller, lambda: engine.ctx)))
+            self._stack.callback(self._keeping[-1].cancel)
         await engine.start(seeds, contacts.enter_anew)
         self._hand_restart(engine)
         self._stack.push_async_callback(_leave, engine, self._sink)

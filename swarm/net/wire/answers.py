@@ -30,6 +30,18 @@ class HeadProof(Frame, frozen=True):
     hashes: tuple[bytes, ...]
 
 
+class NameTaken(Frame, frozen=True):
+    is_saved: bool
+    """Whether the name is on the keeper's disk."""
+    has_counted: bool
+    """Whether the keeper has seen its author counted. Only such names are saved."""
+
+
+class NamesAre(Frame, frozen=True):
+    names: tuple[Sealed, ...]
+    digest: bytes
+
+
 class CharterIs(Frame, frozen=True):
     charter: bytes
 

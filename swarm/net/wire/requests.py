@@ -189,6 +189,18 @@ class PushDocuments(Frame, frozen=True):
     documents: tuple[bytes, ...]
 
 
+class TellName(Frame, frozen=True):
+    """A peer's own `Name`, for a keeper. Answered by `NameTaken`, or by `Missing` from a node that keeps none."""
+
+    name: Sealed
+
+
+class GetNames(Frame, frozen=True):
+    """Answered by `NamesAre`; by `Missing` if the keeper's names still have the digest `known`, or it keeps none."""
+
+    known: bytes
+
+
 class Park(Frame, frozen=True):
     """From an undialable peer: keep this stream for peers that ask for me. `RelayFrom` comes, then `RelayData`."""
 
@@ -253,6 +265,8 @@ Request = (
     | GetDocuments
     | PushDocuments
     | Observe
+    | TellName
+    | GetNames
     | Park
     | RelayTo
     | ForwardTo

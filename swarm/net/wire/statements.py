@@ -98,6 +98,17 @@ class Join(Frame, frozen=True):
     """The loss of the base on the run's held-out text, if this peer has scored it (`swarm.state.held_out`)."""
 
 
+class Name(Frame, frozen=True):
+    """How `author` wants to appear on the run's public page. It is on no record, so that it can be withdrawn."""
+
+    run_id: str
+    name: str
+    """Empty for no name."""
+    country: str
+    at: int
+    """Unix seconds. Of two statements of one peer, the later one counts."""
+
+
 class Promise(Frame, frozen=True):
     """A witness's half of a join: the promise without the update."""
 
