@@ -159,7 +159,7 @@ builds: setup #: whole Sovereign Builds, killed and gone on with, on a machine w
 curves: setup #: loss over 200 rounds of a real training, with broken peers and a larger model too (about an hour and a half)
 	$(BIN)/tapestry bench curves --seeds 3 --rounds 200 --out benchmarks/results
 
-screens: setup #: looks at the dashboard in headless Chromium and at the terminal view; takes the README's pictures
+screens: setup #: looks at the dashboard and the public page in headless Chromium and at the terminal view; takes the README's pictures
 	$(BIN)/python -m tests.lab.screens --out docs/pictures
 
 pilot: setup #: the pilot with every region's own model, to its end, and its page in headless Chromium

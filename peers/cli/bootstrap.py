@@ -129,10 +129,11 @@ def bootstrap(
             notes.append("votes as a witness")
         if offered.limits:
             print(f"{offered.limits}: {_remedy(offered)}", file=sys.stderr, flush=True)
+        shown = folder if is_peer else invite  # a plain node may have no records
         show(
             document | {"witness": entrance.is_witness, "invite": invite, "corpora": [str(each) for each in served]},
             f"{join}\nrun {entrance.run_id}: {', '.join(notes)}. Ctrl+C to stop.\n"
-            f"a public page of the run: tapestry page {shlex.quote(str(folder if is_peer else charter.parent))} --serve 8471\n"
+            f"the run's public page: tapestry page {shlex.quote(str(shown))} --serve 8471\n"
             f"others take part with this line:\ntapestry join {invite}",
             as_json=as_json,
         )

@@ -12,7 +12,7 @@ from peers.page.words import short
 
 _LOG_FROM = 2.5
 """Losses further apart than this factor get a logarithmic axis, on which their long tail can still be read."""
-_LOG_STEPS = (1, 1.5, 2, 3, 4, 6, 8)
+_LOG_STEPS = (1, 1.5, 2, 2.5, 3, 4, 5, 6, 8)
 _HIGHEST = 2.0
 """The axis ends at so many times the first loss: a ruined model must not flatten the rest of the curve."""
 _LEAST_LOSS = 1e-3
@@ -42,7 +42,7 @@ class _Axes:
             return _ticks(max(0.0, self._low), self._high, 6)
         steps = (step * 10.0**power for power in range(-3, 4) for step in _LOG_STEPS)
         found = [loss for loss in steps if self._low <= self._scaled(loss) <= self._high]
-        return found[:: -(-len(found) // 7)]
+        return found[:: -(-len(found) // 8)]
 
     def line(self, points: Sequence[Loss]) -> str:
         return "M" + "L".join(f"{self.x(point.tokens):g} {self.y(point.loss):g}" for point in points)
@@ -51,10 +51,12 @@ class _Axes:
         return math.log(max(loss, _LEAST_LOSS)) if self.is_log else loss
 
 
-def _ticks(low: float, high: float, most: int) -> list[float]:
+def _ticks(low: float, high: float, most: float) -> list[float]:
     """Round numbers from `low` to `high`, at most `most` steps apart."""
     first = math.floor(math.log10((high - low) / most))
-    step = next(step for power in count(first) for digit in (1, 2, 5) if (step := digit * 10.0**power) * most >= high - low)
+    step = next(
+        step for power in count(first) for digit in (1, 2, 5) if (step := digit * 10.0**power) * most >= high - low
+    )
     return [step * number for number in range(math.ceil(low / step), math.floor(high / step) + 1)]
 
 
@@ -62,11 +64,15 @@ def chart(figures: Figures) -> str:
     """The drawing of a curve with at least one point."""
     axes, first, last = _Axes(figures), figures.curve[0], figures.curve[-1]
     scale = ", on a logarithmic axis" if axes.is_log else ""
-    parts = [f"<title>Held-out loss from {first.loss:.2f} to {last.loss:.2f} in {short(last.tokens)} tokens{scale}</title>"]
+    parts = [
+        f"<title>Held-out loss from {first.loss:.2f} to {last.loss:.2f} in {short(last.tokens)} tokens{scale}</title>"
+    ]
     for loss in axes.loss_ticks():
         y = f"{axes.y(loss):g}%"
-        parts.append(f'<line class="grid" x2="100%" y1="{y}" y2="{y}"/><text x="-8" y="{y}" class="left">{loss:.4g}</text>')
-    for tokens in _ticks(0, max(axes.tokens, 5), 5):
+        parts.append(
+            f'<line class="grid" x2="100%" y1="{y}" y2="{y}"/><text x="-8" y="{y}" class="left">{loss:.4g}</text>'
+        )
+    for tokens in _ticks(0, max(axes.tokens, 6), 5.5):
         if tokens <= axes.tokens:
             parts.append(f'<text x="{axes.x(tokens):g}%" y="100%" dy="20" class="below">{short(tokens)}</text>')
     line = axes.line(figures.curve)

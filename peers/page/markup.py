@@ -19,7 +19,7 @@ from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.names import SHORT_ID
 
 INDEX, FIGURES = "index.html", "page.json"
-TOP_PEERS, _TOP_COUNTRIES, _LISTED_ROLLBACKS = 20, 12, 3
+TOP_PEERS, _TOP_COUNTRIES, _LISTED_ROLLBACKS = 12, 13, 3
 _DAY_S = 86_400
 _STYLE = files("peers.page").joinpath("style.css").read_text(encoding="utf-8")
 _STYLE_HASH = base64.b64encode(hashlib.sha256(_STYLE.encode()).digest()).decode()
@@ -65,10 +65,10 @@ def _document(figures: Figures, title: str, main: str) -> bytes:
 <body><header><p class="brand"><span class="mark"></span>A Tapestry run</p>
 <p id="state" class="pill {figures.state}">{_STATES[figures.state]}</p>
 <h1>{_text(figures.name)}</h1>
-<p class="lead">One language model of {short(figures.parameters)} parameters{origin}, trained together by machines across \
-the internet.</p></header>
+<p class="lead">One language model of {short(figures.parameters)} parameters{origin}, trained together by \
+machines across the internet.</p></header>
 <main>{main}</main>
-<footer><p>Updated {minute(figures.updated)}, at round {figures.round:,}. Names and countries are the peers' own words.</p>
+<footer><p>Updated {minute(figures.updated)}, at round {figures.round:,}. Peers choose their own names.</p>
 <p>Run <code>{figures.run_id[:16]}</code>{record} \N{MIDDLE DOT} <a href="{FIGURES}">{FIGURES}</a> \N{MIDDLE DOT} \
 <a href="credit.json">credit.json</a></p></footer></body></html>
 """.encode()
@@ -93,7 +93,8 @@ def _alarm(figures: Figures) -> str:
         return ""
     return f"""<section id="alarm" role="alert"><h2>The held-out loss has jumped</h2>
 <p>It went from {jump.good_loss:.2f} after round {jump.good_round:,} to {jump.loss:.2f} after round {jump.round:,}. \
-The founder can go back:</p><code>tapestry run rollback INVITE --identity KEY --before {jump.before}</code></section>"""
+The founder can go back:</p><code>tapestry run rollback INVITE <span>--identity KEY</span> \
+<span>--before {jump.before}</span></code></section>"""
 
 
 def _tiles(figures: Figures) -> str:
@@ -106,7 +107,7 @@ def _tiles(figures: Figures) -> str:
         of_plan, plan_bar = f"{percent(share)} of {short(figures.planned_tokens)}", _bar(share)
     planned_s = figures.expires - figures.created
     passed_s = min(max(0, figures.updated - figures.created), planned_s - 1)
-    time = ("Day", f"{passed_s // _DAY_S + 1:,}", f"of {-(-planned_s // _DAY_S):,}, until {day(figures.expires)}")
+    time = ("Day", f"{passed_s // _DAY_S + 1:,}", f"of {-(-planned_s // _DAY_S):,}, to {day(figures.expires)}")
     time_bar = _bar(passed_s / planned_s)
     if figures.state in ("finished", "expired"):
         time, time_bar = ("Rounds", f"{figures.round:,}", f"since {day(figures.created)}"), ""
@@ -136,7 +137,8 @@ def _loss(figures: Figures) -> str:
         drawn = '<p class="empty">The curve begins with the first round.</p>'
     notes = "".join(f"<li>{_rollback(each)}</li>" for each in figures.rollbacks[-_LISTED_ROLLBACKS:])
     listed = f'<ul id="rollbacks">{notes}</ul>' if notes else ""
-    return f'<section id="loss"><h2>Held-out loss <small>nats a token, over tokens trained</small></h2>{drawn}{listed}</section>'
+    heading = "<h2>Held-out loss <small>nats a token, over tokens trained</small></h2>"
+    return f'<section id="loss">{heading}{drawn}{listed}</section>'
 
 
 def _rollback(rollback: Rollback) -> str:
@@ -153,7 +155,9 @@ def _join(figures: Figures) -> str:
         text = "The export is verified against the run's commit records."
     else:
         title, line = "Take part", f"tapestry join {invite}"
-        text = "It says what the run takes of your machine, and asks once. Add <code>--name TEXT</code> to be named here."
+        text = (
+            "Tapestry says what the run needs, and asks once. Add <code>--name TEXT</code> to be named on this page."
+        )
         text += "" if figures.is_open else " A member must admit your machine."
     return f'<section id="join"><h2>{title}</h2><pre><code>{escape(line)}</code></pre><p>{text}{after}</p></section>'
 
@@ -163,15 +167,16 @@ def _credit(figures: Figures) -> str:
         return '<p class="empty">No round has counted a peer yet. Yours can be the first.</p>'
     countries = {each.code: escape(each.name) for each in figures.countries}
     rows = "\n".join(_row(rank, peer, countries[peer.country], figures) for rank, peer in enumerate(figures.credit, 1))
+    legend = '<i class="on"></i>Training now. ' * bool(figures.training)
     return f"""<table><thead><tr><th class="rank">#<th>Peer<th class="number">Tokens<th class="number share">Share\
 <th class="number">Rounds</thead><tbody>{rows}</tbody></table>
-<p class="note"><i class="on"></i>Training now. {_CREDIT_RULE}</p>"""
+<p class="note">{legend}{_CREDIT_RULE}</p>"""
 
 
 def _row(rank: int, peer: Peer, country: str, figures: Figures) -> str:
     name = _text(peer.name) if peer.name else f"<em>{'banned' if peer.is_banned else 'no name'}</em>"
     dot = '<i class="on" role="img" aria-label="training now"></i>' * peer.is_training
-    place = "" if peer.country == UNNAMED_JURISDICTION else f" \N{MIDDLE DOT} {country}"
+    place = "" if peer.country == UNNAMED_JURISDICTION else f" <span>{country}</span>"
     share = escape(percent(peer.tokens / max(1, figures.tokens)))
     return (
         f"<tr><td>{rank}<th scope=row>{name}<small>{dot}<code>{escape(peer.peer[-SHORT_ID:])}</code>{place}</small>"
@@ -184,13 +189,14 @@ def _countries(figures: Figures) -> str:
         return '<p class="empty">None yet.</p>'
     most = max(each.peers for each in figures.countries)
 
+    def row(country: Country) -> str:
+        bar = _bar(country.peers / most, country.training / most if figures.training else None)
+        return f"<li><span>{escape(country.name)}</span><b>{country.peers:,}</b>{bar}"
+
     def listed(countries: Sequence[Country]) -> str:
-        rows = (
-            f"<li><span>{escape(each.name)}</span><b>{each.peers:,}</b>{_bar(each.peers / most, each.training / most)}"
-            for each in countries
-        )
-        return f"<ul>{''.join(rows)}</ul>"
+        return f"<ul>{''.join(map(row, countries))}</ul>"
 
     top, rest = figures.countries[:_TOP_COUNTRIES], figures.countries[_TOP_COUNTRIES:]
     more = f"<details><summary>{len(rest)} more</summary>{listed(rest)}</details>" if rest else ""
-    return f'{listed(top)}{more}<p class="note">The solid part of a bar is training now.</p>'
+    legend = '<p class="note">The solid part of a bar is training now.</p>' * (0 < figures.training < figures.peers)
+    return listed(top) + more + legend

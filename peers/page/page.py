@@ -2,7 +2,7 @@
 
     records -> rounds.py -> sums.py -> figures.py -> markup.py -> files, in a folder or at server.py
 
-For an invite, `mirror.py` fills such a folder first.
+`publishing.py` drives this. For an invite, `mirror.py` fills such a folder first.
 """
 
 import asyncio
@@ -13,16 +13,14 @@ from pathlib import Path
 import msgspec
 
 from peers.page.figures import Figures, State, figures_of
-from peers.page.markup import FIGURES, INDEX
 from peers.page.names import Names
 from peers.page.rounds import Records
 from peers.page.sums import Sums
 from swarm.charter.epochs import Rules
 from swarm.charter.holdings import newest_of
 from swarm.clock import WallClock
-from swarm.errors import StateError, UsageError
+from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
-from swarm.state.disk import replace_file, told
 from swarm.state.run import Run
 
 _AT_ONCE = 200
@@ -42,6 +40,11 @@ class Heard:
     """False if the DHT shows none."""
 
 
+def rest_s(run: Run) -> float:
+    """Seconds from one refresh to the next."""
+    return min(max(1.0, run.charter.training.round_seconds / 10 or 10.0), 30.0)
+
+
 class Page:
     """The figures of one state folder."""
 
@@ -55,11 +58,6 @@ class Page:
         self._saved = self._sums.now.digest, 0.0
         self._names = Names(run.id)
         self._last: Figures | None = None
-
-    @property
-    def rest_s(self) -> float:
-        """Seconds from one refresh to the next."""
-        return min(max(1.0, self._records.run.charter.training.round_seconds / 10 or 10.0), 30.0)
 
     async def refresh(self, heard: Heard, say: Callable[[str], None]) -> Figures | None:
         """The figures, if they have changed. Reads only new records. Raises StateError."""
@@ -84,7 +82,10 @@ class Page:
     def _figures(self, heard: Heard) -> Figures:
         records, now_s = self._records, self._wall_clock()
         documents = records.store.load_documents() if (records.store.folder / "governance").is_dir() else ()
-        on_record = records.rules(self._sums.now.round)
+        try:
+            on_record = records.rules(self._sums.now.round)
+        except ProtocolError as error:
+            raise StateError(f"{records.store.folder}: {error}") from None
         rules = newest_of(on_record, documents)
         state = self._state(rules, heard, now_s)
         names = self._names.newest(heard.names)
@@ -100,19 +101,3 @@ class Page:
         pause_s = max(_PAUSED_ROUNDS * charter.training.round_seconds or _UNCLOCKED_PAUSE_S, _LEAST_PAUSE_S)
         saved_s = self._records.saved_s(now.trained_round)
         return "training" if heard.has_trainers and saved_s is not None and now_s - saved_s < pause_s else "paused"
-
-
-def prepare(out: Path) -> None:
-    """Makes the folder for the files. Raises UsageError if it has somebody else's page, and StateError."""
-    if (out / INDEX).exists() and not (out / FIGURES).exists():
-        raise UsageError(f"{out / INDEX} is no page of a run: give --out another folder")
-    if out.exists() and not out.is_dir():
-        raise StateError(f"{out} is a file: give --out a folder")
-    with told(out):
-        out.mkdir(parents=True, exist_ok=True)
-
-
-def write(files: dict[str, bytes], out: Path) -> None:
-    """Replaces each file in one step. No file needs another of the same round. Raises StateError."""
-    for name, data in files.items():
-        replace_file(out / name, [data])

@@ -4,6 +4,7 @@ Nothing is written, so that peer may run meanwhile.
 """
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
@@ -71,10 +72,12 @@ class Records:
     def restart(self) -> Restart | None:
         """The restart that the folder's peer took last, even if no record follows it yet."""
         documents = load_restarts(self.store)
-        return read_restart(documents[-1], self.run) if documents else None
+        with suppress(ProtocolError):  # the folder's peer reports a damaged file
+            return read_restart(documents[-1], self.run) if documents else None
+        return None
 
     def rules(self, number: int) -> Rules:
-        """The rules on record after a round."""
+        """The rules on record after a round. Raises ProtocolError for a damaged record."""
         data = self.store.load_record(number) if number else None
         if data is None:
             return self.run.rules

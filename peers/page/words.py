@@ -20,7 +20,9 @@ def percent(share: float) -> str:
 
 
 def day(unix_s: int) -> str:
-    return f"{datetime.fromtimestamp(unix_s, UTC):%Y-%m-%d}"
+    """A date, such as "13 Sep 2026". Its spaces do not break."""
+    time = datetime.fromtimestamp(unix_s, UTC)
+    return f"{time.day} {time:%b %Y}".replace(" ", "\N{NO-BREAK SPACE}")
 
 
 def minute(unix_s: int) -> str:

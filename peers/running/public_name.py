@@ -28,5 +28,7 @@ def told(state: Path, text: str | None, me: str, charter: Charter) -> list[str]:
         return ["--name has no effect: this run keeps no names"] if text else []
     name, short = names.remembered(state) if text is None else typed_name(text), me[-names.SHORT_ID :]
     if name:
-        return [f'public: the name "{name}", the id {short}, your country and your credit; --name "" withdraws the name']
+        return [
+            f'public: the name "{name}", the id {short}, your country and your credit; --name "" withdraws the name'
+        ]
     return [f"public: the id {short}, your country and your credit; --name TEXT adds a name"]

@@ -13,6 +13,7 @@ import pytest
 
 from swarm import events
 from swarm.node.paths import OPENING_KEY_NAME
+from swarm.state.name_book import kept_names
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import MODEL, write_data
@@ -69,14 +70,23 @@ def test_volunteers_who_take_turns_train_one_model(run: Founded) -> None:
     assert ada.end(signal.SIGINT) == 0 and "hands its vote over" in ada.stdout, ada.stderr
     assert helper.end(signal.SIGTERM) == 0, helper.stderr
 
-    bo = run.train("bo")
+    bo = run.train("bo", "--name", "attic <pc>", "--jurisdiction", "Brazil")
     bo.wait_for(events.FirstCounted)
+    wait_for("bo's name", lambda: any(sealed.author == bo.id for sealed in kept_names(server.state)))
+    assert 'public: the name "attic <pc>"' in bo.stdout
     assert bo.happened(events.StateReady)[0].round >= ada.round > 0
     assert bo.end(signal.SIGTERM) == 0, bo.stderr
     made = done("export", run.invite, "--out", run.folder / "model")
     digests = digests_of(server, helper, ada, bo)
     assert all(len(found) == 1 for found in digests.values())
     assert made["round"] >= bo.round and {made["state_digest"]} in digests.values()
+    for number, source in enumerate((server.state, run.invite)):
+        out = run.folder / f"page-{number}"
+        done("page", source, "--out", out, "--state", run.folder / "page-state")
+        shown = json.loads((out / "page.json").read_text())
+        credit = {each["peer"]: (each["name"], each["country"]) for each in shown["credit"]}
+        assert credit.keys() == {ada.id, bo.id} and credit[bo.id] == ("attic <pc>", "BR")
+        assert shown["invite"] == run.invite and shown["tokens"] > 0
     assert server.end(signal.SIGINT) == 0, server.stderr
 
 

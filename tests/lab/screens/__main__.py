@@ -1,5 +1,5 @@
-"""`make screens`: looks at the dashboard and the terminal view of a real swarm, checks them, and takes the README's
-pictures. Needs a Chromium on the PATH and installs none.
+"""`make screens`: looks at the dashboard, the terminal view and the public page of real swarms, checks them, and takes
+the README's pictures. Needs a Chromium on the PATH and installs none.
 
     python -m tests.lab.screens --out docs/pictures
 """
@@ -15,7 +15,7 @@ from peers.watch.app import WatchApp
 from peers.watch.source import Source
 from swarm.clock import unix_s
 from swarm.sandbox import levels
-from tests.lab.screens import checks, chromium, strangers
+from tests.lab.screens import checks, chromium, page, strangers
 from tests.lab.screens.swarm import Dashboard, ObserverPapers, observer_papers, small_swarm
 from tests.unit.telemetry.story import PEERS, spent, story, write_logs
 
@@ -76,8 +76,10 @@ def main() -> int:
         drawn = asyncio.run(_terminal(address, papers))
         # Textual names web fonts; a picture of ours loads nothing, and falls back to the reader's own.
         (out / "watch.svg").write_text(re.sub(r"@font-face \{.*?\}", "", drawn, flags=re.DOTALL))
+    with tempfile.TemporaryDirectory() as temporary:
+        page.check(executable, out, Path(temporary))
     kept = ", ".join(f"dashboard-{name}.png" for name, *_ in SHOTS if name is not None)
-    print(f"pictures in {out}: {kept}, watch.svg")
+    print(f"pictures in {out}: {kept}, watch.svg, page.png")
     return 0
 
 

@@ -17,11 +17,15 @@ NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable"
 MISSING = f"no Chromium is on the PATH (one of {', '.join(NAMES)}); on Debian: apt-get install chromium"
 _FLAGS = (
     "--headless",
-    "--no-sandbox",
+    *(("--no-sandbox",) if os.geteuid() == 0 else ()),  # as root Chromium does not start with its sandbox
     "--disable-gpu",
     "--hide-scrollbars",
     "--no-first-run",
     "--disable-dev-shm-usage",
+    "--disable-quic",
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-sync",
 )
 _PIPED = ("--remote-debugging-pipe", "about:blank")
 _CLOSE_LIMIT_S = 20
@@ -96,6 +100,11 @@ class Browser:
         answer = self._call("Runtime.evaluate", expression=expression, awaitPromise=True, returnByValue=True)
         assert "exceptionDetails" not in answer, answer
         return answer["result"].get("value")
+
+    @property
+    def requests(self) -> list[str]:
+        """The addresses that pages have asked for so far."""
+        return list(self._asked.values())
 
     def answers(self, origin: str, count: int) -> list[int]:
         """Status codes of `count` answers of an origin, also of those that the browser kept from the page."""

@@ -1,0 +1,147 @@
+"""Looks at the public page in Chromium: made-up extremes from files, and a real run from the page's server.
+
+The README's picture is of the real run: three built-in trainers teach a toy model Debian's English fortunes.
+
+    python -m tests.lab.screens.page --out docs/pictures
+"""
+
+import argparse
+import json
+import signal
+import sys
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+
+from peers.page.figures import Figures
+from peers.page.markup import TOP_PEERS, files_of
+from swarm import events
+from tests.lab.continued.texts import LICENCES, write_texts
+from tests.lab.screens import checks, chromium
+from tests.processes.conftest import LOOPBACK
+from tests.processes.papers import MODEL
+from tests.processes.processes import Peer, Running, done, entrance_of, wait_for
+from tests.unit.peers.page.made_up import HOSTILE, figures
+
+WIDE, PHONE = 1100, 360
+WINDOWS = ((WIDE, False), (WIDE, True), (PHONE, False), (PHONE, True))
+"""Widths, and whether the scheme is dark."""
+MOST_BYTES = 80_000
+MACHINES = (("attic-tower", "DE"), ("kitchen-laptop", "BR"), ("ящик-под-столом", "KZ"))
+TOY = MODEL | {"hidden_size": 64, "intermediate_size": 172, "num_hidden_layers": 2, "max_position_embeddings": 128}
+RECIPE = ("--sequence-length", 64, "--batch-size", 8, "--round-seconds", 2, "--inner-lr", 0.003, "--warmup-steps", 60)
+NAMES = "[...document.querySelectorAll('#credit tbody bdi')].map((each) => each.textContent)"
+FOREIGN = "document.querySelectorAll('script, img, iframe, link[rel=stylesheet], body style, h1 ~ h1, main h1').length"
+BEYOND = """[...document.querySelectorAll('section, #tiles > div')].flatMap((box) => {
+  const edge = box.getBoundingClientRect();
+  return [...box.querySelectorAll('td, th, text, pre, li, b, p')].filter((each) => {
+    const { left, right, width } = each.getBoundingClientRect();
+    const spills = each.tagName === 'TD' && each.scrollWidth > each.clientWidth;
+    return width && (spills || left < edge.left || right > edge.right);
+  }).map((each) => each.textContent.slice(0, 30));
+})"""
+"""Texts that leave their card or their cell."""
+
+
+def look(browser: chromium.Browser, url: str, width: int, *, dark: bool) -> None:
+    """Opens a page, and checks what must hold for every page."""
+    before = len(browser.requests)
+    browser.open(url, width, 800, dark=dark)
+    where = f"{url} at {width} px"
+    assert browser.read("getComputedStyle(document.body).maxWidth") != "none", f"{where}: the style was refused"
+    assert browser.read("document.documentElement.scrollWidth") <= width, f"{where}: too wide"
+    assert not (beyond := browser.read(BEYOND)), f"{where}: {beyond}"
+    assert not (faint := browser.read(checks.CONTRAST)), f"{where}: too little contrast: {faint}"
+    assert (browser.read(FOREIGN), browser.read(checks.UNNAMED)) == (0, 0), where
+    assert [asked for asked in browser.requests[before:] if asked != "data:,"] == [url], browser.requests[before:]
+    assert not browser.problems, f"{where}: {browser.problems}"
+
+
+def check_extremes(executable: str, folder: Path) -> None:
+    """Checks made-up pages from file://, and leaves their pictures in the folder."""
+    scenes: dict[str, Figures] = {
+        "empty": figures(0, 0, state="waiting"),
+        "few": figures(3, 5, state="paused"),
+        "many": figures(5000, 26_000, is_damaged=True),
+        "hostile": figures(len(HOSTILE), 900, names=HOSTILE, run_name=HOSTILE[1] + HOSTILE[6], state="finished"),
+    }
+    with chromium.Browser(executable) as browser:
+        for name, shown in scenes.items():
+            (folder / name).mkdir(parents=True, exist_ok=True)
+            for file, data in files_of(shown).items():
+                (folder / name / file).write_bytes(data)
+            for width, dark in WINDOWS:
+                look(browser, (folder / name / "index.html").as_uri(), width, dark=dark)
+                assert browser.read(NAMES) == [peer.name for peer in shown.credit[:TOP_PEERS] if peer.name]
+                assert browser.read("[document.title, document.querySelector('h1').textContent]") == [shown.name] * 2
+                (folder / f"{name}-{width}-{'dark' if dark else 'light'}.png").write_bytes(browser.picture(whole=True))
+            look(browser, (folder / name / "credit.html").as_uri(), PHONE, dark=False)
+            assert browser.read(NAMES) == [peer.name for peer in shown.credit if peer.name]
+        _check_policy(browser, folder / "hostile")
+
+
+def _check_policy(browser: chromium.Browser, folder: Path) -> None:
+    """Even markup that escaped would do nothing, since the page's policy refuses it."""
+    broken = folder / "broken.html"
+    broken.write_text((folder / "index.html").read_text().replace("<main>", f"<main>{HOSTILE[0]}{HOSTILE[3]}"))
+    browser.open(broken.as_uri(), WIDE, 800)
+    assert browser.read("document.title !== 'x' && getComputedStyle(document.body).display !== 'none'")
+    assert sum("Content Security Policy" in problem for problem in browser.problems) == 2, browser.problems
+
+
+def picture_of_real_run(executable: str, folder: Path, out: Path, rounds: int) -> None:
+    """Checks the served page of a real run, and saves its picture."""
+    folder.mkdir(parents=True)
+    write_texts(folder)
+    done("corpus", "pack", folder / "english", "--out", folder / "packed", "--licence", LICENCES["english"])
+    (folder / "model.json").write_text(json.dumps(TOY))
+    words = ("--config", folder / "model.json", "--corpus", folder / "packed", "--tokens", "5M", "--days", 7)
+    charter = done("found", folder / "run", "--name", "Fortunes", "--open", *words, *RECIPE)["charter"]
+    with ExitStack() as stack:
+        server = Peer(folder / "server", "--charter", charter, "--listen", LOOPBACK, "--json", by="bootstrap")
+        stack.callback(server.kill)
+        invite, peers = entrance_of(server)["invite"], list[Peer]()
+        page = Running("page", invite, "--serve", 0, "--state", folder / "page", "--json")
+        stack.callback(page.kill)
+        url = entrance_of(page)["url"]
+        for number, (name, country) in enumerate(MACHINES):
+            given = (invite, "--yes", "--name", name, "--jurisdiction", country, "--listen", LOOPBACK)
+            peers.append(Peer(folder / f"peer-{number}", *given, by="join"))
+            stack.callback(peers[-1].kill)
+            peers[-1].wait_for(events.FirstCounted)
+        wait_for("the rounds", lambda: server.round >= rounds or not all(peer.is_running for peer in peers), 900)
+        with chromium.Browser(executable) as browser:
+            for width, dark in WINDOWS:
+                look(browser, url, width, dark=dark)
+                assert sorted(browser.read(NAMES)) == sorted(name for name, _ in MACHINES)
+                assert browser.read("document.querySelector('pre').textContent") == f"tapestry join {invite}"
+                assert browser.read("document.querySelector('#state').textContent") == "Training"
+                assert browser.read("document.querySelector('path.line').getTotalLength()") > 100
+                if (width, dark) == (WIDE, False):
+                    chromium.save(browser.picture(whole=True), out / "page.png")
+        assert page.end(signal.SIGINT) == 0, page.stderr
+    assert (out / "page.png").stat().st_size < MOST_BYTES
+
+
+def check(executable: str, out: Path, folder: Path, rounds: int = 50) -> None:
+    check_extremes(executable, folder / "made-up")
+    if rounds:
+        picture_of_real_run(executable, folder / "real", out, rounds)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.lab.screens.page", description=__doc__)
+    parser.add_argument("--out", type=Path, default=Path("docs/pictures"))
+    parser.add_argument("--folder", type=Path, help="an empty folder that keeps the run, and pictures of the extremes")
+    parser.add_argument("--rounds", type=int, default=50, help="of the real run; 0 leaves it out")
+    options = parser.parse_args()
+    if (executable := chromium.find()) is None:
+        print(f"screens: {chromium.MISSING}", file=sys.stderr)
+        return 1
+    with tempfile.TemporaryDirectory() as scratch:
+        check(executable, options.out, Path(options.folder or scratch).absolute(), options.rounds)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,175 @@
+"""The public page of simulated peers: real records, real names on the wire, a ban and a rollback."""
+
+import asyncio
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from benchmarks.memory_network import run_virtual
+from peers.page.figures import Figures
+from peers.page.page import Heard, Page
+from peers.running.public_name import remember
+from swarm.charter.manifest import Corpus, Data
+from swarm.charter.restart import new_restart
+from swarm.errors import ProtocolError
+from swarm.net import wire
+from swarm.net.transport import StreamLostError
+from swarm.node.naming import Naming
+from swarm.state.name_book import kept_names, read_name
+from swarm.state.store import DiskStore
+from swarm.state.tokens import TokensOnRecord
+from tests.governing import revocation
+from tests.simulated.chaos.interrupt import say_goodbye
+from tests.simulated.features.test_loss_alarm import score
+from tests.simulated.features.test_recovery import signed
+from tests.simulated.home import ROUND_S, context, counted, home_run, more_rounds, until
+from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter
+
+TEXT = Corpus(name="text", digest="ab" * 32, bytes=1, tokens=1, licences=("CC0-1.0",))
+NOW_S = CREATED_S + 5000
+
+
+class Named:
+    """Gives simulated peers their part in names, as the node process does."""
+
+    def __init__(self, sim: Simulation, folder: Path) -> None:
+        self.sim, self.folder = sim, folder
+        self.said: list[str] = []
+        self.tasks: dict[int, asyncio.Task[None]] = {}
+
+    def start(self, number: int, name: str | None = None) -> None:
+        peer, state = self.sim.peers[number], self.folder / str(number)
+        state.mkdir(exist_ok=True)
+        remember(state, name)
+        engine, now_s = peer.engine, CREATED_S + asyncio.get_running_loop().time()
+        assert engine is not None
+        if number in self.tasks:
+            self.tasks[number].cancel()
+        engine.naming = Naming(self.sim.run_info, peer.identity, "DE", state, now_s, self.said.append)
+        self.tasks[number] = asyncio.create_task(engine.naming.keep(engine.caller, lambda: engine.ctx))
+
+    def kept(self, number: int) -> dict[int, str]:
+        numbers = {peer.id: each for each, peer in self.sim.peers.items()}
+        found = kept_names(self.folder / str(number))
+        return {numbers[sealed.author]: read_name(sealed, self.sim.run_info.id).name for sealed in found}
+
+    def stop(self) -> None:
+        for task in self.tasks.values():
+            task.cancel()
+
+
+def test_keepers_hold_the_newest_name_of_each_peer_that_has_counted(tmp_path: Path) -> None:
+    async def main() -> None:
+        sim = await home_run(2, behind_nat={2}, rounds=1)
+        await sim.start(3, trains=False)
+        named = Named(sim, tmp_path)
+        for number, name in ((1, "attic"), (2, "cellar"), (3, "never counted"), (0, None)):
+            named.start(number, name)
+        await until(lambda: named.kept(0) == named.kept(3) == {1: "attic", 2: "cellar"})
+        assert not any(b"attic" in sim.decided(0, number).record for number in range(1, sim.committed(0) + 1))
+
+        named.tasks[2].cancel()
+        await say_goodbye(sim, 2)
+        named.start(0)  # the keeper restarts
+        named.start(1, "")
+        await until(lambda: named.said)
+        assert named.kept(0) == {1: "", 2: "cellar"} and b"attic" not in (tmp_path / "0/names").read_bytes()
+
+        caller, keeper = context(sim, 1).caller, sim.peers[0].id
+        held = await caller.ask(keeper, wire.GetNames(b""), wire.NamesAre, 10_000, 5.0)
+        assert await caller.ask(keeper, wire.GetNames(held.digest), wire.Missing, 10_000, 5.0) == wire.Missing()
+        abroad = wire.seal(sim.peers[1].identity, wire.Name(sim.run_info.id, "pc", "JP", 1))
+        for sealed in (abroad, *(each for each in held.names if each.author == sim.peers[2].id)):
+            with pytest.raises((StreamLostError, ProtocolError)):
+                await caller.ask(keeper, wire.TellName(sealed), wire.NameTaken, 10_000, 5.0)
+        named.stop()
+        await sim.finish()
+
+    run_virtual(main())
+
+
+class Copy:
+    """The records of peer 0 in a real folder, and a page of that folder."""
+
+    def __init__(self, sim: Simulation, folder: Path) -> None:
+        self.sim, self.store, self.now_s = sim, DiskStore(folder), float(NOW_S)
+        self.page = self.new_page("sums")
+
+    def new_page(self, name: str) -> Page:
+        return Page(self.sim.run_info, self.store.folder, self.store.folder / name, None, lambda: self.now_s)
+
+    async def figures(self, names: tuple[wire.Sealed, ...] = ()) -> Figures:
+        source = self.sim.peers[0].store
+        for number in self._numbers():
+            if self.store.load_record(number) != (data := source.load_record(number)):
+                self.store.set_aside_record(number)
+                if data is not None:
+                    await self.store.save_record(number, data)
+                    os.utime(self.store.folder / "records" / f"{number:09d}", (self.now_s, self.now_s))
+        if (restarts := source.load_restarts()) is not None:
+            await self.store.save_restarts(restarts)
+        found = await self.page.refresh(Heard(names), lambda text: None)
+        assert found is not None
+        return found
+
+    def _numbers(self) -> Iterator[int]:
+        number = 1
+        while self.store.load_record(number) or self.sim.peers[0].store.load_record(number):
+            yield number
+            number += 1
+
+
+def check_credit(sim: Simulation, figures: Figures) -> None:
+    rounds = {n: sum(n in counted(sim, 0, at) for at in range(1, figures.round + 1)) for n in sim.peers}
+    expected = {sim.peers[number].id: (1000 * count, count) for number, count in rounds.items() if count}
+    assert {each.peer: (each.tokens, each.rounds) for each in figures.credit} == expected
+    on_record = TokensOnRecord(sim.charter, sim.peers[0].store.load_record)
+    assert figures.tokens == on_record.at(figures.round, bytes.fromhex(figures.record))
+
+
+def test_the_page_follows_a_jump_a_rollback_a_ban_and_a_pause(tmp_path: Path) -> None:
+    async def main() -> None:
+        sim = Simulation(clocked(replace(make_charter(1, ceiling_s=10.0), data=Data(corpora=(TEXT,))), ROUND_S))
+        copy = Copy(sim, tmp_path)
+        await sim.start(0, trains=False)
+        assert (await copy.figures()).state == "waiting"
+        for number in (1, 2):
+            await sim.start(number)
+        await sim.until_round(1)
+        scoring = [asyncio.create_task(score(sim, n, lambda at: 6.0 if at >= 4 else 3.0)) for n in (1, 2)]
+        await sim.until_round(7)
+        names = tuple(wire.seal(sim.peers[n].identity, wire.Name(sim.run_info.id, "pc", "DE", 1)) for n in (1, 2))
+        jumped = await copy.figures(names)
+        check_credit(sim, jumped)
+        assert (jumped.state, jumped.training, jumped.loss) == ("training", 2, 6.0)
+        assert jumped.alarm is not None and jumped.alarm.before == 4
+        assert [(each.name, each.peers) for each in jumped.countries] == [("Germany", 2)]
+        assert await copy.page.refresh(Heard(names), lambda text: None) is None
+
+        for task in scoring:
+            task.cancel()
+        electors, record = [("", sim.peers[0].id)], sim.decided(0, 3).digest.hex()
+        restart = new_restart(sim.charter, term=1, round_number=3, record=record, electors=electors, witnesses=())
+        for number in sim.peers:
+            context(sim, number).told_restarts((signed(sim, restart),))
+        await until(lambda: all(context(sim, number).electorate.term for number in sim.peers))
+        await more_rounds(sim, 2)
+        back = await copy.figures(names)
+        check_credit(sim, back)
+        assert back.alarm is None and [(each.round, each.lost_rounds) for each in back.rollbacks] == [(3, 4)]
+        assert await copy.new_page("other").refresh(Heard(names), lambda text: None) == back
+
+        await copy.store.save_document("ban", revocation(sim.run_info.id, sim.peers[2].id, MEMBER_KEYS[:1]))
+        shown = {each.peer: (each.name, each.is_banned) for each in (await copy.figures(names)).credit}
+        assert shown == {sim.peers[1].id: ("pc", False), sim.peers[2].id: ("", True)}
+        await sim.finish()
+        await copy.figures()
+        copy.now_s += 61
+        assert [(found := await copy.figures()).state, found.training] == ["paused", 0]
+        copy.now_s = sim.charter.run.expires
+        assert (await copy.figures()).state == "expired"
+
+    run_virtual(main())

@@ -1,0 +1,65 @@
+"""`tapestry page` on folders. tests/processes/test_found.py has it on real peers, also by an invite."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from peers.cli.bootstrap_place import place_of
+from swarm.charter import files
+from swarm.charter.signing import run_id
+from swarm.net.invite import Invite, encode
+from swarm.node.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME
+from tests.processes.papers import Papers
+from tests.processes.processes import done, in_process
+from tests.unit.peers.page.made_up import peer_id
+
+ADDRESS = f"/ip4/127.0.0.1/tcp/9/p2p/{peer_id(0)}"
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The folder of a charter, whose bootstrap node has not started yet."""
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
+    (folder := tmp_path / "run").mkdir()
+    signed = sign_charter(SignedCharter(charter=clocked(make_charter(1))), MEMBER_KEYS[0])
+    (folder / "charter.toml").write_text(files.dumps(signed))
+    return folder
+
+
+def shown(out: Path) -> dict[str, object]:
+    return json.loads((out / "page.json").read_text())
+
+
+def test_the_page_of_a_charters_folder_gets_the_invite_of_its_bootstrap_node(run: Path, tmp_path: Path) -> None:
+    charter, out = files.read(run / "charter.toml").charter, tmp_path / "www/run"
+    made = done("page", run, "--out", out)
+    assert made["round"] == 0 and "--invite" in made["warnings"][0] and shown(out)["invite"] is None
+    assert {path.name for path in out.iterdir()} == {"index.html", "credit.html", "page.json", "credit.json"}
+    printed, typed = (encode(Invite(run_id(charter), (ADDRESS,) * count)) for count in (1, 2))
+    place_of(charter).mkdir(parents=True)
+    (place_of(charter) / INVITE_NAME).write_text(printed)
+    assert not done("page", run, "--out", out)["warnings"] and shown(out)["invite"] == printed
+    done("page", run, "--out", out, "--invite", typed)
+    assert shown(out)["invite"] == typed
+
+
+def test_wrong_input_is_refused_with_a_remedy(run: Path, tmp_path: Path) -> None:
+    (mine := tmp_path / "mine").mkdir()
+    (mine / "index.html").write_text("my site")
+    out = ("--out", tmp_path / "out")
+    cases = {
+        "say where the page goes": (run,),
+        "neither a folder with a charter.toml nor an invite": (mine, *out),
+        "is no page of a run": (run, "--out", mine),
+        "is a file": (run, "--out", mine / "index.html"),
+        "leads to another run": (run, *out, "--invite", encode(Invite("ab" * 32, (ADDRESS,)))),
+        "an empty folder of its own": (run, *out, "--state", run),
+        "neither a port": (run, "--serve", "web"),
+    }
+    for words, typed in cases.items():
+        refused = in_process("page", *typed)
+        assert refused.returncode == 2 and words in refused.stderr, refused.stderr
+    assert (mine / "index.html").read_text() == "my site"
+    (run / BOOTSTRAP_KEY_NAME).touch()
+    assert "this run has begun" in in_process("page", run, *out).stderr

@@ -1,0 +1,88 @@
+"""The page's files, read by a parser. `make screens` looks at them in a browser."""
+
+import base64
+import hashlib
+import json
+import re
+from html.parser import HTMLParser
+
+import pytest
+from msgspec.structs import replace
+
+from peers.page.chart import chart
+from peers.page.figures import Loss
+from peers.page.markup import TOP_PEERS, files_of
+from peers.page.words import percent, short
+from tests.unit.peers.page.made_up import HOSTILE, figures, peer_id
+
+
+class Parsed(HTMLParser):
+    def __init__(self, data: bytes) -> None:
+        super().__init__()
+        self.tags: list[tuple[str, dict[str, str | None]]] = []
+        self.texts: list[tuple[str, str]] = []
+        """Each text with the tag that was opened last."""
+        self.feed(data.decode())
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        self.tags.append((tag, dict(attrs)))
+
+    def handle_data(self, data: str) -> None:
+        self.texts.append((self.tags[-1][0] if self.tags else "", data))
+
+
+def test_hostile_names_change_no_markup() -> None:
+    hostile = files_of(figures(len(HOSTILE), 9, names=HOSTILE, run_name="</title>" + HOSTILE[0]))
+    harmless = files_of(figures(len(HOSTILE), 9, names=["pc"] * len(HOSTILE)))
+    for name in ("index.html", "credit.html"):
+        parsed = Parsed(hostile[name])
+        assert parsed.tags == Parsed(harmless[name]).tags
+        assert set(HOSTILE) <= {text for tag, text in parsed.texts if tag == "bdi"}
+    assert [each["name"] for each in json.loads(hostile["page.json"])["credit"]] == list(HOSTILE)
+
+
+def test_a_file_loads_nothing_and_its_policy_allows_only_its_own_style() -> None:
+    files = files_of(figures(30, 900, is_damaged=True))
+    for name in ("index.html", "credit.html"):
+        parsed = Parsed(files[name])
+        style = next(text for tag, text in parsed.texts if tag == "style")
+        digest = base64.b64encode(hashlib.sha256(style.encode()).digest()).decode()
+        (policy,) = (attrs["content"] or "" for _, attrs in parsed.tags if "http-equiv" in attrs)
+        assert policy.startswith(f"default-src 'none'; style-src 'sha256-{digest}';") and "url(" not in style
+        assert {attrs["href"] for _, attrs in parsed.tags if "href" in attrs} <= {"data:,", *files}
+        assert not [tag for tag, attrs in parsed.tags if tag == "script" or {"src", "style"} & attrs.keys()]
+
+
+def test_two_peers_with_one_name_stay_apart() -> None:
+    texts = Parsed(files_of(figures(2, 9, names=("pc", "pc")))["index.html"]).texts
+    assert texts.count(("bdi", "pc")) == 2 and all(("code", peer_id(number)[-8:]) in texts for number in (0, 1))
+
+
+def test_the_front_page_of_5000_peers_is_small_and_the_list_has_them_all() -> None:
+    files = files_of(figures(5000, 26_000, is_damaged=True))
+    shown, front = json.loads(files["page.json"]), files["index.html"].decode()
+    assert len(files["index.html"]) < 80_000 and len(files["page.json"]) < 50_000
+    assert (len(shown["credit"]), sum(each["peers"] for each in shown["countries"])) == (TOP_PEERS, 5000)
+    assert files["credit.html"].count(b"scope=row") == len(json.loads(files["credit.json"])["credit"]) == 5000
+    assert f"--before {shown['alarm']['good_round'] + 1}" in front and "back to round 13,000" in front
+    assert "43% of 120" in front and "<b>38</b>of 90" in front and f"tapestry join {shown['invite']}" in front
+
+
+def test_a_run_without_rounds_invites_and_a_finished_one_offers_its_model() -> None:
+    assert b"tapestry join" in files_of(figures(0, 0, state="waiting"))["index.html"]
+    finished = files_of(figures(3, 9, state="finished"))["index.html"]
+    assert b"tapestry export" in finished and b"tapestry join" not in finished
+
+
+@pytest.mark.parametrize("losses", [(3.0,), (0.0, 0.0), (3.0, 3.0), (0.0, 1000.0), (10.8, 0.0), (3.0, 1000.0, 2.9)])
+@pytest.mark.parametrize("tokens", [0, 1, 10**15])
+def test_every_curve_stays_inside_its_chart(losses: tuple[float, ...], tokens: int) -> None:
+    curve = tuple(Loss(number, tokens * number // 2, loss) for number, loss in enumerate(losses))
+    drawn = chart(replace(figures(0, 0), curve=curve, tokens=tokens))
+    (line,) = re.findall(r'class="line" d="M([^"]+)"', drawn)
+    assert all(0 <= float(number) <= 100 for number in re.split("[ L]", line)) and 'class="left"' in drawn
+
+
+def test_numbers_are_short_and_never_claim_too_much() -> None:
+    assert [short(count).replace("\xa0", " ") for count in (0, 999, 999_999, 1_234e6)] == ["0", "999", "1 M", "1.23 B"]
+    assert [percent(share) for share in (0, 1e-5, 0.042, 0.999, 1.2)] == ["0%", "<0.1%", "4.2%", "99%", "100%"]
