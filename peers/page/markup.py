@@ -155,9 +155,7 @@ def _join(figures: Figures) -> str:
         text = "The export is verified against the run's commit records."
     else:
         title, line = "Take part", f"tapestry join {invite}"
-        text = (
-            "Tapestry says what the run needs, and asks once. Add <code>--name TEXT</code> to be named on this page."
-        )
+        text = "Tapestry says what the run needs, and asks once. Add <code>--name TEXT</code> to be named on this page."
         text += "" if figures.is_open else " A member must admit your machine."
     return f'<section id="join"><h2>{title}</h2><pre><code>{escape(line)}</code></pre><p>{text}{after}</p></section>'
 

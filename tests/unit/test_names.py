@@ -17,7 +17,17 @@ from tests.simulation import clocked, make_charter, peer_identity
 from tests.unit.peers.page.made_up import HOSTILE
 
 RUN = "ab" * 32
-SCRIPTS = ("Küchen-PC", "ящик", "书房的电脑", "रसोई का कंप्यूटर", "رایانه\u200cی خانه", "မြို့", "บ้านพี่", "👩\u200d💻", "😀" * 40)
+SCRIPTS = (
+    "Küchen-PC",
+    "ящик",
+    "书房的电脑",
+    "रसोई का कंप्यूटर",
+    "رایانه\u200cی خانه",
+    "မြို့",
+    "บ้านพี่",
+    "👩\u200d💻",
+    "😀" * 40,
+)
 
 
 def stated(number: int, name: str = "pc", at: int = 1) -> wire.Sealed:

@@ -2,7 +2,7 @@
 
 import asyncio
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -30,6 +30,16 @@ from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_c
 
 TEXT = Corpus(name="text", digest="ab" * 32, bytes=1, tokens=1, licences=("CC0-1.0",))
 NOW_S = CREATED_S + 5000
+
+
+@pytest.fixture(autouse=True)
+def without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Virtual time does not wait for a thread."""
+
+    async def at_once(work: Callable[..., object], *given: object, **named: object) -> object:
+        return work(*given, **named)
+
+    monkeypatch.setattr(asyncio, "to_thread", at_once)
 
 
 class Named:

@@ -7,11 +7,11 @@ import pytest
 
 from peers.cli.bootstrap_place import place_of
 from swarm.charter import files
-from swarm.charter.signing import run_id
+from swarm.charter.signing import SignedCharter, run_id, sign_charter
 from swarm.net.invite import Invite, encode
 from swarm.node.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME
-from tests.processes.papers import Papers
 from tests.processes.processes import done, in_process
+from tests.simulation import MEMBER_KEYS, clocked, make_charter
 from tests.unit.peers.page.made_up import peer_id
 
 ADDRESS = f"/ip4/127.0.0.1/tcp/9/p2p/{peer_id(0)}"
@@ -23,7 +23,7 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
     (folder := tmp_path / "run").mkdir()
     signed = sign_charter(SignedCharter(charter=clocked(make_charter(1))), MEMBER_KEYS[0])
-    (folder / "charter.toml").write_text(files.dumps(signed))
+    files.write(folder / "charter.toml", signed)
     return folder
 
 

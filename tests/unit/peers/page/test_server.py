@@ -66,7 +66,12 @@ def test_files_are_served_whole_compressed_and_only_when_changed() -> None:
 def test_everything_else_is_refused_and_never_quoted() -> None:
     async def test(serving: Server, port: int) -> None:
         serving.show(FILES)
-        wrong = {"GET /../identity.key HTTP/1.1": 404, "GET /<b> HTTP/1.1": 404, "PUT / HTTP/1.1": 405, "\x00é <b>": 400}
+        wrong = {
+            "GET /../identity.key HTTP/1.1": 404,
+            "GET /<b> HTTP/1.1": 404,
+            "PUT / HTTP/1.1": 405,
+            "\x00é <b>": 400,
+        }
         for line, status in wrong.items():
             head, body = await ask(port, line)
             assert f" {status} " in head and b"<b>" not in head.encode() + body

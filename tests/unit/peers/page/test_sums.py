@@ -43,7 +43,9 @@ def test_sums_stay_right_through_rollbacks_and_restarts_of_the_page(tmp_path: Pa
             total += each.tokens
             tokens.update({share.peer: share.tokens for share in each.shares})
             rounds.update(share.peer for share in each.shares)
-        assert {peer: credit[:2] for peer, credit in sums.now.credit.items()} == {p: (tokens[p], rounds[p]) for p in tokens}
+        assert {peer: credit[:2] for peer, credit in sums.now.credit.items()} == {
+            p: (tokens[p], rounds[p]) for p in tokens
+        }
         assert (sums.now.tokens, sums.points) == (total, points)
         assert all(chain.has(each.round, each.digest) for each in sums.rollbacks)
 
