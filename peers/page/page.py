@@ -33,7 +33,7 @@ _SHOWN_S = 60
 
 @dataclass(frozen=True)
 class Heard:
-    """What a source knows beside its records."""
+    """The facts that a source has beside its records."""
 
     names: Sequence[wire.Sealed] = ()
     has_trainers: bool = True

@@ -23,10 +23,12 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.machine.device.NoMemoryError": ("demo",),  # it computes on the CPU
     "peers.machine.fit.compare": ("found", "bootstrap"),  # they use the verdicts only
     "peers.machine.fit._of_accelerator": ("found", "bootstrap"),
+    "peers.page.markup._join": ("page",),  # the page explains its line of `tapestry join`
     "peers.leaving.guide.guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
     # Two never ask for 8 bits, and `bench device` reports on that option of a peer.
     "peers.training.inner_optimizer._adamw_of_8_bits": ("demo", "bench train", "bench device"),
-    "swarm.net.port._remedy": ("admit", "watch", "dashboard", "run recover", "run rollback", *_READERS),  # no address
+    # They listen on no address.
+    "swarm.net.port._remedy": ("admit", "page", "watch", "dashboard", "run recover", "run rollback", *_READERS),
     "swarm.observer.taking_home.TakingHome": ("run recover",),  # it takes no model
     "swarm.node.chains.Chains": ("bench home",),  # it prints no notes of its peers
     "peers.running.state_folders.lock": _READERS,  # they lock only a folder that nobody holds
