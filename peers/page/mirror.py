@@ -9,11 +9,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from bootstrap import records
 from peers.export.source import new_passport
 from peers.page.page import Heard, rest_s
 from swarm.clock import monotonic_s
-from swarm.errors import NetworkError, ProtocolError
+from swarm.errors import NetworkError, ProtocolError, StateError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -24,16 +23,13 @@ from swarm.node.naming import keepers_of
 from swarm.node.network import Network
 from swarm.node.outside import fresh_identity, from_outside
 from swarm.observer.entrance import Entrance, Visitor, enter
-from swarm.state.archive import Archive
-from swarm.state.chain import Chain, Mark
+from swarm.observer.taking_home import TakingHome
 from swarm.state.electorate import few_of
-from swarm.state.fetching import take_records
 from swarm.state.name_book import MAX_BOOK_BYTES, MOST_NAMES
-from swarm.state.records import Decided
 from swarm.state.run import Run
 from swarm.state.store import DiskStore
 
-_ASK_LIMIT_S, _NAMES_LIMIT_S = 10.0, 60.0
+_ASK_LIMIT_S = 30.0
 _OTHER_DONORS = 2
 _VISIT_S = 6 * 3600.0
 """A visitor's passport lasts a day."""
@@ -51,12 +47,15 @@ class Mirror:
         self._member = member
         self._say = say
         self._names: dict[PeerId, wire.NamesAre] = {}
+        self._documents: tuple[bytes, ...] = ()
         self._has_trainers = False
+        self._last_round = 0
         self._look_at_s = 0.0
 
     @property
     def heard(self) -> Heard:
-        return Heard([sealed for kept in self._names.values() for sealed in kept.names], self._has_trainers)
+        names = [sealed for kept in self._names.values() for sealed in kept.names]
+        return Heard(names, self._has_trainers, self._last_round)
 
     async def fetch(self) -> Run:
         """Brings the folder up to date, and returns the run. Raises a TapestryError that names the remedy."""
@@ -64,10 +63,10 @@ class Mirror:
         return await self._visit(self._update)
 
     async def keep(self, warn: Callable[[str], None]) -> NoReturn:
-        """Outlasts peers that go away, and warns once each time. Raises other errors as `fetch`."""
+        """Outlasts peers that go away and a full disk, and warns once each time. Raises other errors as `fetch`."""
         is_away = False
 
-        async def stay(entrance: Entrance, chain: Chain) -> None:
+        async def stay(entrance: Entrance, chain: TakingHome) -> None:
             nonlocal is_away
             until_s = monotonic_s() + _VISIT_S
             while monotonic_s() < until_s:
@@ -78,25 +77,25 @@ class Mirror:
         while True:
             try:
                 await self._visit(stay)
-            except NetworkError as error:
+            except (NetworkError, StateError) as error:
                 if not is_away:
                     warn(f"{error}; the page keeps its last figures, and tries again")
                 is_away, self._has_trainers = True, False
                 await asyncio.sleep(_AGAIN_S)
 
-    async def _visit(self, work: Callable[[Entrance, Chain], Awaitable[None]]) -> Run:
+    async def _visit(self, work: Callable[[Entrance, TakingHome], Awaitable[None]]) -> Run:
         with fresh_identity() as key:
             visitor = Visitor(key, lambda run: new_passport(run, Identity.load(key), self._member))
 
             async def inside(network: Network) -> Run:
                 entrance = await enter(network, self._invite, visitor)
                 run, self._look_at_s = entrance.run.genesis, 0.0
-                await work(entrance, await asyncio.to_thread(Chain, run, self._store))
+                await work(entrance, TakingHome(run, entrance.caller, self._say, self._store))
                 return run
 
             return await from_outside(key, inside)
 
-    async def _update(self, entrance: Entrance, chain: Chain) -> None:
+    async def _update(self, entrance: Entrance, chain: TakingHome) -> None:
         """Raises NetworkError if nobody answers."""
         run, known = entrance.run.genesis, entrance.known
         if monotonic_s() >= self._look_at_s:
@@ -105,56 +104,32 @@ class Mirror:
             with suppress(TimeoutError, OSError):
                 await entrance.look()
             self._has_trainers = any(entry.phase in ("training", "ready") for entry in known.values())
-        others = few_of([peer for peer, entry in known.items() if entry.dialable], _OTHER_DONORS, f"{chain.mark.round}")
+        others = few_of([peer for peer, entry in known.items() if entry.dialable], _OTHER_DONORS, f"{self._look_at_s}")
         await entrance.dial(others)
-        answers = [await self._ask(entrance, chain, donor) for donor in dict.fromkeys([*entrance.seeds, *others])]
-        if not any(answers):
+        await chain.look(list(dict.fromkeys([*entrance.seeds, *others])), 0)
+        if not chain.donors:
             raise NetworkError("no peer of the run answers")
+        await chain.follow()
+        self._last_round = chain.end.round
+        for donor in chain.donors.keys() & entrance.seeds:  # a ban counts before a record has it
+            with suppress(StreamLostError, ProtocolError):
+                request, most_bytes = wire.GetDocuments(), wire.MAX_CONTROL_BYTES
+                held = await entrance.caller.ask(donor, request, wire.DocumentsAre, most_bytes, _ASK_LIMIT_S)
+                if held.documents != self._documents:
+                    await governed(run, held.documents, self._store)
+                    self._documents = held.documents
         if run.charter.is_clocked:
-            last = Archive(run, self._store).committed(chain.mark.round)
-            keepers = list(dict.fromkeys([*entrance.seeds, *keepers_of(run, last and last.roster)]))
+            roster = chain.decided(chain.end.round).roster if chain.end.round else None
+            keepers = list(dict.fromkeys([*entrance.seeds, *keepers_of(run, roster)]))
             await entrance.dial(keepers)
             await asyncio.gather(*(self._ask_names(entrance, keeper) for keeper in keepers))
             self._names = {keeper: kept for keeper, kept in self._names.items() if keeper in keepers}
-
-    async def _ask(self, entrance: Entrance, chain: Chain, donor: PeerId) -> bool:
-        """Takes a donor's documents, records and restarts. Returns whether it answers."""
-        run, caller = entrance.run.genesis, entrance.caller
-
-        async def take(decided: Decided) -> None:
-            self._say(f"fetching the commit records: round {decided.value.round:,}")
-            await chain.advance(decided.record)
-
-        try:
-            status = await caller.ask(donor, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, _ASK_LIMIT_S)
-        except (StreamLostError, ProtocolError):
-            return False
-        with suppress(StreamLostError, ProtocolError):
-            if donor in entrance.seeds:  # a ban counts before a record has it
-                held = await caller.ask(
-                    donor, wire.GetDocuments(), wire.DocumentsAre, wire.MAX_CONTROL_BYTES, _ASK_LIMIT_S
-                )
-                await governed(run, held.documents, self._store)
-            if status.head > chain.mark.round:  # one by one, since `follow` holds a whole fork in memory
-                await take_records(run, caller, donor, chain.mark, take)
-            if status.term > chain.mark.electorate.term:
-                told = await caller.ask(
-                    donor, wire.GetRestarts(), wire.RestartsAre, wire.MAX_CONTROL_BYTES, _ASK_LIMIT_S
-                )
-                with suppress(ProtocolError):  # it may name a record of another chain, which `follow` finds
-                    await chain.restart(told.documents, _nothing_to_undo)
-            await records.follow(run, chain, self._store, caller, donor)
-        return True
 
     async def _ask_names(self, entrance: Entrance, keeper: PeerId) -> None:
         request = wire.GetNames(self._names[keeper].digest if keeper in self._names else b"")
         with suppress(StreamLostError, ProtocolError):
             answer = await entrance.caller.ask(
-                keeper, request, wire.NamesAre | wire.Missing, MAX_BOOK_BYTES, _NAMES_LIMIT_S
+                keeper, request, wire.NamesAre | wire.Missing, MAX_BOOK_BYTES, _ASK_LIMIT_S
             )
             if isinstance(answer, wire.NamesAre) and len(answer.names) <= MOST_NAMES:
                 self._names[keeper] = answer
-
-
-async def _nothing_to_undo(mark: Mark) -> None:
-    """A mirror has no votes and no state."""

@@ -38,6 +38,8 @@ class Heard:
     names: Sequence[wire.Sealed] = ()
     has_trainers: bool = True
     """False if the DHT shows none."""
+    last_round: int = wire.MAX_ROUND
+    """Later records in the folder do not count: founders have taken them back."""
 
 
 def rest_s(run: Run) -> float:
@@ -61,6 +63,7 @@ class Page:
 
     async def refresh(self, heard: Heard, say: Callable[[str], None]) -> Figures | None:
         """The figures, if they have changed. Reads only new records. Raises StateError."""
+        self._records.last_round = heard.last_round
         while not await asyncio.to_thread(self._extend):
             say(f"reading the commit records: round {self._sums.now.round:,}")
         figures, last = await asyncio.to_thread(self._figures, heard), self._last

@@ -6,6 +6,7 @@ Nothing is written, so that peer may run meanwhile.
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -56,14 +57,16 @@ class Records:
     def __init__(self, run: Run, folder: Path) -> None:
         self.run = run
         self.store = DiskStore(folder, read_only=True)
+        self.last_round = wire.MAX_ROUND
+        """The chain ends here at the latest."""
 
     def has(self, number: int, digest: bytes) -> bool:
         """Whether a record is on the folder's chain."""
-        return kept_digest(self.store.load_record, number) == digest
+        return number <= self.last_round and kept_digest(self.store.load_record, number) == digest
 
     def after(self, number: int, digest: bytes) -> Iterator[Round]:
         """The rounds that follow a record, until one is missing or damaged."""
-        return self._chain(number, digest, "")
+        return islice(self._chain(number, digest, ""), max(0, self.last_round - number))
 
     def taken_back(self, number: int, digest: bytes) -> Iterator[Round]:
         """The rounds that followed a record before a restart set them aside, as far as this folder had them."""
