@@ -36,7 +36,7 @@ class Rollback(msgspec.Struct, frozen=True):
     """The last round that stayed."""
     tokens: int
     lost_rounds: int
-    lost_tokens: int
+    lost_tokens: int | None
     lost_curve: tuple[Loss, ...]
 
 

@@ -144,7 +144,8 @@ def _loss(figures: Figures) -> str:
 def _rollback(rollback: Rollback) -> str:
     if not rollback.lost_rounds:
         return f"The founder restarted the run from round {rollback.round:,}."
-    lost = f"{counted(rollback.lost_rounds, 'round')} with {short(rollback.lost_tokens)} tokens"
+    lost = counted(rollback.lost_rounds, "round")
+    lost += f" with {short(rollback.lost_tokens)} tokens" if rollback.lost_tokens else ""
     return f"The founder rolled the run back to round {rollback.round:,}, and gave up {lost}."
 
 

@@ -59,8 +59,8 @@ class Rollback(msgspec.Struct, frozen=True):
     term: int
     tokens: int
     lost_rounds: int
-    lost_tokens: int
-    """Both as far as the source had these rounds."""
+    lost_tokens: int | None
+    """None unless the source had all those rounds."""
     lost_points: tuple[Point, ...]
 
 
@@ -126,9 +126,10 @@ class Sums(msgspec.Struct):
         if any((each.round, each.term) == (now.round, restart.term) for each in self.rollbacks):
             return
         rounds, tokens, points = 0, 0, list[Point]()
-        for lost in records.taken_back(now.round, now.digest):
-            if lost.loss_before is not None:
-                points.append(Point(lost.number - 1, now.tokens + tokens, lost.loss_before))
-            rounds, tokens = rounds + 1, tokens + lost.tokens
-        if now.round or rounds:  # a run may begin with a restart
-            self.rollbacks.append(Rollback(now.round, now.digest, restart.term, now.tokens, rounds, tokens, (*points,)))
+        for found in records.taken_back(now.round, now.digest):
+            if found.loss_before is not None:
+                points.append(Point(found.number - 1, now.tokens + tokens, found.loss_before))
+            rounds, tokens = rounds + 1, tokens + found.tokens
+        lost = max(rounds, restart.undoes), tokens if rounds >= restart.undoes else None
+        if now.round or lost[0]:  # a run may begin with a restart
+            self.rollbacks.append(Rollback(now.round, now.digest, restart.term, now.tokens, *lost, tuple(points)))

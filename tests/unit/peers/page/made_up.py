@@ -62,8 +62,13 @@ class Chain:
 
     def roll_back(self, number: int) -> None:
         term, record = self._restart.term + 1 if self._restart else 1, self._digest(number).hex()
-        self._restart = Restart(run_id="", term=term, round=number, record=record, peers=())
+        self._restart = Restart(
+            run_id="", term=term, round=number, record=record, peers=(), undoes=len(self.rounds) - number
+        )
         self.rounds, self._aside = self.rounds[:number], self.rounds[number:]
+
+    def forget_aside(self) -> None:
+        self._aside = []
 
     def has(self, number: int, digest: bytes) -> bool:
         return number <= len(self.rounds) and self._digest(number) == digest

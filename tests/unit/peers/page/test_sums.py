@@ -63,6 +63,16 @@ def test_a_long_chain_is_read_once_and_a_rollback_rereads_little() -> None:
     assert read(sums, chain) == 5 and len(sums.rollbacks) == 1
 
 
+def test_a_source_that_never_had_the_lost_rounds_counts_them_by_the_restart() -> None:
+    chain, sums = Chain(), Sums("run")
+    grow(chain, 20, random.Random(4))
+    chain.roll_back(12)
+    chain.forget_aside()
+    grow(chain, 2, random.Random(5))
+    read(sums, chain)
+    assert [(each.round, each.lost_rounds, each.lost_tokens) for each in sums.rollbacks] == [(12, 8, None)]
+
+
 def test_damaged_sums_and_those_of_another_run_are_made_anew(tmp_path: Path) -> None:
     chain, sums, path = Chain(), Sums("run"), tmp_path / "sums"
     grow(chain, 20, random.Random(3))
