@@ -135,7 +135,7 @@ def overlap(json: Json = False) -> None:
 
 @app.command()
 def home(
-    peers: Annotated[int, typer.Option(min=1, max=1000, help="Home PCs, beside the founder's server.")] = 50,
+    peers: Annotated[int, typer.Option(min=1, max=1000, help="Home PCs; above 100, all begin with the state.")] = 50,
     parameters: Annotated[
         str | None, typer.Option(metavar="N", help="Size of the model, such as 300M. Default: 1B.")
     ] = None,
@@ -150,7 +150,10 @@ def home(
     ] = "today",
     link_mbit: Annotated[float, typer.Option(min=1, max=1e5, help="The PCs' uplinks, in Mbit/s.")] = 20.0,
     down_mbit: Annotated[float, typer.Option(min=1, max=1e5, help="The PCs' downlinks.")] = 100.0,
-    server_mbit: Annotated[float, typer.Option(min=1, max=1e5, help="The server's link, each way.")] = 1000.0,
+    server_mbit: Annotated[float, typer.Option(min=1, max=1e5, help="A server's link, each way.")] = 1000.0,
+    servers: Annotated[
+        int | None, typer.Option(min=1, max=100, help="Auxiliary peers. Default: as many as `tapestry found` asks for.")
+    ] = None,
     nat_share: Annotated[float, typer.Option(min=0, max=1, help="Share of the PCs that nobody can dial.")] = 0.8,
     night_share: Annotated[
         float, typer.Option(min=0, max=1, help="Share of the PCs that run only at night; one stays.")
@@ -179,6 +182,7 @@ def home(
         server_mbit=server_mbit,
         nat_share=nat_share,
         night_share=night_share,
+        servers=servers or charters.servers(played, peers),
     )
     if out is not None:
         _write(out, {})  # a bad folder must not cost a whole simulation

@@ -10,15 +10,16 @@ import itertools
 import random
 import selectors
 from collections import Counter, deque
-from collections.abc import Callable, Coroutine, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
 from swarm import growing
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
+from swarm.net.dht.listing import Entry, Listing
 from swarm.net.tasks import Signal
-from swarm.net.transport import StreamHandler, StreamLostError
+from swarm.net.transport import Some, StreamHandler, StreamLostError
 
 T = TypeVar("T")
 
@@ -397,12 +398,19 @@ class MemoryDHT:
 
     def __init__(self) -> None:
         self._entries: dict[PeerId, tuple[float, bytes]] = {}
+        self._listing = Listing()
 
     def of(self, peer: PeerId) -> "MemoryDHTView":
         return MemoryDHTView(self, peer)
 
     def put(self, peer: PeerId, sealed: bytes, lifetime_s: float) -> None:
-        self._entries[peer] = (asyncio.get_running_loop().time() + lifetime_s, sealed)
+        until_s = asyncio.get_running_loop().time() + lifetime_s
+        self._entries[peer] = (until_s, sealed)
+        self._listing.put(peer, sealed, until_s)
+
+    def some(self, asker: PeerId, named: Collection[PeerId]) -> tuple[dict[PeerId, Entry], int]:
+        """A node's answer, as the real DHT chooses it."""
+        return self._listing.some(asker, named, asyncio.get_running_loop().time())
 
     def live(self) -> Sequence[bytes]:
         now = asyncio.get_running_loop().time()
@@ -415,12 +423,24 @@ class MemoryDHTView:
 
     shared: MemoryDHT
     peer: PeerId
+    _found: dict[PeerId, Entry] = field(default_factory=dict)
 
     async def announce(self, sealed: bytes, lifetime_s: float) -> None:
         self.shared.put(self.peer, sealed, lifetime_s)
 
     async def announcements(self) -> Sequence[bytes]:
         return self.shared.live()
+
+    async def some(self, named: Collection[PeerId] = ()) -> Some:
+        return self.keep(*self.shared.some(self.peer, named))
+
+    def keep(self, entries: Mapping[PeerId, Entry], total: int) -> Some:
+        """Adds an answer to the earlier ones that have not expired, as `KademliaDHT` does."""
+        now_s, found = asyncio.get_running_loop().time(), self._found
+        found.update(entries)
+        for peer in [peer for peer, (_, until_s) in found.items() if until_s <= now_s]:
+            del found[peer]
+        return Some(tuple(sealed for sealed, _ in found.values()), total)
 
 
 MemoryDirectoryView, _End = MemoryDHTView, End

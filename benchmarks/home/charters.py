@@ -12,6 +12,8 @@ from swarm.charter.manifest import Charter
 from swarm.charter.needs import stated
 from swarm.errors import UsageError
 from swarm.identity.key import Identity
+from swarm.reduce.cohorts import auxiliary_peers
+from swarm.state.run import Run
 
 CREATED_S = 1_750_000_000
 JURISDICTION = "DE"
@@ -23,8 +25,13 @@ _MOST_PARAMETERS = 10**11
 _VALID_S = 91 * 86_400
 
 
+def servers(charter: Charter, peers: int) -> int:
+    """The auxiliary peers that `tapestry found` asks for."""
+    return auxiliary_peers(Run(charter), peers) if charter.is_clocked else 1
+
+
 def identity(host: int, seed: int) -> Identity:
-    """The key of a machine; the server is host 0."""
+    """The key of a machine; the first server is host 0."""
     return Identity.from_seed(seed.to_bytes(16) + (host + 1).to_bytes(16))
 
 

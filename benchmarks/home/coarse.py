@@ -7,6 +7,7 @@ from unittest.mock import patch
 from benchmarks.home.network import HomeNetwork
 from swarm.identity.peer_id import PeerId
 from swarm.net import audited
+from swarm.reduce import cohorts
 from swarm.reduce.silence import Silence
 from swarm.state import catchup, download, upload
 
@@ -27,6 +28,7 @@ def coarse_chunks(network: HomeNetwork) -> Iterator[None]:
         # These two limits are for one real frame. The network itself breaks streams to dead machines.
         patch.object(audited, "SEND_LIMIT_S", None),
         patch.object(download, "STALL_LIMIT_S", download.STALL_LIMIT_S * scale.real.coarseness * scale.finer),
+        patch.object(cohorts, "SERVER_BPS", scale.shrunk(cohorts.SERVER_BPS)),
         patch.object(upload, "_UNMEASURED_BPS", scale.shrunk(upload._UNMEASURED_BPS)),
         patch.object(catchup, "_BYTES_AT_ONCE", scale.shrunk(catchup._BYTES_AT_ONCE)),
         patch.object(catchup, "_COLLECTED_BYTES", scale.shrunk(catchup._COLLECTED_BYTES)),

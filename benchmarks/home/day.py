@@ -10,6 +10,12 @@ The run is founded four hours before its first morning, so that a short simulati
 
 From then on nights last from 19:00 to 4:00. Every day the server is off from 12:00 to 13:00, and three PCs lose power
 for some minutes. The last newcomer comes at 17:00.
+
+More than 100 PCs would download for hours. They all hold the first state instead, and none keeps to the night:
+
+    0:00   the servers start; the PCs follow within two minutes
+    1:00   from now on, 5 % of the PCs lose power in every hour, each for some minutes
+    1:10   the first server loses power for an hour, as it does every day at 12:00
 """
 
 import math
@@ -21,6 +27,9 @@ from typing import Literal
 import msgspec
 
 MINUTE_S, HOUR_S, DAY_S = 60.0, 3600.0, 86_400.0
+MOST_DOWNLOADING = 100
+"""The most PCs that begin without a state."""
+_CUT_AN_HOUR = 0.05
 _STEADY_DIALABLE = 2
 _WITHOUT_GOODBYE = 0.25
 _FASTEST = 10.0
@@ -39,6 +48,13 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     server_mbit: float
     nat_share: float
     night_share: float
+    servers: int = 1
+    """The founder's auxiliary peers."""
+
+    @property
+    def holds_state(self) -> bool:
+        """Whether all machines have the first state from the start."""
+        return self.peers > MOST_DOWNLOADING
 
 
 @dataclass(frozen=True)
@@ -65,23 +81,29 @@ class Host:
 
 
 def outages(setup: Setup) -> list[tuple[float, float]]:
-    """Start and end of each hour without the server."""
-    starts_s = (160 * MINUTE_S, *(day_s + 12 * HOUR_S for day_s in _days_s(setup)))
+    """Start and end of each hour without the first server."""
+    starts_s = ((70 if setup.holds_state else 160) * MINUTE_S, *(day_s + 12 * HOUR_S for day_s in _days_s(setup)))
     return [(start_s, start_s + HOUR_S) for start_s in starts_s if start_s < setup.days * DAY_S]
 
 
 def hosts(setup: Setup) -> list[Host]:
-    """The server, the PCs that stay on, and the night PCs. The first PC is dialable, if any is."""
+    """The servers, the PCs that stay on, and the night PCs. The first PC is dialable, if any is."""
     draw = random.Random(setup.seed)
-    steady = max(1, setup.peers - round(setup.peers * setup.night_share))
+    steady = setup.peers if setup.holds_state else max(1, setup.peers - round(setup.peers * setup.night_share))
     # The second PC and the late newcomers are the last to be dialable.
     order = [0, *range(2, steady), *range(1, min(2, steady))]
     order[_STEADY_DIALABLE:_STEADY_DIALABLE] = range(steady, setup.peers)
     dialable = order[: setup.peers - round(setup.peers * setup.nat_share)]
-    stays = [*_steady_stays(setup, steady, draw), *(_nights(setup, draw) for _ in range(steady, setup.peers))]
+    if setup.holds_state:
+        stays = [_with_cuts(setup, draw) for _ in range(steady)]
+    else:
+        stays = [*_steady_stays(setup, steady, draw), *(_nights(setup, draw) for _ in range(steady, setup.peers))]
     server_bps = setup.server_mbit * 1e6
     return [
-        Host(kind="server", up_bps=server_bps, down_bps=server_bps, stays=_between(0.0, outages(setup))),
+        *(
+            Host(kind="server", up_bps=server_bps, down_bps=server_bps, stays=_between(0.0, cuts))
+            for cuts in (outages(setup), *[()] * (setup.servers - 1))
+        ),
         *(
             Host(
                 kind="steady" if number < steady else "night",
@@ -108,6 +130,14 @@ def _steady_stays(setup: Setup, count: int, draw: random.Random) -> list[tuple[S
             hit = 0 if hour == 6 else draw.randrange(len(early_s))
             cuts[hit].append((at_s, at_s + draw.uniform(1, 10) * MINUTE_S))
     return [_between(from_s, its) for from_s, its in zip(early_s + late_s, cuts, strict=True)]
+
+
+def _with_cuts(setup: Setup, draw: random.Random) -> tuple[Stay, ...]:
+    from_s, at_s, cuts = draw.uniform(0.5, 2) * MINUTE_S, HOUR_S, list[tuple[float, float]]()
+    while (cut_s := at_s + draw.expovariate(_CUT_AN_HOUR) * HOUR_S) < setup.days * DAY_S:
+        at_s = cut_s + draw.uniform(1, 10) * MINUTE_S
+        cuts.append((cut_s, at_s))
+    return _between(from_s, cuts)
 
 
 def _nights(setup: Setup, draw: random.Random) -> tuple[Stay, ...]:

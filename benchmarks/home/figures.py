@@ -8,9 +8,9 @@ import msgspec
 
 from benchmarks import machine as computers
 from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S, Setup, outages
+from benchmarks.home.links import DHT
 from benchmarks.home.log import Log, Round, Session
 from benchmarks.home.machine import Machine
-from benchmarks.home.network import DHT
 from swarm.charter.manifest import Charter
 
 _COMPUTE_SHARE, _COUNTED_SHARE = 0.95, 0.90
@@ -18,6 +18,9 @@ _NEWCOMER_S, _RETURN_S = 25 * MINUTE_S, HOUR_S
 _PAUSE_ROUNDS, _USUAL_ROUND_S = 3, 300.0
 """Rounds go on if no pause is longer than three rounds. Shorter rounds than the usual one get as much time."""
 _OPEN_ROUNDS = 2
+_FULL_ROUNDS, _LEADER_BYTES = 10, 20_000_000
+_LATE = 1.1
+"""A round keeps its clock if its roster follows the last one within so many times `round_seconds`."""
 _KEPT_FRAME_BYTES = 405 + 2 * 47
 """A sent frame's entry in the ledger and its tree, and its lines in receipts."""
 _SAMPLES = 300
@@ -60,6 +63,9 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     largest_owner_share: float | None
     peak_owner_share: float | None
     leader_bytes_per_round: int
+    busiest_bytes_per_round: int = 0
+    full_rounds: int = 0
+    on_time_share: float | None = None
     disk_bytes_per_day: int
     written_bytes_per_day: int
     sent_bytes_per_day: int
@@ -73,9 +79,9 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 def document(
     charter: Charter, setup: Setup, log: Log, machines: Sequence[Machine], computer: computers.Machine, cpu_s: float
 ) -> Document:
-    end_s, rounds, (server, *pcs) = setup.days * DAY_S, log.rounds(), machines
+    end_s, rounds, server, pcs = setup.days * DAY_S, log.rounds(), machines[0], machines[setup.servers :]
     round_s = max(_USUAL_ROUND_S, charter.training.round_seconds)
-    sessions = [session for session in log.sessions if session.host]
+    sessions = [session for session in log.sessions if session.is_pc]
     nightly = [session for session in sessions if machines[session.host].link.host.kind == "night"]
     single = [session for session in sessions if machines[session.host].link.host.kind == "steady"]
     seated_s = sum((session.to_s or end_s) - session.seated_s for session in sessions if session.seated_s)
@@ -87,6 +93,9 @@ def document(
     outage_pause_s = round(max(without)) if without else None
     owned = [one.owner_share for one in rounds if one.dialable >= 3]
     fullest = max((one.counted for one in rounds), default=0)
+    leader_bytes = round(max((one.leader_bytes for one in rounds[1:] if one.counted == fullest), default=0))
+    on_time = [b.roster_s - a.roster_s <= _LATE * charter.training.round_seconds for a, b in pairwise(rounds)]
+    full_rounds = longest_row([one.counted == setup.peers for one in rounds], on_time)
 
     def daily(size_bytes: float) -> int:
         return round(size_bytes / setup.days)
@@ -109,7 +118,10 @@ def document(
         outage_pause_s=outage_pause_s,
         largest_owner_share=median(owned) if owned else None,
         peak_owner_share=max(owned, default=None),
-        leader_bytes_per_round=round(median([one.leader_bytes for one in rounds if one.counted == fullest] or [0])),
+        leader_bytes_per_round=leader_bytes,
+        busiest_bytes_per_round=round(max((one.busiest_bytes for one in rounds[1:]), default=0)),
+        full_rounds=full_rounds,
+        on_time_share=_share(sum(on_time), len(on_time)) if charter.is_clocked else None,
         disk_bytes_per_day=daily(max(pc.disk.record_bytes + _KEPT_FRAME_BYTES * pc.link.frames for pc in pcs)),
         written_bytes_per_day=daily(max(pc.disk.written_bytes + _KEPT_FRAME_BYTES * pc.link.frames for pc in pcs)),
         sent_bytes_per_day=daily(max(pc.link.sent_bytes.total() for pc in pcs)),
@@ -126,8 +138,26 @@ def document(
                 "outage_pause_s", _PAUSE_ROUNDS * round_s, max(without) <= _PAUSE_ROUNDS * round_s if without else None
             ),
             Bar("errors", 0, not log.errors),
+            Bar("leader_bytes_per_round", _LEADER_BYTES, leader_bytes <= _LEADER_BYTES if leader_bytes else None),
+            *([_bar_of_the_clock(full_rounds, end_s / round_s)] if setup.holds_state else []),
         ],
         samples=_samples(rounds),
+    )
+
+
+def longest_row(are_full: Sequence[bool], on_time: Sequence[bool]) -> int:
+    """The most full rounds in a row that keep the clock. `on_time` begins with the second round."""
+    longest = row = 0
+    for is_full, follows in zip(are_full, (False, *on_time), strict=False):
+        row = (row + 1 if follows else 1) if is_full else 0
+        longest = max(longest, row)
+    return longest
+
+
+def _bar_of_the_clock(full_rounds: int, possible_rounds: float) -> Bar:
+    is_met = full_rounds >= _FULL_ROUNDS
+    return Bar(
+        "full_rounds", _FULL_ROUNDS, is_met if is_met or possible_rounds >= _FULL_ROUNDS + _OPEN_ROUNDS else None
     )
 
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from benchmarks.home.day import Host
 from swarm.clock import monotonic_s
 
+DHT, RELAYED = b"DHT", b"RelayData"
 _GOODPUT = 0.94
 """The part of a link that headers and acknowledgements leave."""
 _QUEUE_S = 0.05
@@ -16,6 +17,7 @@ _QUEUE_S = 0.05
 _SOON_S = 1e-6
 _WINDOW_BYTES, _KEPT_ROUNDS = 4_000_000, 3
 """As in `swarm.net.rates`."""
+_OF_THE_MODEL = (b"Part", b"Sum", b"ChunkResult", b"StateChunk")
 
 Done = Callable[[], None]
 
@@ -106,6 +108,11 @@ class HostLink:
         """By the kind of frame."""
         self.frames = 0.0
         self.peaks_bps = deque[tuple[float, float]](maxlen=_KEPT_ROUNDS)
+
+    @property
+    def coordination_bytes(self) -> float:
+        """All bytes that this machine has sent, except chunks of the model and other peers' relayed frames."""
+        return sum(size for kind, size in self.sent_bytes.items() if kind not in (*_OF_THE_MODEL, RELAYED))
 
     async def measure(self) -> None:
         """Measures until cancelled. Like a real meter it sees the rates in use, which may be below the link's."""

@@ -10,8 +10,6 @@ from swarm.identity.peer_id import PeerId
 from swarm.reduce.plan import Plan
 from swarm.state.records import Decided
 
-_OF_LEADERS = (b"RosterClosed", b"Propose", b"Committed", b"PushRecord", b"Waiting", b"Status")
-
 
 @dataclass
 class Session:
@@ -19,6 +17,7 @@ class Session:
 
     host: int
     from_s: float
+    is_pc: bool = True
     to_s: float | None = None
     seated_s: float | None = None
     counted_s: float | None = None
@@ -45,12 +44,16 @@ class Round:
     """A record with updates."""
 
     at_s: float
+    roster_s: float
+    """When its roster was closed."""
     counted: int
     tokens: float
     """An update counts by the share of the chunks that hold it."""
     dialable: int
     owner_share: float
     leader_bytes: float
+    busiest_bytes: float
+    """The most bytes of coordination that any machine has sent, the DHT's included."""
 
 
 @dataclass
@@ -69,12 +72,12 @@ class Log:
     _sent_bytes: dict[PeerId, float] = field(default_factory=lambda: defaultdict(float))
 
     def begin(self, peer: PeerId, host: int) -> Session:
-        self._latest[peer] = session = Session(host, monotonic_s())
+        self._latest[peer] = session = Session(host, monotonic_s(), self.links[peer].host.kind != "server")
         self.sessions.append(session)
         return session
 
-    def saw(self, decided: Decided, plan: Plan | None) -> None:
-        """Notes a record that a peer has saved, with the plan of that peer's last all-reduce."""
+    def saw(self, decided: Decided, plan: Plan | None, roster_s: float | None = None) -> None:
+        """Notes a record that a peer has saved, with the plan and the time of the roster that this peer had."""
         if decided.digest in self._previous:
             return
         value, roster, now_s = decided.value, decided.roster, monotonic_s()
@@ -89,18 +92,20 @@ class Log:
                 if held[number] and seat.tokens and session.tokens:
                     session.counted_s = session.counted_s or now_s
         before, leader = self._sent_bytes, roster.ballot.leader
-        self._sent_bytes = {peer: sum(link.sent_bytes[k] for k in _OF_LEADERS) for peer, link in self.links.items()}
+        self._sent_bytes = {peer: link.coordination_bytes for peer, link in self.links.items()}
         if not held:
             return
         chunks = len(value.contributors)
         owned = Counter(plan.owner(plan.root, chunk, frozenset()) for chunk in range(chunks)) if plan else Counter()
         self._rounds[decided.digest] = Round(
             at_s=now_s,
+            roster_s=roster_s or now_s,
             counted=len(held),
             tokens=sum(roster.seats[seat].tokens * count / chunks for seat, count in held.items()),
             dialable=sum(seat.dialable for seat in roster.seats),
             owner_share=max(owned.values(), default=0) / chunks,
             leader_bytes=self._sent_bytes[leader] - before[leader],
+            busiest_bytes=max(sent - before[peer] for peer, sent in self._sent_bytes.items()),
         )
 
     @property

@@ -7,9 +7,10 @@ from functools import partial
 
 from benchmarks.home import charters
 from benchmarks.home.day import Stay
+from benchmarks.home.dht import HomeDHT
 from benchmarks.home.disk import Disk
 from benchmarks.home.log import Log
-from benchmarks.home.network import HomeDHT, HomeNetwork
+from benchmarks.home.network import HomeNetwork
 from benchmarks.home.trainer import StandIn
 from swarm import events
 from swarm.charter import passport
@@ -25,6 +26,8 @@ from swarm.state.head import Head
 
 _NODE_START_S, _TRAINER_START_S = 10.0, 45.0
 """Assumed: the network's start-up, and the trainer's imports and model."""
+_SEEDS = 16
+"""Peers that a starting peer has connections to."""
 
 See = Callable[[int, events.AnyEvent], None]
 """Takes each event, after the number of its machine."""
@@ -37,6 +40,8 @@ class World:
     network: HomeNetwork
     log: Log
     see: See
+    holds_state: bool
+    """Whether all machines have the first state. Otherwise only the genesis peer has."""
     records: dict[bytes, bytes] = field(default_factory=dict)
     """All disks hold one copy of the same bytes."""
     has_begun: asyncio.Event = field(default_factory=asyncio.Event)
@@ -44,7 +49,7 @@ class World:
 
 
 class Machine:
-    """The server, which is number 0, or a PC."""
+    """A server or a PC."""
 
     def __init__(self, world: World, number: int, identity: Identity) -> None:
         self._world = world
@@ -57,7 +62,7 @@ class Machine:
 
     async def live(self) -> None:
         """Goes through all its stays."""
-        if self._identity.peer_id in self._run.charter.genesis.peers:
+        if self._world.holds_state or self._identity.peer_id in self._run.charter.genesis.peers:
             await self.disk.save_snapshot(0, Head.genesis(self._run, self._world.network.scale.base_N).vectors.all)
         for stay in self.link.host.stays:
             await asyncio.sleep(stay.from_s - monotonic_s())
@@ -94,7 +99,8 @@ class Machine:
             return  # such a server only relays, and keeps the DHT
         if self._identity.peer_id not in self._run.charter.genesis.peers:
             await self._world.has_begun.wait()
-        await engine.start([peer for peer in self._world.network.dialable() if peer != self._identity.peer_id])
+        others = [peer for peer in self._world.network.dialable() if peer != self._identity.peer_id]
+        await engine.start(others[:_SEEDS])
         self._world.has_begun.set()
         for task in engine.keeping:
             self._watched(task)
@@ -106,7 +112,7 @@ class Machine:
     def _make_engine(self) -> Engine:
         charter, me, host, network = self._run.charter, self._identity.peer_id, self.link.host, self._world.network
         terms = charters.JURISDICTION, charter.run.expires, charter.run.created
-        if charter.members and (me in charter.genesis.peers or not charter.admits_volunteers):
+        if charter.members and (me in charter.genesis.peers or host.kind == "server" or not charter.admits_volunteers):
             admitted = passport.issue(charters.FOUNDER, charter, me, *terms)
         else:
             admitted = passport.volunteer(self._identity, charter, *terms)
@@ -138,4 +144,5 @@ class Machine:
         decided = Archive(self._run, self.disk).committed(round_number)
         assert decided is not None and self._engine is not None
         reduction = self._engine.ctx and self._engine.ctx.reduction
-        self._world.log.saw(decided, reduction.plan if reduction and reduction.roster.round == round_number else None)
+        plan = reduction.plan if reduction and reduction.roster.round == round_number else None
+        self._world.log.saw(decided, plan, self._engine.ctx and self._engine.ctx.open.roster_s)

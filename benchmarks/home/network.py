@@ -6,10 +6,9 @@ streams go directly if both routers allow hole punching. A machine without power
 
 import asyncio
 from collections import deque
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping
 
-from benchmarks.home.links import Direction, HostLink
+from benchmarks.home.links import RELAYED, Direction, HostLink
 from benchmarks.home.scale import Scale
 from benchmarks.memory_network import End, Link, MemoryDHT, MemoryNetwork, MemoryTransport
 from swarm.clock import monotonic_s
@@ -17,18 +16,14 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.transport import StreamLostError
 from swarm.reduce.plan import MAX_RATE_BPS
 
-DHT, RELAYED = b"DHT", b"RelayData"
 _LATENCY = Link(min_latency_s=0.01, max_latency_s=0.05)
-_FRAMING_BYTES = 150
+FRAMING_BYTES = 150
 """For each frame: its encryption, its last packet's headers, and its line in a receipt."""
 _SHORT_BYTES = 4096
 _BUFFER_BYTES = 256 * 1024
 _DIAL_LIMIT_S = 15.0
 _KEEPALIVE_S = 60.0
 """Assumed time after which a connection to a silent machine breaks."""
-_DHT_COPIES = 20
-_ADDRESS_BYTES = 300
-"""Addresses or relays in a real announcement."""
 
 
 class HomeNetwork(MemoryNetwork):
@@ -40,10 +35,13 @@ class HomeNetwork(MemoryNetwork):
         self.links = links
         self.dht = MemoryDHT()
         self._dialable = [peer for peer, link in links.items() if link.host.is_dialable]
+        self.addresses: dict[PeerId, set[PeerId]] = {}
+        """For peers that read only a part of the DHT, the peers that they have found there. They reach no others."""
+        self._alive: list[PeerId] | None = None
 
     def plug_in(self, peer: PeerId) -> "HomeTransport":
         """The transport of a new process, which has measured nothing."""
-        self._ends[peer] = {}
+        self._ends[peer], self._alive = {}, None
         self.links[peer].peaks_bps.clear()
         return HomeTransport(self, peer)
 
@@ -53,9 +51,12 @@ class HomeNetwork(MemoryNetwork):
             if isinstance(end, HomeEnd) and (peer == end.relay or (is_silent and peer in (end.local, end.remote))):
                 end.cut(_KEEPALIVE_S if is_silent else self.latency_s())
         self.kill(peer)
+        self._alive = None
 
     def dialable(self) -> list[PeerId]:
-        return [peer for peer in self._dialable if self.is_alive(peer)]
+        if self._alive is None:
+            self._alive = [peer for peer in self._dialable if self.is_alive(peer)]
+        return self._alive
 
     def is_moving(self, peer: PeerId, other: PeerId) -> bool:
         """Whether a long frame is on its way between two peers."""
@@ -65,6 +66,9 @@ class HomeNetwork(MemoryNetwork):
     async def connect(self, source: PeerId, target: PeerId, *, is_bulk: bool = False) -> End:
         if not self.is_alive(target) and self.links[target].host.is_dialable:
             await asyncio.sleep(_DIAL_LIMIT_S)  # a machine that is off refuses nothing
+        found = self.addresses.get(source)
+        if found is not None and target not in found and target != self._dialable[0]:  # the invite names that one
+            raise StreamLostError(f"{target} has no known address")
         return await super().connect(source, target, is_bulk=is_bulk)
 
     def _pair(self, source: PeerId, target: PeerId, is_bulk: bool) -> tuple[End, End]:
@@ -120,7 +124,7 @@ class HomeEnd(End):
             raise StreamLostError(f"stream to {self.remote} is closed")
         kind = kind_of(frame)
         size_bytes, frames = self._scale.of_frame(kind, len(frame))
-        size_bytes += frames * _FRAMING_BYTES
+        size_bytes += frames * FRAMING_BYTES
         self._link.frames += frames
         self._link.sent_bytes[kind] += size_bytes
         if self._via is not None:
@@ -206,39 +210,6 @@ class HomeEnd(End):
         if not (self._is_cut or self.other._closed):
             at_s = max(self._last_arrival_s, monotonic_s()) + self._latency_s
             asyncio.get_running_loop().call_at(at_s, self.other.close)
-
-
-@dataclass
-class HomeDHT:
-    """One peer's use of the DHT, with the bytes of `KademliaDHT`: it stores at all nodes, and reads from one."""
-
-    network: HomeNetwork
-    peer: PeerId
-
-    async def announce(self, sealed: bytes, lifetime_s: float) -> None:
-        await self._exchange(self._nodes(), len(sealed) + _ADDRESS_BYTES, 0)
-        self.network.dht.put(self.peer, sealed, lifetime_s)
-
-    async def announcements(self) -> Sequence[bytes]:
-        found = self.network.dht.live()
-        size_bytes = sum(map(len, found)) + len(found) * _ADDRESS_BYTES
-        await self._exchange([self.network.random.choice(self._nodes())], 0, size_bytes)
-        return found
-
-    def _nodes(self) -> list[PeerId]:
-        if not (nodes := self.network.dialable()[:_DHT_COPIES]):
-            raise TimeoutError("no node of the DHT answers")
-        return nodes
-
-    async def _exchange(self, nodes: Sequence[PeerId], asked_bytes: int, answer_bytes: int) -> None:
-        mine, now_s = self.network.links[self.peer], monotonic_s()
-        until_s = now_s
-        for node in (self.network.links[peer] for peer in nodes if peer != self.peer):
-            for source, target, payload in ((mine, node, asked_bytes), (node, mine, answer_bytes)):
-                size_bytes = payload + _FRAMING_BYTES
-                source.sent_bytes[DHT] += size_bytes
-                until_s = max(until_s, source.up.short(now_s, size_bytes), target.down.short(now_s, size_bytes))
-        await asyncio.sleep(until_s - now_s + 2 * self.network.latency_s())
 
 
 def kind_of(frame: bytes) -> bytes:

@@ -32,9 +32,9 @@ def play(charter: Charter, setup: day.Setup, say: Callable[[str], None], see: Se
     commit()  # the code may change during a long simulation
     computer, began_s = fingerprint(), thread_cpu_s()
     scale = Scale(charters.with_our_keys(charter, setup.seed), setup.peers)
-    identities = [charters.identity(number, setup.seed) for number in range(1 + setup.peers)]
+    identities = [charters.identity(number, setup.seed) for number in range(setup.servers + setup.peers)]
     links = {identity.peer_id: HostLink(host) for identity, host in zip(identities, day.hosts(setup), strict=True)}
-    world = World(HomeNetwork(setup.seed, scale, links), Log(links), see)
+    world = World(HomeNetwork(setup.seed, scale, links), Log(links), see, setup.holds_state)
     machines = [Machine(world, number, identity) for number, identity in enumerate(identities)]
     with local_work(scale), coarse_chunks(world.network), asyncio.Runner(loop_factory=QuickLoop) as runner:
         runner.run(_live(machines, world.log, setup.days * day.DAY_S, say))
@@ -56,6 +56,6 @@ async def _live(machines: list[Machine], log: Log, end_s: float, say: Callable[[
 
 
 def _progress(log: Log) -> str:
-    on = sum(session.host > 0 and session.to_s is None for session in log.sessions)
+    on = sum(session.is_pc and session.to_s is None for session in log.sessions)
     counted = sum(last.counted for last in log.rounds()[-1:])
     return f"round {log.head} counted {counted} PCs; {on} are on"

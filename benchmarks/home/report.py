@@ -5,8 +5,9 @@ from typing import Any
 
 from rich.table import Table
 
+from benchmarks.home.day import MOST_DOWNLOADING
 from benchmarks.home.figures import Document
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import counted, in_bytes
 
 _SHOWN_ERRORS = 5
 VERDICTS = {True: "met", False: "missed", None: "not judged"}
@@ -30,10 +31,13 @@ FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
     "errors": ("errors of peers", lambda errors: str(len(errors or ()))),
     "never_counted": ("PCs that were never counted", str),
     "rounds": ("rounds with updates", str),
+    "on_time_share": ("rounds that keep their clock", _percent),
+    "full_rounds": ("such rounds in a row with all PCs", str),
     "longest_pause_s": ("longest pause", _minutes),
     "largest_owner_share": ("largest owner's chunks, median round", _percent),
     "peak_owner_share": ("largest owner's chunks, worst round", _percent),
-    "leader_bytes_per_round": ("leader's control frames, a round", in_bytes),
+    "leader_bytes_per_round": ("the leader's coordination, a round", in_bytes),
+    "busiest_bytes_per_round": ("any machine's coordination, worst round", in_bytes),
     "sent_bytes_per_day": ("a PC's upload, a day", in_bytes),
     "dht_bytes_per_day": ("of that, for the DHT", in_bytes),
     "server_bytes_per_day": ("the server's upload, a day", in_bytes),
@@ -52,7 +56,7 @@ def title(document: Document) -> str:
     pace = f"rounds of {document.round_seconds:g} s" if document.round_seconds else "rounds without a clock"
     return (
         f"{document.parameters:,} parameters, {pace}; {setup.peers} PCs at {setup.up_mbit:g}/{setup.down_mbit:g} "
-        f"Mbit/s, {100 * setup.nat_share:.0f} % behind NAT"
+        f"Mbit/s, {100 * setup.nat_share:.0f} % behind NAT; {counted(setup.servers, 'server')}"
     )
 
 
@@ -62,6 +66,8 @@ def lines(document: Document) -> list[str | Table]:
         judged = (shown(name, bars[name].limit), VERDICTS[bars[name].met]) if name in bars else ()
         table.add_row(text, shown(name, getattr(document, name)), *judged)
     notes = [f"error: {error}" for error in document.errors[:_SHOWN_ERRORS]]
-    if any(bar.met is None for bar in document.bars):
+    if document.setup.holds_state:
+        notes.append(f"above {MOST_DOWNLOADING} PCs, all hold the first state from the start, and stay on by day")
+    elif any(bar.met is None for bar in document.bars):
         notes.append("a bar is not judged if its event is missing or not over: --days 0.2 has every kind of event")
     return [f"{24 * document.setup.days:.1f} simulated hours: {title(document)}", table, *notes]

@@ -136,6 +136,7 @@ def found(
         "origin": charter.model.origin or None,
         "recipe": summary.document(charter),
         "server": {"memory_bytes": server.memory_bytes, "disk_bytes": server.disk_bytes},
+        "auxiliary_peers": summary.auxiliary_document(charter),
         "warnings": warnings,
         "next": following,
     }
@@ -149,6 +150,7 @@ def found(
         else "you admit each machine: `tapestry join` shows the line for it there",
         f"the server keeps the model and votes: it needs {in_bytes(server.memory_bytes)} of memory, "
         f"{in_bytes(server.disk_bytes)} of disk beside the run's files, one open port, and no GPU",
+        summary.auxiliary_line(charter),
         "next, on the machine that others will reach:",
         following,
     ]

@@ -12,6 +12,8 @@ from swarm.charter.manifest import DECAY_SHARE, Charter
 from swarm.charter.model_config import text_config
 
 _DAY_S = 86_400
+_SWARMS = (50, 200, 1000)
+"""Numbers of PCs for which a founder learns the servers."""
 _DANGEROUS = 10
 """Times the recipe's rate."""
 
@@ -67,6 +69,23 @@ def lines(charter: Charter, link_mbit: float) -> list[str]:
     title = f"recipe to continue {model.origin} ({licence}):" if model.origin else "recipe to train from scratch:"
     width = max(len(value) for _, value, _ in rows)
     return [title, *(f"  {name:8} {value:{width}}  {option}" for name, value, option in rows)]
+
+
+def auxiliary_document(charter: Charter) -> list[dict[str, int]]:
+    """The auxiliary peers that a small and a large swarm need, for `--json`."""
+    from swarm.reduce.cohorts import auxiliary_peers  # numpy
+    from swarm.state.run import Run
+
+    return [{"trainers": pcs, "needed": auxiliary_peers(Run(charter), pcs)} for pcs in _SWARMS]
+
+
+def auxiliary_line(charter: Charter) -> str:
+    """The same in words."""
+    needs = ", ".join(f"{row['needed']:,} for {row['trainers']:,} PCs" for row in auxiliary_document(charter))
+    return (
+        f"auxiliary peers at 1 Gbit/s that the bytes need, this server included: {needs}; "
+        "`tapestry join INVITE --no-trainer` adds one, and dialable PCs carry what is missing"
+    )
 
 
 def warnings(charter: Charter, chosen: Chosen) -> list[str]:

@@ -4,7 +4,7 @@ These classes wrap any transport and any DHT. The gate has decided before whethe
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from types import UnionType
 from typing import Any, TypeVar, overload
 
@@ -12,7 +12,7 @@ from swarm import growing
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.throttle import Throttle
-from swarm.net.transport import DHT, Stream, StreamHandler, StreamLostError, Transport
+from swarm.net.transport import DHT, Some, Stream, StreamHandler, StreamLostError, Transport
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind, Permit
 
@@ -248,3 +248,6 @@ class AuditedDHT:
 
     async def announcements(self) -> Sequence[bytes]:
         return await self._dht.announcements()
+
+    async def some(self, named: Collection[PeerId] = ()) -> Some:
+        return await self._dht.some(named)

@@ -115,19 +115,22 @@ class Relayed:
         relays = self._relays_of(peer)
         if relays and not await self._below.is_connected(peer):
             return await self._through(relays, wire.RelayTo(peer))
+        return await self._dialling(self._below.open, peer)
+
+    async def _dialling(self, opening: Callable[[PeerId], Awaitable[Stream]], peer: PeerId) -> Stream:
         try:
-            return await self._below.open(peer)
+            return await opening(peer)
         except StreamLostError:
             if not await self.dial(peer):
                 raise
-            return await self._below.open(peer)
+            return await opening(peer)
 
     async def open_bulk(self, peer: PeerId) -> Stream:
         if await self._is_beyond_proxy(peer):
             return await self._forwarded(peer, is_bulk=True)
         relays = self._relays_of(peer)
         if not relays:
-            return await self._below.open_bulk(peer)
+            return await self._dialling(self._below.open_bulk, peer)
         if self.announced()[peer].is_proxied:
             return await self.open(peer)
         return await self._direct(relays, peer) or await self.open(peer)

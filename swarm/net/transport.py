@@ -4,8 +4,8 @@ Each has two implementations: `memory.py` (seeded latency, loss of peers, partit
 to hivemind (`libp2p.py`, `kademlia.py`). Protocol code sees only these types.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Protocol
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import NamedTuple, Protocol
 
 from swarm.identity.peer_id import PeerId
 
@@ -79,6 +79,14 @@ class Transport(Protocol):
         ...
 
 
+class Some(NamedTuple):
+    """A part of the DHT's announcements, not yet verified."""
+
+    entries: Sequence[bytes]
+    total: int
+    """How many the DHT holds, by the word of the node that was asked."""
+
+
 class DHT(Protocol):
     """Signed announcements that all peers can find: addresses and progress. They do not decide about admission."""
 
@@ -88,4 +96,11 @@ class DHT(Protocol):
 
     async def announcements(self) -> Sequence[bytes]:
         """Every sealed announcement that can be found now, in no order, not yet verified."""
+        ...
+
+    async def some(self, named: Collection[PeerId] = ()) -> Some:
+        """The announcements of up to 64 named peers, or else a sample, with those found before that have not expired.
+
+        In a small swarm a sample has all. Only nodes of runs whose rounds go by the clock are sure to answer.
+        """
         ...

@@ -5,7 +5,7 @@ other peers find it again. Old announcements do no harm: they are only dialled, 
 identity.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -16,7 +16,7 @@ from swarm.errors import StateError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
-from swarm.net.transport import DHT
+from swarm.net.transport import DHT, Some
 from swarm.node.announcements import read_announcement, read_old_announcement
 from swarm.state.disk import read_file, write_file
 from swarm.state.run import Run
@@ -108,6 +108,11 @@ class Remembering:
     async def announcements(self) -> Sequence[bytes]:
         found = await self._dht.announcements()
         self._learn(found)
+        return found
+
+    async def some(self, named: Collection[PeerId] = ()) -> Some:
+        found = await self._dht.some(named)
+        self._learn(found.entries)
         return found
 
 

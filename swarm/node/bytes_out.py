@@ -1,13 +1,13 @@
 """Reports each round how many bytes this node has sent to each peer since it started, by the ledger's totals."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from swarm import events
 from swarm.identity.peer_id import PeerId
-from swarm.net import wire
 from swarm.net.audited import DIRECTORY
 from swarm.net.web import is_service
+from swarm.node.presence import Presence
 from swarm.sovereignty.ledger import Ledger
 from swarm.state.records import Decided
 
@@ -26,9 +26,9 @@ class BytesOut:
     _regions: dict[PeerId, str] = field(default_factory=dict[PeerId, str])
     """Regions of all peers met. Peers that have left stay in it: the bytes sent to them still count."""
 
-    def report(self, round_number: int, known: Mapping[PeerId, wire.Announcement], last: Decided | None) -> None:
+    def report(self, round_number: int, presence: Presence, last: Decided | None) -> None:
         """Reports the bytes sent up to the end of a round, largest recipient first, with the regions of passports."""
-        self._regions.update({peer: entry.region for peer, entry in known.items()})
+        self._regions.update({peer: entry.region for peer, entry in presence.known.items()})
         self._regions.update({} if last is None else last.roster.regions)
         sent_to = [
             events.SentTo(peer=peer, region=self._regions.get(PeerId(peer), ""), bytes=count)
@@ -39,7 +39,7 @@ class BytesOut:
             events.BytesOut(
                 round=round_number,
                 by_kind={kind.value: count for kind, count in self.ledger.totals.items()},
-                peers=len(known),
+                peers=presence.total if presence.is_sampled else len(presence.known),
                 sent_to=tuple(sent_to[:MOST_RECIPIENTS_TOLD]),
                 inside_bytes=sum(each.bytes for each in sent_to if each.region == self.region),
                 across_bytes=sum(each.bytes for each in sent_to if each.region not in ("", self.region)),

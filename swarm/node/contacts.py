@@ -17,8 +17,10 @@ from swarm.errors import TapestryError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
+from swarm.net.dht.listing import WHOLE_ENTRIES
 from swarm.net.transport import StreamLostError
 from swarm.node.address_book import AddressBook
+from swarm.node.announcements import rest_s
 from swarm.node.engine import Engine
 from swarm.node.way_in import by_peer, connects, in_turn
 from swarm.state.electorate import few_of
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
 
 _CONNECT_EVERY_S = 1.0
 _ENTER_EVERY_S = 5.0
+_ENTRIES_A_REST = 4
 _REDIAL_EVERY = 15
 """Turns of `keep_connected` after which peers without a connection are dialled again."""
 _DIALLED_AT_ONCE = 16
@@ -91,8 +94,8 @@ class Contacts:
         """Enters the DHT again through peers missing in it: it may have split while an entry point was dead."""
         kept = 0
         for number in count():
-            await asyncio.sleep(_ENTER_EVERY_S)
-            ways = self._book.ways()
+            await asyncio.sleep(max(_ENTER_EVERY_S, rest_s(self._engine.run_now) / _ENTRIES_A_REST))
+            ways = {} if self._engine.is_sampled else self._book.ways()  # a sample lacks most peers that are there
             known = {self._transport.peer_id, *self._engine.announced()}
             met = few_of([peer for peer in ways if peer not in known], _REMEMBERED_AT_ONCE, f"{number}")
             await asyncio.gather(
@@ -137,8 +140,11 @@ class Contacts:
     def undialable(self) -> dict[PeerId, float]:
         """The other peers behind NAT, with the time of each one's latest announcement.
 
-        Peers behind a proxy are left out: that they never arrive says nothing about this peer's port.
+        Peers behind a proxy are left out: that they never arrive says nothing about this peer's port. Neither does
+        any peer of a large swarm, since it dials only a sample.
         """
+        if self._engine.is_sampled or len(self._engine.announced()) > WHOLE_ENTRIES:
+            return {}
         return {peer: entry.at for peer, entry in self._others().items() if not (entry.dialable or entry.is_proxied)}
 
     def _others(self) -> dict[PeerId, wire.Announcement]:

@@ -29,6 +29,7 @@ from swarm.node import lost_votes
 from swarm.node.bytes_out import BytesOut
 from swarm.node.chains import Chains
 from swarm.node.evidence import Evidence
+from swarm.node.finding import Finding
 from swarm.node.following import EnterAnew, Following, let_others_follow
 from swarm.node.loss_alarm import LossAlarm
 from swarm.node.membership import Membership
@@ -124,13 +125,15 @@ class Engine:
         self._sink = seen
         self._wall_clock = wall_clock
         self._relay = relay.Relay(ends)
-        self._transport = AuditedTransport(transport, ledger, gate.standing, run.charter.needs, throttle)
         audited = AuditedDHT(dht, ledger, gate.standing)
         self._shelf = Shelf(store, seen)
         self._rulebook = Rulebook(run, self._shelf)
         own = self.passport = OwnPassport(passport, identity, lambda: self.run_now.rules, wall_clock)
         self._presence = Presence(self._rulebook, identity, own, audited, wall_clock, self._open_round, self._say)
         self._presence.mine.addresses, self._presence.mine.is_dialable = tuple(addresses), is_dialable
+        self._presence.needs_all = self._needs_all
+        finding = Finding(transport, self._presence)
+        self._transport = AuditedTransport(finding, ledger, gate.standing, run.charter.needs, throttle)
         self._gate = gate
         gate.follow(lambda: self.run_now.border)
         self.caller = Caller(self._transport, lambda: wire.Hello(run.id, own.encoded()))
@@ -315,6 +318,7 @@ class Engine:
         if ctx.run.charter.is_clocked and ctx.electorate.voters != self._voters:
             self._voters = ctx.electorate.voters
             self._sink(events.VotersChanged(round=ctx.round, voters=tuple(sorted(self._voters))))
+            self._presence.roles_changed()
         self._alarm.look(ctx.head)
         end = await run_round(ctx, self._pending)
         # Other peers claim to be ahead. The inner steps go on until records prove it.
@@ -326,7 +330,7 @@ class Engine:
     def _report_round(self) -> None:
         ctx = self._context
         last = ctx.archive.committed(ctx.head.round)
-        self._bytes_out.report(ctx.head.round, self._presence.known, last)
+        self._bytes_out.report(ctx.head.round, self._presence, last)
         if self._evidence is not None:
             peers = (ctx.electorate.voters | self._presence.known.keys()) - ctx.electorate.undialable
             self._evidence.round_ended(ctx.head.round, peers if last is None else peers - last.roster.undialable)
@@ -375,6 +379,11 @@ class Engine:
 
     def announced(self) -> Mapping[PeerId, wire.Announcement]:
         return self._presence.known
+
+    @property
+    def is_sampled(self) -> bool:
+        """Whether `announced` is only a sample of a large swarm."""
+        return self._presence.is_sampled
 
     @property
     def keeping(self) -> Sequence[asyncio.Task[None]]:
@@ -451,6 +460,11 @@ class Engine:
 
     def _open_round(self) -> int:
         return 0 if self.ctx is None else self.ctx.round
+
+    def _needs_all(self) -> bool:
+        """Voters lead, and auxiliary peers answer for the DHT to peers behind a proxy. Both are few."""
+        ctx = self.ctx
+        return ctx is not None and (ctx.is_voter or ctx.is_auxiliary)
 
     def _leads(self) -> bool:
         ctx = self._context

@@ -5,13 +5,13 @@ person must decide which machine stops.
 """
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from swarm.clock import WallClock
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.transport import DHT
+from swarm.net.transport import DHT, Some
 
 _REMEMBERED = 1024
 """Entries of this process that are remembered: more than it writes before the oldest one expires."""
@@ -34,6 +34,15 @@ class KeyInUse:
 
     async def announcements(self) -> Sequence[bytes]:
         found = await self._dht.announcements()
+        self._check(found)
+        return found
+
+    async def some(self, named: Collection[PeerId] = ()) -> Some:
+        found = await self._dht.some(named)
+        self._check(found.entries)
+        return found
+
+    def _check(self, found: Sequence[bytes]) -> None:
         if not self._is_told:
             for other in filter(None, map(self._written_elsewhere, found)):
                 where = ", ".join(other.addresses) or "an address that nobody can dial"
@@ -43,7 +52,6 @@ class KeyInUse:
                 )
                 self._is_told = True
                 break
-        return found
 
     def _written_elsewhere(self, data: bytes) -> wire.Announcement | None:
         """Returns an entry that this peer's key has signed and this process has not written."""

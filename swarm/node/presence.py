@@ -1,10 +1,14 @@
 """Announces a peer in the DHT and finds other peers there, until cancelled.
 
 The DHT gives addresses and progress only. The electorate is never read from it.
+
+Where rounds go by the clock, only voters and auxiliary peers read all of a large swarm's entries. The other peers read
+a sample, and look up a peer when they open a stream to it (`finding.py`).
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass
 
 from swarm.charter.renewal import OwnPassport
@@ -13,6 +17,8 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedDHT
+from swarm.net.dht.listing import WHOLE_ENTRIES
+from swarm.net.transport import Some
 from swarm.node.announcements import MAX_CLOCK_SKEW_S, lifetime_s, read_announcement, rest_s
 from swarm.sovereignty.privacy import Spent
 from swarm.state.rulebook import Rulebook
@@ -55,6 +61,12 @@ class Presence:
     ) -> None:
         self.mine = Standing()
         self.known: dict[PeerId, wire.Announcement] = {}
+        self.total = 0
+        """Entries in the DHT, also those that this peer has not read."""
+        self.needs_all: Callable[[], bool] = lambda: False
+        """Whether this peer reads all entries even of a large swarm."""
+        self._has_all = True
+        self._look_now = asyncio.Event()
         self._rulebook = rulebook
         """Its rules say which entries count."""
         self._identity = identity
@@ -75,6 +87,16 @@ class Presence:
     def tell(self) -> None:
         """Announces changes soon."""
         self._announce_now.set()
+
+    @property
+    def is_sampled(self) -> bool:
+        """Whether peers may be missing from `known` although they announce themselves."""
+        return not self._has_all
+
+    def roles_changed(self) -> None:
+        """Looks soon if this peer now needs entries that it has not read."""
+        if self.is_sampled and self.needs_all():
+            self._look_now.set()
 
     async def keep_announcing(self) -> None:
         while True:
@@ -123,16 +145,21 @@ class Presence:
         while True:
             rare_s = min(max(LOOK_EVERY_S, len(self.known) / LOOKED_AT_PER_S), LONGEST_LOOK_S)
             rest = rest_s(self._rulebook.run)
-            await asyncio.sleep(max(LOOK_EVERY_S, rest / _LEADER_LOOKS) if leads() else max(rare_s, rest))
+            with suppress(TimeoutError):
+                async with asyncio.timeout(max(LOOK_EVERY_S, rest / _LEADER_LOOKS) if leads() else max(rare_s, rest)):
+                    await self._look_now.wait()
+            self._look_now.clear()
             await self.look()
             looked()
 
-    async def look(self) -> None:
-        """Refreshes the view of other peers. Entries that do not verify or are old are ignored."""
+    async def look(self, named: Collection[PeerId] = ()) -> None:
+        """Refreshes the view of other peers, or only of `named`. Entries that do not verify or are old are ignored."""
+        reads_all = not self._rulebook.run.charter.is_clocked or self.needs_all()
         try:
-            found = await self._dht.announcements()
+            found, total = Some(await self._dht.announcements(), 0) if reads_all else await self._dht.some(named)
         except (TimeoutError, OSError):
             return  # the last view stays
+        self.total, self._has_all = max(total, len(found)), total <= WHOLE_ENTRIES
         fresh: dict[PeerId, wire.Announcement] = {}
         passed_over, now_s, run = 0, self._wall_clock(), self._rulebook.run
         for data in found:

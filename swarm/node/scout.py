@@ -111,7 +111,8 @@ class Scout:
             run = await governed(Run(charter), await ask_documents(caller, entries), DiskStore(self._state))
             check_goes_on(run)
         dht = await network.join_dht(lambda: run, peers, is_dialable=False)
-        found = [read_announcement(data, run, unix_s()) for data in await dht.announcements()]
+        sealed, total = await dht.some() if run.charter.is_clocked else (await dht.announcements(), 0)
+        found = [read_announcement(data, run, unix_s()) for data in sealed]
         present = [each for each in found if each is not None]
         taking_part = [each for each in present if each.phase not in ("auxiliary", "leaving")]
         others = [each for each in present if each.peer != self._identity.peer_id and each.phase != "leaving"]
@@ -121,7 +122,7 @@ class Scout:
         carried = await _link(caller, peers)
         return Found(
             peer_id=self._identity.peer_id,
-            peers=len(taking_part),
+            peers=len(taking_part) + max(0, total - len(sealed)),
             round=max((each.round for each in present), default=0) or await _open_round(caller, peers[0]),
             tokens_per_s=median(paces) if (paces := [each.tokens_per_s for each in taking_part]) else 0.0,
             auxiliary=sum(each.phase == "auxiliary" for each in others),

@@ -94,7 +94,7 @@ class Inspector:
         self.own_fault = ""
         """The first wrong result of this peer itself, in words."""
 
-    def bounded(self, chunk: int, taken: Taken, rounding: Rounding | None) -> Taken:
+    def bounded(self, chunk: int, taken: Taken, rounding: Rounding | None, share: float = 1.0) -> Taken:
         """Brings a closed sum within the limits, in place. Zeros in a busy chunk count no update.
 
         A mean that is far longer than its updates is this machine's own fault. It stays as it is, so that it is found.
@@ -104,7 +104,7 @@ class Inspector:
         if not math.isfinite(rms) or rms > max(most, QUANTISED * taken.length_of_updates / math.sqrt(mean_n.size)):
             return taken
         if rounding is not None and taken.counted:
-            rounding.add_loss(chunk, mean_n)
+            rounding.add_loss(chunk, mean_n, share)
             rms = rms_of(mean_n)
         if rms > most:
             np.multiply(mean_n, np.float32(most / rms), out=mean_n)

@@ -159,7 +159,8 @@ class Owner:
         """
         attempt = self._attempt
         near = attempt.plan.neighbours(attempt.seat)
-        stall_s = _STALL_S + _STALL_FRAMES * len(near) * attempt.run.vector_s / attempt.run.grid.chunks
+        frames = _STALL_FRAMES * attempt.plan.contenders(attempt.seat)
+        stall_s = _STALL_S + frames * attempt.run.vector_s / attempt.run.grid.chunks
         due = [chunk for chunk in self._places.front(attempt.window_chunks) if chunk in self._open]
         return {
             seat: stall_s if seat in near else math.inf
@@ -181,7 +182,11 @@ class Owner:
     def settled(self, chunk: int) -> None:
         """Forgets the sum of a chunk whose result is here."""
         self._open.discard(chunk)
-        self.sums.pop(chunk, None)
+        passed, attempt = self.sums.pop(chunk, None), self._attempt
+        if passed is not None and (rounding := attempt.delivery.rounding) is not None:
+            counted = attempt.roster.contributors(passed.contributors)
+            if counted and set(counted) <= set(attempt.roster.contributors(attempt.results[chunk].contributors)):
+                rounding.digests[chunk] = attempt.results.digest(chunk) or b""
         self.speakers.settled(chunk)
         self._open_sums.discard(chunk)
         self._places.discard(chunk)
@@ -267,12 +272,15 @@ class Owner:
     def _pass_up(self, chunk: int) -> None:
         """Quantises the group's mean and gives it to the lane above, as an owner below the root."""
         attempt = self._attempt
-        taken, data = self._make(
-            chunk, self._open_sums.take(chunk, attempt.seat, goes_up=True), attempt.run.codec, None
-        )
+        taken, rounding = self._open_sums.take(chunk, attempt.seat, goes_up=True), attempt.delivery.rounding
+        taken, data = self._make(chunk, taken, attempt.run.codec, rounding)
+        length = taken.length
+        if rounding is not None and attempt.run.is_guarded:
+            # Owners refuse a sum above its stated length, and the earlier loss has added to it.
+            length = max(length, float(np.linalg.norm(taken.values_n)))
         if attempt.seat in taken.counted:
             attempt.delivery.made(chunk, attempt.roster.bitmap(taken.counted))
-        self._send_up(chunk, taken.counted, data, taken.length)
+        self._send_up(chunk, taken.counted, data, length)
 
     def _send_up(self, chunk: int, counted: frozenset[int], data: Encoded, length: float = 0.0) -> None:
         """Keeps the sum for the chunk's owner above, and tells the lane to that owner."""
@@ -286,7 +294,7 @@ class Owner:
         inspector = self._attempt.inspector
         if inspector is None:
             return taken, self._encode(chunk, taken, codec)
-        taken = inspector.bounded(chunk, taken, rounding)
+        taken = inspector.bounded(chunk, taken, rounding, self._share(chunk, taken))
         try:
             return taken, self._encode(chunk, taken, codec)
         except ValueError:  # NaN from checked parts: this machine's fault, which its signed statement then shows
@@ -296,9 +304,15 @@ class Owner:
         delivery = self._attempt.delivery
         if self._attempt.seat in taken.counted:
             return delivery.encode_mean(chunk, taken.values_n, taken.own_share, codec)
-        if delivery.rounding is not None and taken.counted and self._scope(chunk)[1] is self._attempt.plan.root:
-            return delivery.rounding.encode(chunk, taken.values_n, codec)
+        if delivery.rounding is not None and taken.counted:
+            return delivery.rounding.encode(chunk, taken.values_n, codec, self._share(chunk, taken))
         return codec.encode(taken.values_n)
+
+    def _share(self, chunk: int, taken: Taken) -> float:
+        """The weight of this peer's mean in the chunk's result."""
+        weights = self._attempt.roster.weights
+        weight = sum(weights[seat] for seat in taken.counted)
+        return weight / sum(weights) if weight and self._scope(chunk)[1] is not self._attempt.plan.root else 1.0
 
     def _signed(self, mean: Mean) -> Mean:
         return mean if self._attempt.inspector is None else self._attempt.inspector.signed(mean)

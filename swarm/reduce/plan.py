@@ -10,6 +10,7 @@ level up, and the root's owner makes the result.
 
 How many chunks a peer owns follows from measured rates. Among n peers, a peer that owns the share w of N bytes sends
 and receives N * (1 + (n - 2) * w) bytes. A closed form gives the shares that minimise the longest transfer time.
+Where rounds go by the clock, cohorts are as large as their owners' links allow (`cohorts.py`).
 """
 
 import hashlib
@@ -20,6 +21,7 @@ from functools import cached_property
 from statistics import median_low
 
 from swarm.identity.peer_id import PeerId
+from swarm.reduce import cohorts
 from swarm.state.roster import Roster
 from swarm.state.run import Run
 
@@ -42,6 +44,8 @@ class Owning:
     """The rate that carries one encoded vector within a round."""
     unknown_bps: int
     """Stands for a rate that is not measured yet."""
+    peer_bps: int
+    """The rate that a cohort's owner needs for each peer."""
     refused: frozenset[PeerId] = frozenset()
     """Peers whose means were wrong. They own chunks only if no other peer can be dialled."""
 
@@ -49,7 +53,8 @@ class Owning:
     def of(cls, run: Run, unproven: frozenset[PeerId], refused: frozenset[PeerId] = frozenset()) -> "Owning":
         bits = 8 * max(run.encoded_bytes_total, run.part_bytes_total)
         busy_ms = int(run.charter.training.round_seconds * _BUSY_MS_PER_S)
-        return cls(unproven, 1000 * bits // busy_ms + 1, run.charter.deadlines.slowest_bps or MAX_RATE_BPS, refused)
+        unknown_bps = run.charter.deadlines.slowest_bps or MAX_RATE_BPS
+        return cls(unproven, 1000 * bits // busy_ms + 1, unknown_bps, cohorts.peer_bps(run), refused)
 
     def halved(self, weights: list[int], rates_bps: Sequence[int], peers: int) -> list[int]:
         """Shares in which no owner has more than half, if the other owners can carry the rest within the round.
@@ -77,6 +82,8 @@ class Group:
     """For a group of peers, the first owner's seat by chunk; empty if no seat may own chunks."""
     vector_bps: float | None = None
     """For a group with unequal owners, the rate per whole vector at which all lanes end together."""
+    turns: tuple[int, ...] = ()
+    """For cohorts of unequal size, the child that is first by chunk. Otherwise children take equal turns."""
 
     @cached_property
     def owned(self) -> Counter[int]:
@@ -114,6 +121,8 @@ class Plan:
 
     def owner(self, group: Group, chunk: int, failed: Set[int]) -> int | None:
         """The first owner of a chunk in a group that is not in `failed`; None if no owner is left."""
+        if group.first and group.first[chunk] not in failed:
+            return group.first[chunk]
         return next((seat for seat in self._owners(group, chunk) if seat not in failed), None)
 
     def upstream(self, seat: int, chunk: int, failed: Set[int]) -> int | None:
@@ -172,6 +181,18 @@ class Plan:
         """The seats in this seat's group of a level."""
         return self._paths[seat][min(level, len(self._paths[seat]) - 1)].seats
 
+    def contenders(self, seat: int) -> int:
+        """How many parts on the slowest link take as long as one part from each peer of this seat's group.
+
+        In a cohort that was sized by links, a sender has a lane to each owner, and a fast owner takes many at once.
+        """
+        group = self._paths[seat][0]
+        if self._owning is None or len(self._paths[seat][-1].seats) <= MAX_GROUP_PEERS:
+            return len(group.seats)
+        seats, slowest_bps = self._roster.seats, self._owning.unknown_bps
+        rate_bps = min((seats[owner].down_bps for owner in group.owned), default=0)
+        return max(len(group.owned), len(group.seats) * slowest_bps // max(rate_bps, slowest_bps))
+
     def lane_rate_bps(self, seat: int, chunks: int) -> float | None:
         """The rate at which a lane with this many chunks, inside the seat's group of peers, ends with the others.
 
@@ -183,6 +204,8 @@ class Plan:
     def vectors_through(self, seat: int) -> float:
         """How many encoded vectors pass a seat's link each way, for its parts and its own chunks, if no peer fails."""
         group, *above = self._paths[seat]
+        if not group.owned[seat]:
+            return 1.0
         owned = group.owned[seat] / self._chunks
         vectors = (1 - owned) + owned * (len(group.seats) - 1)
         for inner in above:
@@ -190,6 +213,8 @@ class Plan:
             turning = [child for child in inner.children if not child.seats <= self._mute] or inner.children
             mine = next(child for child in inner.children if seat in child.seats)
             own_turns = owned / len(turning) if mine in turning else 0.0
+            if inner.turns:
+                own_turns = owned * len(mine.seats) / len(inner.seats)
             vectors += own_turns * sum(child.senders for child in inner.children if child is not mine)
             vectors += owned - own_turns
             owned = own_turns
@@ -218,31 +243,73 @@ class Plan:
                     yield heirs[(begin + step) % len(heirs)]
             return
         # Children take turns by whole cycles of owners, so that a group's chunks are spread over all its owners.
-        begin = chunk // self._cycle + self._roster.round
-        turned = (group.children[(begin + step) % len(group.children)] for step in range(len(group.children)))
-        for child in sorted(turned, key=lambda child: child.seats <= self._mute):
+        begin = group.turns[chunk] if group.turns else chunk // self._cycle + self._roster.round
+        begin %= len(group.children)
+        turned = group.children[begin:] + group.children[:begin]
+        for child in sorted(turned, key=lambda child: child.seats <= self._mute) if self._mute else turned:
             yield from (owner for owner in self._owners(child, chunk) if self._roster.seats[owner].dialable)
 
     def _region(self, numbers: Sequence[int]) -> Group:
-        cohorts = -(-len(numbers) // MAX_GROUP_PEERS)
-        seats = self._roster.seats
-        if self._owning is not None:  # a cohort without an owner could give nothing
-            cohorts = min(cohorts, sum(seats[number].dialable for number in numbers))
-        if cohorts <= 1:
+        count = -(-len(numbers) // MAX_GROUP_PEERS)
+        if count <= 1:
             return self._peers(numbers)
+        seats = self._roster.seats
         dealt = sorted(numbers, key=lambda n: (not seats[n].dialable, _rank(self._roster.round, seats[n].peer)))
-        return Group(frozenset(numbers), tuple(self._peers(sorted(dealt[first::cohorts])) for first in range(cohorts)))
+        if self._owning is not None:
+            return self._by_links(dealt, self._owning)
+        return Group(frozenset(numbers), tuple(self._peers(sorted(dealt[first::count])) for first in range(count)))
+
+    def _by_links(self, dealt: Sequence[int], owning: Owning) -> Group:
+        """A region whose cohorts are as large as their owners can carry. Seats are dealt in the given order."""
+        seats = self._roster.seats
+        fit, proven = self._fit(dealt)
+        if not fit:
+            return self._peers(sorted(dealt))
+
+        def rate_bps(number: int) -> int:
+            seat = seats[number]
+            unknown_bps = cohorts.SERVER_BPS if seat.is_auxiliary and number in proven else owning.unknown_bps
+            return min(seat.up_bps, seat.down_bps, MAX_RATE_BPS) or unknown_bps
+
+        first, second = {n: rate_bps(n) for n in proven}, {n: rate_bps(n) for n in fit if n not in proven}
+        loads = cohorts.owners(first, second, len(dealt), owning.peer_bps)
+        teams = cohorts.teams(loads, len(dealt), MAX_GROUP_PEERS)
+        sizes, members = [sum(team.values()) for team in teams], [list(team) for team in teams]
+        others = [number for number in dealt if number not in loads]
+        room = [max(1, size * len(dealt) - len(team) * sum(sizes)) for size, team in zip(sizes, teams, strict=True)]
+        for number, turn in zip(others, in_turn(room, len(others)), strict=True):
+            members[turn].append(number)
+        children = tuple(map(self._cohort, members, teams))
+        if len(children) == 1:
+            return children[0]
+        return Group(frozenset(dealt), children, turns=tuple(in_turn(sizes, self._chunks)))
+
+    def _cohort(self, numbers: Sequence[int], team: cohorts.Loads) -> Group:
+        """A team's cohort. Other proven peers in it are heirs."""
+        able = tuple(sorted({*team, *self._fit(numbers)[1]}))
+        turns = in_turn([team.get(number, 0) for number in able], self._chunks)
+        return Group(frozenset(numbers), (), able, tuple(able[turn] for turn in turns))
+
+    def _dialable(self, numbers: Sequence[int]) -> list[int]:
+        """Without refused owners, if another seat remains."""
+        seats, refused = self._roster.seats, () if self._owning is None else self._owning.refused
+        dialable = [number for number in numbers if seats[number].dialable]
+        return [number for number in dialable if seats[number].peer not in refused] or dialable
+
+    def _fit(self, numbers: Sequence[int]) -> tuple[list[int], list[int]]:
+        """The seats that are fit to own chunks, and the proven ones among them.
+
+        A trainer that gives nothing has no residual for the loss from quantising a mean, so it is not fit.
+        """
+        seats = self._roster.seats
+        fit = [n for n in self._dialable(numbers) if seats[n].contributes or seats[n].is_auxiliary]
+        return fit, [n for n in fit if self._owning is None or seats[n].peer not in self._owning.unproven]
 
     def _peers(self, numbers: Sequence[int]) -> Group:
-        seats = self._roster.seats
-        dialable = [number for number in numbers if seats[number].dialable]
-        if self._owning is not None:
-            dialable = [number for number in dialable if seats[number].peer not in self._owning.refused] or dialable
-        # A trainer that gives nothing has no residual for the loss from quantising a mean. So it owns chunks only if no
-        # other can. A peer that is alone in its group owns the group's chunks, even if it cannot be dialled.
+        seats, dialable = self._roster.seats, self._dialable(numbers)
+        # A peer that is alone in its group owns the group's chunks, even if it cannot be dialled.
         alone = numbers if len(numbers) == 1 else ()
-        fit = [number for number in dialable if seats[number].contributes or seats[number].is_auxiliary]
-        proven = [number for number in fit if self._owning is None or seats[number].peer not in self._owning.unproven]
+        fit, proven = self._fit(numbers)
         able = tuple(proven or fit or dialable or alone)
         if not able:
             return Group(frozenset(numbers))

@@ -1,14 +1,17 @@
 """A run's Kademlia DHT: which nodes to ask, and known entries. `node.py` stores for others."""
 
 import asyncio
-from collections.abc import Callable, Collection, Mapping, Sequence, Set
+from collections import deque
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence, Set
 from contextlib import suppress
+from functools import partial
 from itertools import count
 
 from swarm.clock import monotonic_s, unix_s
 from swarm.identity.peer_id import PeerId
 from swarm.net.dht.nearest import Nearest
-from swarm.net.dht.node import COPIES, Accept, Daemon, Keeper
+from swarm.net.dht.node import COPIES, Accept, Daemon, Found, Keeper
+from swarm.net.transport import Some
 
 _LOOKUP_LIMIT_S = 5.0
 _PATIENCE_S = 1.5
@@ -16,6 +19,8 @@ _PATIENCE_S = 1.5
 _ASKED_IN_TURN = 3
 """Nodes that a look-up asks in turn until one answers."""
 _CLOSE_LIMIT_S = 0.5
+
+_Question = Callable[[PeerId], Awaitable[Found | None]]
 
 
 class KademliaDHT:
@@ -34,7 +39,11 @@ class KademliaDHT:
         self._nearest = Nearest[PeerId](keeper.key, COPIES, monotonic_s)
         self._entries: dict[PeerId, tuple[bytes, float]] = {}
         """By peer, its newest entry and when that expires."""
-        self._turns = count()
+        self._turns = count(keeper.node)  # peers that look together ask different nodes
+        self._totals = deque([0], maxlen=_ASKED_IN_TURN)
+        """From the last answers: a node that has just started knows few entries."""
+        self._reads: _Question = keeper.ask
+        """The question of the last look."""
         self._questions: set[asyncio.Task[bool]] = set()
 
     @classmethod
@@ -65,7 +74,7 @@ class KademliaDHT:
             self._nearest.answered(node)
         with suppress(TimeoutError):
             async with asyncio.timeout(_LOOKUP_LIMIT_S):
-                await self._ask_all(found, known, for_nodes=True)
+                await self._ask_all(found, known, partial(self._keeper.ask, for_nodes=True))
 
     async def announce(self, sealed: bytes, lifetime_s: float) -> None:
         """Stores this peer's entry at the nearest nodes. Raises TimeoutError if they take too long."""
@@ -86,13 +95,24 @@ class KademliaDHT:
 
     async def announcements(self) -> Sequence[bytes]:
         """All known entries that have not expired."""
+        self._reads = self._keeper.ask
+        return await self._look(self._reads)
+
+    async def some(self, named: Collection[PeerId] = ()) -> Some:
+        """Like `announcements`, but asks only for the named peers' entries, or else for a sample."""
+        self._reads = partial(self._keeper.ask_some, named=())
+        entries = await self._look(partial(self._keeper.ask_some, named=named), named)
+        return Some(entries, max(*self._totals, len(entries)))
+
+    async def _look(self, question: _Question, named: Collection[PeerId] = ()) -> Sequence[bytes]:
         self._take(self._keeper.kept)
         others = self._others()
         turn = next(self._turns)
         with suppress(TimeoutError):  # known entries stay
             async with asyncio.timeout(_LOOKUP_LIMIT_S):
                 for step in range(min(_ASKED_IN_TURN, len(others)) if self._knows_others else 0):
-                    if await self._ask(*others[(turn + step) % len(others)]):
+                    has_answered = await self._ask(*others[(turn + step) % len(others)], question)
+                    if has_answered and all(peer in self._entries for peer in named):
                         break
                 if not self._knows_others:
                     await self._ask_everybody()
@@ -152,29 +172,31 @@ class KademliaDHT:
 
     async def _ask_everybody(self) -> None:
         """Asks all of the nearest nodes for their entries."""
-        await self._ask_all(self._others(), set())
+        await self._ask_all(self._others(), set(), self._reads)
 
-    async def _ask_all(self, nodes: Sequence[tuple[int, PeerId]], asked: Set[int], *, for_nodes: bool = False) -> None:
+    async def _ask_all(self, nodes: Sequence[tuple[int, PeerId]], asked: Set[int], question: _Question) -> None:
         """Asks nodes, then the nearer nodes that they name, until all are in `asked`."""
         while nodes:
-            await asyncio.gather(*(self._ask(*node, for_nodes=for_nodes) for node in nodes))
+            await asyncio.gather(*(self._ask(*node, question) for node in nodes))
             asked = {*asked, *(node for node, _ in nodes)}
             nodes = [holder for holder in self._others() if holder[0] not in asked]
 
-    async def _ask(self, node: int, peer: PeerId, *, for_nodes: bool = False) -> bool:
+    async def _ask(self, node: int, peer: PeerId, question: _Question) -> bool:
         """Whether a node answers soon. A later answer is used too: the first contact with a far node takes long."""
-        question = asyncio.create_task(self._question(node, peer, for_nodes=for_nodes))
-        self._questions.add(question)
-        question.add_done_callback(self._questions.discard)
-        done, _ = await asyncio.wait([question], timeout=_PATIENCE_S)
-        return bool(done) and question.result()
+        asking = asyncio.create_task(self._question(node, peer, question))
+        self._questions.add(asking)
+        asking.add_done_callback(self._questions.discard)
+        done, _ = await asyncio.wait([asking], timeout=_PATIENCE_S)
+        return bool(done) and asking.result()
 
-    async def _question(self, node: int, peer: PeerId, *, for_nodes: bool) -> bool:
-        found = await self._keeper.ask(peer, for_nodes=for_nodes)
+    async def _question(self, node: int, peer: PeerId, question: _Question) -> bool:
+        found = await question(peer)
         if found is None:
             self._nearest.lose(node)
             return False
         self._take(found.entries)
+        if found.total:
+            self._totals.append(found.total)
         self._nearest.hear(node for node in found.neighbours if self.may_ask(node[1]))
         self._nearest.answered(node)
         return True

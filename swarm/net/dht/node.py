@@ -8,18 +8,21 @@ sub-key, and content that `accept` allows. It refuses all others, and more than 
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
+from typing import Annotated, Any
 
 import msgpack
+import msgspec
 
 from swarm.clock import unix_s
 from swarm.identity.peer_id import PeerId
 from swarm.net.dht.capacity import Room
+from swarm.net.dht.listing import WHOLE_ENTRIES, Listing
 from swarm.net.lean_hivemind import without_torch
-from swarm.net.wire import MAX_ANNOUNCEMENT_BYTES
+from swarm.net.wire import MAX_ANNOUNCEMENT_BYTES, MAX_PEERS
 
 with without_torch():
     from hivemind.dht.crypto import DHTRecord, RecordValidatorBase
@@ -59,6 +62,12 @@ _MOST_BYTES = 3_900_000
 """Entries in an answer. p2pd carries at most 4 MiB, neighbours included."""
 _BYTES_AROUND = 16
 """Additional bytes of each entry in an answer, for its expiry time and lengths."""
+_SOME = msgspec.msgpack.Decoder(
+    tuple[
+        Annotated[dict[PeerId, tuple[bytes, float]], msgspec.Meta(max_length=WHOLE_ENTRIES)],
+        Annotated[int, msgspec.Meta(ge=0, le=MAX_PEERS)],
+    ]
+)
 
 
 def node_id_of(peer: PeerID) -> DHTID:
@@ -126,6 +135,8 @@ class Found:
     """By author, a sealed announcement and when its entry expires, in unix seconds."""
     neighbours: Sequence[tuple[int, PeerId]]
     """Nodes near the key that was asked for."""
+    total: int = 0
+    """In an answer with some of a node's entries, the number of all."""
 
 
 class Keeper:
@@ -157,6 +168,7 @@ class Keeper:
             record_validator=_Validator(key, accept),
         )
         assert isinstance(protocol, _Protocol)
+        protocol.beside_key = DHTID(key ^ 1)
         protocol.storage = protocol.cache = _Entries()  # hivemind prefers its cache, where strangers may write an entry
         return cls(protocol, me, key, keeps=is_dialable)
 
@@ -180,12 +192,16 @@ class Keeper:
 
         `for_nodes` asks for nodes only, with a key beside the run's that has no entries.
         """
-        key = DHTID(self._key ^ 1) if for_nodes else self._key
+        key = self._protocol.beside_key if for_nodes else self._key
         answer = await self._protocol.call_find(PeerID.from_base58(peer), [key])
         if not answer:
             return None
         found, neighbours = answer[key]
         return Found(_read(found), _plain(neighbours.items()))
+
+    async def ask_some(self, peer: PeerId, named: Collection[PeerId]) -> Found | None:
+        """Like `ask`, for the entries that `Listing.some` chooses."""
+        return await self._protocol.call_some(PeerID.from_base58(peer), self._key, named)
 
     async def store(self, peer: PeerId, author: PeerId, sealed: bytes, expires_s: float) -> bool:
         """Stores an entry at a node; False if the node does not answer."""
@@ -218,6 +234,9 @@ def _read(found: ValueWithExpiration[Any] | None) -> dict[PeerId, tuple[bytes, f
 
 class _Protocol(DHTProtocol):
     serializer = _Flat
+    beside_key: DHTID
+    _rpc_handlers = None
+    """hivemind collects them once for a class, and would take those of its own class if that came first."""
 
     def keep(self, key: DHTID, subkey: str, value: bytes, expires_s: float) -> None:
         """Keeps an entry, if other nodes would."""
@@ -231,6 +250,35 @@ class _Protocol(DHTProtocol):
         """Raises ValueError for more than one key, because hivemind would answer a repeated key each time."""
         _check_one(request.keys)
         return await super().rpc_find(request, context)
+
+    async def rpc_some(self, request: FindRequest, context: P2PContext) -> FindResponse:
+        """The request's keys are the ids of named peers. Raises ValueError for too many."""
+        if len(request.keys) > WHOLE_ENTRIES:
+            raise ValueError(f"{len(request.keys)} peers in one question")
+        assert isinstance(self.storage, _Entries)
+        named = [PeerId(key.decode(errors="replace")) for key in request.keys]
+        entries, total = self.storage.listing.some(PeerId(context.remote_id.to_base58()), named, unix_s())
+        # The key beside the run's has no entries, so hivemind answers with the nearest nodes alone.
+        answer = await self.rpc_find(FindRequest(keys=[self.beside_key.to_bytes()], peer=request.peer), context)
+        answer.results[0].value = msgspec.msgpack.encode((entries, min(total, MAX_PEERS)))
+        return answer
+
+    async def call_some(self, peer: PeerID, key: DHTID, named: Collection[PeerId]) -> Found | None:
+        """Refused entries are left out. None without a readable answer."""
+        request = FindRequest(keys=[each.encode() for each in named], peer=self.node_info)
+        try:
+            (result,) = (await self.get_stub(peer).rpc_some(request, timeout=_ANSWER_LIMIT_S)).results
+            entries, total = _SOME.decode(result.value)
+            nodes = map(DHTID.from_bytes, result.nearest_node_ids)
+            neighbours = _plain(zip(nodes, map(PeerID, result.nearest_peer_ids), strict=True))
+        except Exception:  # noqa: BLE001 - like `call_find`: hivemind passes on any error of daemon or stranger
+            return None
+
+        def is_good(author: PeerId, sealed: bytes, expires_s: float) -> bool:
+            return self._validate_record(key.to_bytes(), _Flat.dumps(author), _Flat.dumps(sealed), expires_s)
+
+        good = {author: entry for author, entry in entries.items() if is_good(author, *entry)}
+        return Found(good, neighbours, total)
 
     async def rpc_store(self, request: StoreRequest, context: P2PContext) -> StoreResponse:
         """Raises ValueError for more than one key, because a run has only one."""
@@ -281,11 +329,13 @@ class _Stub:
     def __init__(self, stub: Any) -> None:
         self.rpc_ping = stub.rpc_ping
         self.rpc_store = stub.rpc_store
-        self._rpc_find = stub.rpc_find
+        self.rpc_find = partial(self._find, stub.rpc_find)
+        self.rpc_some = partial(self._find, stub.rpc_some)
 
-    async def rpc_find(self, request: FindRequest, timeout: float) -> FindResponse:
+    @staticmethod
+    async def _find(call: Any, request: FindRequest, timeout: float) -> FindResponse:
         """Raises ValueError for too many or too long ids, because hivemind would take minutes to read them."""
-        answer = await self._rpc_find(request, timeout=timeout)
+        answer = await call(request, timeout=timeout)
         for result in answer.results:
             peers = result.nearest_peer_ids
             if len(peers) > COPIES or any(len(peer) > _MAX_PEER_ID_BYTES for peer in peers):
@@ -294,12 +344,18 @@ class _Stub:
 
 
 class _Entries(DHTLocalStorage):
+    def __init__(self) -> None:
+        super().__init__()
+        self.listing = Listing()
+
     def store_subkey(self, key: DHTID, subkey: str, value: bytes, expiration_time: float) -> bool:
         """Keeps the entry that lasts longest. hivemind would drop that entry as soon as the other one expires."""
         kept: ValueWithExpiration[Any] | None = self.get(key)  # always a dictionary: other values are refused
         held = None if kept is None else kept.value.get(subkey)
         if held is not None and held.expiration_time >= expiration_time:
             return True
+        if isinstance(sealed := _Flat.loads(value), bytes):
+            self.listing.put(PeerId(subkey), sealed, expiration_time)
         return super().store_subkey(key, subkey, value, expiration_time)
 
 

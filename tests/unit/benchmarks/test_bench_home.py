@@ -12,9 +12,9 @@ from typer.testing import CliRunner
 
 from benchmarks.home import charters, day
 from benchmarks.home.figures import all_count_within
-from benchmarks.home.links import HostLink
+from benchmarks.home.links import RELAYED, HostLink
 from benchmarks.home.log import Log, Session
-from benchmarks.home.network import RELAYED, HomeNetwork
+from benchmarks.home.network import HomeNetwork
 from benchmarks.home.scale import Scale
 from benchmarks.memory_network import run_virtual
 from peers.cli.app import app

@@ -21,8 +21,11 @@ from hivemind.proto.dht_pb2 import NodeInfo, StoreRequest
 from hivemind.utils import MSGPackSerializer
 from multiaddr import Multiaddr
 
+from benchmarks.memory_network import MemoryDHT
 from swarm.clock import unix_s
+from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
+from swarm.net import wire
 from swarm.net.dht import kademlia
 from swarm.net.dht import node as keeper
 from swarm.net.dht.kademlia import KademliaDHT
@@ -89,6 +92,34 @@ def test_everybody_sees_everybody_and_a_look_asks_one_node(calls: Counter[str]) 
             for _, dht in nodes:
                 assert set(await dht.announcements()) == entries
             assert calls == {"rpc_find": NODES}
+
+    asyncio.run(look())
+
+
+def test_a_node_keeps_a_thousand_entries_and_gives_a_sample_or_named_ones_like_the_simulated_dht() -> None:
+    def entry(number: int) -> tuple[PeerId, bytes]:
+        peer, phase = PeerId(f"peer {number}"), "auxiliary" if number < 6 else "training"
+        said = wire.Announcement("run", peer, "", bytes(1000), (), 1, 0, 0.0, phase, 0.0, number < 200, ())
+        return peer, wire.encode_sealed(wire.seal(Identity.from_seed(bytes(32)), said))
+
+    async def look() -> None:
+        entries, simulated = dict(map(entry, range(1000))), MemoryDHT()
+        async with directories(2, lambda peer, _: math.inf if peer in entries else None) as ((_, node), (_, reader)):
+            for peer, sealed in entries.items():
+                await node._keeper.store(node._keeper.me, peer, sealed, unix_s() + LIFETIME_S)
+                simulated.put(peer, sealed, LIFETIME_S)
+            view, wanted = simulated.of(reader._keeper.me), [PeerId("peer 777"), PeerId("peer 150")]
+            sample = await reader.some()
+            assert sample == await view.some() and (len(sample.entries), sample.total) == (14, 1000)
+            assert {entries[PeerId(f"peer {number}")] for number in range(6)} < set(sample.entries)
+            named = await reader.some(wanted)
+            assert named == await view.some(wanted)
+            assert set(named.entries) - set(sample.entries) == {entries[peer] for peer in wanted}
+            assert await reader._keeper.ask_some(node._keeper.me, list(entries)[:65]) is None, "too many names"
+            assert set(await reader.announcements()) == set(entries.values())
+            del entries[wanted[0]]
+            found = await reader._keeper.ask_some(node._keeper.me, wanted)
+            assert found is not None and list(found.entries) == wanted[1:], "the reader checks each entry itself"
 
     asyncio.run(look())
 

@@ -70,8 +70,22 @@ def test_service_grows_with_counted_rounds_and_fades_without_them() -> None:
 @pytest.mark.parametrize(("behind_nat", "new", "owned"), [(8, "", 47), (8, "12", 95), (48, "", 95)])
 def test_a_server_owns_half_if_proven_pcs_can_carry_the_rest(behind_nat: int, new: str, owned: int) -> None:
     roster = roster_of("member auxiliary", "", "", *["nat"] * behind_nat)
-    plan = Plan(roster, 95, 2, owning=Owning(frozenset(map(PeerId, new)), 3_500_000, 10**7))
+    plan = Plan(roster, 95, 2, owning=Owning(frozenset(map(PeerId, new)), 3_500_000, 10**7, 5_250_000))
     assert plan.root.owned[0] == owned and plan.root.owned.total() == 95
+
+
+def test_an_auxiliary_peers_rounding_of_sums_and_results_counts_by_their_weight() -> None:
+    codec, rounding = make_codec("int2", 256), Rounding()
+    mean_n = np.random.default_rng(0).standard_normal(512).astype(np.float32)
+    error_n = np.zeros_like(mean_n)
+    for number, share in enumerate((0.2, 0.15, 1.0, 0.25) * 20, 1):
+        carried_n = mean_n.copy()
+        rounding.begin(Fragments(Grid(512, 512)), number).add_loss(0, carried_n, share)
+        data = rounding.encode(0, carried_n, codec, share)
+        rounding.digests[0] = b"ours"
+        rounding.settle([b"ours"])
+        error_n += share * (codec.decode(data, 512) - mean_n)
+    assert np.linalg.norm(error_n) < 0.3 * np.linalg.norm(mean_n), "without feedback it would be ten times the mean"
 
 
 def test_an_auxiliary_peers_rounding_does_not_add_up() -> None:
@@ -101,5 +115,7 @@ def test_several_members_have_no_committee() -> None:
 
 
 def test_one_server_sums_for_more_peers_than_a_cohort_holds() -> None:
-    plan = Plan(roster_of("member auxiliary", *["nat"] * 99), 95, 2, owning=Owning(frozenset(), 3_500_000, 10**7))
+    plan = Plan(
+        roster_of("member auxiliary", *["nat"] * 99), 95, 2, owning=Owning(frozenset(), 3_500_000, 10**7, 5_250_000)
+    )
     assert plan.summing_groups == (frozenset(range(100)),)

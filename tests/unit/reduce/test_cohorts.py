@@ -1,0 +1,95 @@
+"""Cohorts of a large swarm whose rounds go by the clock: every link can carry what it is given."""
+
+from collections import Counter
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from benchmarks.home.charters import of_found
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.reduce.cohorts import SERVER_BPS, auxiliary_peers
+from swarm.reduce.plan import Owning, Plan
+from swarm.state.roster import Roster, Seat
+from swarm.state.run import Run
+from tests.long import example_count
+
+RUN = Run(of_found(10**9, 20)).of_round(1)
+CHUNKS, ROUND_S, HOME_BPS = RUN.grid.chunks, RUN.charter.training.round_seconds, 18_800_000
+
+
+def plan_of(servers_bps: list[int], dialable: int, hidden: int, *, are_proven: bool = True) -> tuple[Plan, Roster]:
+    rates_bps = servers_bps + [HOME_BPS] * (dialable + hidden)
+    seats = tuple(
+        Seat(
+            PeerId(f"p{n:04}"),
+            "m",
+            "",
+            contributes=n >= len(servers_bps),
+            dialable=n < len(servers_bps) + dialable,
+            tokens=1,
+            up_bps=rate_bps,
+            down_bps=rate_bps,
+            is_auxiliary=n < len(servers_bps),
+        )
+        for n, rate_bps in enumerate(rates_bps)
+    )
+    roster = Roster(1, wire.Ballot(1, seats[0].peer), seats, (1,) * len(seats))
+    unproven = frozenset(() if are_proven else roster.peers[len(servers_bps) :])
+    return Plan(roster, CHUNKS, 2, owning=Owning.of(RUN, unproven)), roster
+
+
+def longest_s(plan: Plan, roster: Roster) -> float:
+    rates_bps = [seat.up_bps or SERVER_BPS for seat in roster.seats]
+    return max(8 * RUN.encoded_bytes_total * plan.vectors_through(n) / bps for n, bps in enumerate(rates_bps))
+
+
+def owners_of(plan: Plan) -> set[int]:
+    return {seat for cohort in plan.root.children or (plan.root,) for seat in cohort.owned}
+
+
+@pytest.mark.parametrize("rate_bps", [SERVER_BPS, 0])
+@pytest.mark.parametrize(("pcs", "servers"), [(170, 1), (200, 2), (1000, 6)])
+def test_the_servers_that_found_asks_for_carry_all_in_half_a_round(pcs: int, servers: int, rate_bps: int) -> None:
+    assert auxiliary_peers(RUN, pcs) == servers
+    plan, roster = plan_of([rate_bps] * servers, 0, pcs)
+    assert longest_s(plan, roster) <= ROUND_S / 2
+
+
+def test_volunteers_own_nothing_while_the_servers_suffice_and_are_their_heirs() -> None:
+    plan, _ = plan_of([SERVER_BPS] * 6, 200, 800)
+    assert owners_of(plan) == set(range(6))
+    assert all(plan.owner(cohort, 0, set(range(6))) is not None for cohort in plan.root.children)
+
+
+@pytest.mark.parametrize(("servers", "most_rounds"), [(5, 0.6), (1, 0.75), (0, 0.9)])
+def test_volunteers_carry_what_missing_servers_leave(servers: int, most_rounds: float) -> None:
+    assert longest_s(*plan_of([SERVER_BPS] * servers, 200, 800)) <= most_rounds * ROUND_S
+
+
+@pytest.mark.parametrize(("servers", "volunteers_own"), [(3, False), (2, True)])
+def test_unproven_volunteers_own_only_if_a_round_would_not_suffice(servers: int, volunteers_own: bool) -> None:
+    plan, _ = plan_of([SERVER_BPS] * servers, 200, 800, are_proven=False)
+    assert (max(owners_of(plan)) >= servers) == volunteers_own
+
+
+def test_one_server_makes_only_half_of_the_results_if_volunteers_can_carry_the_rest() -> None:
+    plan, roster = plan_of([SERVER_BPS], 30, 70)
+    made = Counter(plan.owner(plan.root, chunk, set()) for chunk in range(CHUNKS))
+    assert made[0] <= CHUNKS // 2 and longest_s(plan, roster) <= 0.6 * ROUND_S
+
+
+@settings(max_examples=example_count(60), deadline=None)
+@given(st.lists(st.integers(0, 2 * 10**9), min_size=1, max_size=5), st.integers(0, 40), st.integers(64, 120))
+def test_every_seat_is_in_one_cohort_and_its_part_reaches_the_root(
+    servers_bps: list[int], dialable: int, hidden: int
+) -> None:
+    plan, roster = plan_of(servers_bps, dialable, hidden)
+    assert sorted(seat for group in plan.summing_groups for seat in group) == list(range(len(roster.seats)))
+    for seat in range(len(roster.seats)):
+        chunk, at = seat % CHUNKS, seat
+        while (above := plan.upstream(at, chunk, set())) is not None:
+            assert roster.seats[above].dialable
+            at = above
+        assert at == plan.owner(plan.root, chunk, set())
