@@ -160,6 +160,8 @@ def home() -> Rows:
     yield "figure", "bar", *plots
     yield "simulated hours", "", *(f"{24 * one['setup']['days']:.1f}" for one in runs)
     for field, (title, _) in FIGURES.items():
+        if all(field not in one for one in runs):
+            continue
         bars = [next((bar for bar in one["bars"] if bar["name"] == field), {}) for one in runs]
         marks = [{True: "", False: ", **missed**", None: ", not judged"}[bar.get("met", True)] for bar in bars]
         cells = (shown(field, one.get(field)) + mark for one, mark in zip(runs, marks, strict=True))

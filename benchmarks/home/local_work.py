@@ -17,7 +17,8 @@ from swarm.state.run import Run
 from swarm.vector.bounds import Buffer
 from swarm.vector.grid import Vector
 
-_YOUNG_OBJECTS = 100_000
+_COLLECTED_EVERY = 100_000, 20, 50
+"""Thresholds of the garbage collector. A thousand engines have millions of objects that stay."""
 _KEPT_STEPS, _KEPT_ANNOUNCEMENTS = 16, 4096
 
 _Slices = tuple[Vector, ...]
@@ -27,7 +28,7 @@ _Slices = tuple[Vector, ...]
 def local_work(scale: Scale) -> Iterator[None]:
     """While this lasts, outer steps take virtual time, and machines share the results of pure functions."""
     thresholds = gc.get_threshold()
-    gc.set_threshold(_YOUNG_OBJECTS)
+    gc.set_threshold(*_COLLECTED_EVERY)
     try:
         with (
             memoised(),

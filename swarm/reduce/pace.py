@@ -40,25 +40,34 @@ class Pace:
         self.longest_s = longest_s
         self.began_s = monotonic_s()
         self.moved = Signal()
-        self._lanes: set[PacedLane] = set()
+        self._busy: dict[tuple[int, int], set[PacedLane]] = {}
+        """Lanes that have a chunk at hand, by chunks sent and in all. Hundreds of lanes are at a few such places."""
 
     @contextmanager
     def lane(self, stream: Limited, chunks: int, rate_bps: float | None) -> "Generator[PacedLane]":
         """A lane for `chunks` chunks. It needs `rate_bps` to end with the others; None sets no limit."""
         lane = PacedLane(self, stream, chunks)
-        self._lanes.add(lane)
         if rate_bps is not None:
             stream.limit_rate(int(_HEADROOM * rate_bps / 8))
         try:
             yield lane
         finally:
-            self._lanes.discard(lane)
+            self.rests(lane)
             stream.limit_rate(None)
             self.moved.fire()
 
+    def works(self, lane: "PacedLane") -> None:
+        self._busy.setdefault(lane.place, set()).add(lane)
+
+    def rests(self, lane: "PacedLane") -> None:
+        lanes = self._busy.get(lane.place, set())
+        lanes.discard(lane)
+        if not lanes:
+            self._busy.pop(lane.place, None)
+
     def is_ahead(self, lane: "PacedLane") -> bool:
         """Whether another lane that has a chunk at hand is behind this one."""
-        return any(other.is_busy and lane.is_ahead_of(other) for other in self._lanes)
+        return any(lane.is_ahead_of(next(iter(others))) for others in self._busy.values())
 
 
 class PacedLane:
@@ -70,7 +79,10 @@ class PacedLane:
         self._chunks = max(1, chunks)
         self._sent = 0
         self._waited_s = 0.0
-        self.is_busy = False
+
+    @property
+    def place(self) -> tuple[int, int]:
+        return self._sent, self._chunks
 
     @property
     def progress(self) -> float:
@@ -78,7 +90,7 @@ class PacedLane:
 
     async def turn(self) -> None:
         """Waits while this lane, which has a chunk to send, is ahead of another lane that has one too."""
-        self.is_busy = True
+        self._pace.works(self)
         while self._pace.is_ahead(self):
             now_s = monotonic_s()
             patience_s = _PATIENCE_S + _PATIENCE * (now_s - self._pace.began_s) - self._waited_s
@@ -88,8 +100,8 @@ class PacedLane:
                 return
 
     def sent(self) -> None:
+        self._pace.rests(self)
         self._sent += 1
-        self.is_busy = False
         if self.progress >= _FREE_FROM:
             self._stream.limit_rate(None)
         self._pace.moved.fire()
