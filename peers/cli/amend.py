@@ -8,16 +8,11 @@ import typer
 from peers.cli import arguments
 from peers.cli.governing import CharterOption, DocumentsOption, document_in, governed
 from peers.cli.output import JsonFlag, show
-from swarm.charter import epochs, files
+from swarm.charter import epochs, files, proposal
 from swarm.charter.amendment import (
-    AMENDMENT_DOMAIN,
-    Amendment,
     SignedAmendment,
-    amendment_bytes,
     amendment_digest,
-    check_amendment,
 )
-from swarm.charter.cosigning import with_signature
 from swarm.charter.documents import write_document
 from swarm.charter.epochs import Rules, amendment_signers
 from swarm.clock import unix_s
@@ -46,15 +41,8 @@ def new(
     """Write an unsigned amendment: the next epoch, with its whole charter."""
     arguments.new_file(out)
     rules = governed(charter, documents, unix_s()).rules
-    amendment = Amendment(
-        run_id=rules.run_id,
-        epoch=rules.epoch + 1,
-        previous=rules.digest,
-        from_round=from_round,
-        charter=files.read(arguments.existing_file(to, "--to")).charter,
-        reason=reason,
-    )
-    check_amendment(amendment, rules.charter)
+    edited = files.read(arguments.existing_file(to, "--to")).charter
+    amendment = proposal.next_epoch(rules, edited, reason, from_round).amendment
     write_document(out, epochs.encode(SignedAmendment(amendment=amendment)), CharterError)
     is_longer = amendment.charter.run.expires > rules.charter.run.expires
     note = _RENEW if is_longer and not rules.charter.is_clocked else ""
@@ -77,12 +65,7 @@ def sign(
 ) -> None:
     """Add a member's signature to an amendment."""
     rules = governed(charter, documents, unix_s()).rules
-    signed, signer = _read(file), Identity.load(identity)
-    check_amendment(signed.amendment, rules.charter)
-    if signer.peer_id not in rules.voters:
-        raise CharterError(f"{signer.peer_id} is not the key of a member in force")
-    signatures = with_signature(signed.signatures, signer, AMENDMENT_DOMAIN, amendment_bytes(signed.amendment))
-    signed = SignedAmendment(amendment=signed.amendment, signatures=signatures)
+    signed = proposal.signed(_read(file), rules, Identity.load(identity))
     write_document(file, epochs.encode(signed), CharterError)
     valid = len(amendment_signers(signed, rules.voters))
     show(_document(signed, rules), f"signed: {valid} valid signatures, {rules.threshold} needed", as_json=json)

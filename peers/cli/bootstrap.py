@@ -4,7 +4,6 @@ import shlex
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -72,9 +71,12 @@ def bootstrap(
     from bootstrap.node import BootstrapNode, Entrance
     from peers.cli.bootstrap_place import place_of
     from peers.cli.bootstrap_role import Start, has_lost_state, is_auxiliary
+    from peers.cli.final_model import final_model
     from peers.cli.invite import invite_to
+    from swarm import events
     from swarm.charter import files
     from swarm.charter.signing import verify_charter
+    from swarm.corpora.uploading import HOSTED_NAME
     from swarm.errors import StateError, UsageError
     from swarm.identity.key import Identity
     from swarm.net.addresses import parse_listen_address
@@ -100,7 +102,13 @@ def bootstrap(
     founded = charter.with_name(BOOTSTRAP_KEY_NAME)
     key = identity or (founded if founded.exists() else folder / IDENTITY_NAME)
     me = (Identity.load_or_make(key) if identity is None else Identity.load(key)).peer_id
-    run, log = Run(verify_charter(signed)), partial(_log, me)
+    run, ended = Run(verify_charter(signed)), list[events.RunEnded]()
+
+    def log(event: events.AnyEvent) -> None:
+        if isinstance(event, events.RunEnded):
+            ended.append(event)
+        _log(me, event)
+
     joins = ways_in(join or (), run.id).addresses
     start = Start(path=charter, charter=run.charter, me=me, state=folder, plain=plain, anyway=anyway, joins=bool(join))
     is_peer = is_auxiliary(start, _say)
@@ -110,7 +118,7 @@ def bootstrap(
     # A second start must not touch the files that a running peer is writing.
     lock_fd = StateLock(folder).descriptor if is_peer else -1
     named = asyncio.run(governed(run, (), DiskStore(folder))).charter.data.corpora
-    served = _read_corpora(named, charter, corpus or [])
+    served = _read_corpora(named, charter, corpus or [], folder / HOSTED_NAME)
 
     def open_door(entrance: Entrance) -> None:
         offered = entrance.offered
@@ -161,6 +169,9 @@ def bootstrap(
         )
         with outlasting_output():
             serve(config, list(served.values()), open_door, log)
+            if ended:
+                _say(final_model(folder, ended[0])[1])
+                _say("the same command starts this node again: it then gives the model to `export` and to late peers")
     else:
         node = BootstrapNode(
             charter=charter,
@@ -197,8 +208,10 @@ def _log(me: str, event: "events.AnyEvent") -> None:
                 _say(as_seen_by(me, text))
 
 
-def _read_corpora(named: "Sequence[Corpus]", charter: Path, typed: list[Path]) -> "dict[Path, CorpusFolder]":
-    """The typed corpora, and the others that `found` has noted, by their folders."""
+def _read_corpora(
+    named: "Sequence[Corpus]", charter: Path, typed: list[Path], hosted: Path
+) -> "dict[Path, CorpusFolder]":
+    """The typed corpora, and the others that `found` has noted, by their folders. The node gives `hosted` itself."""
     from peers.data.progress import shown_reading
     from peers.data.shards.sharing import as_served
     from peers.founding.corpora import noted_place
@@ -215,7 +228,7 @@ def _read_corpora(named: "Sequence[Corpus]", charter: Path, typed: list[Path]) -
     for corpus in named:
         if corpus.digest not in served and (folder := noted_place(charter, corpus)) is not None:
             serve(folder)
-        if corpus.digest not in served:
+        if corpus.digest not in served and not (hosted / corpus.digest).is_dir():
             print(f"corpus {corpus.name} is not here, and peers may wait for it: give --corpus DIR", file=sys.stderr)
     return dict(served.values())
 

@@ -34,6 +34,7 @@ def _take_part(options: Options, *, is_detailed: bool) -> None:
 
     from rich.console import Console
 
+    from peers.cli.final_model import final_model
     from peers.running.run import run
     from peers.running.screen import Screen
     from peers.running.totals import Totals, what_is_left
@@ -47,6 +48,9 @@ def _take_part(options: Options, *, is_detailed: bool) -> None:
         exported = run(options, screen, (totals.see, screen.see, *([metrics.see] if metrics else [])))
     said = {**totals.fields, "shared_base": None if exported is None else str(exported)}
     text = what_is_left(options.folder, totals.fields["rounds_committed"], exported)
+    if totals.ended is not None:
+        folder, text = final_model(options.folder, totals.ended)
+        said["final_model"] = str(folder)
     if not is_detailed:
         said, text = {**said, "given": totals.given}, f"{totals.given.sentence}\n{text}"
     show(said, text, as_json=options.as_json)

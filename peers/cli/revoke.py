@@ -8,17 +8,13 @@ import typer
 from peers.cli import arguments
 from peers.cli.governing import CharterOption, DocumentsOption, document_in, governed
 from peers.cli.output import JsonFlag, show
-from swarm.charter import epochs
+from swarm.charter import epochs, proposal
 from swarm.charter import passport as passports
-from swarm.charter.cosigning import with_signature
 from swarm.charter.documents import read_document, write_document
 from swarm.charter.epochs import revocation_signers
 from swarm.charter.revocation import (
-    REVOCATION_DOMAIN,
     Revocation,
     SignedRevocation,
-    check_revocation,
-    revocation_bytes,
     revocation_digest,
     scope,
 )
@@ -59,9 +55,7 @@ def revoke(
         arguments.new_file(file)
         signed = SignedRevocation(revocation=_made(rules.run_id, signer, peer, passport, member, reason))
     revocation = signed.revocation
-    check_revocation(revocation)
-    signatures = with_signature(signed.signatures, signer, REVOCATION_DOMAIN, revocation_bytes(revocation))
-    signed = SignedRevocation(revocation=revocation, signatures=signatures)
+    signed = proposal.signed(signed, rules, signer)
     write_document(file, epochs.encode(signed), CharterError)
     valid = len(revocation_signers(signed, rules.voters))
     needed = 1 if revocation.key == signer.peer_id else rules.threshold

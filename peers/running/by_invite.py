@@ -1,5 +1,6 @@
 """The steps that an invite adds to a start: a look at the run, one question, and a jurisdiction or a passport."""
 
+import asyncio
 from dataclasses import replace
 from pathlib import Path
 
@@ -23,12 +24,14 @@ from swarm.clock import unix_s
 from swarm.errors import UsageError
 from swarm.net.invite import MAX_ADDRESSES, Invite, encode
 from swarm.node.auxiliary import require_clock
+from swarm.node.charters import governed
 from swarm.node.config import NodeConfig
 from swarm.node.paths import CHARTER_NAME, INVITE_NAME
 from swarm.node.scouting import PASSPORT_NAME, ScoutProcess
 from swarm.sovereignty.policy import POLICY_NAME, read_policy
 from swarm.state.disk import replace_file
 from swarm.state.run import Run
+from swarm.state.store import DiskStore
 
 _KEPT = "jurisdiction"
 """The file in the state folder that remembers a volunteer's answer."""
@@ -52,7 +55,8 @@ def enter(
     """
     screen.say("looking for the run, and trying this machine's link", "dim")
     found = scout.found()
-    charter = files.read(options.folder / CHARTER_NAME).charter
+    founding = Run(files.read(options.folder / CHARTER_NAME).charter)
+    charter = asyncio.run(governed(founding, (), DiskStore(options.folder))).charter  # members may have closed the run
     if options.no_trainer:
         require_clock(charter)
     elif options.data is None and not charter.data.corpora:

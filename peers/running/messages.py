@@ -130,6 +130,14 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
         case events.RulesInForce():
             listed = f"{event.revocations} revocations" if event.revocations else "nothing revoked"
             return [(f"from round {event.round} on: charter of epoch {event.epoch}, {listed}", "bold")]
+        case events.RunFinishing(last_round=0):
+            return [("the run goes on: its members have called the end off", "bold yellow")]
+        case events.RunFinishing():
+            return [
+                (f"the run finishes with round {event.last_round}, and its peers then export the model", "bold yellow")
+            ]
+        case events.RunEnded():
+            return [(f"round {event.round}: {event.reason}", "bold yellow")]
         case events.ChainSwitched():
             text = f"went over to {event.reason}, now at round {event.to_round}"
             if not event.rounds_lost:

@@ -40,6 +40,7 @@ class Totals:
         self.fields: dict[str, Any] = dict.fromkeys(("peer_id", "run_id", "base_digest"))
         """The fields that `--json` prints."""
         self.fields.update(rounds_committed=0, bytes_sent={})
+        self.ended: events.RunEnded | None = None
         self._made = 0
         """Tokens of updates that no round has counted yet."""
         self._sent_bytes = 0
@@ -55,6 +56,9 @@ class Totals:
             case events.StateReady():
                 self.fields.update(rounds_committed=event.round, base_digest=event.digest)
             case events.RoundEmpty():
+                self.fields.update(rounds_committed=event.round)
+            case events.RunEnded():
+                self.ended = event
                 self.fields.update(rounds_committed=event.round)
             case events.UpdateReady():
                 self._made += event.tokens

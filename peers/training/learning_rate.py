@@ -19,7 +19,7 @@ def set_rate(optimizer: SwarmOptimizer, training: Training) -> None:
     else:
         share = share_at(training, optimizer.lr_decay, optimizer.round, optimizer.steps, optimizer.tokens_on_record)
     for group in optimizer.param_groups:
-        group["lr"] = training.inner_lr * share
+        group["lr"] = optimizer.inner_lr * share
 
 
 def share_by_tokens(training: Training, decay: RateDecay, round_number: int, tokens: int) -> float:

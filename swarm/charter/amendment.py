@@ -5,10 +5,11 @@ counts. The run keeps its id. This file also says what an amendment may change; 
 amendments are in force.
 
 An amendment changes the members and their rules (`MAY_CHANGE`). It may add regions, but not change an existing one,
-since single updates travel inside it. It may set when the inner learning rate falls, and the seconds of a round.
+since single updates travel inside it. It may set when the inner learning rate falls. Where rounds go by the clock, it
+may also set that rate, the seconds of a round, and the run's last rounds.
 
-Everything else is fixed, so that earlier training stays valid: the model and its state 0, the training and outer rules,
-the layout of chunks on wire and disk, how updates are summed and kept private, founders and genesis.
+Everything else is fixed, so that earlier training stays valid: the model and its state 0, other training rules, the
+outer rule, the layout of chunks on wire and disk, how updates are summed and kept private, founders and genesis.
 
 The gate judges by a member's own policy file, which no amendment changes. A member needs no amendment to leave.
 """
@@ -32,8 +33,8 @@ MAX_FROM_ROUND = 2**40
 MAX_REASON_CHARACTERS = 500
 _DIGEST_HEX = 64
 MAY_CHANGE: dict[str, tuple[str, ...]] = {
-    "run": ("expires",),
-    "training": ("round_seconds",),
+    "run": ("expires", "final_rounds"),
+    "training": ("round_seconds", "inner_lr"),
     "lr_decay": (),
     "reduce": ("min_contributors", "single_update_may_cross", "max_rms"),
     "weights": ("policy", "cap_percent"),
@@ -153,6 +154,8 @@ def fixed_changes(before: Charter, after: Charter) -> list[str]:
             changed.append(table)
         elif keys:
             changed += [f"{table}.{key}" for key in _differing(old, new) if key not in keys]
+    if before.training.inner_lr != after.training.inner_lr and not before.is_clocked:
+        changed.append("training.inner_lr")  # released peers refuse that
     return changed
 
 

@@ -31,7 +31,7 @@ from swarm.charter.amendment import (
     content_of_amendment,
 )
 from swarm.charter.cosigning import Signature, check_quorum, is_plain, signers
-from swarm.charter.manifest import Charter
+from swarm.charter.manifest import Charter, RateDecay
 from swarm.charter.needs import check_readable_amendment
 from swarm.charter.passport import SignedPassport
 from swarm.charter.revocation import (
@@ -83,6 +83,8 @@ class Rules:
     """The rules that the newest amendment replaced."""
     since: int = 0
     """The last round whose record brought governance documents; 0 if none has."""
+    finish_from: int = 0
+    """The round whose record began the run's final rounds; 0 if none has."""
 
     @classmethod
     def genesis(cls, charter: Charter) -> "Rules":
@@ -107,6 +109,22 @@ class Rules:
         """Members that must sign an amendment, or the revocation of a key that is not their own."""
         return self.charter.governance.amend_threshold or 2 * len(self.voters) // 3 + 1
 
+    @property
+    def last_round(self) -> int:
+        """The round after which the run is over; 0 unless a record has set it."""
+        final_rounds = self.charter.run.final_rounds
+        return self.finish_from + final_rounds - 1 if self.finish_from and final_rounds else 0
+
+    @property
+    def lr_decay(self) -> RateDecay:
+        """The charter's decay, which reaches its end in the last round at the latest."""
+        decay = self.charter.lr_decay
+        if not self.last_round:
+            return decay
+        first = min(decay.from_round or self.finish_from, self.finish_from)
+        last = min(self.last_round, decay.from_round + decay.rounds) if decay.from_round else self.last_round
+        return msgspec.structs.replace(decay, from_round=first, rounds=max(1, last - first))
+
     def admit(self, signed: SignedPassport, remote: PeerId, now_s: float) -> Admitted | Refused:
         """Judges the passport that `remote` showed; `now_s` is in Unix seconds."""
         return admit(signed, remote, self.charter, self.run_id, now_s, self.revoked)
@@ -124,8 +142,8 @@ class Rules:
         return hash(self._key)
 
     @property
-    def _key(self) -> tuple[str, RulesId, int]:
-        return self.run_id, self.in_force, self.since
+    def _key(self) -> tuple[str, RulesId, int, int]:
+        return self.run_id, self.in_force, self.since, self.finish_from
 
 
 # --- documents --------------------------------------------------------------------------------------------------------
@@ -274,4 +292,7 @@ def followed(rules: Rules, documents: Sequence[bytes], round_number: int) -> Rul
                 f"not in round {round_number}"
             )
         rules = plus(rules, data)
-    return replace(rules, since=round_number) if documents else rules
+    if not documents:
+        return rules
+    finish_from = (rules.finish_from or round_number) if rules.charter.run.final_rounds else 0
+    return replace(rules, since=round_number, finish_from=finish_from)

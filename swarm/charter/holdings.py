@@ -2,6 +2,9 @@
 
 Revocations count at once, an amendment from its `from_round` on. The rules depend on the set of documents only. So two
 peers with the same documents follow the same rules, in whatever order they came.
+
+Two amendments may claim one epoch. The one on record stands. Until there is a record, a peer keeps the first that it
+took. Where rounds go by the clock, the lower digest wins instead, so that peers with different firsts agree again.
 """
 
 from collections.abc import Iterable, Sequence
@@ -27,21 +30,20 @@ def in_force_for(
     `least_epoch` were in force before a rollback, and count in any round.
     """
     revocations: list[bytes] = []
-    amendments: dict[int, bytes] = {}
+    amendments: dict[int, list[bytes]] = {}
     for data in sorted(held, key=digest_of):
         document = decode(data)
         if isinstance(document, SignedAmendment):
             if document.amendment.from_round <= round_number or document.amendment.epoch <= least_epoch:
-                amendments.setdefault(document.amendment.epoch, data)
+                amendments.setdefault(document.amendment.epoch, []).append(data)
         else:
             revocations.append(data)
     used: list[bytes] = []
     while True:
         for data in revocations:
             rules, used = _tried(rules, used, data)
-        data = amendments.get(rules.epoch + 1)
         before = rules
-        if data is not None:
+        for data in amendments.get(rules.epoch + 1, ()):
             rules, used = _tried(rules, used, data)
         if rules is before:
             return rules, tuple(used)
@@ -55,6 +57,17 @@ def newest_of(rules: Rules, held: Iterable[bytes]) -> Rules:
 def in_force_now(rules: Rules, held: Iterable[bytes], open_round: int | None) -> Rules:
     """The rules for a program that only follows records. Without any it knows no round, and takes the newest epoch."""
     return newest_of(rules, held) if open_round is None else in_force_for(rules, held, open_round)[0]
+
+
+def outvoted(on_record: Rules, held: Iterable[bytes]) -> list[bytes]:
+    """The amendments that can never count, since a record has another one of their epoch, or of one before."""
+    lost: dict[str, bytes] = {}
+    found = ((document.amendment, data) for data in held if isinstance(document := decode(data), SignedAmendment))
+    for amendment, data in sorted(found, key=lambda each: each[0].epoch):
+        there = on_record.of_epoch(amendment.epoch)
+        if amendment.previous in lost or (there is not None and there.digest != digest_of(data)):
+            lost[digest_of(data)] = data
+    return list(lost.values())
 
 
 def _tried(rules: Rules, used: list[bytes], data: bytes) -> tuple[Rules, list[bytes]]:
@@ -123,7 +136,8 @@ def _judge_amendment(
         plus(before, data)
     except CharterError as error:
         return Rejected("refused", str(error))
-    if here is None:
+    is_open = rules.charter.is_clocked and epoch > rules.epoch
+    if here is None or (is_open and amendment_digest(signed.amendment) < here.digest):
         return Taken(data)
     both = amendment_signers(signed, before.voters)
     for known in map(decode, held):

@@ -23,6 +23,9 @@ class RunTable(_Part, frozen=True, kw_only=True):
     """Unix seconds. Two charters with the same text but other times are two runs."""
     expires: int
     """Unix seconds; from then on the charter is refused."""
+    final_rounds: int = 0
+    """Rounds from the record that first carries this key to the run's last record, both included; 0: no end is set. The
+    learning rate falls in them. Only an amendment of a run by the clock sets it."""
 
 
 Dtype = Literal["float32", "bfloat16", "float16"]

@@ -4,6 +4,7 @@ A proposal is a file with one document a line. Each signer adds a signature to a
 """
 
 from collections.abc import Sequence
+from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -19,6 +20,7 @@ from swarm.errors import CharterError
 from swarm.identity.key import Identity
 
 Document = SignedAmendment | SignedRevocation | SignedRestart
+D = TypeVar("D", bound=Document)
 MAX_PROPOSAL_BYTES = epochs.MAX_DOCUMENT_BYTES
 MOST_DOCUMENTS = 256
 _RESTART_BEGINS = b'{"restart":'
@@ -51,10 +53,10 @@ def decode(data: bytes) -> list[Document]:
     return [restarts.decode(line) if line.startswith(_RESTART_BEGINS) else epochs.decode(line) for line in lines]
 
 
-def signed(document: Document, rules: Rules, key: Identity) -> Document:
+def signed(document: D, rules: Rules, key: Identity) -> D:
     """The document with one more signature. Raises CharterError if it breaks a rule, or the key may not sign it."""
     if isinstance(document, SignedRestart):
-        return restarts.sign_restart(document, _founding(rules), key)
+        return replace(document, signatures=restarts.sign_restart(document, _founding(rules), key).signatures)
     if key.peer_id not in rules.voters:
         raise CharterError(f"{key.peer_id} is not the key of a member in force")
     if isinstance(document, SignedAmendment):

@@ -111,6 +111,11 @@ class Revoked:
             or (signed.signer in self._keys_of_single and (signed.signer, "", passport_digest(signed)) in self._scopes)
         )
 
+    def reason_for(self, signed: SignedPassport) -> str:
+        """The reason of an entry that withdraws this passport; empty if none does."""
+        reasons = (entry.reason for entry in self.entries if Revoked(frozenset({entry})).withdraws(signed))
+        return min(reasons, default="")
+
     def has_key(self, key: PeerId) -> bool:
         """Whether all passports of a key are withdrawn. Then the key's member does not count either."""
         return (key, "", "") in self._scopes

@@ -142,6 +142,9 @@ def _check_run_and_model(charter: Charter) -> None:
     check_number("run.expires", charter.run.expires, 0, MAX_UNIX_S)
     if charter.run.expires <= charter.run.created:
         raise CharterError("run.expires is not after run.created")
+    check_number("run.final_rounds", charter.run.final_rounds, 0, MAX_DECAY_ROUND)
+    if charter.run.final_rounds and not charter.is_clocked:
+        raise CharterError("run.final_rounds needs training.round_seconds")
     check_number("model.parameters", charter.model.parameters, 1, MAX_PARAMETERS)
     for key, digest in (
         ("model.schema_digest", charter.model.schema_digest),

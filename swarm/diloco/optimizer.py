@@ -162,6 +162,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._count = TokenCount()
         self.lr_decay = RateDecay()
         """How the built-in trainer's learning rate falls, by the rules in force."""
+        self.inner_lr = training.inner_lr
+        """The charter's peak rate, by the rules in force."""
         self.is_interrupted = False
         """Whether a person has asked the loop to end."""
         # An inner optimizer without any setting is a stand-in: the real one has stepped before `step` is called.
@@ -479,6 +481,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         if not (base.keeps and self._steps):
             self._start_counting()
         self._round, self._seconds, self.lr_decay = base.round, base.seconds, base.lr_decay
+        self.inner_lr = base.inner_lr or self._training.inner_lr
         self._count.follow(base.round, base.tokens)
         self._based_s = process_s() if base.since_s is None else min(base.since_s, process_s())
         self._is_awaited, self._is_called = True, False

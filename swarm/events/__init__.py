@@ -9,7 +9,14 @@ from collections.abc import Callable
 import msgspec
 
 from swarm.events.base import Event
-from swarm.events.governance import DocumentRefused, DocumentTaken, MembersEquivocated, RulesInForce
+from swarm.events.governance import (
+    DocumentRefused,
+    DocumentTaken,
+    MembersEquivocated,
+    RulesInForce,
+    RunEnded,
+    RunFinishing,
+)
 from swarm.events.peers import (
     BytesOut,
     CaughtUp,
@@ -132,6 +139,8 @@ __all__ = [
     "HardwareFault",
     "TooSlow",
     "RulesInForce",
+    "RunEnded",
+    "RunFinishing",
     "SentTo",
     "Sink",
     "Stamped",
@@ -202,6 +211,8 @@ AnyEvent = (
     | DocumentRefused
     | MembersEquivocated
     | RulesInForce
+    | RunFinishing
+    | RunEnded
     | ChainSwitched
     | ChainsApart
     | ClockWrong

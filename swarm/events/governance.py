@@ -37,3 +37,20 @@ class RulesInForce(Event, frozen=True, kw_only=True):
     """The first round that they govern here."""
     epoch: int
     revocations: int
+
+
+class RunFinishing(Event, frozen=True, kw_only=True):
+    """A record has set the run's last round. The learning rate falls until then."""
+
+    round: int
+    last_round: int
+    """0 if members have called the end off."""
+
+
+class RunEnded(Event, frozen=True, kw_only=True):
+    """This peer ends because the run has."""
+
+    round: int
+    is_final: bool
+    """Whether the records name this round as the last. Otherwise other peers may hold a later one."""
+    reason: str

@@ -86,6 +86,8 @@ _KIND_OF: dict[type[wire.Frame], Kind] = {
     wire.GetState: Kind.REQUEST,
     wire.GetCorpus: Kind.REQUEST,
     wire.GetCorpusPieces: Kind.REQUEST,
+    wire.GiveCorpus: Kind.REQUEST,
+    wire.FilesWanted: Kind.CONTROL,
     wire.CorpusIs: Kind.CORPUS,
     wire.CorpusFileIs: Kind.CORPUS,
     wire.CorpusPiece: Kind.CORPUS,

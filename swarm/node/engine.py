@@ -15,6 +15,7 @@ from swarm.charter.passport import Passport, SignedPassport
 from swarm.charter.renewal import OwnPassport
 from swarm.clock import WallClock
 from swarm.corpora.giving import Giver
+from swarm.corpora.uploading import Hosted
 from swarm.errors import UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -41,7 +42,7 @@ from swarm.node.rollbacks import say_rollback, serve_rollback
 from swarm.node.round_length import is_round_over
 from swarm.node.trainer import Trainer
 from swarm.node.work import SPENT, TOO_OLD, Work, most_missed
-from swarm.round import handover
+from swarm.round import ending, handover
 from swarm.round.acceptor import Acceptor
 from swarm.round.asking import keep_polling
 from swarm.round.context import Context
@@ -140,6 +141,8 @@ class Engine:
         self._donor = Donor(run, store, self._upload)
         self.giver = Giver(gate, self._upload, self._say)
         """Gives shards to other peers. `swarm.corpora.supply` offers it those that this peer keeps."""
+        self.hosted: Hosted | None = None
+        """Takes corpora from members, in a member's auxiliary peer."""
         self._evidence = evidence
         self._partials = Partials(run, downloads, self._say)
         self.checkpoints = Checkpoints(run, identity.peer_id, store, sink)
@@ -151,7 +154,7 @@ class Engine:
         self._work: Work | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self.ctx: Context | None = None
-        self._membership = Membership(self._rulebook, wall_clock)
+        self.membership = Membership(self._rulebook, wall_clock)
         self.naming: Naming | None = None
         """Keeps names for the public page; without it, this peer keeps none."""
         self._server = Server(
@@ -163,7 +166,7 @@ class Engine:
             sink=sink,
             wall_clock=wall_clock,
             observe=None if observatory is None else observatory.answer,
-            judge=self._membership.judge,
+            judge=self.membership.judge,
             documents=lambda: self._shelf.held,
         )
 
@@ -203,7 +206,7 @@ class Engine:
             seeds=tuple(seeds),
             is_part_time=self._is_part_time,
         )
-        self._membership.ctx, self._donor.on_damage = self.ctx, self.ctx.news.suspect_state
+        self.membership.ctx, self._donor.on_damage = self.ctx, self.ctx.news.suspect_state
         await lost_votes.settle(self.ctx)
         taken = load_restarts(self._store)
         if taken:
@@ -218,7 +221,7 @@ class Engine:
             asyncio.create_task(self.checkpoints.run()),
             *([] if self._evidence is None else [asyncio.create_task(self._evidence.run(self.caller))]),
             asyncio.create_task(self._chains.keep_comparing()),
-            asyncio.create_task(self._membership.keep(self.ctx)),
+            asyncio.create_task(self.membership.keep(self.ctx)),
         ]
         if self._history is not None:
             self._sink(self._history.note)
@@ -230,7 +233,7 @@ class Engine:
         await self._following.follow(self._context, self._chains)
 
     async def run(self, trainer: Trainer | None, max_rounds: int | None) -> None:
-        """Takes part in rounds until the head has reached `max_rounds`, or for ever.
+        """Takes part in rounds until the head has reached `max_rounds` or the run's last round, or for ever.
 
         Without a trainer this is an auxiliary peer. Raises UsageError if the run has no such peers.
         """
@@ -243,8 +246,13 @@ class Engine:
             return
         self._is_running, self._context.last_round = True, max_rounds
         try:
-            rounds = self._assist(max_rounds) if trainer is None else self._train(trainer, max_rounds)
-            await first_of(rounds, keep_polling(self._context))
+            if trainer is None:
+                await first_of(self._assist(max_rounds), keep_polling(self._context))
+            else:
+                ctx = self._context
+                await first_of(self._train(trainer, max_rounds), keep_polling(ctx), ending.until_alone(ctx))
+            if ending.is_over(self._context):
+                self._enter("finished")
         finally:
             self._is_running = False
 
@@ -257,7 +265,7 @@ class Engine:
         ctx = self._context
         ctx.is_auxiliary = True
         self._pending: asyncio.Future[Offer] = asyncio.get_running_loop().create_future()
-        while max_rounds is None or ctx.head.round < max_rounds:
+        while (max_rounds is None or ctx.head.round < max_rounds) and not ending.is_over(ctx):
             read_documents(ctx)
             self._enter("auxiliary")
             await self.checkpoints.keep_head(ctx.head)
@@ -282,7 +290,7 @@ class Engine:
         ctx.trainer.scorer, ctx.trainer.reads_base = Scorer(trainer.score), trainer.reads
         ctx.trainer.hurry = work.hurry
         self._drop_if_taken_back(work)
-        while max_rounds is None or ctx.head.round < max_rounds:
+        while (max_rounds is None or ctx.head.round < max_rounds) and not ending.is_over(ctx):
             read_documents(ctx)
             ctx.trainer.train_on = partial(self._train_on, work) if ctx.run.charter.quorum.island else None
             ctx.trainer.start_over = partial(self._start_over, work)
@@ -441,6 +449,8 @@ class Engine:
                 await (self.naming.answer(stream, request, passport) if self.naming else stream.send(wire.Missing()))
             case wire.GetCorpus() | wire.GetCorpusPieces():
                 await self.giver.answer(stream, request, self.run_now.charter.shared)
+            case wire.GiveCorpus() if self.hosted is not None:
+                await self.hosted.take(stream, request)
             case wire.Park() | wire.RelayTo() | wire.ForwardTo() | wire.ForwardFrom():
                 await self._relay.attend(stream, request, is_observer=passport.role == "observer")
             case _ if self.ctx is None:

@@ -39,6 +39,7 @@ from swarm.node.messages import (
     Stop,
     TrainerHello,
     UpdateMade,
+    Warned,
     read_order,
     read_report,
     withheld,
@@ -53,6 +54,10 @@ from swarm.vector import turns
 from swarm.vector.grid import Vector
 
 _READ_BYTES = 64 * 1024
+_PLAN_IS_DONE = (
+    "the run has reached its planned tokens, and goes on at a hundredth of its rate: its founder ends it with "
+    "`tapestry run finish --now`, or plans more with `tapestry run set --tokens N`"
+)
 
 
 class TrainerEnd:
@@ -148,6 +153,8 @@ class NodeEnd:
         """`Release` messages that are not answered yet: only the last answer sets the trainer free."""
         self._giving: asyncio.Task[None] | None = None
         """The task that writes a base, which takes a while."""
+        self._told_plan = 0
+        """The planned tokens whose end was reported."""
         self.tokens_at: Callable[[int, bytes], int] = lambda round_number, digest: 0
         """Counts the tokens on record; set when the node has its records."""
         self.hello: asyncio.Future[TrainerHello] = asyncio.get_running_loop().create_future()
@@ -234,7 +241,8 @@ class NodeEnd:
         self._update = asyncio.get_running_loop().create_future()
         charter = head.rules.charter
         since_s = None if seconds is None or charter.training.waits else process_s()
-        order = Base(self._round, seconds, charter.lr_decay, keeps, is_fresh, since_s=since_s)
+        rate = charter.training.inner_lr if head.rules.epoch else None
+        order = Base(self._round, seconds, head.rules.lr_decay, keeps, is_fresh, since_s=since_s, inner_lr=rate)
         record = head.record_digest if charter.lr_decay.tokens or charter.is_clocked else None
         self._giving = asyncio.create_task(self._give_base(order, record, head.vectors, head.base_N))
         return self._update
@@ -244,6 +252,9 @@ class NodeEnd:
         if record is not None:  # in a thread, since a newcomer's first count reads all records
             tokens = await asyncio.to_thread(self.tokens_at, order.round - 1, record)
             order = msgspec.structs.replace(order, tokens=tokens)
+            if self._told_plan < order.lr_decay.tokens <= tokens:
+                self._told_plan = order.lr_decay.tokens
+                self._on_message(Warned(_PLAN_IS_DONE))
         await self._give(order, vectors, base_N)
 
     async def _give(self, order: Base | Stop, vectors: StateVectors, base_N: Vector) -> None:

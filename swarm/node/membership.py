@@ -5,6 +5,7 @@ import math
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
+from swarm import events
 from swarm.charter.admission import Admitted, Reason, Refused
 from swarm.charter.holdings import newest_of
 from swarm.charter.passport import RUN_END, SignedPassport
@@ -21,6 +22,14 @@ _LOOK_EVERY_S = 1.0
 OVERTIME_S = 600.0
 """A peer asks this long for an extension before it ends with the run. It may have slept through the amendment."""
 _ASK_EVERY_S, _ASKED_AT_ONCE = 30.0, 3
+_OUTLASTS = (
+    "the run's days have run out, and its peers end. This node stays and gives the model: "
+    "`tapestry run set --days N` goes on, and `tapestry run finish --now` ends it too"
+)
+
+
+class RunExpiredError(CharterError):
+    """The charter in force has expired."""
 
 
 @dataclass
@@ -31,6 +40,8 @@ class Membership:
     wall_clock: WallClock
     ctx: Context | None = None
     """Set once there is a head."""
+    outlasts_run: bool = False
+    """Whether this node stays when the run has expired, as the run's server does."""
 
     def judge(self, signed: SignedPassport, remote: PeerId) -> Admitted | Refused:
         """Admits a peer by the rules in force. A passport that expires within a group is good until that group ends."""
@@ -44,28 +55,33 @@ class Membership:
 
         Raises:
             PassportError: the run no longer admits this peer, and its group has ended.
-            CharterError: the run has ended, and the passport would never end by itself.
+            RunExpiredError: the run has ended, and the passport would never end by itself.
         """
-        ends_s = math.inf
+        ends_s, said_s = math.inf, 0
         while True:
             signed = ctx.passport.signed()
             verdict = ctx.run.rules.admit(signed, ctx.me, self.wall_clock())
             if isinstance(verdict, Refused) and not ctx.is_in_group and verdict.reason is not Reason.NOT_YET_VALID:
+                why = ctx.run.rules.revoked.reason_for(signed)
+                why = f"; the members have banned it: {why}" if why else ""
+                why += "; the members have closed the run to volunteers" if verdict.reason is Reason.SELF_SIGNED else ""
                 raise PassportError(
-                    f"the run no longer admits this peer ({verdict.reason}): its Shared Base, records and ledger stay "
-                    "in the state folder; to go on it needs another passport"
+                    f"the run no longer admits this peer ({verdict.reason}){why}. Its Shared Base, records and "
+                    "ledger stay in the state folder; to go on it needs another passport"
                 )
             pause_s = _LOOK_EVERY_S if isinstance(verdict, Refused) else max(_LOOK_EVERY_S, rest_s(ctx.run))
             if (ctx.passport.is_volunteer or signed.payload.expires == RUN_END) and await self._is_over(ctx):
                 ends_s, pause_s = min(ends_s, monotonic_s() + OVERTIME_S), _ASK_EVERY_S
             else:
                 ends_s = math.inf
+            if self.outlasts_run and ends_s < math.inf:
+                ends_s = math.inf
+                if said_s != self._run_end_s():
+                    said_s = self._run_end_s()
+                    ctx.sink(events.Note(text=_OUTLASTS, is_warning=True))
             if monotonic_s() >= ends_s and not ctx.is_in_group:
                 day = datetime.fromtimestamp(self._run_end_s(), UTC).date().isoformat()
-                raise CharterError(
-                    f"the run {ctx.run.charter.run.name} ended on {day}: `tapestry export` takes its model from this "
-                    "peer's state folder"
-                )
+                raise RunExpiredError(f"the run {ctx.run.charter.run.name} ended on {day}, when its days ran out")
             await asyncio.sleep(_LOOK_EVERY_S if monotonic_s() >= ends_s else pause_s)
 
     async def _is_over(self, ctx: Context) -> bool:

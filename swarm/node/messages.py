@@ -144,6 +144,8 @@ class Base(Message, frozen=True):
     """Tokens on record before this round, if the schedule follows them."""
     since_s: float | None = None
     """When `seconds` began, by `process_s`. A trainer that does not wait reads this message only after its step."""
+    inner_lr: float | None = None
+    """The peak rate in force, if members have amended it."""
 
 
 class Release(Message, frozen=True):

@@ -78,11 +78,12 @@ class Papers:
         write_document(self._kept, data, CharterError)
         return data, charter
 
-    def passport(self, run: Run) -> SignedPassport:
+    def passport(self, run: Run, *, outlasts_run: bool = False) -> SignedPassport:
         """Returns the given passport, or a volunteer's own where the run admits volunteers.
 
         Args:
             run: the run under the rules in force.
+            outlasts_run: whether this node starts after the run's expiry too, to give its model.
 
         Raises:
             CharterError: the run has expired.
@@ -90,7 +91,8 @@ class Papers:
             PolicyError: the peer's policy does not allow its data in this run, or in its jurisdiction.
         """
         now_s = unix_s()
-        signing.check_not_expired(run.charter, now_s)
+        if not outlasts_run:
+            signing.check_not_expired(run.charter, now_s)
         typed = self._config.jurisdiction or None
         typed = typed and code_of(typed, "--jurisdiction", run.charter.jurisdictions)
         if self._config.passport is not None:
@@ -122,7 +124,9 @@ class Papers:
             )
         verdict = run.rules.admit(signed, self._identity.peer_id, now_s)
         if not isinstance(verdict, Admitted):
-            raise PassportError(f"the charter refuses this passport: {verdict.reason.value.replace('_', ' ')}")
+            why = run.rules.revoked.reason_for(signed)
+            refusal = f"the charter refuses this passport: {verdict.reason.value.replace('_', ' ')}"
+            raise PassportError(f"{refusal}; the members have banned this peer: {why}" if why else refusal)
         return signed
 
     def _protections(self, charter: Charter) -> frozenset[Privacy]:

@@ -12,18 +12,22 @@ import asyncio
 import contextlib
 import signal
 from collections.abc import Callable, Coroutine
+from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
 
 import uvloop
+from msgspec.structs import replace
 from multiaddr import Multiaddr
 
 from swarm import events
 from swarm.charter import restart as restarts
 from swarm.charter.documents import read_document
 from swarm.charter.manifest import Charter
-from swarm.charter.passport import SignedPassport
+from swarm.charter.passport import Passport, SignedPassport
+from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import process_began_s, process_s, unix_s
+from swarm.corpora.uploading import HOSTED_NAME, Hosted
 from swarm.errors import CharterError, ProtocolError, StateError
 from swarm.identity.key import Identity
 from swarm.net import wire
@@ -49,6 +53,7 @@ from swarm.node.full_disk import outlast_full_disk
 from swarm.node.hosting import Hosting
 from swarm.node.key_in_use import KeyInUse
 from swarm.node.link import NodeEnd
+from swarm.node.membership import RunExpiredError
 from swarm.node.naming import Naming
 from swarm.node.network import Network, open_peer_network
 from swarm.node.observatory import Observatory
@@ -65,7 +70,8 @@ from swarm.node.startup import Startup
 from swarm.node.state_lock import StateLock
 from swarm.node.unlabelled import require_label
 from swarm.node.way_in import enter
-from swarm.round import handover
+from swarm.round import ending, handover
+from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.state.run import Run
 from swarm.state.store import DiskStore
@@ -172,7 +178,7 @@ class Node:
         self._config = provided.labelled(self._config, self._run_at_start.charter)
         provided.begin(self._config, charter)
         papers.follow(self._config)
-        passport = papers.passport(self._run_at_start)
+        passport = papers.passport(self._run_at_start, outlasts_run=self._hosting is not None)
         link = await self._link(charter, charter_bytes) if self._config.has_trainer else None
         self._sink(
             events.CharterReady(
@@ -289,7 +295,7 @@ class Node:
         )
         has_model_files = False
         if self._hosting is not None:
-            store.keeps_zero = True
+            store.keeps_zero = engine.membership.outlasts_run = True
             has_model_files = self._hosting.keep_tokenizer(run_now().charter, self._state)
             for corpus in self._hosting.corpora:
                 engine.giver.offer(corpus)
@@ -337,11 +343,21 @@ class Node:
         works.append(traffic.keep_reporting(network, run.charter.training.round_seconds, self._sink))
         works.append(contacts.keep_passing_on())
         if not has_model_files:
-            works += provided.works(self._config, engine, seeds, self._sink)
+            works += provided.works(
+                self._config, engine, seeds, self._sink, partial(self._relabel, gate, store, payload)
+            )
+        if not self._config.has_trainer and payload.member != OPEN_MEMBER:
+            engine.hosted = Hosted(self._state / HOSTED_NAME, engine.giver, lambda: run_now().rules, self._say)
+            works.append(engine.hosted.keep())
         for work in works:
             self._keeping.append(asyncio.create_task(work))
             self._stack.callback(self._keeping[-1].cancel)
         return engine
+
+    def _relabel(self, gate: Gate, store: DiskStore, passport: Passport, config: NodeConfig) -> None:
+        """Puts other corpora of the run on record as this peer's data, before it trains on them."""
+        session.begin(config, self._ledger, store, passport.member, self._sink)
+        gate.rebind(session.policy_of(config))
 
     def _hand_restart(self, engine: Engine) -> None:
         """Takes the founders' restart this peer was started with. Raises CharterError if it is not good."""
@@ -364,16 +380,27 @@ class Node:
         keeping = (watching, *engine.keeping, *self._keeping)
         try:
             await asyncio.wait((*tasks, *keeping), return_when=asyncio.FIRST_COMPLETED)
-            for task in (*keeping, listening, rounds):
-                if task.done() and not told.done():  # one SIGTERM to all processes ends the daemon as well
-                    task.result()
+            ended = None
+            try:
+                for task in (*keeping, listening, rounds):
+                    if task.done() and not told.done():  # one SIGTERM to all processes ends the daemon as well
+                        task.result()
+            except RunExpiredError as error:
+                ended = events.RunEnded(round=engine.head.round, is_final=False, reason=str(error))
             reason = "the last round is done" if rounds.done() else "asked to stop"
-            if not rounds.done():
+            assert engine.ctx is not None, "it has started"
+            if rounds.done():
+                ended = ending.ended(engine.ctx)
+            else:
                 await self._hand_over(engine, rounds, watching)
+            if ended is not None:
+                self._sink(replace(ended, round=engine.head.round))
             if link is not None and not listening.done():
                 rounds.cancel()
                 await asyncio.gather(rounds, return_exceptions=True)
                 await self._end_training(link.stop(engine.head, reason, TRAINER_STOP_LIMIT_S), listening)
+            if ended and ended.is_final:
+                await self._unless_stopped(ending.stay(engine.ctx), watching)
         finally:
             for task in tasks:
                 task.cancel()
@@ -420,7 +447,12 @@ class Node:
         await asyncio.gather(stopping, return_exceptions=True)
 
     async def _rounds(self, engine: Engine, link: NodeEnd | None) -> None:
-        if link is not None:
+        assert engine.ctx is not None, "it has started"
+        if self._hosting is not None and ending.is_over(engine.ctx):
+            self._say(f"the run has finished with round {engine.head.round}: this node gives its model until Ctrl+C")
+            await engine.run(None, None)
+            await ending.until_taken_back(engine.ctx)
+        if link is not None and not ending.is_over(engine.ctx):
             charter = engine.run_info.genesis.charter
             link.tokens_at = TokensOnRecord(charter, engine.load_record, self._state / TOKENS_NAME).at
             await link.hello

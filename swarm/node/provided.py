@@ -19,6 +19,7 @@ from swarm.corpora import desk, model_files
 from swarm.corpora.supply import PATIENCE_S, Around, Supply
 from swarm.errors import UnlabelledDataError
 from swarm.identity.peer_id import PeerId
+from swarm.net.tasks import all_of, first_of
 from swarm.node.config import NodeConfig
 from swarm.node.engine import Engine
 from swarm.node.paths import CORPORA_NAME
@@ -33,6 +34,7 @@ from swarm.state.electorate import few_of
 from swarm.state.policies import keep_policy
 
 _ASK_AGAIN_S = 5.0
+_LOOK_EVERY_S = 2.0
 _MOST_DONORS = 8
 
 
@@ -92,12 +94,46 @@ def begin(config: NodeConfig, charter: Charter) -> None:
 
 
 def works(
-    config: NodeConfig, engine: Engine, seeds: Sequence[PeerId], sink: Callable[[events.AnyEvent], None]
+    config: NodeConfig,
+    engine: Engine,
+    seeds: Sequence[PeerId],
+    sink: Callable[[events.AnyEvent], None],
+    relabel: Callable[[NodeConfig], None],
 ) -> list[Coroutine[None, None, None]]:
-    """The node's tasks that fetch what the run provides. They end only with an error."""
+    """The node's tasks that fetch what the run provides. They end only with an error.
+
+    Args:
+        relabel: gets the new settings when an amendment has added a corpus, before the trainer sees any of it.
+    """
     downloading = asyncio.Lock()
-    supplies = _supplies(config, engine, seeds, sink, downloading) if config.corpora_bytes else []
-    return [_keep_model_files(config, engine, seeds, sink, downloading), *(supply.run() for supply in supplies)]
+
+    async def supply(config: NodeConfig) -> None:
+        while True:
+            supplies = _supplies(config, engine, seeds, sink, downloading)
+            await first_of(all_of(*(each.run() for each in supplies)), _until_more_text(config, engine))
+            charter = engine.head.rules.charter
+            config = labelled(config, charter)
+            relabel(config)
+            named = ", ".join(f"{corpus.name} ({' AND '.join(corpus.licences)})" for corpus in charter.data.corpora)
+            sink(events.Note(text=f"the run has changed its text: this peer now trains on {named}", is_warning=True))
+
+    return [
+        _keep_model_files(config, engine, seeds, sink, downloading),
+        *([supply(config)] if config.corpora_bytes else []),
+    ]
+
+
+async def _until_more_text(config: NodeConfig, engine: Engine) -> None:
+    """Returns when a record has added a corpus, or changed the shares. The supplies see to withdrawn corpora."""
+    known, state = {used.digest for used in config.data}, Path(config.state)
+    mixed = desk.mixture(state / SCRATCH_NAME)
+    while True:
+        await asyncio.sleep(_LOOK_EVERY_S)
+        corpora = engine.head.rules.charter.data.corpora
+        shares = {desk.folder_of(state / SCRATCH_NAME, each.digest): each.share for each in corpora if each.share}
+        is_settled = corpora == engine.run_now.charter.data.corpora  # no later amendment waits for its record
+        if is_settled and ({each.digest for each in corpora} - known or not shares.items() <= mixed.items()):
+            return
 
 
 def _supplies(
@@ -110,7 +146,7 @@ def _supplies(
     """Makes the supplies of this peer's trainer, one for each share, and reports that it waits for the first shard.
 
     Args:
-        config: as `labelled` returns it. Corpora that an amendment adds count from the next start on.
+        config: as `labelled` returns it.
         seeds: peers that this one joined through.
     """
     digests, state = {used.digest for used in config.data}, Path(config.state)
@@ -190,4 +226,6 @@ async def _keep_model_files(
 
 
 def _donors(engine: Engine, seeds: Sequence[PeerId]) -> list[PeerId]:
-    return [peer for peer in dict.fromkeys((*seeds, *engine.announced())) if peer != engine.caller.peer_id]
+    announced = engine.announced()
+    auxiliary = (peer for peer, entry in announced.items() if entry.phase == "auxiliary")  # they host added corpora
+    return [peer for peer in dict.fromkeys((*seeds, *auxiliary, *announced)) if peer != engine.caller.peer_id]

@@ -205,7 +205,7 @@ def check_goes_on(run: Run) -> None:
     expires = run.charter.run.expires
     if unix_s() >= expires:
         day = datetime.fromtimestamp(expires, UTC).date().isoformat()
-        raise CharterError(f"the run {run.charter.run.name} ended on {day}: ask for an invite to another one")
+        raise CharterError(f"the run {run.charter.run.name} ended on {day}: `tapestry export` still takes its model")
 
 
 def _unheard(event: events.AnyEvent) -> None:

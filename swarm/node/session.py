@@ -34,6 +34,10 @@ def history(config: NodeConfig, run: Run, store: DiskStore, sink: Callable[[even
     return None if config.has_trainer else History(run, store, config.checkpoint_bytes, free_bytes, sink)
 
 
+def policy_of(config: NodeConfig) -> InForce:
+    return InForce(config.policy, config.restrictions, frozenset(config.figures_to))
+
+
 def make_gate(config: NodeConfig, run: Run, region: str, ledger: Ledger, budget: Budget | None) -> Gate:
     """Makes the gate under this peer's policy and the run's rules. It records decisions before they take effect."""
 
@@ -44,7 +48,7 @@ def make_gate(config: NodeConfig, run: Run, region: str, ledger: Ledger, budget:
         region=region,
         label=config.restrictions.label,
         min_contributors=run.least_members,
-        policy=InForce(config.policy, config.restrictions, frozenset(config.figures_to)),
+        policy=policy_of(config),
         budget=budget,
         decided=decided,
         held_out=config.held_out,

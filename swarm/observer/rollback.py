@@ -242,5 +242,5 @@ def _lost(winner: Restart | None) -> str:
     kind = "rollback" if winner.undoes else "restart"
     return (
         f"another {kind} has won (term {winner.term}): the run goes on after round {winner.round}, and not where this "
-        "command asked. Without --round and --before, the command lists what can be restored now"
+        "command asked. `tapestry run rollback` without a round lists what can be restored now"
     )

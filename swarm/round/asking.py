@@ -1,15 +1,15 @@
 """Asks other peers where they stand: after a failed attempt, and between rounds that go by the clock."""
 
 import asyncio
-from contextlib import suppress
 
+from swarm.charter.admission import Reason
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.round.context import SHORT_CALL_S, Context
-from swarm.round.ruling import read_documents
+from swarm.round.ruling import ask_documents, read_documents
 from swarm.round.timer import grace_s, poll_s
 from swarm.state.electorate import few_of
 
@@ -71,13 +71,16 @@ async def ask_status(ctx: Context, peer: PeerId) -> wire.Status | None:
     """Takes a peer's status, and its record of the open round. None if the peer does not answer."""
     status = _REFUSED
     try:
-        with suppress(ProtocolError):
+        try:
             status = await ctx.caller.ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S)
             ctx.told_status(peer, status)
             if status.head >= ctx.round:
                 await _ask_record(ctx, peer)
             elif ctx.run.charter.is_clocked:
                 await _help_voter(ctx, peer, status)
+        except ProtocolError as error:
+            if str(error).endswith((Reason.REVOKED, Reason.SELF_SIGNED)):
+                await ask_documents(ctx, peer)  # this peer has missed the document that shuts it out
     except StreamLostError:
         return None
     return status

@@ -1,7 +1,7 @@
 """Replaces voters that leave or are gone, while a quorum remains. Only runs whose rounds go by the clock do this.
 
 Every record names the next voters. If no round of updates is due, a record without updates does that. Such a record
-also carries amendments, revocations and restarts while nobody trains.
+also carries amendments, revocations and restarts while nobody trains, and counts down a run's final rounds.
 """
 
 import asyncio
@@ -39,13 +39,20 @@ def wants_record(ctx: Context) -> bool:
     # After a rollback, trainers may download for an hour. The founder waits for the record, and newcomers need it.
     if any(read_restart(document, ctx.run).undoes for document in ctx.electorate.restarts):
         return True
-    return bool(ctx.others.unheard()) or (_has_documents(ctx) and not ctx.others.have_trainer())
+    if ctx.others.unheard():
+        return True
+    # Trainers may announce themselves and give nothing, as while they wait for text or memory.
+    waited_s, has_trainer = monotonic_s() - ctx.open.began_s, ctx.others.have_trainer()
+    if _has_documents(ctx):
+        return not has_trainer or waited_s >= limit_s(ctx.run)
+    due_s = limit_s(ctx.run) if has_trainer else ctx.run.charter.training.round_seconds
+    return ctx.head.rules.last_round > 0 and waited_s >= due_s
 
 
 def is_record_needed(ctx: Context, roster: Roster) -> bool:
     """Whether a roster without updates is worth a record."""
     staying = {seat.peer for seat in roster.seats if not seat.leaves}
-    return _has_documents(ctx) or not ctx.electorate.peers <= staying
+    return _has_documents(ctx) or ctx.head.rules.last_round > 0 or not ctx.electorate.peers <= staying
 
 
 def rest(ctx: Context) -> None:

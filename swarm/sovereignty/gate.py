@@ -121,6 +121,11 @@ class Gate:
         """
         self._protections |= {by}
 
+    def rebind(self, policy: InForce) -> None:
+        """Judges by another policy of the same label: the run has given this peer more of its own text."""
+        assert policy.restrictions.label is self._label, "the run's text is always open"
+        self._policy = policy
+
     def follow(self, border: Callable[[], Border]) -> None:
         """Asks `border` for the charter's rules at each judgement from now on. The member's own policy stays."""
         self._charters = border

@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from swarm import events
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules, SignedDocument, decode, digest_of
-from swarm.charter.holdings import Equivocation, Rejected, Taken, judge
+from swarm.charter.holdings import Equivocation, Rejected, Taken, judge, outvoted
 from swarm.charter.revocation import scope
 from swarm.state.store import Store
 
@@ -69,6 +69,18 @@ class Shelf:
         new = [data for data in documents if digest_of(data) not in known]
         self.held = (*self.held, *new)
         return new
+
+    def drop_outvoted(self, on_record: Rules) -> None:
+        """Forgets amendments that have lost to one on record: a start, which knows no record yet, might follow them.
+
+        Raises:
+            StateError: the disk refuses.
+        """
+        for data in outvoted(on_record, self.held):
+            self.held = tuple(each for each in self.held if each != data)
+            self._store.drop_document(data)
+            reason = f"{told(decode(data))}: another amendment is on record instead"
+            self._say_once(reason, events.DocumentRefused(code="refused", reason=reason))
 
     def look(self, rules: Rules) -> list[bytes]:
         """Takes new documents from the state folder. Raises StateError if it cannot be read."""

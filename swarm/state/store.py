@@ -66,6 +66,7 @@ class Store(Protocol):
         ...
 
     async def save_document(self, name: str, data: bytes) -> None: ...
+    def drop_document(self, data: bytes) -> None: ...
     def load_record(self, round_number: int) -> bytes | None: ...
     async def save_record(self, round_number: int, data: bytes) -> None: ...
     async def save_records(self, first: int, records: Sequence[bytes]) -> None:
@@ -183,6 +184,13 @@ class DiskStore:
 
     async def save_document(self, name: str, data: bytes) -> None:
         await write_file(self.folder / "governance" / name, [data])
+
+    def drop_document(self, data: bytes) -> None:
+        folder = self.folder / "governance"
+        with told(folder):
+            for path in folder.iterdir():
+                if path.is_file() and path.stat().st_size == len(data) and path.read_bytes() == data:
+                    path.unlink()
 
     def load_record(self, round_number: int) -> bytes | None:
         return read_file(self._record_path(round_number))
@@ -354,6 +362,9 @@ class MemoryStore:
 
     async def save_document(self, name: str, data: bytes) -> None:
         self._documents[name] = data
+
+    def drop_document(self, data: bytes) -> None:
+        self._documents = {name: kept for name, kept in self._documents.items() if kept != data}
 
     def load_record(self, round_number: int) -> bytes | None:
         return self._records.get(round_number)

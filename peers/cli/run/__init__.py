@@ -2,9 +2,12 @@
 
 import typer
 
-from peers.cli.run import recover, rollback, sign
+from peers.cli.run import ban, finish, recover, rollback, set_, sign
 
 app = typer.Typer(help="Steer a run that you founded, from any machine.")
+app.command("set")(set_.set_)
+app.command("ban")(ban.ban)
 app.command("rollback")(rollback.rollback)
+app.command("finish")(finish.finish)
 app.command("recover")(recover.recover)
 app.command("sign")(sign.sign)

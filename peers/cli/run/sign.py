@@ -1,42 +1,73 @@
 """`tapestry run sign`: the next member or founder signs a proposal. The last signature delivers it."""
 
+import sys
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
-from peers.cli.output import JsonFlag, show
+from peers.cli.output import JsonFlag
+from peers.cli.run.enacting import Outcome, described, enact, steering_of, warn
+from peers.cli.run.rollback import deliver_signed
 from peers.cli.run.signatures import Unsigned, sign_here
-from peers.cli.run.visit import InviteArgument, KeyOption, Visit, check_founder, visit
+from peers.cli.run.visit import InviteArgument, KeyOption, Visit, check_founder, check_member, visit
 from swarm.charter import proposal
+from swarm.charter.amendment import SignedAmendment
 from swarm.charter.documents import read_document
+from swarm.charter.restart import SignedRestart
 from swarm.errors import CharterError
-
-if TYPE_CHECKING:
-    from swarm.identity.peer_id import PeerId
 
 
 def sign(
     invite: InviteArgument,
     file: Annotated[Path, typer.Argument(help="The file that another `tapestry run` command has written.")],
     identity: KeyOption,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before signing.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Add your signature to a proposal. The last signature that it needs puts it in force."""
+    """Add your signature to a proposal. The last signature that it needs puts it in force.
+
+    In a terminal it first shows what the proposal does, and asks.
+    """
     documents = proposal.decode(read_document(file, proposal.MAX_PROPOSAL_BYTES, CharterError))
-    following = visit(invite, identity, check_founder, partial(_sign, documents, file))
-    if isinstance(following, Unsigned):
-        show(following.fields, following.text, as_json=as_json)
-    else:
-        show({"following": following}, f"peers that have taken the restart: {len(following)}", as_json=as_json)
+    is_restart = any(isinstance(document, SignedRestart) for document in documents)
+    if is_restart and len(documents) > 1:
+        raise CharterError(f"{file} has a restart beside other documents: a restart needs a file of its own")
+    check, work = (check_founder, _sign_restart) if is_restart else (check_member, sign_documents)
+    if not yes and sys.stdin is not None and sys.stdin.isatty():
+        for line in visit(invite, identity, check, partial(_read, documents)).lines:
+            warn(line)
+        typer.confirm("sign this?", abort=True, err=True)
+    visit(invite, identity, check, partial(work, documents, file)).show(as_json=as_json)
 
 
-async def _sign(documents: list[proposal.Document], file: Path, at: Visit) -> "list[PeerId] | Unsigned":
+async def _read(documents: list[proposal.Document], at: Visit) -> Outcome:
+    return described(documents, at.entrance.run.rules)
+
+
+async def sign_documents(documents: list[proposal.Document], file: Path, at: Visit) -> Outcome:
+    steering = await steering_of(at)
+    for document in documents:
+        if isinstance(document, SignedAmendment):
+            steering.check(document)
+    outcome = described(documents, steering.rules)
+    await enact(at, steering, documents, outcome, file)
+    return outcome
+
+
+async def _sign_restart(documents: list[proposal.Document], file: Path, at: Visit) -> Outcome:
     from swarm.observer.recovery import Recovery
 
     entrance = at.entrance
-    signed = sign_here(at, documents, entrance.run.rules, file)
+    outcome, signed = described(documents, entrance.run.rules), sign_here(at, documents, entrance.run.rules, file)
     if isinstance(signed, Unsigned):
-        return signed
-    return await Recovery(entrance.run, entrance.caller, entrance.known, entrance.dial, at.say).deliver(signed[-1])
+        outcome.add(signed.text, in_force=False, **signed.fields)
+        return outcome
+    if any(isinstance(document, SignedRestart) and document.restart.undoes for document in documents):
+        fields, text = await deliver_signed(at, *signed)
+        outcome.add(text, in_force=True, **fields)
+        return outcome
+    following = await Recovery(entrance.run, entrance.caller, entrance.known, entrance.dial, at.say).deliver(*signed)
+    outcome.add(f"peers that have taken the restart: {len(following)}; they pass it on", in_force=True)
+    return outcome

@@ -23,7 +23,7 @@ KeyOption = Annotated[Path, typer.Option("--identity", metavar="KEY", help="The 
 
 @dataclass(frozen=True)
 class Visit:
-    """What a command works with."""
+    """A command's connection to the run, and its key."""
 
     entrance: "Entrance"
     key: Identity

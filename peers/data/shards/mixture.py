@@ -1,6 +1,7 @@
 """Mixes a run's corpora by their shares, sequence by sequence, so that every peer trains on the same mixture."""
 
 from collections.abc import Iterator, Mapping
+from functools import cache
 from itertools import chain, islice
 from pathlib import Path
 from typing import TypeVar
@@ -14,6 +15,7 @@ from swarm.corpora import desk
 from swarm.node.link import TrainerEnd
 
 T = TypeVar("T")
+_LOOK_EVERY_BATCHES = 8
 
 
 class Mixture:
@@ -23,8 +25,13 @@ class Mixture:
     """Always 0: each corpus keeps its own place."""
 
     def __init__(self, scratch: Path, training: Training, seed: int) -> None:
+        self._scratch = scratch
         self._batch_size = training.batch_size
-        self._shares = {ProvidedText(folder, training, seed): share for folder, share in desk.mixture(scratch).items()}
+        self._text_in = cache(lambda folder: ProvidedText(folder, training, seed))
+        self._shares = self._offered_shares()
+
+    def _offered_shares(self) -> dict[ProvidedText, float]:
+        return {self._text_in(folder): share for folder, share in desk.mixture(self._scratch).items()}
 
     def await_first(self, end: TrainerEnd) -> Path:
         """Waits for a shard of every corpus, and returns the folder of one. Raises NetworkError or DataError."""
@@ -55,17 +62,29 @@ class Mixture:
             text.keep(sequences)
 
     def _sequences(self) -> Iterator[NDArray[np.int64]]:
-        rows = {text: chain.from_iterable(text.batches()) for text in self._shares}
+        rows: dict[ProvidedText, Iterator[NDArray[np.int64]]] = {}
         empty = set[ProvidedText]()
-        for text in by_shares(self._shares):
+        for text in self._turns():
+            if text not in rows:
+                rows[text] = chain.from_iterable(text.batches())
             try:
                 yield next(rows[text])
                 empty.clear()
             except NoShardError:  # the others fill its place, and its next turn tries again
-                rows[text] = chain.from_iterable(text.batches())
+                del rows[text]
                 empty.add(text)
-                if len(empty) == len(rows):
+                if empty >= self._shares.keys():
                     raise
+
+    def _turns(self) -> Iterator[ProvidedText]:
+        """The corpora by their shares. The node changes those when an amendment adds a corpus."""
+        turns = by_shares(self._shares)
+        while True:
+            yield from islice(turns, _LOOK_EVERY_BATCHES * self._batch_size)
+            shares = self._offered_shares()
+            # A folder without a shard cannot replace those that have one.
+            if shares != self._shares and any(text in self._shares or text.has_shard for text in shares):
+                self._shares, turns = shares, by_shares(shares)
 
 
 def by_shares(shares: Mapping[T, float]) -> Iterator[T]:

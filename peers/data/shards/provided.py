@@ -60,6 +60,10 @@ class ProvidedText:
                 raise NetworkError("the node ended before there was any text")
         return Path(offered.turns[0].path).parent
 
+    @property
+    def has_shard(self) -> bool:
+        return bool(self._coming())
+
     def batches(self) -> Iterator[NDArray[np.int64]]:
         """An endless stream of [B, L+1] arrays of tokens. Needs a shard.
 

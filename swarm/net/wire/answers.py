@@ -245,6 +245,12 @@ class CorpusIs(Frame, frozen=True):
     contents: bytes
 
 
+class FilesWanted(Frame, frozen=True):
+    """The files of a corpus that its new host lacks, by their places in the contents."""
+
+    files: tuple[int, ...]
+
+
 class CorpusFileIs(Frame, frozen=True):
     """The digests of a file's pieces, one after another, to be checked against the corpus's contents."""
 

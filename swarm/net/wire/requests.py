@@ -90,6 +90,16 @@ class GetCorpusPieces(Frame, frozen=True):
     wanted: tuple[int, ...]
 
 
+class GiveCorpus(Frame, frozen=True):
+    """To a member's auxiliary peer. Answered by `Missing` or `Refusal`; `swarm.corpora.uploading` has the rest.
+
+    `amendment` names the corpus and has a member's signature. It is empty if the charter in force names the corpus.
+    """
+
+    corpus: str
+    amendment: bytes
+
+
 class Prepare(Frame, frozen=True):
     """Leader to witness. Answered by `PromiseIs` or `Refusal`, or as `AskVote` by a witness at another round."""
 
@@ -251,6 +261,7 @@ Request = (
     | GetState
     | GetCorpus
     | GetCorpusPieces
+    | GiveCorpus
     | Prepare
     | AskVote
     | CastQuality

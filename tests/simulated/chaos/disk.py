@@ -71,6 +71,9 @@ class Mount:
     def load_documents(self) -> Sequence[bytes]:
         return self._disk.files.load_documents()
 
+    def drop_document(self, data: bytes) -> None:
+        self._disk.files.drop_document(data)
+
     async def save_document(self, name: str, data: bytes) -> None:
         await self._before()
         await self._disk.files.save_document(name, data)

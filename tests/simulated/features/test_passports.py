@@ -113,7 +113,7 @@ def test_all_peers_end_with_the_run_and_say_where_the_model_is() -> None:
         assert not any(ended(sim, number) for number in range(4))
         await until(lambda: all(ended(sim, number) for number in range(4)), 1.0)
         for error in (ended(sim, number) for number in range(4)):
-            assert isinstance(error, CharterError) and "ended on 2025-07-25: `tapestry export`" in str(error)
+            assert isinstance(error, CharterError) and "ended on 2025-07-25, when its days" in str(error)
         await sim.finish()
 
     run_virtual(main())

@@ -15,6 +15,8 @@ from peers.cli.app import app
 from tests.unit.peers.cli.reachable import strings_from
 
 _READERS = ("export", "sample", "eval")
+_AMENDING = ("run set", "run ban", "run finish", "run sign")
+_PEERS = ("join", "peer", "bootstrap")
 NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.cli.charter_new._model": ("found",),  # `found` shares exactly the corpora that it is given
     "peers.cli.charter_new._shared": ("found",),
@@ -28,8 +30,23 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     # Two never ask for 8 bits, and `bench device` reports on that option of a peer.
     "peers.training.inner_optimizer._adamw_of_8_bits": ("demo", "bench train", "bench device"),
     # They listen on no address.
-    "swarm.net.port._remedy": ("admit", "page", "watch", "dashboard", "run recover", "run rollback", *_READERS),
-    "swarm.observer.taking_home.TakingHome": ("run recover",),  # it takes no model
+    "swarm.net.port._remedy": (
+        "admit",
+        "page",
+        "watch",
+        "dashboard",
+        "run recover",
+        "run rollback",
+        *_AMENDING,
+        *_READERS,
+    ),
+    "swarm.observer.taking_home.TakingHome": ("run recover", *_AMENDING),  # they take no model
+    "swarm.observer.recovery.Recovery": _AMENDING,  # they replace voters that answer
+    "swarm.observer.rollback.Rollback": ("run sign",),  # it only delivers
+    # At a run's end they print these errors as those of a `tapestry export` line, and write no GGUF.
+    "peers.export.write.Export": _PEERS,
+    "peers.export.gguf_file._generation_settings": _PEERS,
+    "peers.export.gguf_model.not_written": _PEERS,
     "swarm.node.chains.Chains": ("bench home",),  # it prints no notes of its peers
     "peers.running.state_folders.lock": _READERS,  # they lock only a folder that nobody holds
     "swarm.node.paths.default_state": _READERS,  # they catch the error
@@ -37,7 +54,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         *_READERS,
         "run recover",
         "run rollback",
-        "run sign",
+        *_AMENDING,
     ),  # they replace the message
     "swarm.sovereignty.audit.audit": ("demo", "exit write", "exit verify", "exit restore"),  # they name the peer
     # A bootstrap node runs a peer's code, with its papers at hand and without a trainer.

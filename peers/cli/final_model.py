@@ -1,0 +1,18 @@
+"""The last step of `join`, `peer` and `bootstrap` in a run that has ended."""
+
+import signal
+from pathlib import Path
+
+from peers.cli.long_work import Doing, ended_by_signals
+from swarm import events
+
+
+def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
+    """Exports the model. Returns its folder, and the sentence that says so. Raises StateError."""
+    from peers.export.final import export_final
+
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # the peer that took Ctrl+C has ended
+    with ended_by_signals(), Doing() as doing:
+        folder = export_final(state, doing.say)
+    which = "the final model" if ended.is_final else "this peer's newest model"
+    return folder, f"{which}, of round {ended.round}, is verified and written to {folder}"

@@ -1,0 +1,99 @@
+"""`tapestry run ban`: members shut peers out of a run."""
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Annotated
+
+import typer
+
+from peers.cli.output import JsonFlag
+from peers.cli.run.enacting import Outcome, enact, steering_of
+from peers.cli.run.visit import InviteArgument, KeyOption, Visit, check_member, visit
+from swarm.charter.amendment import check_reason
+from swarm.charter.epochs import Rules
+from swarm.charter.proposal import MOST_DOCUMENTS
+from swarm.charter.revocation import Revocation, SignedRevocation
+from swarm.charter.rules import OPEN_MEMBER
+from swarm.errors import UsageError
+from swarm.identity.peer_id import PeerId
+
+SHORTEST = 4
+"""Letters of a short id. Screens show the last eight."""
+_MOST_LISTED = 30
+
+
+def ban(
+    invite: InviteArgument,
+    peers: Annotated[
+        list[str], typer.Argument(metavar="PEER...", help="Peer ids, or their last letters as screens show them.")
+    ],
+    identity: KeyOption,
+    reason: Annotated[
+        str, typer.Option(help="Why, in a sentence that the banned peers show.")
+    ] = "banned by the members",
+    as_json: JsonFlag = False,
+) -> None:
+    """Shut peers out for good. If they held the quorum, the run is restarted with other voters.
+
+    A ban does not undo their updates: `tapestry run rollback` does.
+    """
+    check_reason(reason)
+    if len(peers) > MOST_DOCUMENTS:
+        raise UsageError(f"at most {MOST_DOCUMENTS} peers at once: name the others in a second command")
+    visit(invite, identity, check_member, partial(ban_peers, peers, reason)).show(as_json=as_json)
+
+
+async def ban_peers(typed: Sequence[str], reason: str, at: Visit) -> Outcome:
+    """Raises UsageError for an id that is unknown or ambiguous; nobody is banned then."""
+    steering = await steering_of(at)
+    known, rules = await steering.peers(), steering.rules
+    named = list(dict.fromkeys(_named(text, known) for text in typed))
+    outcome = Outcome({"run_id": rules.run_id, "banned": named})
+    documents: list[SignedRevocation] = []
+    for peer in named:
+        revocation = _revocation(rules, peer, known[peer], reason)
+        is_new = revocation is not None and not _is_banned(rules, revocation)
+        whose = "a volunteer" if known[peer] == OPEN_MEMBER else f"a peer of {known[peer]}"
+        outcome.add(f"ban {peer}, {whose}" if is_new else f"{peer}, {whose}, is banned already")
+        documents += [SignedRevocation(revocation=revocation)] if revocation is not None and is_new else []
+    if documents:
+        await enact(at, steering, documents, outcome)
+    else:
+        outcome.add(in_force=True)
+    if rules.charter.admits_volunteers:
+        outcome.add(
+            "a banned person can return as a volunteer under a new key. If that happens, "
+            "`tapestry run set --closed` keeps out all whom `tapestry admit` has not let in"
+        )
+    return outcome
+
+
+def _named(text: str, known: Mapping[PeerId, str]) -> PeerId:
+    short = text.strip().lstrip("….").rstrip(",")
+    if len(short) < SHORTEST:
+        raise UsageError(f"{text!r} is too short for a peer: give at least the last {SHORTEST} letters of its id")
+    found = sorted(peer for peer in known if peer.endswith(short))
+    if len(found) == 1:
+        return found[0]
+    cause = (
+        f"{len(found)} peers end with {short}" if found else f"no peer online or in recent records ends with {short}"
+    )
+    error = UsageError(f"{cause}: name one of the peers above. Nobody was banned")
+    near = found or sorted(known, key=lambda peer: (-len({*short} & {*peer[-len(short) :]}), peer))
+    error.add_note("\n".join(f"{peer}  {known[peer]}" for peer in near[:_MOST_LISTED]))
+    if len(near) > _MOST_LISTED:
+        error.add_note(f"and {len(near) - _MOST_LISTED:,} less similar ones")
+    raise error
+
+
+def _revocation(rules: Rules, peer: PeerId, member: str, reason: str) -> Revocation | None:
+    """None if the peer's member has left the run."""
+    if member == OPEN_MEMBER:  # it signs its own passports
+        return Revocation(run_id=rules.run_id, key=peer, reason=reason)
+    key = next((each.key for each in rules.charter.members if each.name == member), None)
+    return None if key is None else Revocation(run_id=rules.run_id, key=key, peer=peer, reason=reason)
+
+
+def _is_banned(rules: Rules, wanted: Revocation) -> bool:
+    scopes = {(entry.key, entry.peer) for entry in rules.revoked.entries if not entry.passport}
+    return bool(scopes & {(wanted.key, wanted.peer), (wanted.key, PeerId(""))})

@@ -1,0 +1,129 @@
+"""Takes the amendments and revocations of a command from their first signature to the record that carries them."""
+
+import sys
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from peers.cli.output import show
+from peers.cli.run.signatures import Unsigned, sign_here
+from peers.cli.run.visit import Visit
+from swarm.charter import proposal
+from swarm.charter.amendment import SignedAmendment
+from swarm.charter.changes import changes
+from swarm.charter.epochs import Rules
+from swarm.charter.restart import SignedRestart
+from swarm.charter.revocation import SignedRevocation, scope
+from swarm.errors import CharterError, StateError
+from swarm.printable import printable
+
+if TYPE_CHECKING:
+    from swarm.observer.steering import Steering
+
+
+@dataclass
+class Outcome:
+    """A command's result, for programs and for people."""
+
+    fields: dict[str, object] = field(default_factory=dict[str, object])
+    lines: list[str] = field(default_factory=list[str])
+
+    def add(self, *lines: str, **fields: object) -> None:
+        self.lines += lines
+        self.fields |= fields
+
+    def show(self, *, as_json: bool) -> None:
+        show(
+            self.fields,
+            "\n".join(printable(line) for text in self.lines for line in text.splitlines()),
+            as_json=as_json,
+        )
+
+
+async def steering_of(at: Visit) -> "Steering":
+    """The run's newest record and rules. Raises StateError if the run has finished."""
+    from swarm.observer.steering import Steering
+
+    entrance = at.entrance
+    steering = Steering(
+        entrance.run, entrance.caller, entrance.seeds, entrance.known, entrance.dial, at.say, entrance.records
+    )
+    await steering.look()
+    if 0 < steering.end.rules.last_round <= steering.end.round:
+        raise StateError(
+            f"the run has finished with round {steering.end.round}: `tapestry export` takes its model, and "
+            "`tapestry found --adopt` trains that further"
+        )
+    return steering
+
+
+def described(documents: Sequence[proposal.Document], rules: Rules) -> Outcome:
+    """Describes the documents by their content and not by the reasons that they give."""
+    outcome = Outcome({"run_id": rules.run_id})
+    for document in documents:
+        match document:
+            case SignedAmendment(amendment=amendment):
+                found = changes((rules.of_epoch(amendment.epoch - 1) or rules).charter, amendment.charter)
+                listed = {change.key: {"old": change.old, "new": change.new} for change in found}
+                outcome.add(*(change.text for change in found), epoch=amendment.epoch, changes=listed)
+            case SignedRevocation(revocation=revocation):
+                outcome.add(f"{scope(revocation)} withdrawn: {revocation.reason}")
+            case SignedRestart(restart=restart):
+                voters = ", ".join(restart.peers)
+                outcome.add(f"a restart after round {restart.round}, which gives up later rounds; voters: {voters}")
+    return outcome
+
+
+async def enact(
+    at: Visit, steering: "Steering", documents: Sequence[proposal.Document], outcome: Outcome, file: Path | None = None
+) -> None:
+    """Signs the documents. If that completes them, waits until a record carries them. Adds the result to `outcome`.
+
+    Raises:
+        CharterError: the key may not sign, or another amendment has won.
+        NetworkError: no record comes in time.
+    """
+    from swarm.observer.steering import NoQuorum
+
+    signed = sign_here(at, documents, steering.rules, file)
+    if isinstance(signed, Unsigned):
+        outcome.add(signed.text, in_force=False, **signed.fields)
+        return
+    await steering.deliver(signed)
+    end = await steering.carried()
+    if isinstance(end, NoQuorum):
+        if not await _restart(at, steering, len(end.shut_out), outcome):
+            return
+        end = await steering.carried()
+    if isinstance(end, NoQuorum):
+        raise StateError("the voters have no quorum even after a restart: try `tapestry run recover --anyway`")
+    first = end.rules.since
+    outcome.add(
+        f"the record of round {first} carries it: it counts from that round on", in_force=True, from_round=first
+    )
+    if last := end.rules.last_round:
+        outcome.add(f"the run finishes with round {max(first, last)}", last_round=max(first, last))
+
+
+def warn(text: str) -> None:
+    print(printable(text), file=sys.stderr, flush=True)
+
+
+async def _restart(at: Visit, steering: "Steering", voters: int, outcome: Outcome) -> bool:
+    """Replaces the voters that are shut out. False if other founders must sign first."""
+    cause = f"peers hold the document, and it shuts out {voters} of the voters, which leaves no quorum"
+    if at.key.peer_id not in steering.rules.charter.founders.keys:
+        raise CharterError(f"{cause}: a founder must type `tapestry run recover {at.invite} --identity KEY --anyway`")
+    recovery, plan = await steering.plan_restart()
+    signed = sign_here(at, [SignedRestart(restart=plan.restart)], steering.rules)
+    if isinstance(signed, Unsigned):
+        outcome.add(f"{cause}. The restart that names other voters is", signed.text, in_force=False, **signed.fields)
+        return False
+    await recovery.deliver(*signed)
+    restart = plan.restart
+    outcome.add(
+        f"that left no quorum, so the run is restarted after round {restart.round}; rounds lost: {plan.lost_rounds}",
+        restart={"term": restart.term, "round": restart.round, "voters": restart.peers},
+    )
+    return True

@@ -1,0 +1,94 @@
+"""`tapestry run finish`: the learning rate decays, a final round follows, and every peer exports the model and ends."""
+
+from functools import partial
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from msgspec.structs import replace
+
+from peers.cli.output import JsonFlag
+from peers.cli.run.enacting import Outcome, described, enact, steering_of
+from peers.cli.run.visit import InviteArgument, KeyOption, Visit, check_member, visit
+from peers.terminal.figures import counted
+from swarm.charter import proposal
+from swarm.clock import unix_s
+from swarm.errors import CharterError, UsageError
+
+if TYPE_CHECKING:
+    from swarm.charter.manifest import Charter
+
+USUAL_SHARE = 0.1
+"""Of the rounds so far."""
+_LEAST_TURNS = 2
+"""Every fragment of the model is averaged so often in the usual decay."""
+_MOST_ROUNDS = 10**9
+
+
+def finish(
+    invite: InviteArgument,
+    identity: KeyOption,
+    rounds: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N", min=1, max=_MOST_ROUNDS, help="Rounds of decay; a tenth of those so far if left out."
+        ),
+    ] = None,
+    now: Annotated[bool, typer.Option("--now", help="End with the next round, without a decay.")] = False,
+    cancel: Annotated[bool, typer.Option("--cancel", help="Call off an end that is not reached yet.")] = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """End the run: the learning rate falls to a hundredth, then every peer exports the model and ends."""
+    if (rounds is not None) + now + cancel > 1:
+        raise UsageError("give only one of --rounds, --now and --cancel")
+    span = 0 if cancel else 1 if now else rounds
+    visit(invite, identity, check_member, partial(finish_run, span)).show(as_json=as_json)
+
+
+async def finish_run(span: int | None, at: Visit) -> Outcome:
+    """`span` is the number of rounds that are still to come; None for the usual number, and 0 for no end."""
+    steering = await steering_of(at)
+    rules, end = steering.rules, steering.end
+    charter = rules.charter
+    if not charter.is_clocked:
+        raise CharterError(
+            "this run's charter has no training.round_seconds, and its peers know no final round: let the rate fall "
+            "with lr_decay in `tapestry charter amend new`, then `tapestry export` the model and stop the peers"
+        )
+    if span is None and charter.run.final_rounds:
+        raise UsageError("the run is finishing already: give --rounds, --now or --cancel to change that")
+    span = _usual_span(charter, end.round) if span is None else span
+    # The rounds count from the record that began the decay, so that the rate does not begin at its peak again.
+    made = end.round - end.rules.finish_from + 1 if end.rules.finish_from else 0
+    final_rounds = made + span if span else 0
+    if final_rounds == charter.run.final_rounds:
+        return Outcome({"run_id": rules.run_id, "changes": {}, "in_force": True}, ["that is in force already"])
+    reason = f"the run finishes after {counted(span, 'more round')}" if span else "the run goes on"
+    amendment = proposal.next_epoch(
+        rules, replace(charter, run=replace(charter.run, final_rounds=final_rounds)), reason
+    )
+    outcome = described([amendment], rules)
+    if span > 1:
+        takes = _duration(span * charter.training.round_seconds)
+        outcome.add(f"the learning rate falls to a hundredth in {span:,} rounds, which take at least {takes}")
+    if span and unix_s() + (span - 1) * charter.training.round_seconds > max(unix_s(), charter.run.expires) + 1:
+        raise UsageError("the run's days end before that: give fewer --rounds, or first `tapestry run set --days N`")
+    await enact(at, steering, [amendment], outcome)
+    if span:
+        outcome.add(
+            "then every peer writes the model to final-model in its state folder, and ends. So does the server: "
+            "started again, it gives the model to `tapestry export` and to peers that were off"
+        )
+    return outcome
+
+
+def _usual_span(charter: "Charter", rounds_so_far: int) -> int:
+    """Half of the time that the run has left is the most, since rounds may take longer than `round_seconds`."""
+    training = charter.training
+    most = int((charter.run.expires - unix_s()) / training.round_seconds / 2)
+    return max(1, min(most, max(round(USUAL_SHARE * rounds_so_far), _LEAST_TURNS * training.fragments)))
+
+
+def _duration(seconds: float) -> str:
+    units = (("days", 86_400), ("hours", 3_600), ("minutes", 60))
+    name, unit_s = next(((name, unit_s) for name, unit_s in units if seconds >= 2 * unit_s), ("seconds", 1))
+    return f"{seconds / unit_s:,.0f} {name}"

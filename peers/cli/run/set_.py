@@ -1,0 +1,156 @@
+"""`tapestry run set`: members change the rate, the rounds, the text, the length or the admission of a run."""
+
+import math
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Annotated
+
+import typer
+from msgspec.structs import replace
+
+from peers.cli import arguments
+from peers.cli.output import JsonFlag
+from peers.cli.run import more_text
+from peers.cli.run.enacting import Outcome, described, enact, steering_of
+from peers.cli.run.visit import InviteArgument, KeyOption, Visit, check_member, visit
+from swarm import growing
+from swarm.charter import proposal, rules
+from swarm.charter.changes import as_reason, changes
+from swarm.charter.manifest import Admission, Charter
+from swarm.charter.needs import stated
+from swarm.clock import unix_s
+from swarm.errors import CharterError, UsageError
+
+_FASTEST = 16
+"""The fastest machine makes so many times the charter's inner steps."""
+_STEEP = 4
+"""A rate that rises more than this at once gets a warning."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Wanted:
+    """The typed values; None leaves one as it is."""
+
+    inner_lr: float | None = None
+    round_seconds: float | None = None
+    tokens: int | None = None
+    days: int | None = None
+    closed: bool | None = None
+    text: more_text.Text | None = None
+
+
+def set_(
+    invite: InviteArgument,
+    identity: KeyOption,
+    inner_lr: Annotated[
+        float | None, typer.Option(metavar="X", min=0, max=rules.MAX_RATE, help="Peak learning rate.")
+    ] = None,
+    round_seconds: Annotated[
+        float | None,
+        typer.Option(metavar="S", min=rules.MIN_ROUND_S, max=rules.MAX_ROUND_S, help="Least time between rounds."),
+    ] = None,
+    corpus: Annotated[
+        Path | None,
+        typer.Option(metavar="DIR[=SHARE]", help="More text, packed with the run's tokenizer. It goes to the server."),
+    ] = None,
+    tokens: Annotated[
+        str | None, typer.Option(metavar="N", help="Planned tokens of the whole run, such as 30B.")
+    ] = None,
+    days: Annotated[int | None, typer.Option(metavar="N", min=1, max=36_500, help="Days to add to the run.")] = None,
+    closed: Annotated[
+        bool | None, typer.Option("--closed/--open", help="Shut all volunteers out, or let them in again.")
+    ] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Change a run that goes on. Shows the old and new values, and waits until a record carries them."""
+    for option, number in (("--inner-lr", inner_lr), ("--round-seconds", round_seconds)):
+        if number is not None and (math.isnan(number) or number <= 0):
+            raise UsageError(f"{option} takes a number above 0")
+    wanted = Wanted(
+        inner_lr=inner_lr,
+        round_seconds=round_seconds,
+        tokens=None if tokens is None else arguments.count(tokens, "--tokens", rules.MAX_RUN_TOKENS),
+        days=days,
+        closed=closed,
+        text=None if corpus is None else more_text.read(corpus),
+    )
+    if wanted == Wanted():
+        raise UsageError("say what to change: --inner-lr, --round-seconds, --corpus, --tokens, --days or --closed")
+    visit(invite, identity, check_member, partial(set_values, wanted)).show(as_json=as_json)
+
+
+async def set_values(wanted: Wanted, at: Visit) -> Outcome:
+    """Raises CharterError for a change that the run's peers would refuse."""
+    steering = await steering_of(at)
+    before = steering.rules
+    charter = amended(before.charter, wanted)
+    found = changes(before.charter, charter)
+    if not found:
+        outcome = Outcome({"run_id": before.run_id, "changes": {}, "in_force": True}, ["that is in force already"])
+        if wanted.text is not None:  # a server may have lost it
+            await more_text.hand_over(at, wanted.text, before, None, outcome)
+        return outcome
+    amendment = proposal.next_epoch(before, charter, as_reason(found))
+    outcome = described([amendment], before)
+    if wanted.text is not None:
+        await more_text.hand_over(at, wanted.text, before, amendment, outcome)
+    await enact(at, steering, [amendment], outcome)
+    outcome.add(*_notes(before.charter, charter))
+    return outcome
+
+
+def amended(charter: Charter, wanted: Wanted) -> Charter:
+    """The charter with the wanted values. Raises CharterError if its release cannot take them."""
+    for option, value in (("--inner-lr", wanted.inner_lr), ("--round-seconds", wanted.round_seconds)):
+        if value is not None and not charter.is_clocked:
+            raise CharterError(
+                f"{option}: this run's charter has no training.round_seconds, and its peers refuse such a change: "
+                "`tapestry export` the model, and go on with `tapestry found --adopt`"
+            )
+    if wanted.inner_lr is not None:
+        charter = _with_rate(charter, wanted.inner_lr)
+    if wanted.round_seconds is not None:
+        charter = replace(charter, training=replace(charter.training, round_seconds=wanted.round_seconds))
+    if wanted.tokens is not None:
+        charter = _readable(replace(charter, lr_decay=replace(charter.lr_decay, tokens=wanted.tokens)), "--tokens")
+    if wanted.days is not None:
+        expires = max(charter.run.expires, int(unix_s())) + wanted.days * arguments.DAY_S
+        charter = replace(charter, run=replace(charter.run, expires=expires))
+    if wanted.closed is not None and wanted.closed == charter.admits_volunteers:
+        charter = replace(charter, admission=Admission(kind="member" if wanted.closed else "mixed"))
+    if wanted.text is not None:
+        charter = _readable(more_text.added(charter, wanted.text), "--corpus")
+    return charter
+
+
+def _with_rate(charter: Charter, rate: float) -> Charter:
+    """An Adam step moves a weight by about its rate. A tight norm bound must rise too, or honest updates fail."""
+    training, bound = charter.training, charter.reduce.max_rms
+    raised = min(bound * rate / training.inner_lr, rate * training.inner_steps * _FASTEST)
+    reduce = replace(charter.reduce, max_rms=max(bound, raised))
+    return replace(charter, training=replace(training, inner_lr=rate), reduce=reduce)
+
+
+def _readable(charter: Charter, option: str) -> Charter:
+    """Raises CharterError if the oldest release that the run admits could not read the charter."""
+    admitted, needed = charter.needs or growing.FIRST, stated(charter).needs or growing.FIRST
+    if growing.is_newer(needed, admitted):
+        raise CharterError(
+            f"{option} needs peers of release {needed}, and this run admits those of {admitted}: "
+            "`tapestry export` the model, and go on with `tapestry found --adopt`"
+        )
+    return charter
+
+
+def _notes(before: Charter, after: Charter) -> list[str]:
+    notes: list[str] = []
+    if (before.training.inner_lr, before.lr_decay) != (after.training.inner_lr, after.lr_decay):
+        notes.append("built-in trainers take the new rate with the base of that round; warm-up and decay still apply")
+    if after.training.inner_lr > _STEEP * before.training.inner_lr:
+        notes.append("so steep a rise can ruin the model: watch the held-out loss; `tapestry run rollback` goes back")
+    if after.run.expires > before.run.expires and not after.is_clocked:
+        notes.append("members' passports keep their old end: `tapestry admit` issues new ones")
+    if before.admits_volunteers and not after.admits_volunteers:
+        notes.append("all volunteers end. `tapestry join` then shows each the `tapestry admit` line to send you")
+    return notes

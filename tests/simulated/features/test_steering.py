@@ -1,0 +1,243 @@
+"""`tapestry run set`, `ban`, `finish` and `sign` in virtual time."""
+
+import asyncio
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from benchmarks.memory_network import run_virtual
+from peers.cli.run import sign
+from peers.cli.run.ban import ban_peers
+from peers.cli.run.finish import finish_run
+from peers.cli.run.set_ import Wanted, set_values
+from swarm import events
+from swarm.charter import epochs, proposal
+from swarm.charter.documents import read_document
+from swarm.errors import CharterError, PassportError, StateError, UsageError
+from swarm.observer.steering import ConflictError
+from swarm.round import ending
+from swarm.round.ruling import told_documents
+from tests.governing import amendment
+from tests.long import LONG
+from tests.simulated.chaos import checks
+from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until, voters
+from tests.simulated.steering import command
+from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter
+
+
+@pytest.fixture(autouse=True)
+def _simulated_date() -> Iterator[None]:
+    with patch("peers.cli.run.finish.unix_s", lambda: CREATED_S), patch("peers.cli.run.set_.unix_s", lambda: CREATED_S):
+        yield
+
+
+def has_ended(sim: Simulation, number: int) -> bool:
+    task = sim.peers[number].task
+    return task is not None and task.done() and task.result() is None
+
+
+def refusal_of(sim: Simulation, number: int) -> str:
+    """The error with which a peer's node would end; empty while it goes on."""
+    engine = sim.peers[number].engine
+    errors = [task.exception() for task in engine.keeping if task.done()] if engine else []
+    return next((str(error) for error in errors if isinstance(error, PassportError)), "")
+
+
+def test_new_values_count_from_the_round_that_the_command_names() -> None:
+    async def main() -> None:
+        sim = await home_run(2, behind_nat=[2], rounds=2)
+        wanted = Wanted(inner_lr=0.001, round_seconds=2 * ROUND_S, tokens=10**9, days=10)
+        said = (await command(sim, partial(set_values, wanted))).fields
+        assert said["changes"]["training.inner_lr"] == {"old": 0.002, "new": 0.001}
+        assert said["changes"]["run.expires"]["new"] == sim.charter.run.expires + 10 * 86_400
+        assert sim.decided(0, said["from_round"]).value.documents
+        await sim.until_round(said["from_round"] + 1)
+        began_s = asyncio.get_running_loop().time()
+        await sim.until_round(said["from_round"] + 3)
+        assert asyncio.get_running_loop().time() - began_s == pytest.approx(4 * ROUND_S, abs=2)
+        assert {context(sim, number).head.rules.charter.training.inner_lr for number in sim.peers} == {0.001}
+        assert not (await command(sim, partial(set_values, Wanted(inner_lr=0.001)))).fields["changes"]
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_of_two_commands_at_once_one_wins_and_the_other_says_so() -> None:
+    async def main() -> None:
+        sim = await home_run(2, rounds=2)
+        typed = [partial(set_values, Wanted(inner_lr=rate)) for rate in (0.001, 0.003)]
+        both = (command(sim, work, through=n, visitor=n) for n, work in enumerate(typed))
+        ends = await asyncio.gather(*both, return_exceptions=True)
+        (lost,) = (n for n, outcome in enumerate(ends) if isinstance(outcome, ConflictError))
+        assert "type the first command again" in str(ends[lost])
+        await more_rounds(sim, 1)
+        assert {context(sim, n).head.rules.charter.training.inner_lr for n in sim.peers} == {(0.003, 0.001)[lost]}
+        assert (await command(sim, typed[lost])).fields["epoch"] == 2
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_three_voters_with_three_amendments_of_one_epoch_agree_and_forget_the_losers() -> None:
+    async def main() -> None:
+        sim = await home_run(3, rounds=2)
+        rules = sim.run_info.rules
+        rivals = [amendment(rules, MEMBER_KEYS[:1], training={"inner_lr": n / 100}) for n in (1, 2, 3, 4)]
+        for number, rival in enumerate(rivals):
+            told_documents(context(sim, number), [rival])
+        await more_rounds(sim, 3)
+        (winner,) = {context(sim, number).head.rules.digest for number in sim.peers}
+        for peer in sim.peers.values():
+            assert [epochs.digest_of(data) for data in peer.store.load_documents()] == [winner]
+        assert counted(sim, 0) == {1, 2, 3}
+        await end(sim)
+
+    run_virtual(main())
+
+
+@LONG
+def test_six_peers_of_one_person_are_banned_with_the_quorum_that_they_hold() -> None:
+    async def main() -> None:
+        sim, bad, honest = await home_run(6), range(1, 7), range(7, 12)
+        for number in honest:
+            await sim.start(number, dialable=number < 9)
+        await until(lambda: counted(sim, 0) >= {*honest})
+        assert len(voters(sim, 0) & {*bad}) == 2
+        short = [f"…{sim.peers[number].id[-8:]}" for number in bad]
+        said = await command(sim, partial(ban_peers, short, "they send noise"))
+        assert said.fields["restart"]["voters"] == (sim.peers[0].id,) and "--closed" in said.lines[-1]
+        await until(lambda: all("banned it: they send noise" in refusal_of(sim, number) for number in bad))
+        await more_rounds(sim, 3, 0, *honest)
+        assert counted(sim, 0) == {*honest} and len(voters(sim, 0) - {*bad}) == 3
+        for number in bad:
+            sim.kill(number)
+        await sim.finish()
+        checks.check_replay(sim, checks.check_records(sim))
+
+    run_virtual(main())
+
+
+def test_a_ban_finds_peers_that_are_off_and_reaches_those_that_missed_it() -> None:
+    async def main() -> None:
+        sim = await home_run(4, behind_nat=[3, 4], rounds=2)
+        asleep, hidden = 4, 3
+        sim.kill(asleep)
+        await more_rounds(sim, 7)
+        with pytest.raises(UsageError, match="no peer online or in recent records") as refused:
+            await command(sim, partial(ban_peers, [sim.peers[hidden].id, "0000"], "why"))
+        assert all(peer.id in refused.value.__notes__[0] for peer in sim.peers.values())
+        named = [sim.peers[asleep].id[-6:], sim.peers[hidden].id]
+        assert "restart" not in (await command(sim, partial(ban_peers, named, "why"))).fields
+        await until(lambda: "banned it: why" in refusal_of(sim, hidden))
+        assert "banned already" in (await command(sim, partial(ban_peers, named, "again"))).lines[0]
+        sim.kill(hidden)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_closing_a_run_ends_its_volunteers_and_leaves_a_quorum() -> None:
+    async def main() -> None:
+        sim = await home_run(2, rounds=2)
+        assert "restart" in (await command(sim, partial(set_values, Wanted(closed=True)))).fields
+        await until(lambda: all("closed the run" in refusal_of(sim, number) for number in (1, 2)))
+        assert voters(sim, 0) == {0} and not context(sim, 0).head.rules.charter.admits_volunteers
+        await sim.finish()
+
+    run_virtual(main())
+
+
+def test_a_finish_ends_every_peer_on_one_round_and_a_late_one_gets_that_model() -> None:
+    async def main() -> None:
+        sim = await home_run(3, behind_nat=[3], rounds=2)
+        sim.kill(3)
+        said = (await command(sim, partial(finish_run, 4))).fields
+        last = said["last_round"]
+        assert last == said["from_round"] + 3
+        decay = context(sim, 0).head.rules.lr_decay
+        assert (decay.from_round, decay.from_round + decay.rounds) == (said["from_round"], last)
+        await until(lambda: all(has_ended(sim, number) for number in (0, 1, 2)))
+        with pytest.raises(StateError, match=f"finished with round {last}"):
+            await command(sim, partial(set_values, Wanted(days=1)))
+        await sim.start(3, dialable=False)
+        await until(lambda: has_ended(sim, 3))
+        assert {(context(sim, n).head.round, context(sim, n).head.state_digest) for n in sim.peers} == {
+            (last, sim.decided(0, last).value.state_digest)
+        }
+        assert counted(sim, 0) == {1, 2}
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_finish_keeps_its_clock_without_trainers_and_can_be_called_off() -> None:
+    async def main() -> None:
+        sim, now_s = await home_run(1, rounds=1), asyncio.get_running_loop().time
+        sim.kill(1)
+        await command(sim, partial(finish_run, 50))
+        await command(sim, partial(finish_run, 0))
+        assert [event.last_round > 0 for event in sim.peers[0].of(events.RunFinishing)] == [True, False]
+        await command(sim, partial(finish_run, 6))
+        began_s = now_s()
+        await until(lambda: has_ended(sim, 0))
+        assert 4 * ROUND_S < now_s() - began_s < 7 * ROUND_S
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_peer_that_wakes_after_all_have_ended_ends_too() -> None:
+    async def main() -> None:
+        sim = await home_run(2, behind_nat=[1, 2], rounds=1)
+        await sim.until_round((await command(sim, partial(finish_run, 40))).fields["from_round"])
+        sim.kill(2)
+        await command(sim, partial(finish_run, 1))
+        await until(lambda: has_ended(sim, 0) and has_ended(sim, 1))
+        sim.kill(0)
+        sim.kill(1)
+        with patch.object(ending, "ALONE_S", 60.0):
+            await sim.start(2, dialable=False)
+            await until(lambda: has_ended(sim, 2))
+        ended = ending.ended(context(sim, 2))
+        assert ended is not None and not ended.is_final and "no other peer answers" in ended.reason
+        await sim.finish()
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("round_s", [ROUND_S, pytest.param(0, marks=LONG)])
+def test_members_sign_one_after_the_other(round_s: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def signs(sim: Simulation, member: int, file: Path) -> dict[str, object]:
+        work = partial(sign.sign_documents, proposal.decode(read_document(file, 2**20, CharterError)), file)
+        return (await command(sim, work, member=member)).fields
+
+    async def main() -> None:
+        charter = make_charter(3, members=3)
+        sim = Simulation(clocked(charter, round_s, kind="majority") if round_s else charter)
+        for number in range(3):
+            await sim.start(number)
+        await sim.until_round(1)
+        first = await command(sim, partial(set_values, Wanted(days=5)))
+        file, rival = (
+            Path(str(said.fields["file"])) for said in (first, await command(sim, partial(set_values, Wanted(days=9))))
+        )
+        assert first.fields["next"] == f"tapestry run sign INVITE --identity KEY {file}"
+        assert [(await signs(sim, member, file))["missing_signatures"] for member in (0, 1)] == [2, 1]
+        assert context(sim, 0).run.rules.epoch == 0
+        assert (await signs(sim, 2, file))["in_force"]
+        assert context(sim, 0).head.rules.charter.run.expires == charter.run.expires + 5 * 86_400
+        with pytest.raises(ConflictError):
+            await signs(sim, 1, rival)
+        if not round_s:
+            for wanted in (Wanted(inner_lr=0.1), Wanted(tokens=10**6)):
+                with pytest.raises(CharterError, match="found --adopt"):
+                    await command(sim, partial(set_values, wanted))
+            with pytest.raises(CharterError, match="no final round"):
+                await command(sim, partial(finish_run, None))
+        await end(sim)
+
+    monkeypatch.chdir(tmp_path)
+    run_virtual(main())
