@@ -1,0 +1,159 @@
+"""Measures a newcomer, a restart and a visitor on a short chain and on a long one, with real processes.
+
+Three donors hold the chain: two PCs that send 20 Mbit/s, and a server that sends 60. So no peer receives more than
+100 Mbit/s. The measured peer has a stand-in trainer. Before its restart it gets a signed head for every round, and a
+receipt from and for the server.
+"""
+
+import argparse
+import asyncio
+import json
+import os
+import signal
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from benchmarks.home import charters
+from benchmarks.machine import fingerprint
+from swarm import events
+from swarm.identity.key import Identity
+from swarm.observer.record_cache import PLACE_VARIABLE
+from swarm.sovereignty import statements
+from swarm.sovereignty.heads import HEADS_NAME
+from swarm.sovereignty.inbox import Inbox
+from swarm.sovereignty.receipts import Receipts
+from swarm.sovereignty.signed import TreeHead
+from swarm.state.store import DiskStore
+from tests.lab.age.chain import ALWAYS_ON, PEERS, OldRun
+from tests.processes.papers import write_data
+from tests.processes.processes import STAND_IN, Peer, Running, descendants, done, wait_for
+from tests.summary import write_summary
+
+SHORT = 100
+RESTART_S, NEWCOMER_S, MORE_BYTES = 5.0, 300.0, 200 * 10**6
+"""The bars: what the long chain may add."""
+_LISTEN = ("--listen", "/ip4/127.0.0.1/tcp/0")
+_LIMIT_S = 1800.0
+
+
+def _used(pid: int) -> dict[str, float]:
+    """CPU seconds, and the sum of the peaks of memory, of a process and all below it."""
+    cpu_s, peak_bytes = 0.0, 0
+    for each in (pid, *descendants(pid)):
+        cpu_s += sum(psutil.Process(each).cpu_times()[:4])
+        peak_bytes += 1024 * int(Path(f"/proc/{each}/status").read_text().partition("VmHWM:")[2].split()[0])
+    return {"cpu_s": round(cpu_s, 2), "peak_bytes": peak_bytes}
+
+
+class Swarm:
+    """The donors of one chain."""
+
+    def __init__(self, old: OldRun, folder: Path, records: Path, rounds: int, stack: ExitStack) -> None:
+        self._old, self._folder, self._stack, self._rounds = old, folder, stack, rounds
+        for number in range(ALWAYS_ON):
+            store = DiskStore(folder / f"donor{number}")
+            for name in (f"{each:09d}" for each in range(1, rounds + 1)):
+                (store.folder / "records" / name).hardlink_to(records / name)
+            asyncio.run(store.save_snapshot(rounds, old.vectors))
+            old.keys[number].save(store.folder / "identity.key")
+        old.write_charter(folder / "charter.toml")
+        (folder / "passport").write_bytes(old.passports[0])
+        words = ("--charter", folder / "charter.toml", "--passport", folder / "passport", "--upload-limit", 60)
+        server, self.server_start = self._start("donor0", events.StateReady, *words, "--no-trainer", by="peer")
+        self._invite = done("invite", "--charter", folder / "charter.toml", "--address", server.address)["invite"]
+        for number in range(1, ALWAYS_ON):
+            self._start(f"donor{number}", events.StateReady, self._invite, "--no-trainer", "--upload-limit", 20)
+        self._text = write_data(folder / "text", "age")
+
+    def _start(
+        self, name: str, until: type[events.Event], *words: object, by: str = "join"
+    ) -> tuple[Peer, dict[str, float]]:
+        began_s, peer = time.monotonic(), Peer(self._folder / name, *words, *_LISTEN, by=by)
+        self._stack.callback(peer.kill)
+        wait_for(f"{until.__name__} of {name}", lambda: not peer.is_running or bool(peer.happened(until)), _LIMIT_S)
+        assert peer.is_running, peer.stderr
+        seconds, (ready,) = time.monotonic() - began_s, peer.happened(events.StateReady)
+        assert ready.round >= self._rounds
+        of_state = {"state_s": round(ready.seconds, 2), "received_bytes": ready.bytes_received}
+        return peer, {"seconds": round(seconds, 2), **_used(peer.pid), **of_state}
+
+    def take_part(self) -> dict[str, float]:
+        """From `tapestry join` until an update of the peer counts."""
+        peer, figures = self._start("peer", events.FirstCounted, self._invite, "--data", self._text, *STAND_IN)
+        assert peer.end(signal.SIGINT) == 0, peer.stderr
+        return figures
+
+    def add_evidence(self) -> None:
+        """Gives the peer and the server what they would have signed in all rounds."""
+        state, run_id, server = self._folder / "peer", self._old.run.id, self._old.keys[0]
+        me, signed = Identity.load(state / "identity.key"), list(statements.read(state / HEADS_NAME))
+        first = TreeHead.read(signed[0])
+        older = [TreeHead(run_id, first.size, first.root, number, first.at).sign(me) for number in range(self._rounds)]
+        statements.replace(state / HEADS_NAME, [*older, *signed])
+        mine, theirs, inbox = Receipts(state, me, run_id), Receipts(self._folder / "donor0", server, run_id), Inbox()
+        for _ in range(self._rounds):
+            for giver, taker in ((mine, server), (theirs, me)):
+                inbox.note(taker.peer_id, b"frame")
+                (receipt,) = giver.countersign(inbox, taker.peer_id, first.at)
+                giver.taken(taker.peer_id)
+            mine.keep(receipt, sys.maxsize)
+
+    def visit(self) -> dict[str, float]:
+        """`tapestry run recover`, which reads the chain and then finds that nothing is wrong."""
+        key, cache = self._folder / "founder.key", {PLACE_VARIABLE: str(self._folder / "cache")}
+        if not key.exists():
+            charters.FOUNDER.save(key)
+        began_s, command = time.monotonic(), Running("run", "recover", self._invite, "--identity", key, environment=cache)
+        _, _, used = os.wait4(command.pid, 0)
+        assert "still has its quorum" in command.stderr, command.stderr
+        seconds, cpu_s = time.monotonic() - began_s, used.ru_utime + used.ru_stime
+        return {"seconds": round(seconds, 2), "cpu_s": round(cpu_s, 2)}
+
+
+def _measured(old: OldRun, folder: Path, records: Path, rounds: int) -> dict[str, Any]:
+    with ExitStack() as stack:
+        swarm = Swarm(old, folder, records, rounds, stack)
+        figures = {"server": swarm.server_start, "visitor": swarm.visit(), "visitor_again": swarm.visit()}
+        figures["newcomer"] = swarm.take_part()
+        swarm.add_evidence()
+        figures["restart"] = swarm.take_part()
+    print(rounds, json.dumps(figures), flush=True)
+    return {"rounds": rounds, **figures, "load_1m": round(os.getloadavg()[0], 1)}
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.lab.age", description=__doc__)
+    parser.add_argument("--out", type=Path, help="a JSON file for the result")
+    parser.add_argument("--rounds", type=int, default=26_000, help="of the long chain")
+    parser.add_argument("--joins", action="store_true", help="all seats have signed joins, as in members' runs")
+    given, machine, old = parser.parse_args(), fingerprint(), OldRun()
+    with tempfile.TemporaryDirectory() as place:
+        records, size_bytes = Path(place), 0
+        for number, record in enumerate(old.records((SHORT, given.rounds), keeps_joins=given.joins), 1):
+            size_bytes += (records / f"{number:09d}").write_bytes(record)
+            if number % 2000 == 0:
+                print(f"signed {number} of {given.rounds} records", flush=True)
+        short, long = (_measured(old, records / f"run-{n}", records, n) for n in (SHORT, given.rounds))
+
+    def more(case: str, figure: str) -> float:
+        return long[case][figure] - short[case][figure]
+
+    is_met = (
+        max(more("restart", "seconds"), more("server", "seconds")) <= RESTART_S
+        and more("newcomer", "seconds") <= NEWCOMER_S
+        and max(more(case, "peak_bytes") for case in ("server", "newcomer", "restart")) <= MORE_BYTES
+    )
+    command = f"python -m tests.lab.age --rounds {given.rounds}" + " --joins" * given.joins
+    shape = {"peers": PEERS, "chunks": old.run.of_round(1).grid.chunks, "record_bytes": size_bytes // given.rounds}
+    write_summary(given.out, machine, command, {**shape, "short": short, "long": long, "is_met": is_met})
+    return int(not is_met)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
