@@ -92,6 +92,10 @@ chaos: setup #: 10,000 random fault schedules on the in-memory network, on all c
 clocked: setup #: 2,000 random fault schedules with rounds by the clock, on all cores (an hour of one)
 	$(BIN)/python -m tests.simulated.chaos.schedules --seed 10000000 --count 2000 --processes $$(nproc)
 
+age: setup #: a newcomer and a restart on 26,000 signed records, with short seats and with signed joins (3 GB of disk)
+	$(BIN)/python -m tests.lab.age --out benchmarks/results/home/age.json
+	$(BIN)/python -m tests.lab.age --joins --out benchmarks/results/home/age-joins.json
+
 sigkills: setup #: real peers, a random process killed every ten seconds
 	$(BIN)/python -m tests.lab.sigkills --count 100
 

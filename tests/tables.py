@@ -179,6 +179,27 @@ def friends() -> Rows:
     yield f"- {_origin(name)}"
 
 
+def age() -> Rows:
+    cases = {"newcomer": "newcomer", "restart": "restart", "server": "start of an auxiliary peer"}
+    cases |= {"visitor": "visitor", "visitor_again": "visitor, again"}
+    runs = {"short seats": "home/age.json", "signed joins": "home/age-joins.json"}
+    yield "records with", "", "seconds", "CPU seconds", "MB of memory", "MB received", "seconds more for 1,000 rounds"
+    notes = ["- Each cell has the figure for the short chain, and then for the long one."]
+    for kind, name in runs.items():
+        run = _read(name)
+        for case, told in cases.items():
+            short, long = run["short"][case], run["long"][case]
+            units = (("seconds", 1, 1), ("cpu_s", 1, 1), ("peak_bytes", 1e6, 0), ("received_bytes", 1e6, 0))
+            cells = (
+                f"{short[of] / unit:.{n}f} / {long[of] / unit:.{n}f}" if of in long else "" for of, unit, n in units
+            )
+            rate = 1000 * (long["seconds"] - short["seconds"]) / (run["long"]["rounds"] - run["short"]["rounds"])
+            yield kind, told, *cells, f"{rate:.2f}"
+        size = f"{run['long']['rounds']:,} records of {run['record_bytes'] / 1000:.0f} kB"
+        notes.append(f"- With {kind}: {size}; the bars are {_verdict(run['is_met'])}. {_origin(name)}")
+    yield from notes
+
+
 def faults() -> Rows:
     names = "faults/schedules.json", "faults/clocked.json", "faults/sigkills.json", "faults/simulate.json"
     chaos, clocked, kills, scale = map(_read, names)

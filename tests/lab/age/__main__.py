@@ -109,7 +109,10 @@ class Swarm:
         key, cache = self._folder / "founder.key", {PLACE_VARIABLE: str(self._folder / "cache")}
         if not key.exists():
             charters.FOUNDER.save(key)
-        began_s, command = time.monotonic(), Running("run", "recover", self._invite, "--identity", key, environment=cache)
+        began_s, command = (
+            time.monotonic(),
+            Running("run", "recover", self._invite, "--identity", key, environment=cache),
+        )
         _, _, used = os.wait4(command.pid, 0)
         assert "still has its quorum" in command.stderr, command.stderr
         seconds, cpu_s = time.monotonic() - began_s, used.ru_utime + used.ru_stime
