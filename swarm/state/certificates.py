@@ -13,8 +13,9 @@ from swarm.state.chain import Mark
 from swarm.state.electorate import Electorate
 from swarm.state.records import Record, Value, check_votes, rules_after, value_digest
 from swarm.state.restarts import in_force
-from swarm.state.roster import Roster, Seat
+from swarm.state.roster import Roster
 from swarm.state.run import Run
+from swarm.state.seat import Seat
 
 
 def check_batch(run: Run, mark: Mark, records: Sequence[bytes]) -> tuple[Mark, tuple[bytes, ...]]:

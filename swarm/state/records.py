@@ -31,6 +31,8 @@ _REMEMBERED = 4
 """Values and records that are cached: a peer reads each again when it votes on it and when it acts on it."""
 _REMEMBERED_BYTES = 8 * 1024 * 1024
 """Longer ones are verified anew each time."""
+_KEPT_RULES: dict[bytes, Rules] = {}
+"""The rules after records with documents, by digest. Else every look at a record would read all bans of the run."""
 NO_RECORD = b""
 """The previous record of round 1."""
 
@@ -196,16 +198,25 @@ def kept_rules(run: Run, load_record: Callable[[int], bytes | None], value: Valu
     Raises:
         ProtocolError: a record with documents that the rules follow from is missing or damaged.
     """
-    brought = [value]
+    brought, rules, newest = [value], run.genesis.rules, b""
     while brought[-1].amended_in:
         data = load_record(brought[-1].amended_in)
         if data is None or brought[-1].amended_in >= brought[-1].round:
             raise ProtocolError(f"the record of round {brought[-1].amended_in}, which brought rules, is not here")
-        brought.append(wire.decode(wire.decode(data, Record).value, Value))
-    rules = run.genesis.rules
-    for earlier in reversed(brought):
+        encoded = wire.decode(data, Record).value
+        digest = value_digest(encoded)
+        newest = newest or digest
+        if digest in _KEPT_RULES:
+            rules = _KEPT_RULES[digest]
+            break
+        brought.append(wire.decode(encoded, Value))
+    for earlier in reversed(brought[1:]):
         rules = rules_after(rules, earlier)
-    return rules
+    if newest:
+        _KEPT_RULES[newest] = rules
+        if len(_KEPT_RULES) > _REMEMBERED:
+            del _KEPT_RULES[next(iter(_KEPT_RULES))]
+    return rules_after(rules, value)
 
 
 def carried_documents(load_record: Callable[[int], bytes | None], since: int) -> list[bytes]:

@@ -22,13 +22,13 @@ from swarm.observer.record_cache import PLACE_VARIABLE, cached_records
 from swarm.observer.taking_home import TakingHome
 from swarm.state import roster, tokens
 from swarm.state.certificates import check_batch
-from swarm.state.chain import Chain, Mark, load_restarts
+from swarm.state.chain import Chain, Mark, kept_mark, load_restarts
 from swarm.state.old_records import RECENT
 from swarm.state.records import Record
 from swarm.state.run import Run
 from swarm.state.store import DiskStore, MemoryStore, Store
 from swarm.state.tokens import TokensOnRecord
-from tests.governing import amendment
+from tests.governing import amendment, revocation
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.state.crowd import Answer, Crowd, assert_is
 from tests.unit.state.samples import MadeRound, make_chain, make_round, small_charter
@@ -105,6 +105,22 @@ def test_a_witness_reads_a_few_records_at_its_start_and_goes_on_before_a_damaged
     for damaged in (ROUNDS, ROUNDS - 7, ROUNDS - 8):
         asyncio.run(store.save_record(damaged, b"damaged"))
         assert Chain(RUN, store).mark == chain()[damaged - 2].after.mark
+
+
+def test_a_look_at_a_record_reads_only_the_last_record_with_documents() -> None:
+    async def banning() -> list[MadeRound]:
+        made = chain()[:1]
+        for number in range(10, 20):
+            ban = revocation(RUN.id, MEMBER_KEYS[0].peer_id, MEMBER_KEYS[:1], peer=peer_identity(number).peer_id)
+            head = made[-1].after
+            made.append(await make_round(RUN.under(head.rules), head, made[0].crew, documents=(ban,)))
+        return made
+
+    made = asyncio.run(banning())
+    store = Counting(made)
+    for most_reads in (10, 2):
+        store.reads = 0
+        assert kept_mark(RUN, store.load_record, len(made)) == made[-1].after.mark and store.reads <= most_reads
 
 
 def test_a_state_folder_opens_without_a_listing_of_its_records(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
