@@ -53,6 +53,7 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.state.chain import Chain
 from swarm.state.donor import Donor
 from swarm.state.head import Head
+from swarm.state.records import carried_documents
 from swarm.state.restarts import read_restarts
 from swarm.state.resume import state_zero
 from swarm.state.run import Run
@@ -210,6 +211,10 @@ class BootstrapNode:
                 except StateError as error:
                     self._say(f"{error}: this node keeps no further records until it is started again")
                     return
+                if chain.mark.rules.since != self._shelf.carried_since:  # newcomers ask this node for documents
+                    since = self._shelf.carried_since = chain.mark.rules.since
+                    await self._shelf.save(self._shelf.hold(carried_documents(self._store.load_record, since)))
+                    self._shelf.drop_outvoted(chain.mark.rules)
                 if chain.mark.round:
                     opening.end()
 

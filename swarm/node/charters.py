@@ -18,7 +18,7 @@ from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.state.run import Run
 from swarm.state.shelf import Shelf
-from swarm.state.store import Store
+from swarm.state.store import MemoryStore, Store
 
 _LIMIT_S = 5.0
 _TRIES = 3
@@ -96,5 +96,9 @@ async def governed(run: Run, documents: Sequence[bytes], store: Store) -> Run:
     """The run under the amendments and revocations in `documents` and in the store, which keeps the new ones."""
     shelf = Shelf(store, lambda event: None)  # the engine reports what it takes from the folder
     shelf.look(run.rules)
+    # This peer may have left with an amendment that then lost to another. The others have built on the winner.
+    theirs = newest_of(run.rules, Shelf(MemoryStore(), lambda event: None).take(run.rules, documents))
+    if theirs.epoch > newest_of(run.rules, shelf.held).epoch:
+        shelf.drop_outvoted(theirs)
     await shelf.save(shelf.take(run.rules, documents))
     return run.under(newest_of(run.rules, shelf.held))

@@ -5,13 +5,17 @@ import shlex
 import signal
 from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import patch
+
+import pytest
 
 from swarm import events
+from swarm.clock import unix_s
 from swarm.sovereignty.trained import read_sessions
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import MODEL, write_data
-from tests.processes.processes import Peer, done, entrance_of, in_process, wait_for
+from tests.processes.processes import Peer, digests_of, done, entrance_of, in_process, wait_for
 from tests.processes.test_found import Founded
 
 
@@ -74,11 +78,10 @@ def test_a_running_volunteer_trains_on_more_text_at_the_new_rate(tmp_path: Path)
         assert {each.source for each in read_sessions(volunteer.state)[-1].data} == {old["name"], new["name"]}
 
         # At this rate no step changes a weight, so the base stands still.
-        first = done("run", "set", *key, "--inner-lr", 1e-30)["from_round"] + 8
-        volunteer.wait_for_round(first + 2)
-        losses = [event.loss for event in volunteer.happened(events.HeldOutLoss)]
-        late = {event.loss for event in volunteer.happened(events.HeldOutLoss) if event.round >= first}
-        assert len(late) == 1 < len(set(losses))
+        first = done("run", "set", *key, "--inner-lr", 1e-30)["from_round"]
+        volunteer.wait_for_round(first + 6)
+        digests = digests_of(volunteer)
+        assert digests[first - 1] != digests[first - 2] and digests[first + 6] == digests[first + 5]
 
         last = done("run", "finish", *key, "--now")["last_round"]
         assert (volunteer.end(), server.end()) == (0, 0), volunteer.stderr
@@ -86,3 +89,26 @@ def test_a_running_volunteer_trains_on_more_text_at_the_new_rate(tmp_path: Path)
         late_comer = start("late", "join", entrance_of(server)["invite"])
         assert late_comer.end() == 0 and f"the final model, of round {last}," in late_comer.stdout, late_comer.stderr
         assert "is not here" not in server.stderr
+
+
+@LAB
+@pytest.mark.parametrize("is_in_time", [True, False])
+def test_more_days(is_in_time: bool, tmp_path: Path) -> None:
+    """The founder extends the run before its days run out, or afterwards."""
+    expires_s = unix_s() + 60
+    with ExitStack() as stack:
+        with patch("peers.cli.charter_new.unix_s", lambda: expires_s - 90 * 86_400):
+            run = Founded(tmp_path, stack)
+        server, key = run.bootstrap(), ("--identity", tmp_path / "run-founder.key")
+        if is_in_time:
+            done("run", "set", run.invite, *key, "--days", 1)
+        wait_for("the first expiry", lambda: unix_s() > expires_s)
+        assert server.end(signal.SIGTERM) == 0
+        server = run.bootstrap()
+        if not is_in_time:
+            early = run.train("early")
+            assert early.end() == 1 and "ended on" in early.stderr
+            server.wait_for(events.Note, lambda event: "days have run out" in event.text)
+            done("export", run.invite, "--out", tmp_path / "model", "--round", 0)
+            done("run", "set", run.invite, *key, "--days", 1)
+        run.train("ada").wait_for(events.FirstCounted)

@@ -21,10 +21,9 @@ from swarm.observer.steering import ConflictError
 from swarm.round import ending
 from swarm.round.ruling import told_documents
 from tests.governing import amendment
-from tests.long import LONG
-from tests.simulated.chaos import checks
+from tests.long import LAB, LONG
 from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until, voters
-from tests.simulated.steering import command
+from tests.simulated.steering import command, visitor_id
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter
 
 
@@ -98,24 +97,28 @@ def test_three_voters_with_three_amendments_of_one_epoch_agree_and_forget_the_lo
     run_virtual(main())
 
 
-@LONG
-def test_six_peers_of_one_person_are_banned_with_the_quorum_that_they_hold() -> None:
+@pytest.mark.parametrize("obeying", [pytest.param(1, marks=LONG), pytest.param(6, marks=LAB)])
+def test_six_peers_of_one_person_are_banned_with_the_quorum_that_they_hold(obeying: int) -> None:
+    """The others ignore the ban, and go on committing among themselves."""
+
     async def main() -> None:
         sim, bad, honest = await home_run(6), range(1, 7), range(7, 12)
         for number in honest:
             await sim.start(number, dialable=number < 9)
         await until(lambda: counted(sim, 0) >= {*honest})
         assert len(voters(sim, 0) & {*bad}) == 2
+        obedient = sorted(bad, key=lambda number: number in voters(sim, 0))[:obeying]
+        for number in {*bad} - {*obedient}:
+            context(sim, number).rulebook.shelf.take = lambda rules, documents: []
         short = [f"…{sim.peers[number].id[-8:]}" for number in bad]
         said = await command(sim, partial(ban_peers, short, "they send noise"))
         assert said.fields["restart"]["voters"] == (sim.peers[0].id,) and "--closed" in said.lines[-1]
-        await until(lambda: all("banned it: they send noise" in refusal_of(sim, number) for number in bad))
-        await more_rounds(sim, 3, 0, *honest)
+        await until(lambda: all("banned it: they send noise" in refusal_of(sim, number) for number in obedient))
+        await sim.until_round(sim.committed(0) + 3, 0, *honest)
         assert counted(sim, 0) == {*honest} and len(voters(sim, 0) - {*bad}) == 3
-        for number in bad:
-            sim.kill(number)
+        last = min(sim.committed(number) for number in (0, *honest))
+        assert len({sim.decided(number, last).digest for number in (0, *honest)}) == 1
         await sim.finish()
-        checks.check_replay(sim, checks.check_records(sim))
 
     run_virtual(main())
 
@@ -130,7 +133,10 @@ def test_a_ban_finds_peers_that_are_off_and_reaches_those_that_missed_it() -> No
             await command(sim, partial(ban_peers, [sim.peers[hidden].id, "0000"], "why"))
         assert all(peer.id in refused.value.__notes__[0] for peer in sim.peers.values())
         named = [sim.peers[asleep].id[-6:], sim.peers[hidden].id]
+        sim.network.partition([visitor_id(), *(sim.peers[n].id for n in range(3))], [sim.peers[hidden].id])
         assert "restart" not in (await command(sim, partial(ban_peers, named, "why"))).fields
+        assert not refusal_of(sim, hidden)
+        sim.network.heal()
         await until(lambda: "banned it: why" in refusal_of(sim, hidden))
         assert "banned already" in (await command(sim, partial(ban_peers, named, "again"))).lines[0]
         sim.kill(hidden)

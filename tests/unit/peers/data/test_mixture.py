@@ -60,3 +60,13 @@ def test_nobody_waits_for_a_withdrawn_corpus(scratch: Path) -> None:
     desk.offer(desk.folder_of(scratch, "1"), Offered(is_withdrawn=True))
     with socket.socket() as unused:
         assert Mixture(scratch, TRAINING, seed=1).await_first(TrainerEnd(unused)) == scratch
+
+
+def test_a_corpus_that_an_amendment_adds_gets_its_share_while_the_trainer_runs(scratch: Path) -> None:
+    batches = Mixture(scratch, TRAINING, seed=1).batches()
+    next(batches)
+    shares = {"1": 0.25, "2": 0.25, "3": 0.5}
+    desk.mix(scratch, [Corpus(name=n, digest=n, bytes=1, tokens=1, licences=(), share=s) for n, s in shares.items()])
+    assert not any(3 in batch_BL for batch_BL in islice(batches, 20)), "the others fill its place until a shard comes"
+    desk.offer(desk.folder_of(scratch, "3"), Offered(turns=(turn(scratch, 3, tokens=10_000),)))
+    assert np.mean([batch_BL[:, 0] == 3 for batch_BL in islice(batches, 50)]) == pytest.approx(0.5, abs=0.02)

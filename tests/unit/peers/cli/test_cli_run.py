@@ -1,0 +1,72 @@
+"""The charters that `tapestry run set` and `run finish` make, and what they refuse before they visit a run."""
+
+import asyncio
+from dataclasses import replace as with_fields
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+from peers.cli.run.set_ import Wanted, amended
+from peers.training.learning_rate import LEAST, set_rate
+from swarm.charter import epochs
+from swarm.charter.epochs import Rules
+from swarm.node.charters import governed
+from swarm.state.run import Run
+from swarm.state.store import MemoryStore
+from tests.governing import amendment, changed
+from tests.processes.processes import in_process
+from tests.simulation import MEMBER_KEYS, clocked, make_charter
+
+CHARTER = clocked(make_charter(1))
+GENESIS, FOUNDER = Rules.genesis(CHARTER), MEMBER_KEYS[:1]
+
+
+@pytest.mark.parametrize(("bound", "rate", "wanted"), [(10.0, 0.004, 10.0), (0.05, 0.004, 0.1), (0.05, 0.001, 0.05)])
+def test_only_a_tight_norm_bound_rises_with_the_rate(bound: float, rate: float, wanted: float) -> None:
+    assert amended(changed(CHARTER, reduce={"max_rms": bound}), Wanted(inner_lr=rate)).reduce.max_rms == wanted
+
+
+def test_the_rate_falls_from_the_record_of_a_finish_to_the_last_round() -> None:
+    document = amendment(GENESIS, FOUNDER, run={"final_rounds": 5}, training={"inner_lr": 0.01})
+    rules = epochs.followed(GENESIS, [document], 20)
+    later = epochs.followed(rules, [amendment(rules, FOUNDER, lr_decay={"tokens": 10**9})], 22)
+    assert rules.last_round == later.last_round == 24
+
+    def rate(round_number: int) -> float:
+        fields = {"inner_lr": 0.01, "lr_decay": rules.lr_decay, "round": round_number, "tokens_of_run": 10**6}
+        optimizer = SimpleNamespace(param_groups=[{}], **fields)
+        set_rate(cast(Any, optimizer), CHARTER.training)
+        return optimizer.param_groups[0]["lr"]
+
+    assert [rate(number) for number in (20, 22, 24)] == pytest.approx([0.01, 0.005, 0.01 * LEAST])
+    assert with_fields(rules, finish_from=0).last_round == 0, "an amendment that no record has carried sets no round"
+
+
+def test_a_peer_that_left_with_the_losing_amendment_starts_under_the_winner() -> None:
+    loser, winner = sorted(
+        (amendment(GENESIS, FOUNDER, training={"inner_lr": rate}) for rate in (0.1, 0.2)), key=epochs.digest_of
+    )
+    longer = amendment(epochs.plus(GENESIS, winner), FOUNDER, run={"expires": CHARTER.run.expires + 1})
+    store = MemoryStore()
+    asyncio.run(store.save_document("loser", loser))
+    assert asyncio.run(governed(Run(CHARTER), [winner, longer], store)).charter.run.expires == CHARTER.run.expires + 1
+    assert loser not in store.load_documents()
+
+
+@pytest.mark.parametrize(
+    ("words", "cause"),
+    [
+        (["set"], "say what to change"),
+        (["set", "--inner-lr", "nan"], "--inner-lr"),
+        (["set", "--inner-lr", "0"], "above 0"),
+        (["set", "--tokens", "many"], "no count"),
+        (["set", "--corpus", "nowhere"], "nowhere"),
+        (["finish", "--now", "--rounds", "3"], "only one of"),
+        (["sign", "nowhere"], "does not exist"),
+    ],
+)
+def test_bad_options_are_refused_before_the_visit(words: list[str], cause: str, tmp_path: Path) -> None:
+    ended = in_process("run", words[0], "INVITE", "--identity", tmp_path / "key", *words[1:])
+    assert ended.returncode == 2 and cause in ended.stderr
