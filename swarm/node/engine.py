@@ -441,6 +441,8 @@ class Engine:
 
     async def _dispatch(self, stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
         match request:
+            case wire.GetRecords(first, may_refer=True) if self.ctx is not None and self.ctx.head.round == first:
+                await serve_round(self.ctx, stream, request, passport.region)
             case wire.GetRecords():
                 await self._donor.give_records(stream, request)
             case wire.ShowHead() if self._evidence is not None:

@@ -10,6 +10,7 @@ from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.round.context import SHORT_CALL_S, Context
 from swarm.round.ruling import ask_documents, read_documents
+from swarm.round.spreading import is_drawn, take_record
 from swarm.round.timer import grace_s, poll_s
 from swarm.state.electorate import few_of
 
@@ -87,15 +88,18 @@ async def ask_status(ctx: Context, peer: PeerId) -> wire.Status | None:
 
 
 async def _ask_record(ctx: Context, peer: PeerId) -> None:
-    expected = wire.RecordIs | wire.Missing
-    answer = await ctx.caller.ask(peer, wire.GetRecords(ctx.round), expected, wire.MAX_CONTROL_BYTES, SHORT_CALL_S)
+    request = wire.GetRecords(ctx.round, may_refer=ctx.run.charter.is_clocked)
+    expected = wire.RecordIs | wire.FetchFrom | wire.Missing
+    answer = await ctx.caller.ask(peer, request, expected, wire.MAX_CONTROL_BYTES, SHORT_CALL_S)
     if isinstance(answer, wire.RecordIs):
         ctx.told_record(answer.record)
+    elif isinstance(answer, wire.FetchFrom):
+        ctx.in_background(take_record(ctx, peer, answer))
 
 
 async def _help_voter(ctx: Context, peer: PeerId, status: wire.Status) -> None:
     """Gives a voter the record that it lacks when the round is due. It may not know that it votes, nor whom to ask."""
     if status.head < ctx.head.round and peer in ctx.electorate.peers and not ctx.timer.left_s:
         record = ctx.store.load_record(status.head + 1) if status.head >= 0 else None
-        if record is not None and monotonic_s() - ctx.open.began_s > grace_s(ctx.run):
+        if record is not None and monotonic_s() - ctx.open.began_s > grace_s(ctx.run) and is_drawn(ctx):
             await ctx.push([peer], wire.PushRecord(record))

@@ -28,6 +28,7 @@ from swarm.round.attendance import Attendance
 from swarm.round.deadlines import DeadlineBook, Phase, with_size
 from swarm.round.news import FORMING, MAX_CLOCKED_STEP, MAX_STEP, News
 from swarm.round.open_round import OpenRound
+from swarm.round.passing import Passing
 from swarm.round.seats import Seats
 from swarm.round.suspects import Suspects
 from swarm.round.timer import Timer
@@ -98,6 +99,7 @@ class Context:
     step_cpu_s: float = 0.0
     """Processor seconds of the last outer step, for benchmarks. No event has them: equal runs differ in them."""
     archive: Archive = field(init=False)
+    passing: Passing = field(init=False)
     masks: Standing = field(init=False)
     """This peer's keys and ranges for secure sums."""
     judge: Judge = field(init=False)
@@ -107,6 +109,7 @@ class Context:
 
     def __post_init__(self) -> None:
         self.archive = Archive(self.run, self.store)
+        self.passing = Passing(self.caller, self.sink)
         self.masks = Standing(self.store, self.archive)
         self.judge = Judge(lambda text: self.sink(events.Note(text=text)), self.me)
         self.suspects = Suspects(self.run.id, lambda event: self.sink(event))

@@ -24,6 +24,7 @@ from swarm.round.quality import own_word, recompute, spread
 from swarm.round.ruling import ask_documents, told_documents
 from swarm.round.seats import HEARTBEAT_S
 from swarm.round.shared_steps import Candidate, ComputedState, begin_reduction, candidate, commit, reduce, vote
+from swarm.round.spreading import fetched, pass_on
 from swarm.round.timer import grace_s
 from swarm.state.records import VALUE_LEFT_OUT, Record, stated_weights, value_digest, with_roster
 from swarm.state.roster import read_join, read_roster
@@ -92,6 +93,7 @@ class _Follower:
             while True:
                 async with asyncio.timeout(self._silence_s):
                     frame = await self._stream.receive(wire.LeaderFrame, wire.MAX_CONTROL_BYTES)
+                pass_on(self._ctx, frame)
                 outcome = await self._take(frame)
                 if outcome is not None:
                     return outcome
@@ -114,6 +116,11 @@ class _Follower:
 
     async def _take(self, frame: wire.LeaderFrame) -> Outcome | None:
         match frame:
+            case wire.FetchFrom():
+                named = await fetched(self._ctx, frame)
+                if named is None:
+                    return self._without("no peer has passed on the leader's frame")
+                return await self._take(named)
             case wire.Waiting(joined):
                 if joined > self._joined:
                     self._joined, self._last_join_s = joined, monotonic_s()

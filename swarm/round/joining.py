@@ -1,11 +1,17 @@
 """Makes a peer's signed join to an attempt, and checks the earlier vote that a voter reports with its promise."""
 
+import msgspec
+
 from swarm.errors import ProtocolError
+from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.net.transport import StreamLostError
 from swarm.round.aggregation import entry
-from swarm.round.context import Context
+from swarm.round.context import SHORT_CALL_S, Context
 from swarm.round.deadlines import Phase
 from swarm.round.outcome import Offer
+from swarm.round.spreading import are_many
+from swarm.state.records import DIGEST_BYTES
 from swarm.state.seat import MAX_HELD_OUT
 
 
@@ -25,7 +31,7 @@ def sealed_join(ctx: Context, ballot: wire.Ballot, offer: Offer | None) -> wire.
             reduce_s=ctx.limit_s(Phase.REDUCE, ballot.attempt),
             up_bps=ctx.link.rates_bps[0],
             down_bps=ctx.link.rates_bps[1],
-            accepted=ctx.acceptor.accepted_in(ctx.round) if ctx.me in ctx.electorate.voters else None,
+            accepted=_reported_vote(ctx),
             tokens_per_s=0.0 if offer is None else offer.tokens_per_s,
             mask_key=mask_key,
             rules=ctx.run.rules.in_force,
@@ -42,6 +48,31 @@ def _held_out(ctx: Context) -> float | None:
     scored, loss = ctx.trainer.held_out or (-1, 0.0)
     may_tell = ctx.run.charter.is_clocked and ctx.gate.may_tell_loss
     return min(max(0.0, loss), MAX_HELD_OUT) if scored == ctx.head.round and may_tell else None
+
+
+def _reported_vote(ctx: Context) -> wire.Accepted | None:
+    """This voter's highest vote. Many voters report the same long value, so they give only its digest."""
+    accepted = ctx.acceptor.accepted_in(ctx.round) if ctx.me in ctx.electorate.voters else None
+    if accepted is None or not are_many(ctx.run, len(ctx.electorate.voters)):
+        return accepted
+    return wire.Accepted(accepted.ballot, ctx.passing.hold(accepted.value).digest)
+
+
+async def with_value(ctx: Context, join: wire.Join, voter: PeerId) -> wire.Join:
+    """A voter's join with the value of its vote, if it gave only the digest.
+
+    Raises:
+        StreamLostError: the voter does not give the value. Its promise must not count without it.
+    """
+    if join.accepted is None or len(join.accepted.value) != DIGEST_BYTES or not ctx.run.charter.is_clocked:
+        return join
+    own = ctx.acceptor.accepted_in(ctx.round)
+    if own is not None:
+        ctx.passing.hold(own.value)
+    value = await ctx.passing.fetch(join.accepted.value, wire.MAX_CONTROL_BYTES, [voter], SHORT_CALL_S)
+    if value is None:
+        raise StreamLostError(f"{voter} does not give the value that it has voted for")
+    return msgspec.structs.replace(join, accepted=wire.Accepted(join.accepted.ballot, value))
 
 
 def check_accepted(ctx: Context, ballot: wire.Ballot, accepted: wire.Accepted | None) -> None:

@@ -17,7 +17,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.reduce.silence import Silence
-from swarm.round import hardware, lengths
+from swarm.round import hardware, lengths, spreading
 from swarm.round.aggregation import check_counted, current_ranges, weigh
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
@@ -176,11 +176,9 @@ class _Leader:
 
     def _tell_roster(self, roster: Roster, sealed: wire.Sealed) -> None:
         self._ctx.open.seated(roster)
-        closed = wire.RosterClosed(sealed)
-        for guest in self._forming.guests:
-            if guest.peer in roster.index:
-                guest.tell(closed)
-                self._told.add(guest)
+        seated = [guest for guest in self._forming.guests if guest.peer in roster.index]
+        spreading.tell_all(self._ctx, seated, wire.RosterClosed(sealed))
+        self._told.update(seated)
 
     async def _reduce(self, roster: Roster, empty: Value) -> Candidate:
         """Reduces under the roster, and puts the outcome into its value."""
@@ -293,26 +291,29 @@ class _Leader:
         certificate = tuple(votes[peer] for peer in counted)
         record = wire.encode(Record(held.encoded, certificate, electorate.restarts))
         outcome = await commit(ctx, record, held, [])
-        whole, brief = (
-            wire.Committed(record),
-            wire.Committed(wire.encode(Record(VALUE_LEFT_OUT, certificate, electorate.restarts))),
-        )
-        for guest in guests:
-            # A committee decides before most guests have answered. They read the proposal first.
-            has_value = ctx.run.charter.is_clocked or (guest.vote is not None and guest.vote is votes.get(guest.peer))
-            guest.tell(brief if has_value else whole)
-        told = {ctx.me, *(guest.peer for guest in guests)}
-        others = (electorate.voters | ctx.announced().keys()) - told
-        ctx.in_background(ctx.push(sorted(others), wire.PushRecord(record)))
+        # A committee decides before most guests have answered. They read the proposal first.
+        is_clocked = ctx.run.charter.is_clocked
+        with_value = [
+            guest for guest in guests if is_clocked or (guest.vote is not None and guest.vote is votes.get(guest.peer))
+        ]
+        brief = wire.encode(Record(VALUE_LEFT_OUT, certificate, electorate.restarts))
+        spreading.tell_all(ctx, with_value, wire.Committed(brief))
+        told = set(with_value)
+        without = [guest for guest in (self._forming.guests if is_clocked else guests) if guest not in told]
+        others = (electorate.voters | ctx.announced().keys()) - {ctx.me, *(guest.peer for guest in (*guests, *without))}
+        spreading.tell_record(ctx, record, roster, without, sorted(others))
         return outcome
 
     def _propose(self, proposal: wire.Sealed, held: Candidate) -> list[Guest]:
-        """Sends the proposal to the guests that are here, and returns them."""
-        whole, brief = wire.Propose(proposal, held.encoded), wire.Propose(proposal, without_roster(held.encoded))
-        guests = self._forming.guests
-        for guest in guests:
-            guest.tell(brief if guest in self._told else whole)
-        return guests
+        """Sends the proposal to the guests that are here, and returns them. Of many late ones, most get the record."""
+        ctx, guests = self._ctx, self._forming.guests
+        seated = [guest for guest in guests if guest in self._told]
+        late = [guest for guest in guests if guest not in self._told]
+        if seated and spreading.are_many(ctx.run, len(late)):
+            late = sorted(late, key=lambda guest: guest.peer not in ctx.electorate.voters)[: spreading.FEW]
+        spreading.tell_all(ctx, seated, wire.Propose(proposal, without_roster(held.encoded)))
+        spreading.tell_all(ctx, late, wire.Propose(proposal, held.encoded))
+        return sorted((*seated, *late), key=lambda guest: guest.peer)
 
     async def _confirm(self, held: Candidate, guests: list[Guest], until_s: float) -> None:
         """Waits until a guest has computed the same digest. A leader without guests computes it a second time.

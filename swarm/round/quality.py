@@ -25,6 +25,7 @@ from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.seats import Guest
 from swarm.round.shared_steps import ComputedState
+from swarm.round.spreading import tell_all
 from swarm.sovereignty.gate import Denied
 from swarm.sovereignty.permit import Permit
 from swarm.state.head import Successor, base_after, foresee, unchanged
@@ -128,7 +129,7 @@ async def _collect(
     began_s, candidate = monotonic_s(), held.successor.state_digest
     for guest in guests:
         guest.quality = None
-        guest.tell(wire.AskQuality(held.chunk_digests, candidate))
+    tell_all(ctx, guests, wire.AskQuality(held.chunk_digests, candidate))
     least_s = began_s + ctx.run.charter.deadlines.floor_s
     until_s = began_s + ctx.limit_s(Phase.SCORE, roster.ballot.attempt)
     scoring = asyncio.create_task(_say_own(ctx, held))

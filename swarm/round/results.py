@@ -20,7 +20,10 @@ _AUXILIARY, _OTHERS = 2, 5
 def helpers_in(roster: Roster, me: PeerId) -> list[PeerId]:
     """Holders beside the leader, other ones for every peer. A leader's home link cannot serve all late peers."""
     auxiliary = [seat.peer for seat in roster.seats if seat.is_auxiliary]
-    return few_of(auxiliary, _AUXILIARY, me) + few_of(roster.peers, _OTHERS, me)
+    others = [seat.peer for seat in roster.seats if seat.dialable]
+    if len(others) <= _OTHERS:
+        others = roster.peers  # relays carry the bytes of the others
+    return few_of(auxiliary, _AUXILIARY, me) + few_of(others, _OTHERS, me)
 
 
 async def complete(

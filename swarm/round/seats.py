@@ -120,6 +120,11 @@ class Seats:
         self.changed.fire()
         return before is None
 
+    def has_room(self, join: wire.Join, peer: PeerId, electors: Set[PeerId]) -> bool:
+        """Whether a roster has a seat for a peer without a vote, beside all electors. Peers refuse longer rosters."""
+        table = self._guests.get((join.round, join.ballot), {})
+        return peer in table or len(table) + sum(elector not in table for elector in electors) < wire.MAX_PEERS
+
     def at(self, round_number: int, ballot: wire.Ballot) -> list[Guest]:
         """Guests of one attempt that are still there, in order of peer id."""
         table = self._guests.get((round_number, ballot), {})

@@ -9,8 +9,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.reduce.reduction import Reduction
+from swarm.round import spreading
 from swarm.round.context import Context
-from swarm.round.joining import check_accepted
+from swarm.round.joining import check_accepted, with_value
 from swarm.round.news import MAX_ATTEMPT
 from swarm.round.quality import told_quality
 from swarm.round.ruling import ask_documents, told_documents
@@ -64,6 +65,16 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
             told_quality(ctx, stream.remote, request)
         case wire.PushRecord(record):
             ctx.told_record(record)
+        case wire.FetchFrom():
+            if request.round > ctx.round:
+                ctx.news.told_ahead(request.round)
+            elif stream.remote in ctx.electorate.peers:  # strangers must not send this peer to dial others
+                await spreading.take_record(ctx, stream.remote, request)
+        case wire.GetPassed():
+            await spreading.give(ctx, stream, request)
+        case wire.GetRecords():
+            answer = spreading.last_record_for(ctx, stream.remote) or wire.Missing()
+            await stream.send(wire.RecordIs(answer.record) if isinstance(answer, wire.Committed) else answer)
         case _:
             raise ProtocolError(f"{type(request).__name__} is not for a peer")
 
@@ -73,6 +84,8 @@ async def _seat(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> Non
     join, seat = read_join(sealed, ctx.run)
     if sealed.author != stream.remote:
         raise ProtocolError("a join that belongs to another peer")
+    if join.round == ctx.round and stream.remote in ctx.electorate.voters:
+        join = await with_value(ctx, join, stream.remote)
     if join.ballot.term != ctx.electorate.term:
         is_older = join.ballot.term < ctx.electorate.term
         answer = (
@@ -82,9 +95,8 @@ async def _seat(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> Non
         return
     if join.round <= ctx.head.round:
         # A peer that is more than one record behind is told to catch up: a record per round would keep it behind.
-        record = ctx.store.load_record(join.round) if join.round == ctx.head.round else None
-        answer = wire.Refusal("ahead", f"round {join.round} is over") if record is None else wire.Committed(record)
-        await stream.send(answer)
+        record = spreading.last_record_for(ctx, stream.remote) if join.round == ctx.head.round else None
+        await stream.send(record or wire.Refusal("ahead", f"round {join.round} is over"))
         return
     if join.round > ctx.round:
         ctx.news.told_ahead(join.round - 1)
@@ -106,6 +118,9 @@ async def _seat(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> Non
         return
     if stream.remote in ctx.electorate.voters:
         check_accepted(ctx, join.ballot, join.accepted)
+    elif not ctx.seats.has_room(join, stream.remote, ctx.electorate.peers):
+        await stream.send(wire.Refusal("full", f"a round has at most {wire.MAX_PEERS} peers"))
+        return
     if stream.remote in ctx.electorate.peers:
         ctx.call_to(join.ballot.attempt)
     if ctx.run.charter.deadlines.slowest_bps:

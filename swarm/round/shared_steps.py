@@ -19,6 +19,7 @@ from swarm.round.context import Context
 from swarm.round.deadlines import reduce_limit_s
 from swarm.round.outcome import Committed, Offer
 from swarm.round.results import complete, helpers_in
+from swarm.round.spreading import are_many, pass_on
 from swarm.state.chain import keep
 from swarm.state.committee import refused, unproven
 from swarm.state.head import Successor, foresee, unchanged
@@ -121,7 +122,8 @@ async def candidate(
     ):
         return Candidate(encoded, digest, value, scored.results, scored.successor)
     if ctx.run.charter.is_clocked:
-        holders = [*holders[:1], *helpers_in(roster, ctx.me), *holders[1:]]
+        first = 0 if are_many(run, len(roster.seats)) else 1  # all late peers of a large run would ask the same one
+        holders = [*holders[:first], *helpers_in(roster, ctx.me), *holders[first:]]
     results = await complete(
         run=run,
         value=value,
@@ -186,4 +188,5 @@ async def commit(ctx: Context, record: bytes, held: Candidate | None, holders: S
         if not held.value.keeps_base:
             await ctx.store.save_results(held.value.round, held.digest, held.results)
     await keep(ctx.store, decided)
+    pass_on(ctx, wire.Committed(record))
     return Committed(decided, held.successor)

@@ -1,7 +1,9 @@
 """A small run by the clock: peer 0 is the member's auxiliary peer, and all others are volunteers."""
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Generator
+from contextlib import contextmanager
+from unittest.mock import patch
 
 import numpy as np
 
@@ -21,6 +23,17 @@ async def home_run(
         await sim.start(number, dialable=number not in behind_nat)
     await sim.until_round(rounds)
     return sim
+
+
+@contextmanager
+def narrow_tree(fan_out: int, few: int = 1) -> Generator[None]:
+    """Makes leaders of more than `few` guests pass all their frames along a tree."""
+    with (
+        patch("swarm.round.spreading.FEW", few),
+        patch("swarm.round.spreading.SHORT_BYTES", 0),
+        patch("swarm.round.tree.FAN_OUT", fan_out),
+    ):
+        yield
 
 
 def context(sim: Simulation, number: int) -> Context:

@@ -2,6 +2,7 @@
 
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire.frame import Frame, Sealed
+from swarm.net.wire.requests import FetchFrom
 from swarm.sovereignty.signed import Signed
 
 
@@ -109,6 +110,10 @@ class PromiseIs(Frame, frozen=True):
 
 class Committed(Frame, frozen=True):
     record: bytes
+
+
+class PassedIs(Frame, frozen=True):
+    data: bytes
 
 
 class Part(Frame, frozen=True):
@@ -280,4 +285,6 @@ class PassportTaken(Frame, frozen=True):
     """Whether the passport's peer has asked here lately. Passports for other peers are not kept."""
 
 
-LeaderFrame = Waiting | RosterClosed | AskQuality | Propose | Committed | RestartsAre | DocumentsAre | Refusal
+LeaderFrame = (
+    Waiting | RosterClosed | AskQuality | Propose | Committed | FetchFrom | RestartsAre | DocumentsAre | Refusal
+)

@@ -62,6 +62,26 @@ class GetRecords(Frame, frozen=True):
     first: int
     count: int = 0
     """The size of a batch of old records, which shares the uplink like a download; 0 for the newest records."""
+    may_refer: bool = False
+    """A peer whose head is round `first` may answer `FetchFrom`, and nothing more. Only in clocked runs."""
+
+
+class FetchFrom(Frame, frozen=True):
+    """Stands for a long frame, which `holders` pass on. As a request it stands for a record, and is not answered."""
+
+    round: int
+    digest: bytes
+    """BLAKE3 of the encoded frame."""
+    size: int
+    holders: tuple[PeerId, ...]
+    wait_s: float
+    """After so many seconds without the frame, the next holder is asked as well."""
+
+
+class GetPassed(Frame, frozen=True):
+    """The bytes with this digest. Answered by `PassedIs` as soon as the other end has them, or by `Missing`."""
+
+    digest: bytes
 
 
 class GetState(Frame, frozen=True):
@@ -258,6 +278,8 @@ Request = (
     | GetResults
     | GetReduced
     | GetRecords
+    | FetchFrom
+    | GetPassed
     | GetState
     | GetCorpus
     | GetCorpusPieces

@@ -59,6 +59,7 @@ class Accepted(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     ballot: Ballot
     value: bytes
+    """Among many voters by the clock, a join has only the value's digest here (`swarm.round.joining`)."""
 
 
 class Join(Frame, frozen=True):

@@ -16,6 +16,7 @@ import random
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -34,7 +35,7 @@ from tests.simulated.chaos.chains import electorate_after, is_whole, last_round
 from tests.simulated.chaos.interrupt import interrupt, say_goodbye
 from tests.simulated.chaos.seeds import Outcome, OverdueError, at_most, chained, play_all
 from tests.simulated.chaos.shapes import JURISDICTIONS, Shape
-from tests.simulated.home import flip_bit
+from tests.simulated.home import flip_bit, narrow_tree
 from tests.simulation import Simulation, clocked, peer_identity
 from tests.summary import write_summary
 
@@ -381,7 +382,10 @@ class Schedule:
 
 
 class ClockedSchedule(Schedule):
-    """Rounds by the clock, mostly under a committee. Adds auxiliary peers, goodbyes and flipped bits."""
+    """Rounds by the clock, mostly under a committee. Adds auxiliary peers, goodbyes and flipped bits.
+
+    Committees with one region have short seats.
+    """
 
     def draw_shape(self) -> Shape:
         shape = Shape.draw(self.random)
@@ -399,6 +403,11 @@ class ClockedSchedule(Schedule):
         genesis = self.genesis if kind == "majority" else self.random.choice((1, 1, self.genesis))
         made = self.shape.charter(genesis, witnesses if self.has_witness else ())
         return clocked(made, self.random.choice((1.0, 3.0, 6.0, 6.0)), kind=kind)
+
+    async def run(self) -> Outcome:
+        """Half of the seeds pass all frames along a tree, as large runs do."""
+        with narrow_tree(1 + self.seed // 2 % 2) if self.seed % 2 else nullcontext():
+            return await super().run()
 
     def _can_count(self, alive: set[int]) -> bool:
         """Whether some trainer has a dialable peer in its region. Single updates go to no other region."""

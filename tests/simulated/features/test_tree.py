@@ -1,0 +1,196 @@
+"""Many peers: short seats, and a leader's frames along a tree of forwarders that may fail or lie."""
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+from unittest.mock import patch
+
+import msgspec
+import pytest
+
+from benchmarks.memory_network import run_virtual
+from swarm import events
+from swarm.clock import monotonic_s
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.audited import AuditedStream
+from swarm.state.seat import Seat
+from swarm.state.short_seats import pack
+from tests.long import LAB, LONG
+from tests.memo import memoised
+from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, narrow_tree, until, voters
+from tests.simulation import REGIONS, Simulation, clocked, make_charter, peer_identity
+
+_LONG_FRAMES = {"RosterClosed", "Propose", "Committed", "PushRecord", "RecordIs", "PassedIs", "FetchFrom", "JoinRound"}
+
+
+class _Tag(msgspec.Struct):
+    t: str
+
+
+class Tap:
+    """The bytes of rosters, values, records and joins, from now on."""
+
+    def __init__(self, sim: Simulation) -> None:
+        self.sent, self.received, self.frames = Counter[PeerId](), Counter[PeerId](), Counter[str]()
+        sim.network.on_frame = self._on_frame
+
+    def _on_frame(self, source: PeerId, target: PeerId, frame: bytes) -> None:
+        kind = msgspec.msgpack.decode(frame, type=_Tag).t
+        self.frames[kind] += 1
+        if kind in _LONG_FRAMES:
+            self.sent[source] += len(frame)
+            self.received[target] += len(frame)
+
+
+async def crowd(trainers: int, *, dialable_every: int = 3, kind: str = "committee") -> Simulation:
+    """A run in which all trainers have counted."""
+    made = make_charter(1, elements=512, ceiling_s=10.0, regions=REGIONS[:1])
+    behind_nat = {number for number in range(trainers + 1) if number % dialable_every}
+    sim = await home_run(trainers, behind_nat=behind_nat, rounds=2, charter=clocked(made, ROUND_S, kind=kind))
+    while len(counted(sim, 0)) < trainers:
+        await more_rounds(sim, 1)
+    return sim
+
+
+def aborted(sim: Simulation) -> int:
+    return sum(len(peer.of(events.RoundAborted)) + len(peer.of(events.RoundInDoubt)) for peer in sim.peers.values())
+
+
+@pytest.mark.parametrize("kind", [pytest.param("committee", marks=LONG), pytest.param("majority", marks=LAB)])
+def test_the_busiest_peers_bytes_grow_no_faster_than_the_peers(kind: str) -> None:
+    async def most_bytes(trainers: int) -> int:
+        sim = await crowd(trainers, dialable_every=5, kind=kind)
+        tap = Tap(sim)
+        await more_rounds(sim, 1)
+        assert len(counted(sim, 0)) == trainers and tap.frames["PassedIs"] >= trainers // 2
+        await end(sim)
+        return max(*tap.sent.values(), *tap.received.values())
+
+    with memoised():
+        few, many = run_virtual(most_bytes(40)), run_virtual(most_bytes(80))
+    assert many < 2.3 * few
+
+
+async def _dies(sim: Simulation, number: int, _: AuditedStream) -> None:
+    asyncio.get_running_loop().call_soon(lambda: sim.is_alive(number) and sim.kill(number))
+    await asyncio.sleep(600)
+
+
+async def _is_silent(*_: object) -> None:
+    await asyncio.sleep(600)
+
+
+async def _lies(_sim: Simulation, _number: int, stream: AuditedStream) -> None:
+    await stream.send(wire.PassedIs(wire.encode(wire.Committed(b"another frame"))))
+
+
+@pytest.mark.parametrize("fault", [_lies, _is_silent, pytest.param(_dies, marks=LONG)])
+def test_a_bad_forwarder_costs_its_children_a_wait_and_no_round(fault: Any) -> None:
+    async def main() -> None:
+        sim = await crowd(12)
+        bad = min({3, 6, 9, 12} - voters(sim, 0))
+        before, asked = aborted(sim), []
+
+        async def give(stream: AuditedStream, *_: object) -> None:
+            asked.append(stream.remote)
+            await fault(sim, bad, stream)
+
+        context(sim, bad).passing.give = give
+        began_s = monotonic_s()
+        await more_rounds(sim, 1, *(sim.peers.keys() - {bad}))
+        assert asked and counted(sim, 0) >= set(range(1, 13)) - {bad}
+        assert aborted(sim) == before and monotonic_s() - began_s < ROUND_S + 3
+        named = {event.peer for peer in sim.peers.values() for event in peer.of(events.FrameRefused)}
+        assert named == ({sim.peers[bad].id} if fault is _lies else set())
+        await end(sim)
+
+    with memoised(), narrow_tree(2, few=4):
+        run_virtual(main())
+
+
+@LONG
+def test_if_all_forwarders_lie_the_leader_gives_a_few_copies_and_rounds_go_on() -> None:
+    async def main() -> None:
+        sim = await crowd(12)
+        liars = [number for number in (0, 3, 6, 9, 12) if sim.peers[number].id != context(sim, 0).ballot(1).leader]
+        for number in liars:
+            context(sim, number).passing.give = lambda stream, *_: _lies(sim, 0, stream)
+        leader = next(context(sim, number) for number in {0, 3, 6, 9, 12} - set(liars))
+        round_number = leader.round
+        await sim.until_round(round_number, *voters(sim, 0))
+        assert sim.decided(0, round_number).roster.ballot.leader == leader.me
+        assert max(len(held.given) for held in leader.passing._held.values()) == 4
+        await sim.until_round(round_number)
+        await end(sim)
+
+    with memoised(), narrow_tree(2, few=4):
+        run_virtual(main())
+
+
+def test_peers_without_a_seat_get_the_record_from_seats() -> None:
+    async def main() -> None:
+        sim = await crowd(12)
+        before = sim.committed(0)
+        with patch("swarm.net.wire.MAX_PEERS", 7):
+            await until(lambda: sim.committed(0) > before, 0.001)
+            tap = Tap(sim)
+            await sim.until_round(before + 1)
+        assert len(sim.decided(0, before + 1).roster.seats) == 7
+        assert any(
+            "at most 7 peers" in event.reason for peer in sim.peers.values() for event in peer.of(events.RoundAborted)
+        )
+        assert tap.frames["PassedIs"] >= 5 and not tap.frames["PushRecord"]
+        await end(sim)
+
+    with memoised(), narrow_tree(2, few=2):
+        run_virtual(main())
+
+
+@LONG
+def test_many_voters_report_their_votes_by_digest_and_the_value_is_proposed_again() -> None:
+    async def main() -> None:
+        sim = await crowd(9, dialable_every=2, kind="majority")
+        ctx = context(sim, 1)
+        round_number, first = ctx.round, ctx.ballot(1)
+        leader = next(number for number, peer in sim.peers.items() if peer.id == first.leader)
+        reported: list[bytes] = []
+
+        def on_frame(source: PeerId, target: PeerId, frame: bytes) -> None:
+            kind = msgspec.msgpack.decode(frame, type=_Tag).t
+            if kind == "CastVote" and target == first.leader:
+                asyncio.get_running_loop().call_soon(lambda: sim.is_alive(leader) and sim.kill(leader))
+            elif kind == "JoinRound":
+                accepted = wire.decode(wire.decode(frame, wire.JoinRound).join.payload, wire.Join).accepted
+                reported.extend([] if accepted is None else [accepted.value])
+
+        sim.network.on_frame = on_frame
+        await sim.until_round(round_number, *(sim.peers.keys() - {leader}))
+        decided = sim.decided(1, round_number)
+        assert decided.roster.ballot == first and set(reported) == {decided.digest}
+        await end(sim)
+
+    with memoised(), narrow_tree(2, few=4):
+        run_virtual(main())
+
+
+@pytest.mark.parametrize("lie", [{"tokens": 1}, {"dialable": True}])
+def test_a_volunteer_sends_no_update_under_a_seat_that_differs_from_its_join(lie: dict[str, Any]) -> None:
+    async def main() -> None:
+        sim = await home_run(5, behind_nat={3, 4, 5})
+        victim = max({3, 4, 5} - voters(sim, 0))
+
+        def forged(seats: Sequence[Seat]) -> bytes:
+            return pack(replace(seat, **lie) if seat.peer == peer_identity(victim).peer_id else seat for seat in seats)
+
+        with patch("swarm.state.seating.pack", forged):
+            await more_rounds(sim, 1)
+        assert counted(sim, 0) == {1, 2, 3, 4, 5} - {victim}
+        assert any("seat differs from its join" in each.reason for each in sim.peers[victim].of(events.FrameRefused))
+        await more_rounds(sim, 2)
+        assert victim in counted(sim, 0)
+        await end(sim)
+
+    run_virtual(main())
