@@ -65,8 +65,8 @@ def _document(figures: Figures, title: str, main: str) -> bytes:
 <body><header><p class="brand"><span class="mark"></span>A Tapestry run</p>
 <p id="state" class="pill {figures.state}">{_STATES[figures.state]}</p>
 <h1>{_text(figures.name)}</h1>
-<p class="lead">One language model of {short(figures.parameters)} parameters{origin}, trained together by \
-machines across the internet.</p></header>
+<p class="lead">One language model of {short(figures.parameters)} parameters{origin}. Its peers train it \
+together, with no coordinator.</p></header>
 <main>{main}</main>
 <footer><p>Updated {minute(figures.updated)}, at round {figures.round:,}. Peers choose their own names.</p>
 <p>Run <code>{figures.run_id[:16]}</code>{record} \N{MIDDLE DOT} <a href="{FIGURES}">{FIGURES}</a> \N{MIDDLE DOT} \

@@ -103,7 +103,7 @@ class Mirror:
             known.clear()
             with suppress(TimeoutError, OSError):
                 await entrance.look()
-            self._has_trainers = any(entry.phase in ("training", "ready") for entry in known.values())
+                self._has_trainers = any(entry.phase in ("training", "ready") for entry in known.values())
         others = few_of([peer for peer, entry in known.items() if entry.dialable], _OTHER_DONORS, f"{self._look_at_s}")
         await entrance.dial(others)
         await chain.look(list(dict.fromkeys([*entrance.seeds, *others])), 0)

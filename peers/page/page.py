@@ -90,7 +90,8 @@ class Page:
         except ProtocolError as error:
             raise StateError(f"{records.store.folder}: {error}") from None
         rules = newest_of(on_record, documents)
-        state = self._state(rules, heard, now_s)
+        is_over = 0 < on_record.last_round <= self._sums.now.round
+        state = "finished" if is_over else self._state(rules, heard, now_s)
         names = self._names.newest(heard.names)
         return figures_of(self._sums, rules, names, state=state, invite=self._invite, now_s=now_s)
 

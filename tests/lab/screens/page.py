@@ -6,8 +6,6 @@ The README's picture is of the real run: three built-in trainers teach a toy mod
 """
 
 import argparse
-import json
-import signal
 import sys
 import tempfile
 from contextlib import ExitStack
@@ -15,21 +13,16 @@ from pathlib import Path
 
 from peers.page.figures import Figures
 from peers.page.markup import TOP_PEERS, files_of
-from swarm import events
-from tests.lab.continued.texts import LICENCES, write_texts
 from tests.lab.screens import checks, chromium
-from tests.processes.conftest import LOOPBACK
-from tests.processes.papers import MODEL
-from tests.processes.processes import Peer, Running, done, entrance_of, wait_for
+from tests.lab.screens.page_run import MACHINES, RealRun
 from tests.unit.peers.page.made_up import HOSTILE, figures
 
 WIDE, PHONE = 1100, 360
 WINDOWS = ((WIDE, False), (WIDE, True), (PHONE, False), (PHONE, True))
 """Widths, and whether the scheme is dark."""
 MOST_BYTES = 80_000
-MACHINES = (("attic-tower", "DE"), ("kitchen-laptop", "BR"), ("ящик-под-столом", "KZ"))
-TOY = MODEL | {"hidden_size": 64, "intermediate_size": 172, "num_hidden_layers": 2, "max_position_embeddings": 128}
-RECIPE = ("--sequence-length", 64, "--batch-size", 8, "--round-seconds", 2, "--inner-lr", 0.003, "--warmup-steps", 60)
+TOKENS = 600_000
+STATE = "document.querySelector('#state').textContent"
 NAMES = "[...document.querySelectorAll('#credit tbody bdi')].map((each) => each.textContent)"
 FOREIGN = "document.querySelectorAll('script, img, iframe, link[rel=stylesheet], body style, h1 ~ h1, main h1').length"
 BEYOND = """[...document.querySelectorAll('section, #tiles > div')].flatMap((box) => {
@@ -89,57 +82,46 @@ def _check_policy(browser: chromium.Browser, folder: Path) -> None:
     assert sum("Content Security Policy" in problem for problem in browser.problems) == 2, browser.problems
 
 
-def picture_of_real_run(executable: str, folder: Path, out: Path, rounds: int) -> None:
-    """Checks the served page of a real run, and saves its picture."""
-    folder.mkdir(parents=True)
-    write_texts(folder)
-    done("corpus", "pack", folder / "english", "--out", folder / "packed", "--licence", LICENCES["english"])
-    (folder / "model.json").write_text(json.dumps(TOY))
-    words = ("--config", folder / "model.json", "--corpus", folder / "packed", "--tokens", "5M", "--days", 7)
-    charter = done("found", folder / "run", "--name", "Fortunes", "--open", *words, *RECIPE)["charter"]
-    with ExitStack() as stack:
-        server = Peer(folder / "server", "--charter", charter, "--listen", LOOPBACK, "--json", by="bootstrap")
-        stack.callback(server.kill)
-        invite, peers = entrance_of(server)["invite"], list[Peer]()
-        page = Running("page", invite, "--serve", 0, "--state", folder / "page", "--json")
-        stack.callback(page.kill)
-        url = entrance_of(page)["url"]
-        for number, (name, country) in enumerate(MACHINES):
-            given = (invite, "--yes", "--name", name, "--jurisdiction", country, "--listen", LOOPBACK)
-            peers.append(Peer(folder / f"peer-{number}", *given, by="join"))
-            stack.callback(peers[-1].kill)
-            peers[-1].wait_for(events.FirstCounted)
-        wait_for("the rounds", lambda: server.round >= rounds or not all(peer.is_running for peer in peers), 900)
-        with chromium.Browser(executable) as browser:
-            for width, dark in WINDOWS:
-                look(browser, url, width, dark=dark)
-                assert sorted(browser.read(NAMES)) == sorted(name for name, _ in MACHINES)
-                assert browser.read("document.querySelector('pre').textContent") == f"tapestry join {invite}"
-                assert browser.read("document.querySelector('#state').textContent") == "Training"
-                assert browser.read("document.querySelector('path.line').getTotalLength()") > 100
-                if (width, dark) == (WIDE, False):
-                    chromium.save(browser.picture(whole=True), out / "page.png")
-        assert page.end(signal.SIGINT) == 0, page.stderr
-    assert (out / "page.png").stat().st_size < MOST_BYTES
+def check_real_run(executable: str, folder: Path, out: Path, tokens: int) -> None:
+    """Saves the picture of a real run's served page. Then the page must follow the founder's commands."""
+    with ExitStack() as stack, chromium.Browser(executable) as browser:
+        run = RealRun(folder, stack)
+        run.train(tokens)
+        for width, dark in WINDOWS:
+            look(browser, run.url, width, dark=dark)
+            assert sorted(browser.read(NAMES)) == sorted(name for name, _ in MACHINES)
+            assert browser.read("document.querySelector('pre').textContent") == f"tapestry join {run.invite}"
+            assert browser.read(STATE) == "Training"
+            assert browser.read("document.querySelector('path.line').getTotalLength()") > 100
+            if (width, dark) == (WIDE, False):
+                chromium.save(browser.picture(whole=True), out / "page.png")
+        assert (out / "page.png").stat().st_size < MOST_BYTES
+        run.steer()
+        for url in (run.url, (folder / "site/index.html").as_uri()):
+            look(browser, url, WIDE, dark=False)
+            assert (browser.read(NAMES), browser.read(STATE)) == ([MACHINES[0][0]], "Finished")
+            assert browser.read("document.querySelectorAll('path.lost, line.rollback').length") == 2
+        (folder / "finished.png").write_bytes(browser.picture(whole=True))
+        run.end()
 
 
-def check(executable: str, out: Path, folder: Path, rounds: int = 50) -> None:
+def check(executable: str, out: Path, folder: Path, tokens: int = TOKENS) -> None:
     check_extremes(executable, folder / "made-up")
-    if rounds:
-        picture_of_real_run(executable, folder / "real", out, rounds)
+    if tokens:
+        check_real_run(executable, folder / "real", out, tokens)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.lab.screens.page", description=__doc__)
     parser.add_argument("--out", type=Path, default=Path("docs/pictures"))
     parser.add_argument("--folder", type=Path, help="an empty folder that keeps the run, and pictures of the extremes")
-    parser.add_argument("--rounds", type=int, default=50, help="of the real run; 0 leaves it out")
+    parser.add_argument("--tokens", type=int, default=TOKENS, help="of the real run; 0 leaves it out")
     options = parser.parse_args()
     if (executable := chromium.find()) is None:
         print(f"screens: {chromium.MISSING}", file=sys.stderr)
         return 1
     with tempfile.TemporaryDirectory() as scratch:
-        check(executable, options.out, Path(options.folder or scratch).absolute(), options.rounds)
+        check(executable, options.out, Path(options.folder or scratch).absolute(), options.tokens)
     return 0
 
 

@@ -1,0 +1,79 @@
+"""`python -m tests.lab.screens.page_cost`: the CPU seconds of the public page at the size of a large run.
+
+The records that are read are real and signed, with 1,000 seats. The sums of 26,000 earlier rounds are made up.
+"""
+
+import asyncio
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from benchmarks.document import to_json
+from benchmarks.machine import fingerprint
+from peers.page.markup import files_of
+from peers.page.page import Heard, Page
+from peers.page.rounds import Records
+from peers.page.server import Server
+from peers.page.sums import Credit, Point, Sums
+from swarm.net import wire
+from swarm.state.chain import Mark
+from swarm.state.store import DiskStore
+from tests.simulation import CREATED_S, peer_identity
+from tests.unit.state.test_short_seats import RUN, Table
+
+SEATS, PEERS, ROUNDS, RECORDS = 1000, 5000, 26_000, 10
+_COPIES = 11
+
+
+def cpu_s(work: Callable[[], object]) -> float:
+    began_s = time.process_time()
+    work()
+    return round(time.process_time() - began_s, 4)
+
+
+def measure(folder: Path) -> dict[str, object]:
+    store, mark, records = DiskStore(folder), Mark.genesis(RUN), list[bytes]()
+    for _ in range(2 * RECORDS):  # more than `read_roster` remembers
+        records.append(Table(SEATS, mark).record())
+        mark = Mark.after(RUN, mark.verify(RUN, records[-1]))
+    for number, record in enumerate(records[:RECORDS], 1):
+        asyncio.run(store.save_record(number, record))
+    sums = Sums(RUN.id)
+    record_s = cpu_s(lambda: sums.extend(Records(RUN, folder), RECORDS)) / RECORDS
+    assert (sums.now.round, len(sums.now.credit)) == (RECORDS, SEATS)
+
+    keys = [peer_identity(number) for number in range(PEERS)]
+    sums.now.credit |= {key.peer_id: Credit(10**6, 9, 1, "open", "") for key in keys[SEATS:]}
+    sums.points = [Point(number, number * 10**6, 3 + 9 / (number + 1)) for number in range(ROUNDS)]
+    sums.copies = [sums.now.copy() for _ in range(_COPIES)]
+    sums.save(folder / "sums")
+    heard, pages = Heard([wire.seal(key, wire.Name(RUN.id, "attic-tower", "DE", 1)) for key in keys]), list[Page]()
+
+    def refresh() -> None:
+        if not pages:
+            pages.append(Page(RUN, folder, folder / "sums", None, lambda: CREATED_S))
+        if (figures := asyncio.run(pages[0].refresh(heard, lambda text: None))) is not None:
+            Server().show(files_of(figures))
+
+    start_s, idle_s = cpu_s(refresh), cpu_s(refresh)
+    asyncio.run(store.save_record(RECORDS + 1, records[RECORDS]))
+    return {
+        "seats": SEATS,
+        "peers": PEERS,
+        "rounds": ROUNDS,
+        "sums_bytes": (folder / "sums").stat().st_size,
+        "cpu_s": {"one_record": record_s, "start": start_s, "no_new_round": idle_s, "new_round": cpu_s(refresh)},
+    }
+
+
+def main() -> int:
+    with tempfile.TemporaryDirectory() as folder:
+        result = {"command": "python -m tests.lab.screens.page_cost", "machine": fingerprint(), **measure(Path(folder))}
+    print(to_json(result))
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
