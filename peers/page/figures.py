@@ -86,6 +86,10 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     credit: tuple[Peer, ...]
     """The most tokens first."""
 
+    @property
+    def is_over(self) -> bool:
+        return self.state in ("finished", "expired")
+
 
 def figures_of(
     sums: Sums, rules: Rules, names: Mapping[PeerId, wire.Name], *, state: State, invite: str | None, now_s: float

@@ -55,6 +55,7 @@ def _text(text: str) -> str:
 
 def _document(figures: Figures, title: str, main: str) -> bytes:
     origin = f", continued from {_text(figures.origin)}" if figures.origin else ""
+    verb = "trained" if figures.is_over else "train"
     record = f" \N{MIDDLE DOT} record <code>{figures.record[:16]}</code>" if figures.record else ""
     return f"""<!doctype html>
 <html lang="en"><head><meta charset="utf-8">
@@ -65,7 +66,7 @@ def _document(figures: Figures, title: str, main: str) -> bytes:
 <body><header><p class="brand"><span class="mark"></span>A Tapestry run</p>
 <p id="state" class="pill {figures.state}">{_STATES[figures.state]}</p>
 <h1>{_text(figures.name)}</h1>
-<p class="lead">One language model of {short(figures.parameters)} parameters{origin}. Its peers train it \
+<p class="lead">One language model of {short(figures.parameters)} parameters{origin}. Its peers {verb} it \
 together, with no coordinator.</p></header>
 <main>{main}</main>
 <footer><p>Updated {minute(figures.updated)}, at round {figures.round:,}. Peers choose their own names.</p>
@@ -109,7 +110,7 @@ def _tiles(figures: Figures) -> str:
     passed_s = min(max(0, figures.updated - figures.created), planned_s - 1)
     time = ("Day", f"{passed_s // _DAY_S + 1:,}", f"of {-(-planned_s // _DAY_S):,}, to {day(figures.expires)}")
     time_bar = _bar(passed_s / planned_s)
-    if figures.state in ("finished", "expired"):
+    if figures.is_over:
         time, time_bar = ("Rounds", f"{figures.round:,}", f"since {day(figures.created)}"), ""
     tiles = (
         ("Held-out loss", loss, since, ""),
@@ -151,7 +152,7 @@ def _rollback(rollback: Rollback) -> str:
 
 def _join(figures: Figures) -> str:
     invite, after = figures.invite or "INVITE", "" if figures.invite else " Ask the founder for the invite."
-    if figures.state in ("finished", "expired"):
+    if figures.is_over:
         title, line = "Take the model home", f"tapestry export {invite} --out model/"
         text = "The export is verified against the run's commit records."
     else:

@@ -21,7 +21,7 @@ from swarm.node.naming import Naming
 from swarm.state.name_book import kept_names, read_name
 from swarm.state.store import DiskStore
 from swarm.state.tokens import TokensOnRecord
-from tests.governing import revocation
+from tests.governing import amendment, revocation
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.test_loss_alarm import score
 from tests.simulated.features.test_recovery import signed
@@ -130,6 +130,20 @@ class Copy:
         while self.store.load_record(number) or self.sim.peers[0].store.load_record(number):
             yield number
             number += 1
+
+
+def test_a_finished_run_says_so(tmp_path: Path) -> None:
+    async def main() -> None:
+        sim = await home_run(1, rounds=1)
+        copy, rules = Copy(sim, tmp_path), sim.run_info.rules
+        await sim.peers[0].store.save_document("end", amendment(rules, MEMBER_KEYS[:1], run={"final_rounds": 2}))
+        await until(lambda: context(sim, 0).head.rules.last_round)
+        assert (await copy.figures()).state == "training"
+        await sim.until_round(context(sim, 0).head.rules.last_round, 0)
+        assert (await copy.figures()).state == "finished"
+        await sim.finish()
+
+    run_virtual(main())
 
 
 def check_credit(sim: Simulation, figures: Figures) -> None:
