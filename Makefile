@@ -145,6 +145,9 @@ ecosystem: setup #: a Trainer, an Accelerate loop, an adopted checkpoint and met
 friends: setup #: a server with one open port and three PCs behind NAT take turns on pythia-14m; the founder exports one model
 	$(BIN)/python -m tests.lab.friends --out benchmarks/results/home/friends.json
 
+disk: setup #: real peers' growth on disk, writes and traffic, beside what `join` states and `bench home` simulates
+	$(BIN)/python -m tests.lab.disk --out benchmarks/results/home/disk.json
+
 continued: setup #: two real peers continue SmolLM2-135M-Instruct on German text; transformers and llama.cpp judge the export
 	OMP_NUM_THREADS=$$(nproc) $(BIN)/python -m tests.lab.continued --out benchmarks/results/continued/smollm2-135m.json
 

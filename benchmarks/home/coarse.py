@@ -9,7 +9,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import audited
 from swarm.reduce import cohorts
 from swarm.reduce.silence import Silence
-from swarm.state import catchup, download, upload
+from swarm.state import catchup, download, saves, upload
 
 
 @contextmanager
@@ -32,5 +32,6 @@ def coarse_chunks(network: HomeNetwork) -> Iterator[None]:
         patch.object(upload, "_UNMEASURED_BPS", scale.shrunk(upload._UNMEASURED_BPS)),
         patch.object(catchup, "_BYTES_AT_ONCE", scale.shrunk(catchup._BYTES_AT_ONCE)),
         patch.object(catchup, "_COLLECTED_BYTES", scale.shrunk(catchup._COLLECTED_BYTES)),
+        patch.object(saves, "BYTES_A_DAY", saves.BYTES_A_DAY / scale.times),
     ):
         yield

@@ -26,6 +26,7 @@ class HomeDHT:
         self._view = network.dht.of(peer)
 
     async def announce(self, sealed: bytes, lifetime_s: float) -> None:
+        self._network.links[self._peer].frames += 1
         await self._exchange(self._nodes(), len(sealed) + _ADDRESS_BYTES, 0)
         await self._view.announce(sealed, lifetime_s)
 
@@ -59,8 +60,10 @@ class HomeDHT:
         mine, others = links[self._peer], [links[peer] for peer in nodes if peer != self._peer]
         asked_bytes, answer_bytes = asked_bytes + FRAMING_BYTES, answer_bytes + FRAMING_BYTES
         mine.sent_bytes[DHT] += len(others) * asked_bytes
+        mine.received_bytes += len(others) * answer_bytes
         ends_s = [mine.up.short(now_s, len(others) * asked_bytes), mine.down.short(now_s, len(others) * answer_bytes)]
         for node in others:
             node.sent_bytes[DHT] += answer_bytes
+            node.received_bytes += asked_bytes
             ends_s += node.down.short(now_s, asked_bytes), node.up.short(now_s, answer_bytes)
         await asyncio.sleep(max(ends_s) - now_s + 2 * self._network.latency_s())

@@ -1,11 +1,21 @@
-"""A simulated machine's disk: reads and writes take the time of their real size, and written bytes are counted."""
+"""A simulated machine's disk: reads and writes take the time of their real size, and written bytes are counted.
+
+The trainer's files and a download's file are only counted. Ledger and receipts are counted in `usage.py`.
+"""
 
 import asyncio
+import math
 from collections.abc import Callable, Iterable, Sequence
 
 import numpy as np
 
 from benchmarks.home.scale import Scale, pass_s
+from peers.machine.daily import PAGE_BYTES
+from peers.machine.needs import Choices, inner_state_bytes
+from peers.training.state_files import Saves
+from swarm.clock import monotonic_s
+from swarm.state import saves
+from swarm.state.partial import Partial, Partials
 from swarm.state.store import MemoryStore
 from swarm.vector.bounds import Buffer
 
@@ -23,6 +33,10 @@ class Disk(MemoryStore):
         self._on_record = on_record
         self.written_bytes = 0.0
         self.record_bytes = 0.0
+        charter = scale.real.charter
+        self._inner_bytes = inner_state_bytes(charter, Choices()) * charter.model.parameters
+        self._inner_saves: Saves | None = None
+        self._inner_saved_s = -math.inf
 
     async def save_acceptor(self, data: bytes) -> None:
         await self._write(len(data))
@@ -32,7 +46,7 @@ class Disk(MemoryStore):
         await self._write(len(data) + self._scale.value_bytes)
         is_new = data not in self._known
         await super().save_record(round_number, self._known.setdefault(data, data))
-        self.record_bytes += len(data) + self._scale.value_bytes
+        self.record_bytes += _in_pages(len(data) + self._scale.value_bytes)
         if is_new:
             self._on_record(round_number)
 
@@ -54,6 +68,36 @@ class Disk(MemoryStore):
         await self._write(len(data) * self._scale.times)
         await super().save_residual([data])
 
+    def count_downloads(self, partials: Partials) -> None:
+        """Counts the pieces that a process would write into its download's file."""
+
+        async def write(partial: Partial, index: int, data: Buffer) -> None:
+            self.written_bytes += len(data) * self._scale.times
+
+        partials._write = write
+
+    def start_trainer(self) -> None:
+        now_s = monotonic_s()
+        pause_s = saves.pause_s(self._scale.run.charter, self._inner_bytes / self._scale.times)
+        self._inner_saves = Saves(pause_s, now_s, now_s - self._inner_saved_s)
+
+    def keep_inner_state(self, *, is_last: bool = False) -> None:
+        """Counts the inner optimizer's state if it is due."""
+        now_s = monotonic_s()
+        if self._inner_saves is not None and self._inner_saves.is_due(now_s, is_last=is_last):
+            self._inner_saves.made(now_s - pass_s(self._inner_bytes), now_s)
+            self._inner_saved_s = now_s
+            self.written_bytes += self._inner_bytes
+
+    def end_trainer(self) -> None:
+        """At a clean stop, the trainer saves its state and writes the Shared Base as a model."""
+        self.keep_inner_state(is_last=True)
+        self.written_bytes += 4 * self._scale.real.grid.elements
+
     async def _write(self, size_bytes: float) -> None:
         await asyncio.sleep(_SYNC_S + pass_s(size_bytes))
-        self.written_bytes += size_bytes
+        self.written_bytes += _in_pages(size_bytes)
+
+
+def _in_pages(size_bytes: float) -> int:
+    return math.ceil(size_bytes / PAGE_BYTES) * PAGE_BYTES

@@ -11,6 +11,7 @@ from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S, Setup, outages
 from benchmarks.home.links import DHT
 from benchmarks.home.log import Log, Round, Session
 from benchmarks.home.machine import Machine
+from benchmarks.home.usage import GROWTH, WRITTEN, Usage, Usual
 from swarm.charter.manifest import Charter
 
 _COMPUTE_SHARE, _COUNTED_SHARE = 0.95, 0.90
@@ -21,8 +22,8 @@ _OPEN_ROUNDS = 2
 _FULL_ROUNDS, _LEADER_BYTES = 10, 20_000_000
 _LATE = 1.1
 """A round keeps its clock if its roster follows the last one within so many times `round_seconds`."""
-_KEPT_FRAME_BYTES = 405 + 2 * 47
-"""A sent frame's entry in the ledger and its tree, and its lines in receipts."""
+_GROWTH_BYTES, _OWNER_GROWTH_BYTES, _WRITTEN_BYTES = 100e6, 400e6, 100e9
+"""A day. Only whole days are judged: downloads and the last saves weigh too much in a shorter time."""
 _SAMPLES = 300
 
 
@@ -67,7 +68,10 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     full_rounds: int = 0
     on_time_share: float | None = None
     disk_bytes_per_day: int
+    owner_disk_bytes_per_day: int | None = None
+    other_disk_bytes_per_day: int | None = None
     written_bytes_per_day: int
+    usual: Usual | None = None
     sent_bytes_per_day: int
     server_bytes_per_day: int
     dht_bytes_per_day: int
@@ -77,7 +81,13 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def document(
-    charter: Charter, setup: Setup, log: Log, machines: Sequence[Machine], computer: computers.Machine, cpu_s: float
+    charter: Charter,
+    setup: Setup,
+    log: Log,
+    usage: Usage,
+    machines: Sequence[Machine],
+    computer: computers.Machine,
+    cpu_s: float,
 ) -> Document:
     end_s, rounds, server, pcs = setup.days * DAY_S, log.rounds(), machines[0], machines[setup.servers :]
     round_s = max(_USUAL_ROUND_S, charter.training.round_seconds)
@@ -99,6 +109,14 @@ def document(
 
     def daily(size_bytes: float) -> int:
         return round(size_bytes / setup.days)
+
+    def most(figure: int, of_owners: bool | None = None) -> int | None:
+        return None if (size_bytes := usage.most(figure, of_owners=of_owners)) is None else daily(size_bytes)
+
+    def of_a_day(name: str, size_bytes: int | None, limit: float) -> Bar:
+        return Bar(name, limit, None if size_bytes is None or setup.days < 1 else size_bytes <= limit)
+
+    of_owner, of_other, written_bytes = most(GROWTH, True), most(GROWTH, False), most(WRITTEN) or 0
 
     return Document(
         machine=computer,
@@ -122,8 +140,11 @@ def document(
         busiest_bytes_per_round=round(max((one.busiest_bytes for one in rounds[1:]), default=0)),
         full_rounds=full_rounds,
         on_time_share=_share(sum(on_time), len(on_time)) if charter.is_clocked else None,
-        disk_bytes_per_day=daily(max(pc.disk.record_bytes + _KEPT_FRAME_BYTES * pc.link.frames for pc in pcs)),
-        written_bytes_per_day=daily(max(pc.disk.written_bytes + _KEPT_FRAME_BYTES * pc.link.frames for pc in pcs)),
+        disk_bytes_per_day=most(GROWTH) or 0,
+        owner_disk_bytes_per_day=of_owner,
+        other_disk_bytes_per_day=of_other,
+        written_bytes_per_day=written_bytes,
+        usual=usage.usual(charter),
         sent_bytes_per_day=daily(max(pc.link.sent_bytes.total() for pc in pcs)),
         server_bytes_per_day=daily(server.link.sent_bytes.total()),
         dht_bytes_per_day=daily(max(pc.link.sent_bytes[DHT] for pc in pcs)),
@@ -139,6 +160,9 @@ def document(
             ),
             Bar("errors", 0, not log.errors),
             Bar("leader_bytes_per_round", _LEADER_BYTES, leader_bytes <= _LEADER_BYTES if leader_bytes else None),
+            of_a_day("other_disk_bytes_per_day", of_other, _GROWTH_BYTES),
+            of_a_day("owner_disk_bytes_per_day", of_owner, _OWNER_GROWTH_BYTES),
+            of_a_day("written_bytes_per_day", written_bytes, _WRITTEN_BYTES),
             *([_bar_of_the_clock(full_rounds, end_s / round_s)] if setup.holds_state else []),
         ],
         samples=_samples(rounds),

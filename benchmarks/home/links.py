@@ -107,6 +107,8 @@ class HostLink:
         self.sent_bytes = Counter[bytes]()
         """By the kind of frame."""
         self.frames = 0.0
+        self.received_frames = Counter[bytes]()
+        self.received_bytes = 0.0
         self.peaks_bps = deque[tuple[float, float]](maxlen=_KEPT_ROUNDS)
 
     @property

@@ -12,6 +12,7 @@ from benchmarks.home.disk import Disk
 from benchmarks.home.log import Log
 from benchmarks.home.network import HomeNetwork
 from benchmarks.home.trainer import StandIn
+from benchmarks.home.usage import Account, Usage
 from swarm import events
 from swarm.charter import passport
 from swarm.clock import monotonic_s
@@ -44,6 +45,7 @@ class World:
     """Whether all machines have the first state. Otherwise only the genesis peer has."""
     records: dict[bytes, bytes] = field(default_factory=dict)
     """All disks hold one copy of the same bytes."""
+    usage: Usage = field(default_factory=Usage)
     has_begun: asyncio.Event = field(default_factory=asyncio.Event)
     """Set once the first peer has read state 0. Nobody has an invite before."""
 
@@ -59,6 +61,8 @@ class Machine:
         self.link = world.network.links[identity.peer_id]
         self.disk = Disk(world.network.scale, world.records, self._saved)
         self._engine: Engine | None = None
+        if self.link.host.kind != "server":
+            world.usage.accounts[identity.peer_id] = Account(self.link, self.disk)
 
     async def live(self) -> None:
         """Goes through all its stays."""
@@ -74,7 +78,8 @@ class Machine:
         await asyncio.sleep(_NODE_START_S)
         engine = self._engine = self._make_engine()
         speed = self.link.host.speed
-        trainer = StandIn(self._world.network.scale, speed, session, engine.progress) if speed else None
+        self.disk.count_downloads(engine._partials)
+        trainer = StandIn(self._world.network.scale, speed, session, self._stepped) if speed else None
         rounds = self._watched(asyncio.create_task(self._take_part(engine, trainer)))
         steps = self._watched(asyncio.create_task(all_of() if trainer is None else trainer.run()))
         try:
@@ -86,6 +91,8 @@ class Machine:
                 rounds.cancel()
                 await asyncio.wait([rounds])
                 await engine.leave()
+                if trainer is not None:
+                    self.disk.end_trainer()
             is_silent = not stay.says_goodbye
         finally:
             self._world.network.unplug(me, is_silent=is_silent)
@@ -106,8 +113,14 @@ class Machine:
             self._watched(task)
         if trainer is not None:
             await asyncio.sleep(_TRAINER_START_S)
+            self.disk.start_trainer()
         await engine.come_up()
         await engine.run(trainer, None)
+
+    def _stepped(self, tokens: int, tokens_per_s: float) -> None:
+        assert self._engine is not None
+        self._engine.progress(tokens, tokens_per_s)
+        self.disk.keep_inner_state()
 
     def _make_engine(self) -> Engine:
         charter, me, host, network = self._run.charter, self._identity.peer_id, self.link.host, self._world.network
@@ -145,4 +158,6 @@ class Machine:
         assert decided is not None and self._engine is not None
         reduction = self._engine.ctx and self._engine.ctx.reduction
         plan = reduction.plan if reduction and reduction.roster.round == round_number else None
+        if decided.value.round > self._world.log.head:
+            self._world.usage.saw(decided.roster)
         self._world.log.saw(decided, plan, self._engine.ctx and self._engine.ctx.open.roster_s)

@@ -19,6 +19,8 @@ from swarm.reduce.plan import MAX_RATE_BPS
 _LATENCY = Link(min_latency_s=0.01, max_latency_s=0.05)
 FRAMING_BYTES = 150
 """For each frame: its encryption, its last packet's headers, and its line in a receipt."""
+_CIRCUIT_FRAMES = 3
+"""For each of the three machines of a relayed stream: its opening and its handshake."""
 _SHORT_BYTES = 4096
 _BUFFER_BYTES = 256 * 1024
 _DIAL_LIMIT_S = 15.0
@@ -78,6 +80,8 @@ class HomeNetwork(MemoryNetwork):
                 raise StreamLostError(f"{target} has no relay")
             if not (is_bulk and near.keeps_ports and far.keeps_ports):
                 relay = self.random.choice(relays)
+                for peer in (source, relay, target):
+                    self.links[peer].frames += _CIRCUIT_FRAMES
         return HomeEnd(self, source, target, relay), HomeEnd(self, target, source, relay)
 
 
@@ -103,7 +107,7 @@ class HomeEnd(End):
         super().__init__(network, local, remote, False, 0)
         self.relay = relay
         self._scale = network.scale
-        self._link = network.links[local]
+        self._link, self._far = network.links[local], network.links[remote]
         self._via = None if relay is None else network.links[relay]
         self._way: list[Direction] = [self._link.up, network.links[remote].down]
         self._latency_s = network.latency_s()
@@ -127,8 +131,11 @@ class HomeEnd(End):
         size_bytes += frames * FRAMING_BYTES
         self._link.frames += frames
         self._link.sent_bytes[kind] += size_bytes
+        self._far.received_frames[kind] += frames
+        self._far.received_bytes += size_bytes
         if self._via is not None:
             self._via.frames += frames
+            self._via.received_bytes += size_bytes
             self._via.sent_bytes[RELAYED] += size_bytes
         self._queue.append((frame, size_bytes))
         self._queued_bytes += size_bytes

@@ -3,10 +3,11 @@
 day.py       the machines, and when they are on       scale.py     the small vector that stands for the model
 machine.py   one machine with its real engine         network.py   links, NATs, relays and the DHT
 log.py       notes from records and trainers          figures.py   the result, and its bars
+disk.py      one machine's files                      usage.py     a PC's growth, writes and traffic
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from benchmarks.document import commit
 from benchmarks.home import charters, day
@@ -27,19 +28,27 @@ _SAY_EVERY_S = 10.0
 _LOOK_EVERY_S = 10.0
 
 
-def play(charter: Charter, setup: day.Setup, say: Callable[[str], None], see: See = lambda *_: None) -> Document:
-    """Simulates a run with the rules of a charter."""
+def play(
+    charter: Charter,
+    setup: day.Setup,
+    say: Callable[[str], None],
+    see: See = lambda *_: None,
+    hosts: Sequence[day.Host] = (),
+) -> Document:
+    """Simulates a run with the rules of a charter. `hosts` replaces the machines of `day.hosts`."""
     commit()  # the code may change during a long simulation
     computer, began_s = fingerprint(), thread_cpu_s()
     scale = Scale(charters.with_our_keys(charter, setup.seed), setup.peers)
     identities = [charters.identity(number, setup.seed) for number in range(setup.servers + setup.peers)]
-    links = {identity.peer_id: HostLink(host) for identity, host in zip(identities, day.hosts(setup), strict=True)}
+    links = {
+        identity.peer_id: HostLink(host) for identity, host in zip(identities, hosts or day.hosts(setup), strict=True)
+    }
     world = World(HomeNetwork(setup.seed, scale, links), Log(links), see, setup.holds_state)
     machines = [Machine(world, number, identity) for number, identity in enumerate(identities)]
     with local_work(scale), coarse_chunks(world.network), asyncio.Runner(loop_factory=QuickLoop) as runner:
         runner.run(_live(machines, world.log, setup.days * day.DAY_S, say))
     world.log.errors += map(repr, world.network.errors)
-    return document(charter, setup, world.log, machines, computer, thread_cpu_s() - began_s)
+    return document(charter, setup, world.log, world.usage, machines, computer, thread_cpu_s() - began_s)
 
 
 async def _live(machines: list[Machine], log: Log, end_s: float, say: Callable[[str], None]) -> None:

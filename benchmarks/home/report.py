@@ -42,6 +42,8 @@ FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
     "dht_bytes_per_day": ("of that, for the DHT", in_bytes),
     "server_bytes_per_day": ("the server's upload, a day", in_bytes),
     "disk_bytes_per_day": ("a PC's growth on disk, a day", in_bytes),
+    "other_disk_bytes_per_day": ("the same if it owns no chunks", in_bytes),
+    "owner_disk_bytes_per_day": ("the same if it owns chunks", in_bytes),
     "written_bytes_per_day": ("a PC's disk writes, a day", in_bytes),
 }
 """Title and format of each field."""
@@ -70,4 +72,6 @@ def lines(document: Document) -> list[str | Table]:
         notes.append(f"above {MOST_DOWNLOADING} PCs, all hold the first state from the start, and stay on by day")
     elif any(bar.met is None for bar in document.bars):
         notes.append("a bar is not judged if its event is missing or not over: --days 0.2 has every kind of event")
+    if document.setup.days < 1:
+        notes.append("the bars of the disk need a whole day")
     return [f"{24 * document.setup.days:.1f} simulated hours: {title(document)}", table, *notes]

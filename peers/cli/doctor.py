@@ -19,7 +19,8 @@ def doctor(
     state: Annotated[Path | None, typer.Option(help="State folder the peer will use.")] = None,
     charter: Annotated[Path | None, typer.Option(help="Charter of a run: says what it needs of this machine.")] = None,
     link: Annotated[
-        float | None, typer.Option(metavar="MBIT/S", min=0.1, help="With --charter: what this machine's link carries.")
+        float | None,
+        typer.Option(metavar="MBIT/S", min=0.1, help="What this machine's link carries, for a run's needs."),
     ] = None,
     device: Annotated[Literal["auto", "cpu", "cuda", "mps", "xpu"], typer.Option(help="The peer's device.")] = "auto",
     checkpoints: Annotated[int, typer.Option(min=1, help="With --charter: checkpoints that the peer keeps.")] = 2,
@@ -33,9 +34,11 @@ def doctor(
     from rich.console import Console
 
     from peers.doctor import machine, network, sandbox
+    from peers.doctor.days import USUAL_OTHERS, days
     from peers.doctor.finding import Finding, Verdict
     from peers.doctor.needs import needs
     from peers.doctor.ports import ports
+    from swarm.charter import files
     from swarm.net.addresses import parse_join_address, parse_listen_address
     from swarm.net.invite import ways_in
     from swarm.node.config import ANY_PORT
@@ -45,6 +48,9 @@ def doctor(
     listens = [parse_listen_address(text) for text in listen or ANY_PORT]
     folder = state or default_state()
     needed, of_run = (None, []) if charter is None else needs(charter, folder, link, device, checkpoints)
+    link_bps = None if link is None else 1e6 * link
+    if charter is not None and not joins:
+        of_run += days(files.read(charter).charter, USUAL_OTHERS, link_bps)
     console = Console(stderr=json, highlight=False, soft_wrap=True)
     found: list[Finding] = []
 
@@ -64,7 +70,7 @@ def doctor(
         say(finding)
     say(ports(listens))
     if found[-1].verdict is not Verdict.WRONG:
-        network.run(listens, joins, say)
+        network.run(listens, joins, say, link_bps)
     is_ready = all(finding.verdict is not Verdict.WRONG for finding in found)
     if json:
         document: dict[str, Any] = {"ready": is_ready, "findings": found}

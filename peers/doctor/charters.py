@@ -12,11 +12,16 @@ from swarm.state.run import Run
 from swarm.state.store import MemoryStore
 
 
+async def run_at(caller: Caller, address: Multiaddr) -> Run:
+    """The node's run under its newest amendment. Raises NetworkError or CharterError."""
+    _, founding = await ask_charter(caller, [address])
+    return await governed(Run(founding), await ask_documents(caller, [address]), MemoryStore())
+
+
 async def charter_of(caller: Caller, address: Multiaddr) -> Finding:
     """Whether the node at this address serves a valid charter of a run that has not expired by its newest amendment."""
     try:
-        _, founding = await ask_charter(caller, [address])
-        run = await governed(Run(founding), await ask_documents(caller, [address]), MemoryStore())
+        run = await run_at(caller, address)
         charter = run.charter
         check_not_expired(charter, unix_s())
     except (NetworkError, CharterError) as error:

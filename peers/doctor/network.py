@@ -1,20 +1,22 @@
-"""Checks that need a network: p2pd, and with an address to join, the way in, the charter, the clock and NAT.
+"""Checks that need a network: p2pd, and with an address to join, the way in, the charter, clock, NAT and peers.
 
 The checks use a throw-away identity, so the run learns nothing of this peer. They send only a few requests.
 """
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 
 from multiaddr import Multiaddr
 
 from peers.doctor.answers import clock, reachability
-from peers.doctor.charters import charter_of
+from peers.doctor.charters import charter_of, run_at
+from peers.doctor.days import days, others_in
 from peers.doctor.finding import Finding, good, note, wrong
 from swarm import events
 from swarm.clock import unix_s
-from swarm.errors import NetworkError
+from swarm.errors import CharterError, NetworkError
 from swarm.net.addresses import peer_of
 from swarm.net.calls import Caller
 from swarm.node.clocks import ClockCheck
@@ -27,16 +29,18 @@ from swarm.sovereignty.ledger import Ledger
 Say = Callable[[Finding], None]
 
 
-async def check(listen: Sequence[Multiaddr], joins: Sequence[Multiaddr], say: Say) -> None:
+async def check(
+    listen: Sequence[Multiaddr], joins: Sequence[Multiaddr], say: Say, link_bps: float | None = None
+) -> None:
     """Reports one finding after another. Stops early if the next checks depend on something that is wrong."""
     with fresh_identity() as key:
         try:
-            await from_outside(key, partial(_with_daemon, joins, say), listen)
+            await from_outside(key, partial(_with_daemon, joins, say, link_bps), listen)
         except NetworkError as error:
             say(wrong("p2pd", str(error), "mend what its log names"))
 
 
-async def _with_daemon(joins: Sequence[Multiaddr], say: Say, network: Network) -> None:
+async def _with_daemon(joins: Sequence[Multiaddr], say: Say, link_bps: float | None, network: Network) -> None:
     say(good("p2pd", "starts"))
     if not joins:
         say(note("reachability", "nobody to ask", "--join INVITE checks NAT and clock too"))
@@ -59,6 +63,11 @@ async def _with_daemon(joins: Sequence[Multiaddr], say: Say, network: Network) -
         heard.clear()
         await Reaching(network.transport, heard.append).ask(peers)
         say(reachability(heard))
+        with suppress(NetworkError, CharterError, TimeoutError):  # the findings above name what does not answer
+            run = await run_at(caller, reached[0])
+            if run.charter.is_clocked:
+                for finding in days(run.charter, await others_in(run, network, peers), link_bps):
+                    say(finding)
 
 
 def _answered(address: str, obstacle: str, *, is_reached: bool) -> Finding:
@@ -68,6 +77,6 @@ def _answered(address: str, obstacle: str, *, is_reached: bool) -> Finding:
     return wrong("way in", f"{address} does not answer", remedy)
 
 
-def run(listen: Sequence[Multiaddr], joins: Sequence[Multiaddr], say: Say) -> None:
+def run(listen: Sequence[Multiaddr], joins: Sequence[Multiaddr], say: Say, link_bps: float | None = None) -> None:
     """Runs `check` on an event loop of its own."""
-    asyncio.run(check(listen, joins, say))
+    asyncio.run(check(listen, joins, say, link_bps))

@@ -33,6 +33,9 @@ _PATIENCE = 2
 _MASKED_BYTES = 2
 """Bytes of an element of an update under secure sums."""
 
+_LOGS_BYTES = 32 * 10**6
+"""The two files of events."""
+
 _CPU_TOKENS = 4096
 """Larger micro-batches make a CPU no faster."""
 _NODE_BYTES = 190 * 10**6
@@ -61,7 +64,7 @@ class Needs:
     accelerator_bytes: int
     """Memory of each accelerator, for the step that needs least; 0 where the CPU trains."""
     disk_bytes: int
-    """In the state folder, once the run is under way."""
+    """In the state folder, once the run is under way; without what grows for good (`daily.py`)."""
     round_bytes: int
     """Sent in each round; about as many are received."""
     least_link_bps: float
@@ -128,7 +131,7 @@ def needs_of(charter: Charter, choices: Choices = Choices()) -> Needs:
         shared_bytes=round(shared * parameters),
         trainer_bytes=trainer_bytes,
         accelerator_bytes=accelerator_bytes,
-        disk_bytes=round(disk * parameters),
+        disk_bytes=_LOGS_BYTES + round(disk * parameters),
         round_bytes=round_bytes,
         least_link_bps=rule.slowest_bps / _PATIENCE or 8 * round_bytes / rule.ceiling_s,
     )

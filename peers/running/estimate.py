@@ -3,18 +3,17 @@
 from collections.abc import Sequence
 
 from peers.machine.accelerator import Device
+from peers.machine.daily import HOME_BPS, Company, Place
 from peers.machine.fit import Planned
-from peers.machine.needs import needs_of, round_traffic
+from peers.machine.needs import needs_of
 from peers.running import reachability
 from peers.running.messages import how_to_stop, sentences
 from peers.running.options import Options
 from peers.terminal.figures import in_bytes, in_mbit_s
 from swarm.charter.manifest import Charter, Training
 from swarm.node.scouting import Found
-from swarm.reduce.plan import MAX_GROUP_PEERS
 
 _AUXILIARY = "this machine will be an auxiliary peer: it averages, may vote and keeps the model, and trains nothing"
-_HOUR_S = 3600.0
 _FAST_BPS = 1e9
 """A short trial cannot measure links faster than this."""
 _LEAST_BPS = 8_000.0
@@ -40,7 +39,7 @@ def lines(options: Options, charter: Charter, found: Found, device: Device, plan
         f"it takes up to {in_bytes(needs.memory_bytes)} of memory{gpu}, and {disk}",
         *found.notes,
         *([] if found.reachable is None else [reachability.sentence(found.reachable)[0]]),
-        _traffic(charter, found, planned.room.link_bps, trains=not options.no_trainer),
+        *_use(charter, found, planned),
         *(
             [f"the link carries {_carried(found.up_bps)} up and {_carried(found.down_bps)} down"]
             if found.up_bps
@@ -60,22 +59,26 @@ def _others(found: Found) -> str:
     return f"{trains} it, at round {found.round}"
 
 
-def _traffic(charter: Charter, found: Found, link_bps: float | None, *, trains: bool) -> str:
-    """Bytes of a round among today's peers, if dialable ones own equal shares; and of an hour, if the pace is known."""
-    # A lone peer sends nothing, and a run without trainers makes no rounds: the figures are for when one has come.
-    trainers = max(1, 2 - found.auxiliary - (not trains), found.peers + trains)
-    seats = trainers + found.auxiliary + (not trains)
-    owns = found.reachable is None or found.reachable.how not in ("behind NAT", "through a proxy")
-    groups = -(-seats // MAX_GROUP_PEERS)
-    owned = min(1.0, groups / (found.dialable + 1)) if owns else 0.0
-    sent, received = round_traffic(
-        charter, seats=seats / groups, trainers=trainers / groups, owned=owned, trains=trains
-    )
-    text = f"among {seats} peers it sends {in_bytes(sent)} and receives {in_bytes(received)} a round"
-    transfer_s = 8 * max(sent, received) / max(link_bps, _LEAST_BPS) if link_bps else 0.0
+def _use(charter: Charter, found: Found, planned: Planned) -> list[str]:
+    """The bytes of a round among today's peers; and those of a day, if the pace is known."""
+    is_dialable = found.reachable is None or found.reachable.how not in ("behind NAT", "through a proxy")
+    others = Company(trainers=found.peers, auxiliary=found.auxiliary, dialable=found.dialable)
+    company = others.joined(trains=planned.choices.has_trainer, is_dialable=is_dialable)
+    link_bps = max(planned.room.link_bps or HOME_BPS, _LEAST_BPS)
+    place = Place(charter=charter, company=company, is_dialable=is_dialable, choices=planned.choices, link_bps=link_bps)
+    sent, received = place.round_bytes
+    said = [f"{place.among}, it sends {in_bytes(sent)} and receives {in_bytes(received)} a round"]
+    transfer_s = 8 * max(sent, received) / link_bps if planned.room.link_bps else 0.0
     if round_s := _round_s(charter.training, found, transfer_s):
-        text += f", together about {in_bytes((sent + received) * _HOUR_S / round_s)} an hour"
-    return text + ("; more as peers behind NAT join" if owns else "")
+        said.append(place.daily(round_s).sentence)
+    if not is_dialable:
+        return [*said, "it owns no chunks of the all-reduce, since nobody can dial it"]
+    share = (
+        f"these figures are for {max(1, round(100 * place.owned))} % of them"
+        if place.owned
+        else "faster peers own them today"
+    )
+    return [*said, f"it may own chunks of the all-reduce: {share}, and it carries more as peers behind NAT join"]
 
 
 def _round_s(training: Training, found: Found, transfer_s: float) -> float:

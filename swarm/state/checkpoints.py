@@ -36,6 +36,11 @@ _LEAST_EXIT_S, _SLOWEST_DISK_BYTES_PER_S = 30.0, 30e6
 T = TypeVar("T")
 
 
+def usual_rounds(run: Run) -> int:
+    """Rounds from one checkpoint to the next, unless the budget of writes asks for more."""
+    return run.kept_rounds - _MARGIN_ROUNDS
+
+
 class _Newest(Generic[T]):
     """Writes one item at a time. A newer item replaces the one that waits."""
 
@@ -112,7 +117,7 @@ class Checkpoints:
 
     async def keep_head(self, head: Head, least_rounds: int = 0) -> None:
         """Hands over the head if a checkpoint is due."""
-        every_rounds = max(least_rounds, self._run.kept_rounds - _MARGIN_ROUNDS)
+        every_rounds = max(least_rounds, usual_rounds(self._run))
         if self._unwritten(head) >= every_rounds + _MARGIN_ROUNDS:
             await self._states.at_rest.wait()
         if self._unwritten(head) >= every_rounds and self._states.at_rest.is_set():

@@ -101,7 +101,7 @@ def behind_nat(world: World, ada: Peer) -> None:
     wait_for("the next report of traffic", lambda: len(ada.happened(events.Traffic)) > reports)
     card = namespace.read_inside(world.lab.namespace_of(ADA), "dev").partition("eth0:")[2].split()
     told, counted = ada.happened(events.Traffic)[-1], int(card[0]) + int(card[8])
-    print(*(line for line in ada.stdout.splitlines() if "an hour" in line))
+    print(*(line for line in ada.stdout.splitlines() if "24 hours" in line))
     print(f"measured {told.bytes_per_day / 24e6:,.0f} MB an hour; {told.bytes:,} bytes of the card's {counted:,}")
     assert 0.7 * counted < told.bytes < 1.1 * counted, "only headers and the trial of the link are missing"
     leave(bo)

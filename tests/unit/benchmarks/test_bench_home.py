@@ -31,6 +31,7 @@ PUBLIC = day.Setup(
 )
 CHARTER = charters.with_our_keys(charters.of_found(10**9, 20), 0)
 OPEN, HIDDEN, OTHER = map(PeerId, ("open", "hidden", "other"))
+OF_A_DAY = ("other_disk_bytes_per_day", "owner_disk_bytes_per_day", "written_bytes_per_day")
 PIECE = wire.encode(wire.StateChunk(0, bytes(1024)))
 PIECE_S = 8 * 4e9 / 128 / (0.94 * 20e6)
 
@@ -137,11 +138,14 @@ def test_a_small_run_of_a_founders_charter_meets_the_bars(tmp_path: Path, days: 
     options = f"--peers 4 --days {days} --nat-share 0.5 --night-share 0.25 --json"
     done = bench(*options.split(), "--charter", str(tmp_path / "charter.toml"), "--out", str(tmp_path))
     found = json.loads(done.stdout)
-    assert {bar["name"]: bar["met"] for bar in found["bars"] if not bar["met"]} == dict.fromkeys(unjudged), found
+    assert {bar["name"]: bar["met"] for bar in found["bars"] if not bar["met"]} == dict.fromkeys(
+        [*unjudged, *OF_A_DAY]
+    ), found
     assert found["newcomer_s"] > 8 * 4e9 / 100e6, "the state has to pass a downlink"
     assert found["counted_share"] <= 1, "no token counts twice"
     assert found["longest_pause_s"] >= 400 and found["largest_owner_share"] <= 0.5
     assert 0 < found["leader_bytes_per_round"] < found["disk_bytes_per_day"] < found["written_bytes_per_day"]
+    assert 0 < found["other_disk_bytes_per_day"] < found["owner_disk_bytes_per_day"] == found["disk_bytes_per_day"]
     assert found["dht_bytes_per_day"] < 20e6, "peers use the DHT once a minute"
     assert (tmp_path / "home.png").read_bytes().startswith(b"\x89PNG")
 

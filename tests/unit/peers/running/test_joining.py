@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from peers.machine.accelerator import Device
 from peers.machine.fit import Planned, check_fit
+from peers.machine.needs import Choices
 from peers.machine.resources import Room
 from peers.running import estimate, jurisdiction, pausing, state_folders
 from peers.running.options import Options
@@ -93,7 +94,14 @@ def test_a_machine_that_is_too_small_is_told_what_would_do(tmp_path: Path) -> No
 
 def test_a_person_reads_what_it_takes() -> None:
     text = estimated(Found(peer_id=ME, peers=3, round=8, tokens_per_s=1e4, up_bps=2e7))
-    for word in ("3 peers train it, at round 8", "of memory", "of disk in /state", "an hour", "20 Mbit/s up", "Ctrl+C"):
+    for word in (
+        "3 peers train it, at round 8",
+        "of memory",
+        "of disk in /state",
+        "24 hours",
+        "20 Mbit/s up",
+        "Ctrl+C",
+    ):
         assert word in text
 
 
@@ -104,7 +112,7 @@ def test_a_person_reads_what_it_takes() -> None:
 def test_the_traffic_follows_from_role_peers_and_clock(
     how: str, no_trainer: bool, sent: float, received: float
 ) -> None:
-    """Nine trainers behind NAT and a server are there. A vector has 10 MB, and an hour ten rounds."""
+    """Nine trainers behind NAT and a server are there. A vector has 10 MB, and a day 240 rounds."""
     change = msgspec.structs.replace
     charter = change(
         CHARTER,
@@ -114,10 +122,15 @@ def test_the_traffic_follows_from_role_peers_and_clock(
     )
     reachable = events.Reachable(how=how, host="192.0.2.1", relays=(), asked=1, port=24_000)
     found = Found(peer_id=ME, peers=9, auxiliary=1, dialable=1, reachable=reachable)
-    device, planned = Device("cpu", "", 10**10, ("fp32",)), Planned(room=Room(memory_bytes=10**11))
+    device, planned = (
+        Device("cpu", "", 10**10, ("fp32",)),
+        Planned(room=Room(memory_bytes=10**11), choices=Choices(has_trainer=not no_trainer)),
+    )
     text = " ".join(estimate.lines(Options(no_trainer=no_trainer), charter, found, device, planned))
     assert f"sends {in_bytes(sent * 1e7)} and receives {in_bytes(received * 1e7)} a round" in text
-    assert f"{in_bytes((sent + received) * 1e8)} an hour" in text
+    traffic_gb = float(text.partition("its traffic is ")[2].partition(" GB")[0])
+    assert 1 < traffic_gb * 1e9 / ((sent + received) * 240e7) < 1.1, "votes, records and the DHT come on top"
+    assert ("may own chunks" in text, "owns no chunks" in text) == (how == "direct", how == "behind NAT")
     assert ("open TCP port 24000" in text) == (how == "behind NAT")
 
 

@@ -1,0 +1,214 @@
+"""Predicts what a day in a run takes of a machine: growth on its disk, writes to it, and traffic. Pure.
+
+The figures are for 24 hours among the same peers. `tapestry bench home` and `make lab NAME=disk` compare them with
+simulated and with real peers.
+"""
+
+import math
+from dataclasses import dataclass, field
+from functools import cached_property
+
+import msgspec
+
+from peers.machine.needs import Choices, inner_state_bytes, round_traffic
+from peers.terminal.figures import in_bytes
+from swarm.charter.manifest import Charter
+from swarm.node.announcements import rest_s
+from swarm.node.clocks import CHECK_EVERY_S, MOST_ASKED
+from swarm.node.evidence import MOST_SHOWN
+from swarm.reduce import cohorts
+from swarm.reduce.plan import MAX_GROUP_PEERS, MAX_RATE_BPS, Owning, shares
+from swarm.round.seats import HEARTBEAT_S
+from swarm.round.timer import poll_s
+from swarm.state import saves
+from swarm.state.checkpoints import usual_rounds
+from swarm.state.run import Run
+from swarm.state.short_seats import SEAT_BYTES, has_short_seats
+
+HOME_BPS = 20e6
+"""The uplink that is assumed where none was measured."""
+ENTRY_BYTES = 398
+"""A sent frame in the ledger and its tree."""
+DIGEST_BYTES, RECEIPT_BYTES, HEAD_BYTES = 43, 540, 370
+"""A frame on a receipt, a receipt without its frames, and a signed head of the ledger."""
+PAGE_BYTES = 4096
+"""A file takes whole pages, and every sync writes its last page again."""
+UPKEEP_BYTES_PER_S = {False: 1300, True: 4400}
+"""libp2p's own traffic, such as tests of reachability, by whether a peer is dialable. Measured among seven peers."""
+_JOIN_BYTES, _CHUNK_BYTES, _VOTERS = 1300, 36, 3
+"""A signed join with its vote, and a chunk's digest, in a record."""
+_RELAYED_FRAMES = 10
+"""Frames of the questions that a peer behind NAT puts to others behind NAT in a round."""
+_SMALL_FRAME_BYTES = 700
+"""On the wire, with its stream's opening and its packets' headers."""
+_ANNOUNCEMENT_BYTES = 1400
+_MEASURED_BYTES = 4_000_000
+"""Rounds with fewer bytes each way measure no links (`swarm.net.rates`), so their owners get equal shares."""
+_INNER_BYTES_PER_S = 10e6
+"""A fiftieth of an SSD's rate: the most that the inner optimizer's saves take."""
+
+
+class Company(msgspec.Struct, frozen=True, kw_only=True):
+    """The peers of a run. Auxiliary peers are taken for dialable servers."""
+
+    trainers: int
+    auxiliary: int = 0
+    dialable: int = 0
+    """Of both kinds."""
+
+    @property
+    def seats(self) -> int:
+        return self.trainers + self.auxiliary
+
+    def joined(self, *, trains: bool, is_dialable: bool) -> "Company":
+        """With one more peer. A lone peer sends nothing, and none but trainers make rounds: then one more is there."""
+        auxiliary = self.auxiliary + (not trains)
+        trainers = max(1, 2 - auxiliary, self.trainers + trains)
+        return Company(trainers=trainers, auxiliary=auxiliary, dialable=max(1, self.dialable + is_dialable))
+
+
+class Daily(msgspec.Struct, frozen=True, kw_only=True):
+    """Bytes a day."""
+
+    growth_bytes: int
+    """Ledger, receipts and records, which stay for good."""
+    written_bytes: int
+    traffic_bytes: int
+    """In both directions."""
+
+    @property
+    def sentence(self) -> str:
+        return (
+            f"in 24 hours its disk grows by about {in_bytes(self.growth_bytes)} and takes "
+            f"{in_bytes(self.written_bytes)} of writes, and its traffic is {in_bytes(self.traffic_bytes)}"
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class Place:
+    """One peer in a run. The other trainers' links are taken to be as fast as its own."""
+
+    charter: Charter
+    company: Company
+    """This peer included."""
+    is_dialable: bool
+    choices: Choices = field(default_factory=Choices)
+    link_bps: float = HOME_BPS
+
+    @property
+    def owned(self) -> float:
+        """Its share of the chunks, once it has earned any."""
+        return self._shares[0] if self.is_dialable else 0.0
+
+    @property
+    def among(self) -> str:
+        return f"among {self.company.seats} peers, {self.company.dialable} of them dialable"
+
+    @property
+    def round_bytes(self) -> tuple[float, float]:
+        """Sent and received in one all-reduce."""
+        return self._reduced(self.owned)
+
+    def daily(self, round_s: float) -> Daily:
+        """A day of rounds of this length."""
+        company, rounds = self.company, saves.DAY_S / round_s
+        sent, received = self._chunk_frames()
+        small, partners = self._small_frames(round_s), self._partners()
+        evidence = (sent + small) * (ENTRY_BYTES + DIGEST_BYTES) + (received + small) * DIGEST_BYTES
+        record = self._record_bytes()
+        growth = evidence + 2 * partners * RECEIPT_BYTES + HEAD_BYTES + PAGE_BYTES * math.ceil(record / PAGE_BYTES)
+        written = growth + self._saved_bytes(round_s) + PAGE_BYTES * 3 * (partners + 3)
+        entries = min(company.seats, MAX_GROUP_PEERS) + min(company.dialable, 20) + self.is_dialable * company.seats
+        upkeep = self._announcements(round_s) * entries * _ANNOUNCEMENT_BYTES
+        upkeep += round_s * UPKEEP_BYTES_PER_S[self.is_dialable]
+        traffic = sum(self.round_bytes) + 2 * small * _SMALL_FRAME_BYTES + 2 * record + upkeep
+        return Daily(
+            growth_bytes=round(rounds * growth),
+            written_bytes=round(rounds * written),
+            traffic_bytes=round(rounds * traffic),
+        )
+
+    @cached_property
+    def _run(self) -> Run:
+        return Run(self.charter).of_round(1)
+
+    @cached_property
+    def _shares(self) -> list[float]:
+        """The dialable peers' shares of the chunks, as the plan of an all-reduce gives them. This peer is the first."""
+        run, (seats, dialable) = self._run, (self.company.seats, max(1, self.company.dialable))
+        servers = min(dialable - self.is_dialable, self.company.auxiliary - (not self.choices.has_trainer))
+        rates_bps = [min(MAX_RATE_BPS, int(self.link_bps))] * (dialable - servers) + [MAX_RATE_BPS] * servers
+        if not self.charter.is_clocked:
+            return [1 / max(dialable, seats // MAX_GROUP_PEERS)] * dialable
+        if seats > MAX_GROUP_PEERS:
+            rates_bps += [rates_bps[0]] * seats  # the DHT shows only a few of a large run's dialable PCs
+            loads = cohorts.owners(dict(enumerate(rates_bps)), {}, seats, cohorts.peer_bps(run))
+            weights = [loads.get(number, 0) for number in range(len(rates_bps))]
+        else:
+            if min(self._reduced(1 / dialable)) < _MEASURED_BYTES:
+                rates_bps = [0] * dialable
+            weights = Owning.of(run, frozenset()).halved(shares(rates_bps, seats), rates_bps, seats)
+        return [weight / sum(weights) for weight in weights]
+
+    def _reduced(self, owned: float) -> tuple[float, float]:
+        company, trains = self.company, self.choices.has_trainer
+        return round_traffic(self.charter, seats=company.seats, trainers=company.trainers, owned=owned, trains=trains)
+
+    def _chunk_frames(self) -> tuple[float, float]:
+        """Parts and results that it sends in a round, and those that it receives."""
+        company, trains, owned, chunks = self.company, self.choices.has_trainer, self.owned, self._run.grid.chunks
+        sent = trains * (1 - owned) + owned * (company.seats - 1)
+        return chunks * sent, chunks * (owned * (company.trainers - trains) + 1 - owned)
+
+    def _small_frames(self, round_s: float) -> float:
+        """All other frames that it sends in a round."""
+        run, seats, dialable = self._run, self.company.seats, self.company.dialable
+        polls = round_s / poll_s(run) * 0.8 if self.charter.is_clocked else 1.0
+        lanes = sum(map(bool, self._shares)) if seats <= MAX_GROUP_PEERS else 1
+        # A question is two frames, with its hello. So are a lane's opening and a join.
+        called = min(MOST_SHOWN, dialable - self.is_dialable)
+        frames = 2 * (polls + lanes - bool(self.owned) + 1) + 3 * called + self._announcements(round_s)
+        clocks = min(MOST_ASKED, seats - 1) * round_s / CHECK_EVERY_S
+        if not self.is_dialable:
+            return frames + 3 * clocks * dialable / seats + _RELAYED_FRAMES
+        busy_s = min(0.8 * round_s, 8 * max(self.round_bytes) / self.link_bps)
+        as_leader = seats * (busy_s / max(HEARTBEAT_S, run.beat_s) + polls + 3)
+        relayed = _RELAYED_FRAMES * (seats - dialable) ** 2 / seats / dialable
+        return frames + 3 * clocks + self._partners() - called + relayed + self._leading_share() * as_leader
+
+    def _leading_share(self) -> float:
+        """The part of the rounds that it leads, as the mean over dialable peers of its kind."""
+        company = self.company
+        if self.charter.quorum.kind != "committee":
+            return 1 / company.dialable
+        voting = min(_VOTERS, company.dialable)
+        servers = min(voting, company.auxiliary)
+        if not self.choices.has_trainer:
+            return servers / voting / company.auxiliary
+        return (voting - servers) / voting / max(1, company.dialable - company.auxiliary)
+
+    def _partners(self) -> float:
+        """Exchanges of heads and receipts in a round. Every peer calls dialable ones."""
+        others = self.company.dialable - self.is_dialable
+        callers = (self.company.seats - 1) * min(1.0, MOST_SHOWN / max(1, self.company.dialable))
+        return min(MOST_SHOWN, others) + self.is_dialable * callers
+
+    def _announcements(self, round_s: float) -> float:
+        return 1 + round_s / max(5.0, rest_s(self._run))
+
+    def _record_bytes(self) -> float:
+        seats = self.company.seats
+        signed = min(seats, _VOTERS + self.company.auxiliary) if has_short_seats(self._run) else seats
+        return signed * _JOIN_BYTES + (seats - signed) * SEAT_BYTES + self._run.grid.chunks * _CHUNK_BYTES
+
+    def _saved_bytes(self, round_s: float) -> float:
+        """Results, checkpoints, residuals and the inner optimizer's states, as the mean of a round."""
+        charter, run, parameters = self.charter, self._run, self.charter.model.parameters
+        state, results = 4 * parameters * (1 + run.rule.vectors), run.encoded_bytes_total
+        if not self.choices.has_trainer:
+            return results + state / usual_rounds(run)
+        inner = inner_state_bytes(charter, self.choices) * parameters
+        inner_s = max(saves.pause_s(charter, inner), inner / _INNER_BYTES_PER_S)
+        checkpoints = state / max(usual_rounds(run), saves.checkpoint_rounds(charter, state, results))
+        residual = parameters * saves.fits_every_round(charter, parameters)
+        return results + checkpoints + residual + inner / max(1, math.ceil(inner_s / round_s))

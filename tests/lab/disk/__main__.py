@@ -1,0 +1,142 @@
+"""`python -m tests.lab.disk`: a day's growth, writes and traffic of real peers, beside `join` and `bench home`.
+
+The run is the public one at a 235th of its size, so that its saves come after a few dozen rounds.
+Exit code 1 if a bar is missed.
+"""
+
+import argparse
+import re
+import sys
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from benchmarks.document import to_json
+from benchmarks.machine import fingerprint
+from benchmarks.wan.privilege import become_root_of_a_user_namespace
+from peers.machine.daily import Daily
+from peers.training.state_files import NAME
+from swarm import events
+from swarm.charter import files
+from swarm.state.saves import DAY_S
+from swarm.state.store import snapshot_rounds
+from tests.lab.disk import steady
+from tests.lab.disk.real import BEHIND_NAT, DIALABLE, KEPT, OTHER, OWNER, Reading, Swarm
+from tests.processes.processes import Peer, in_process, wait_for
+
+ROUNDS = 44
+"""About the pause between two saves of the inner optimizer, and two checkpoints."""
+_SIZE = r"([\d.,]+) ([kMGT])B"
+_DAY = re.compile(f"grows by about {_SIZE} and takes {_SIZE} of writes, and its traffic is {_SIZE}")
+_ROOM = re.compile(f"and {_SIZE} of disk")
+
+
+def sizes_in(pattern: re.Pattern[str], peer: Peer) -> list[int]:
+    """The numbers of bytes in a sentence on a peer's screen."""
+    found = pattern.search(" ".join(peer.stdout.split()))
+    assert found is not None, peer.stdout
+    pairs = zip(found.groups()[::2], found.groups()[1::2], strict=True)
+    return [round(float(number.replace(",", "")) * 1000 ** " kMGT".index(unit)) for number, unit in pairs]
+
+
+def a_day(before: Reading, after: Reading) -> Daily:
+    times = DAY_S / (after.at_s - before.at_s)
+    return Daily(
+        growth_bytes=round(times * sum(after.sizes[name] - before.sizes[name] for name in KEPT)),
+        written_bytes=round(times * (after.written_bytes - before.written_bytes)),
+        traffic_bytes=round(times * (after.traffic_bytes - before.traffic_bytes)),
+    )
+
+
+def gather(swarm: Swarm) -> None:
+    """Starts all PCs. The two measured ones start last, so that `join` sees the whole run."""
+    for host in range(OWNER, OTHER):
+        swarm.join(host)
+    swarm.await_seated()
+    swarm.join(OTHER)
+    swarm.await_seated()
+    swarm.stop(OWNER)
+    swarm.join(OWNER).wait_for(events.BytesOut, lambda event: event.by_kind.get("result", 0) > 0)
+    swarm.await_seated()
+    wait_for("the inner optimizer's first save", (swarm.peers[OTHER].state / "trainer" / NAME).exists)
+    swarm.await_round(swarm.server.round + 1)
+
+
+def measure(swarm: Swarm) -> dict[str, dict[str, Any]]:
+    hosts = {"dialable": OWNER, "behind_nat": OTHER}
+    before = {host: swarm.read(host) for host in hosts.values()}
+    swarm.await_round(swarm.server.round + ROUNDS)
+    after = {host: swarm.read(host) for host in hosts.values()}
+    found: dict[str, dict[str, Any]] = {}
+    for kind, host in hosts.items():
+        peer, grown = swarm.peers[host], after[host].sizes - before[host].sizes
+        growth, written, traffic = sizes_in(_DAY, peer)
+        swarm.stop(host)
+        stopped_at = peer.happened(events.NodeStopped)[-1].round
+        found[kind] = {
+            "has_built_in_trainer": host == OTHER,
+            "measured": a_day(before[host], after[host]),
+            "stated": Daily(growth_bytes=growth, written_bytes=written, traffic_bytes=traffic),
+            "grown_bytes": dict(sorted(grown.items())),
+            "bounded_bytes": sum(size for name, size in after[host].sizes.items() if name not in KEPT),
+            "stated_bounded_bytes": sizes_in(_ROOM, peer)[0],
+            "saves_at_its_stop": (peer.state / "residual").exists() and snapshot_rounds(peer.state)[0] == stopped_at,
+            "ledger_verifies": in_process("audit", "verify", peer.state).returncode == 0,
+        }
+    return found
+
+
+def compare(charter_path: Path, kinds: dict[str, dict[str, Any]]) -> None:
+    """Adds the figures of `bench home`. Its PCs save an inner optimizer, so a stand-in's writes are not judged."""
+    charter = files.read(charter_path).charter
+    seconds = 80 + (ROUNDS + 6) * charter.training.round_seconds
+    usual = steady.usual(charter, pcs=DIALABLE + BEHIND_NAT, dialable=DIALABLE, seconds=seconds)
+    for kind, found in kinds.items():
+        found["simulated"] = getattr(usual, kind).simulated
+        found["stated_over_measured"] = steady.ratios(found["stated"], found["measured"])
+        found["simulated_over_measured"] = steady.ratios(found["simulated"], found["measured"])
+        if not found["has_built_in_trainer"]:
+            del found["simulated_over_measured"]["written_bytes"]
+
+
+def bars(kinds: dict[str, dict[str, Any]]) -> dict[str, bool]:
+    def are_near(name: str) -> bool:
+        return all(abs(ratio - 1) <= steady.TOLERANCE for found in kinds.values() for ratio in found[name].values())
+
+    return {
+        "join's statement is within 20 %": are_near("stated_over_measured"),
+        "the model of bench home is within 20 %": are_near("simulated_over_measured"),
+        "all other files stay within join's room": all(
+            found["bounded_bytes"] <= found["stated_bounded_bytes"] for found in kinds.values()
+        ),
+        "a clean stop saves checkpoint and residual": all(found["saves_at_its_stop"] for found in kinds.values()),
+        "the ledgers verify": all(found["ledger_verifies"] for found in kinds.values()),
+    }
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--out", type=Path, help="a file for the result")
+    options = parser.parse_args()
+    become_root_of_a_user_namespace()
+    computer = fingerprint()
+    # Not in /tmp: where that lies in memory, the kernel counts no writes.
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as scratch:
+        with ExitStack() as stack:
+            swarm = Swarm(Path(scratch), stack)
+            gather(swarm)
+            kinds = measure(swarm)
+        compare(swarm.charter, kinds)
+        charter = files.read(swarm.charter).charter
+    size = {"parameters": charter.model.parameters, "round_seconds": charter.training.round_seconds, "rounds": ROUNDS}
+    met = bars(kinds)
+    text = to_json({"command": "python -m tests.lab.disk", "machine": computer, **size, "pcs": kinds, "bars": met})
+    print(text)
+    if options.out:
+        options.out.write_text(text + "\n")
+    return 0 if all(met.values()) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,95 @@
+"""Runs real peers in network namespaces, and reads their disks and network cards as the kernel counts them."""
+
+import json
+import shlex
+import signal
+import sys
+import time
+from collections import Counter
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from benchmarks.wan import inside, lab, namespace
+from benchmarks.wan.topology import Host, Topology
+from swarm import events
+from tests.processes.papers import MODEL, write_data
+from tests.processes.processes import COMMAND, STAND_IN, Peer, descendants, done, entrance_of
+
+LINK_MBIT, SERVER_MBIT = 20, 1000
+DIALABLE, BEHIND_NAT = 2, 4
+TOPOLOGY = Topology(
+    hosts=(
+        Host(rate_bps=SERVER_MBIT * 10**6),
+        *(Host(rate_bps=LINK_MBIT * 10**6) for _ in range(DIALABLE)),
+        *(Host(rate_bps=LINK_MBIT * 10**6, nat=True, silent=True) for _ in range(BEHIND_NAT)),
+    )
+)
+OWNER, OTHER = 1, DIALABLE + BEHIND_NAT
+"""The measured hosts. Only the second has the built-in trainer."""
+KEPT = ("heads.jsonl", "ledger.jsonl", "ledger.tree", "receipts", "records")
+"""The files that grow for good. All others are bounded, and count in the size of the whole folder."""
+_MODEL = MODEL | {"hidden_size": 256, "intermediate_size": 1024, "num_hidden_layers": 4}
+_RULES = ("--round-seconds", 4, "--batch-size", 1, "--sequence-length", 64, "--tokens", "1B")
+
+
+@dataclass(frozen=True)
+class Reading:
+    """One machine's counters at one moment."""
+
+    at_s: float
+    sizes: Counter[str]
+    """Bytes on the disk, by the name in the state folder."""
+    written_bytes: int
+    traffic_bytes: int
+
+
+class Swarm:
+    """The server and the PCs. `stack` ends them."""
+
+    def __init__(self, folder: Path, stack: ExitStack) -> None:
+        self._lab, self._folder, self._stack = stack.enter_context(lab.started(TOPOLOGY)), folder, stack
+        self._data = write_data(folder / "data", "ada")
+        (folder / "model.json").write_text(json.dumps(_MODEL))
+        found = done("found", folder / "run", "--name", "disk", "--config", folder / "model.json", "--open", *_RULES)
+        self.charter = Path(found["charter"])
+        self.peers: dict[int, Peer] = {}
+        self.server = self._start(0, *shlex.split(found["next"])[1:], "--json")
+        self._invite = entrance_of(self.server)["invite"]
+
+    def join(self, host: int) -> Peer:
+        trainer = ("--device", "cpu", "--threads", 1) if host == OTHER else STAND_IN
+        return self._start(host, "join", self._invite, "--data", self._data, *trainer)
+
+    def await_seated(self) -> None:
+        seated, after = {peer.wait_for(events.NodeStarted).peer for peer in self.peers.values()}, self.server.round
+        self.server.wait_for(events.RoundCommitted, lambda event: event.round > after and seated <= {*event.peers})
+
+    def await_round(self, number: int) -> None:
+        for each in range(self.server.round + 1, number + 1):
+            self.server.wait_for_round(each)
+
+    def stop(self, host: int) -> None:
+        assert self.peers[host].end(signal.SIGTERM) == 0, self.peers[host].stderr
+
+    def read(self, host: int) -> Reading:
+        peer, sizes = self.peers[host], Counter[str]()
+        for path in peer.state.rglob("*"):
+            with suppress(FileNotFoundError):
+                sizes[path.relative_to(peer.state).parts[0]] += 512 * path.lstat().st_blocks
+        card = namespace.read_inside(self._lab.namespace_of(host), "dev").partition("eth0:")[2].split()
+        written_bytes = sum(map(_written_bytes, (peer.pid, *descendants(peer.pid))))
+        return Reading(time.monotonic(), sizes, written_bytes, int(card[0]) + int(card[8]))
+
+    def _start(self, host: int, command: str, *words: Any) -> Peer:
+        program = (sys.executable, "-m", inside.__name__, str(self._lab.namespace_of(host)), *COMMAND)
+        peer = self.peers[host] = Peer(self._folder / f"host-{host}", *words, command=program, by=command)
+        self._stack.callback(peer.kill)
+        return peer
+
+
+def _written_bytes(pid: int) -> int:
+    """Bytes of the pages that a process has made dirty. A page counts again after each sync."""
+    fields = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
+    return int(fields["write_bytes"])

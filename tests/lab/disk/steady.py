@@ -1,0 +1,26 @@
+"""Plays `bench home` with PCs that all come at the start and stay on, so that a few rounds show a usual day."""
+
+import math
+from dataclasses import replace
+
+from benchmarks.home import day
+from benchmarks.home.play import play
+from benchmarks.home.usage import Usual
+from peers.machine.daily import Daily
+from swarm.charter.manifest import Charter
+
+TOLERANCE = 0.2
+
+
+def usual(charter: Charter, *, pcs: int, dialable: int, seconds: float) -> Usual:
+    """Raises AssertionError if the PCs do not all take part."""
+    links = {"up_mbit": 20, "down_mbit": 100, "server_mbit": 1000}
+    setup = day.Setup(peers=pcs, days=seconds / day.DAY_S, seed=0, nat_share=1 - dialable / pcs, night_share=0, **links)
+    hosts = [replace(host, stays=(day.Stay(number, math.inf),)) for number, host in enumerate(day.hosts(setup))]
+    played = play(charter, setup, lambda _: None, hosts=hosts)
+    assert not played.errors and played.usual is not None and played.usual.company.trainers == pcs, played
+    return played.usual
+
+
+def ratios(predicted: Daily, found: Daily) -> dict[str, float]:
+    return {name: round(getattr(predicted, name) / getattr(found, name), 3) for name in Daily.__struct_fields__}

@@ -1,0 +1,57 @@
+"""The day that `join` and `doctor` state, beside the simulation of `bench home`."""
+
+import pytest
+from msgspec.structs import replace
+
+from benchmarks.home import charters
+from peers.doctor.days import USUAL_OTHERS, days
+from peers.machine.daily import Company, Place
+from tests.lab.disk.steady import TOLERANCE, ratios, usual
+from tests.long import LAB, LONG
+
+PUBLIC = charters.of_found(10**9, 20)
+SMALL = charters.of_found(10**6, 20)
+SMALL = replace(SMALL, training=replace(SMALL.training, round_seconds=4.0))
+ALL = ("growth_bytes", "written_bytes", "traffic_bytes")
+
+
+@LONG
+@pytest.mark.parametrize(
+    ("is_public", "pcs", "dialable", "seconds", "figures"),
+    [
+        (False, 3, 1, 220, ALL),
+        # Its saves are hours apart, so only a whole day has their mean.
+        (True, 4, 2, 3000, ("growth_bytes", "traffic_bytes")),
+        pytest.param(True, 6, 2, 86_400, ALL, marks=LAB),
+        pytest.param(True, 50, 10, 6000, ("growth_bytes", "traffic_bytes"), marks=LAB),
+    ],
+)
+def test_the_statement_is_within_a_fifth_of_the_simulation(
+    is_public: bool, pcs: int, dialable: int, seconds: float, figures: tuple[str, ...]
+) -> None:
+    found = usual(PUBLIC if is_public else SMALL, pcs=pcs, dialable=dialable, seconds=seconds)
+    for pair in (found.dialable, found.behind_nat):
+        assert pair is not None
+        stated = ratios(pair.stated, pair.simulated)
+        assert {name: stated[name] for name in figures} == pytest.approx(dict.fromkeys(figures, 1), abs=TOLERANCE)
+
+
+@pytest.mark.parametrize(("is_dialable", "growth_bytes"), [(False, 100e6), (True, 400e6)])
+def test_a_whole_day_among_all_pcs_of_the_public_run_keeps_the_bars(is_dialable: bool, growth_bytes: float) -> None:
+    place = Place(charter=PUBLIC, company=Company(trainers=50, auxiliary=1, dialable=11), is_dialable=is_dialable)
+    stated = place.daily(PUBLIC.training.round_seconds)
+    assert place.owned == pytest.approx(0.05 * is_dialable)
+    assert stated.growth_bytes < growth_bytes and stated.written_bytes < 100e9
+
+
+@pytest.mark.parametrize(("auxiliary", "owns"), [(8, False), (1, True)])
+def test_among_a_thousand_a_pc_owns_only_what_servers_leave_and_its_link_carries(auxiliary: int, owns: bool) -> None:
+    company = Company(trainers=1000, auxiliary=auxiliary, dialable=auxiliary + 7)
+    place = Place(charter=PUBLIC, company=company, is_dialable=True)
+    assert bool(place.owned) == owns and 8 * max(place.round_bytes) < 300 * 20e6
+
+
+def test_the_doctor_states_both_kinds_of_day_where_rounds_have_a_length() -> None:
+    hidden, dialable = days(PUBLIC, USUAL_OTHERS)
+    assert "among 51 peers, 10 of them dialable" in hidden.found and "11 of them" in dialable.found
+    assert "of writes" in hidden.found and not days(charters.of_release_0_8(10**9), USUAL_OTHERS)
