@@ -30,6 +30,8 @@ MOST_RECENT = 8.0
 MOST_REACHES = 4.0
 ZERO_RMS = 1e-15
 """Shorter means count as zeros. Their squares are near the end of float32."""
+_CARRIED = 0.25
+"""The most that quantising a mean loses, in reaches."""
 _AMENDED = 128.0
 """Widens the limits after an amendment, which may end a decay to a hundredth of the rate."""
 _MOST_CLAIMS = 64
@@ -95,9 +97,9 @@ class Limits:
 
         An owner's update also carries the loss from quantising a whole mean, times W / w (`swarm.vector.feedback`).
         """
-        reach, weight = self._reach(self._roster.seats[seat].tokens), max(1, self._roster.weights[seat])
-        carried = self._effort(self._everybody)[0] * self._weight / weight
-        return 2 * self._ceiling(reach) + carried / MOST_REACHES
+        usual, _ = self._effort(self._everybody)
+        carried = usual * self._weight / max(1, self._roster.weights[seat])
+        return 2 * self._ceiling(max(usual, self._reach(self._roster.seats[seat].tokens))) + _CARRIED * carried
 
     def after(self, contributors: Sequence[bytes], lengths_rms: Sequence[float]) -> Lengths:
         """The summary for this round's record, from the bitmap and the length of each result."""

@@ -69,13 +69,13 @@ def _train(training: Training, cache: Path) -> Vector:
 def _tokens(peer: int, cache: Path) -> torch.Tensor:
     """Shape (R, S, B, T). Peers of one language have different texts."""
     language = LANGUAGES[peer]
-    texts = _fortunes(language, cache)[LANGUAGES[:peer].count(language) * _TEXTS :][:_TEXTS]
+    texts = fortunes(language, cache)[LANGUAGES[:peer].count(language) * _TEXTS :][:_TEXTS]
     tokens = AutoTokenizer.from_pretrained(MODEL)("\n".join(texts)).input_ids
     shape = torch.Size((ROUNDS, INNER_STEPS, BATCH_SIZE, SEQUENCE_LENGTH))
     return torch.tensor(tokens[: shape.numel()]).view(shape)
 
 
-def _fortunes(language: str, cache: Path) -> list[str]:
+def fortunes(language: str, cache: Path) -> list[str]:
     package = "fortunes" if language == "en" else f"fortunes-{language}"
     if not (cache / package).exists():
         subprocess.run(["apt-get", "download", package], cwd=cache, check=True)

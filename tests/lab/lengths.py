@@ -1,0 +1,98 @@
+"""The limits on owners' means, on real pseudo-gradients: `python -m tests.lab.lengths`.
+
+A tiny transformer with pythia's vocabulary learns German fortunes from scratch, through the story of
+`tests/simulated/lengths.py`. The peer with rare tokens reads Chinese. Fails if an honest run loses an attempt, or if a
+mean is refused. Needs `apt-get`, the Hugging Face hub and 4 GB of memory.
+
+Shape letters: N elements of the model, T tokens.
+"""
+
+import argparse
+import sys
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+import numpy as np
+import torch
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
+
+from benchmarks.document import to_json
+from benchmarks.machine import fingerprint
+from benchmarks.memory_network import run_virtual
+from benchmarks.shared_work import memoised
+from peers.models.model import load_vector
+from swarm.vector.flatten import gather, named_parameters
+from swarm.vector.grid import Vector
+from tests.lab.languages.updates import MODEL, fortunes
+from tests.simulated.lengths import FOREIGNER, STEP_TOKENS, Crew, Story
+
+_SIZES = {"hidden_size": 16, "intermediate_size": 512, "num_hidden_layers": 2, "num_attention_heads": 2}
+_CHUNK_ELEMENTS, _WARMUP_STEPS, _CROWD, _TEXTS = 32_768, 500, 50, 2000
+
+
+class Transformer:
+    """One model for all peers, and an AdamW for each."""
+
+    def __init__(self, cache: Path) -> None:
+        torch.manual_seed(0)
+        self._model = AutoModelForCausalLM.from_config(AutoConfig.from_pretrained(MODEL, **_SIZES), dtype=torch.float32)
+        self._named = named_parameters(self._model)
+        self.base_N = np.empty(self._model.num_parameters(), np.float32)
+        gather(self._named, self.base_N)
+        tokenizer = AutoTokenizer.from_pretrained(MODEL)
+        texts = ("\n".join(fortunes(language, cache)[:_TEXTS]) for language in ("de", "zh"))
+        self._german_T, self._chinese_T = (torch.tensor(tokenizer(text).input_ids) for text in texts)
+        self._inners: dict[int, torch.optim.AdamW] = {}
+        self.losses: list[float] = []
+
+    def train(self, number: int, weights_N: Vector, rates: Sequence[float]) -> None:
+        if number not in self._inners:
+            parameters = self._model.parameters()
+            self._inners[number] = torch.optim.AdamW(parameters, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
+        inner, text_T = self._inners[number], self._chinese_T if number == FOREIGNER else self._german_T
+        load_vector(self._model, weights_N)
+        for rate in rates:
+            start = int(torch.randint(len(text_T) - STEP_TOKENS, ()))
+            tokens_1T = text_T[None, start : start + STEP_TOKENS]
+            loss = self._model(tokens_1T, labels=tokens_1T).loss
+            loss.backward()
+            torch.nn.utils.clip_grad_norm_(self._model.parameters(), 1.0)
+            inner.param_groups[0]["lr"] = rate
+            inner.step()
+            inner.zero_grad()
+            self.losses.append(loss.item())
+        gather(self._named, weights_N)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--cache", type=Path, default=Path(tempfile.gettempdir(), "languages"), help="keeps the text")
+    parser.add_argument("--out", type=Path, help="a JSON file for the result")
+    given = parser.parse_args()
+    given.cache.mkdir(parents=True, exist_ok=True)
+    machine, learner = fingerprint(), Transformer(given.cache.resolve())
+
+    async def play() -> Story:
+        story = Story(Crew(learner, _CHUNK_ELEMENTS, _WARMUP_STEPS), _CROWD)
+        await story.play()
+        return story
+
+    with memoised():
+        phases = run_virtual(play()).phases
+    print(*phases, sep="\n")
+    if given.out:
+        document = {
+            "machine": machine,
+            "command": "python -m tests.lab.lengths",
+            "parameters": learner.base_N.size,
+            "steps": len(learner.losses),
+            "first_and_last_loss": [round(float(np.mean(part)), 2) for part in (learner.losses[:8], learner.losses[-50:])],
+            "phases": phases,
+        }
+        given.out.write_text(to_json(document) + "\n")
+    return int(any(phase.refused or phase.failed_attempts for phase in phases))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

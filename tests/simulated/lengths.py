@@ -1,0 +1,247 @@
+"""An honest run in which the lengths of updates change as much as they can, and how near its means come to their limits.
+
+Real engines run in virtual time, with guards, int2, error feedback and four fragments. A `Learner` makes the steps:
+`Walker` in CI, and a transformer in `tests/lab/lengths.py`.
+
+Shape letters: N elements of the model, n of a chunk.
+"""
+
+import asyncio
+from collections.abc import Collection, Generator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from statistics import median
+from typing import Any, Protocol
+from unittest.mock import patch
+
+import numpy as np
+from msgspec.structs import replace
+
+from peers.founding.pacing import BESIDE, with_codec
+from peers.training.learning_rate import share_by_tokens
+from swarm import events
+from swarm.charter import restart as restarts
+from swarm.charter.manifest import Charter, Recipe
+from swarm.charter.needs import stated
+from swarm.node.trainer import Update
+from swarm.reduce.inspector import QUANTISED, Inspector, rms_of
+from swarm.reduce.open_sums import Taken
+from swarm.reduce.rounding import Rounding
+from swarm.state.head import Head
+from swarm.state.run import Run
+from swarm.vector.digest import state_digest
+from swarm.vector.grid import Grid, Vector
+from tests.governing import amendment
+from tests.simulated.home import ROUND_S, context, counted, until
+from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, clocked, make_charter
+
+SERVERS = 3
+"""The member's auxiliary peers. They hold all votes, so trainers may come and go at once."""
+FRAGMENTS, STEP_TOKENS, INNER_LR = 4, 32, 1e-3
+LAPTOP, GPU, FOREIGNER, CROWD = 3, 4, 5, 6
+"""Numbers of peers; the crowd's begin at `CROWD`."""
+
+
+class Learner(Protocol):
+    base_N: Vector
+    """State 0."""
+
+    def train(self, number: int, weights_N: Vector, rates: Sequence[float]) -> None:
+        """Makes one step of a peer for each rate, in place."""
+
+
+class Walker:
+    """Steps like AdamW's without a model: towards a goal, with noise. Only the foreigner trains the last quarter."""
+
+    def __init__(self, elements: int) -> None:
+        self._random = np.random.default_rng(0)
+        self.base_N, self.goal_N = self._random.standard_normal((2, elements), np.float32)
+        self._sizes_N = np.exp(self._random.uniform(-2, 0, elements)).astype(np.float32)
+
+    def train(self, number: int, weights_N: Vector, rates: Sequence[float]) -> None:
+        noise_N = self._random.standard_normal(weights_N.size, np.float32) * float(np.linalg.norm(rates))
+        moved_N = self._sizes_N * (np.sign(self.goal_N - weights_N) * (0.4 * sum(rates)) + noise_N)
+        moved_N[weights_N.size * 3 // 4 :] *= 1 if number == FOREIGNER else 1e-4
+        weights_N += moved_N
+
+
+def charter_for(base_N: Vector, chunk_elements: int, warmup_steps: int) -> Charter:
+    """What `tapestry found` writes for home links, with so small a model."""
+    made = make_charter(SERVERS, elements=base_N.size, chunk_elements=chunk_elements, ceiling_s=10.0)
+    made = replace(with_codec(clocked(made, ROUND_S, is_guarded=True), "int2"), outer=BESIDE)
+    outer_VN = (np.zeros_like(base_N),) * Run(made).rule.vectors
+    digest = state_digest(Grid(base_N.size, chunk_elements), base_N, outer_VN).hex()
+    training = replace(
+        made.training,
+        fragments=FRAGMENTS,
+        inner_steps=30,
+        inner_lr=INNER_LR,
+        batch_size=1,
+        sequence_length=STEP_TOKENS,
+        recipe=Recipe(beta2=0.95, warmup_steps=warmup_steps),
+    )
+    model = replace(made.model, config_json='{"model_type": "llama"}', state_digest=digest)
+    return stated(replace(made, training=training, model=model))
+
+
+class Crew:
+    """A run of a learner's peers."""
+
+    def __init__(self, learner: Learner, chunk_elements: int, warmup_steps: int) -> None:
+        self.sim = Simulation(charter_for(learner.base_N, chunk_elements, warmup_steps))
+        self.sim._base_N = learner.base_N.copy()
+        self._learner = learner
+        self.steps: dict[int, int] = {}
+        """Steps in a round, by peer."""
+        self.tokens = 0
+        self._unsent: dict[int, Vector] = {}
+
+    @contextmanager
+    def training(self) -> Generator[None]:
+        def made(trainer: FakeTrainer, head: Head) -> Update:
+            return self.update(next(number for number, each in self.sim.trainers.items() if each is trainer), head)
+
+        with patch.object(FakeTrainer, "made", made):
+            yield
+
+    def update(self, number: int, head: Head) -> Update:
+        charter, steps = head.rules.charter, self.steps.get(number, 1)
+        counts = range(self.tokens, self.tokens + steps * STEP_TOKENS, STEP_TOKENS)
+        shares = (share_by_tokens(charter.training, charter.lr_decay, head.round + 1, count) for count in counts)
+        self.tokens += steps * STEP_TOKENS
+        weights_N = head.base_N - self._unsent.get(number, 0)
+        self._learner.train(number, weights_N, [charter.training.inner_lr * share for share in shares])
+        unsent_N = self._unsent[number] = head.base_N - weights_N
+        update_N, fragments = np.zeros_like(unsent_N), self.sim.run_info.fragments
+        for there, here in fragments.places(fragments.of_round(head.round + 1)):
+            update_N[here], unsent_N[there] = unsent_N[there], 0
+        return Update(update_N, steps * STEP_TOKENS, step_s=0.1)
+
+    async def seat(self, steps: dict[int, int], behind_nat: Collection[int] = ()) -> None:
+        """From now on exactly these peers train."""
+        for number in self.steps.keys() - steps.keys():
+            self.sim.kill(number)
+            self._unsent.pop(number, None)
+        coming, self.steps = sorted(steps.keys() - self.steps.keys()), steps
+        for number in coming:
+            await self.sim.start(number, dialable=number not in behind_nat)
+
+    async def start_servers(self) -> None:
+        for number in range(SERVERS):
+            await self.sim.start(number, trains=False)
+
+    async def rounds(self, count: int) -> None:
+        await self.sim.until_round(self.sim.committed(0) + count, 0, within_s=120 + 12 * ROUND_S * count)
+
+    async def amend(self, **tables: Any) -> None:
+        ctx = context(self.sim, 0)
+        await ctx.store.save_document(f"{ctx.round}.json", amendment(ctx.run.rules, MEMBER_KEYS[:1], **tables))
+
+    async def roll_back(self) -> int:
+        """Restarts the run from the servers' newest checkpoint, and returns its round."""
+        sim = self.sim
+        number = max(each for each in sim.peers[0].store.snapshots() if each < sim.committed(0))
+        restart = restarts.new_restart(
+            sim.charter,
+            term=1,
+            round_number=number,
+            record=sim.decided(0, number).digest.hex() if number else "",
+            electors=[("", sim.peers[server].id) for server in range(SERVERS)],
+            witnesses=(),
+        )
+        signed = restarts.sign_restart(restarts.SignedRestart(restart=restart), sim.charter, MEMBER_KEYS[0])
+        for server in range(SERVERS):
+            context(sim, server).told_restarts((restarts.encode(signed),))
+        await until(lambda: context(sim, 0).electorate.term > 0)
+        return number
+
+
+@dataclass
+class Phase:
+    """Some rounds of the run."""
+
+    name: str
+    rounds: int = 0
+    most_counted: int = 0
+    """Peers in one round."""
+    failed_attempts: int = 0
+    refused: int = 0
+    """Reports of wrong means, and of updates that were left out as too long."""
+    means: int = 0
+    scaled: int = 0
+    """Means that their owners scaled down."""
+    longest: float = 0.0
+    """The longest mean, as a share of its limit."""
+    refused_from: float = 0.0
+    """A fault that multiplies the median busy mean by more than this is refused."""
+
+
+@dataclass
+class Story:
+    """Plays the run. `crowd` is the largest number of trainers."""
+
+    crew: Crew
+    crowd: int
+    phases: list[Phase] = field(default_factory=list[Phase])
+    _shares: list[float] = field(default_factory=list[float])
+
+    async def play(self) -> list[Phase]:
+        bounded = Inspector.bounded
+
+        def measuring(inspector: Inspector, chunk: int, taken: Taken, rounding: Rounding | None) -> Taken:
+            if taken.counted:
+                most = inspector.limits.most_rms(chunk, inspector._roster.bitmap(taken.counted))
+                self._shares.append(rms_of(taken.values_n) / most)
+            return bounded(inspector, chunk, taken, rounding)
+
+        with self.crew.training(), patch.object(Inspector, "bounded", measuring):
+            await self._play()
+            await self.crew.sim.finish()
+        assert not self.crew.sim.errors and not self.crew.sim.network.errors
+        return self.phases
+
+    async def _play(self) -> None:
+        crew, once = self.crew, FRAGMENTS
+        crowd = dict.fromkeys(range(CROWD, CROWD + self.crowd), 2)
+        hidden = [number for number in crowd if number % 5 > 1]
+        await crew.start_servers()
+        await self._phase("a laptop warms up, 1 step a round", 2 * once, {LAPTOP: 1})
+        await self._phase("a GPU follows in the warm-up, 100 steps", once, {GPU: 100})
+        await self._phase("the laptop again", 4 * once, {LAPTOP: 1})
+        await self._phase("the GPU beside the laptop", once + 1, {LAPTOP: 1, GPU: 100})
+        await self._phase("the laptop is left alone", once, {LAPTOP: 1})
+        await self._phase(f"{self.crowd} peers", 2 * once, crowd, hidden)
+        await self._phase("one of them", once + 1, {CROWD: 2})
+        await self._phase(f"{self.crowd} peers again", once, crowd, hidden)
+        few = dict.fromkeys(range(CROWD, CROWD + 2), 2)
+        await self._phase("a peer with rare tokens joins two", once + 1, few | {FOREIGNER: 8})
+        await crew.amend(training={"inner_lr": 10 * INNER_LR})
+        await self._phase("ten times the rate", once + 2, few)
+        await crew.amend(training={"inner_lr": INNER_LR, "round_seconds": 10 * ROUND_S})
+        await self._phase("the first rate, and rounds ten times as long", once + 2, dict.fromkeys(few, 20))
+        ends = {"from_round": crew.sim.committed(0) + 2, "rounds": once}
+        await crew.amend(training={"round_seconds": ROUND_S}, lr_decay=ends)
+        await self._phase("decay to a hundredth", 5 * once, few)
+        await crew.amend(lr_decay={"from_round": 0})
+        await self._phase("the decay is called off", once + 2, few)
+        await crew.roll_back()
+        await self._phase("after a rollback", once, few)
+
+    async def _phase(self, name: str, rounds: int, steps: dict[int, int], behind_nat: Collection[int] = ()) -> None:
+        sim, phase = self.crew.sim, Phase(name, rounds)
+        for peer in sim.peers.values():
+            peer.seen.clear()
+        self._shares.clear()
+        await self.crew.seat(steps, behind_nat)
+        for _ in range(rounds):
+            await self.crew.rounds(1)
+            phase.most_counted = max(phase.most_counted, len(counted(sim, 0)))
+        await asyncio.sleep(1)
+        seen = [event for peer in sim.peers.values() for event in peer.seen]
+        phase.failed_attempts = len(sim.peers[0].of(events.RoundAborted))
+        phase.refused = sum(isinstance(event, events.OwnerRefused) for event in seen)
+        phase.refused += sum(isinstance(event, events.Note) and "too long for" in event.text for event in seen)
+        phase.means, phase.scaled = len(self._shares), sum(share > 1 for share in self._shares)
+        phase.longest = round(max(self._shares), 3)
+        phase.refused_from = round(QUANTISED / median(sorted(self._shares)[len(self._shares) * 3 // 4 :]))
+        self.phases.append(phase)
