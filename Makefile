@@ -154,6 +154,9 @@ continued: setup #: two real peers continue SmolLM2-135M-Instruct on German text
 languages: setup #: guards on real updates of honest peers with different languages, and of broken peers
 	$(BIN)/python -m tests.lab.languages --out benchmarks/results/faults/guards-languages.json
 
+lengths: setup #: the limits on owners' means, on real updates of an honest run whose roster and rate change
+	$(BIN)/python -m tests.lab.lengths --out benchmarks/results/faults/lengths.json
+
 egress: setup #: bytes counted by network interfaces beside the ledgers, in network namespaces
 	$(BIN)/python -m tests.lab.egress
 

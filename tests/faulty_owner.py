@@ -38,8 +38,8 @@ class Fault:
     factors: dict[str, float] = field(default_factory=dict[str, float])
     """By peer."""
     spoils: set[str] = field(default_factory=lambda: {"sums", "results"})
-    struck: int = 0
-    """Means that were spoilt so far."""
+    struck: set[str] = field(default_factory=set[str])
+    """Peers that have spoilt a mean so far."""
 
     def factor_of(self, peer: str) -> float:
         return self.factors.get(peer, 1.0)
@@ -63,9 +63,9 @@ def faulty_owners(fault: Fault | None = None) -> Generator[Fault]:
 
     def wrong(self: Owner, chunk: int, taken: Taken, codec: Codec) -> Encoded:
         attempt = self._attempt
-        factor = fault.factor_of(attempt.roster.peers[attempt.seat])
+        factor = fault.factor_of(peer := attempt.roster.peers[attempt.seat])
         if factor != 1 and ("results" if self._scope(chunk)[1] is attempt.plan.root else "sums") in fault.spoils:
-            fault.struck += 1
+            fault.struck.add(peer)
             with np.errstate(invalid="ignore"):
                 taken.values_n[:] *= np.float32(factor)
         return encode(self, chunk, taken, codec)

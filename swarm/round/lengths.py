@@ -22,6 +22,7 @@ from swarm.vector.turns import Turns
 
 _ROUNDING = 1.01
 """A voter must not refuse a result that its leader's CPU has measured as just within the limits."""
+_MANY = 0.25
 _AT_LIMIT = 0.75
 """A result above this share of its limit was scaled down by its owner, or nearly so."""
 
@@ -78,10 +79,10 @@ async def check(ctx: Context, encoded: bytes, results: Sequence[Buffer]) -> None
 
 
 def _say(ctx: Context, value: Value, roster: Roster, at_limit: int) -> None:
-    """Warns of updates that owners had to scale down, and of a round in which most updates were of no use."""
+    """Warns of updates that owners had to scale down, and of a round in which many updates were of no use."""
     if at_limit:
         ctx.warn(warnings.scaled_down(value.round, at_limit, len(value.contributors)))
     givers = {seat.peer for seat in roster.seats if seat.contributes}
     idle = sorted(givers - helpers(roster, value.contributors))
-    if 2 * len(idle) > len(givers) > 1:
+    if len(idle) > max(1, _MANY * len(givers)):
         ctx.warn(warnings.of_no_use(value.round, idle, len(givers)))

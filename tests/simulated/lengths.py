@@ -26,7 +26,6 @@ from swarm.charter.needs import stated
 from swarm.node.trainer import Update
 from swarm.reduce.inspector import QUANTISED, Inspector, rms_of
 from swarm.reduce.open_sums import Taken
-from swarm.reduce.rounding import Rounding
 from swarm.state.head import Head
 from swarm.state.run import Run
 from swarm.vector.digest import state_digest
@@ -65,9 +64,9 @@ class Walker:
         weights_N += moved_N
 
 
-def charter_for(base_N: Vector, chunk_elements: int, warmup_steps: int) -> Charter:
+def charter_for(base_N: Vector, chunk_elements: int, warmup_steps: int, servers: int) -> Charter:
     """What `tapestry found` writes for home links, with so small a model."""
-    made = make_charter(SERVERS, elements=base_N.size, chunk_elements=chunk_elements, ceiling_s=10.0)
+    made = make_charter(servers, elements=base_N.size, chunk_elements=chunk_elements, ceiling_s=10.0)
     made = replace(with_codec(clocked(made, ROUND_S, is_guarded=True), "int2"), outer=BESIDE)
     outer_VN = (np.zeros_like(base_N),) * Run(made).rule.vectors
     digest = state_digest(Grid(base_N.size, chunk_elements), base_N, outer_VN).hex()
@@ -87,8 +86,8 @@ def charter_for(base_N: Vector, chunk_elements: int, warmup_steps: int) -> Chart
 class Crew:
     """A run of a learner's peers."""
 
-    def __init__(self, learner: Learner, chunk_elements: int, warmup_steps: int) -> None:
-        self.sim = Simulation(charter_for(learner.base_N, chunk_elements, warmup_steps))
+    def __init__(self, learner: Learner, chunk_elements: int, warmup_steps: int, servers: int = SERVERS) -> None:
+        self.sim = Simulation(charter_for(learner.base_N, chunk_elements, warmup_steps, servers))
         self.sim._base_N = learner.base_N.copy()
         self._learner = learner
         self.steps: dict[int, int] = {}
@@ -127,7 +126,7 @@ class Crew:
             await self.sim.start(number, dialable=number not in behind_nat)
 
     async def start_servers(self) -> None:
-        for number in range(SERVERS):
+        for number in range(len(self.sim.charter.genesis.peers)):
             await self.sim.start(number, trains=False)
 
     async def rounds(self, count: int) -> None:
@@ -188,11 +187,11 @@ class Story:
     async def play(self) -> list[Phase]:
         bounded = Inspector.bounded
 
-        def measuring(inspector: Inspector, chunk: int, taken: Taken, rounding: Rounding | None) -> Taken:
+        def measuring(inspector: Inspector, chunk: int, taken: Taken, *more: Any) -> Taken:
             if taken.counted:
                 most = inspector.limits.most_rms(chunk, inspector._roster.bitmap(taken.counted))
                 self._shares.append(rms_of(taken.values_n) / most)
-            return bounded(inspector, chunk, taken, rounding)
+            return bounded(inspector, chunk, taken, *more)
 
         with self.crew.training(), patch.object(Inspector, "bounded", measuring):
             await self._play()

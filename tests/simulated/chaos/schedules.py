@@ -12,6 +12,7 @@ rounds and a seat in one of them, within `RECOVERY_LIMIT_S`.
 
 import argparse
 import asyncio
+import math
 import random
 import time
 from collections import Counter
@@ -29,6 +30,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.state.records import Electorate, Value, value_digest
 from swarm.state.roster import read_roster
+from tests.faulty_owner import faulty_owners
 from tests.hash_seed import hold_hash_seed, replay
 from tests.memo import memoised
 from tests.simulated.chaos.chains import electorate_after, is_whole, last_round
@@ -382,10 +384,32 @@ class Schedule:
 
 
 class ClockedSchedule(Schedule):
-    """Rounds by the clock, mostly under a committee. Adds auxiliary peers, goodbyes and flipped bits.
+    """Rounds by the clock, mostly under a committee. Adds auxiliary peers, goodbyes, flipped bits and faulty owners.
 
     Committees with one region have short seats.
     """
+
+    async def run(self) -> Outcome:
+        with faulty_owners() as self.fault:
+            spoiling = asyncio.create_task(self.spoil_means())
+            try:
+                outcome = await super().run()
+            finally:
+                spoiling.cancel()
+        named = {event.peer for peer in self.sim.peers.values() for event in peer.of(events.OwnerRefused)}
+        assert named <= self.fault.struck, f"honest owners were blamed: {named - self.fault.struck}"
+        return outcome
+
+    async def spoil_means(self) -> None:
+        """Strikes in a third of the schedules. It draws by itself, so that all seeds keep their other faults."""
+        draw = random.Random(f"owner {self.seed}")
+        if draw.random() < 1 / 3:
+            number, factor = draw.randrange(self.genesis), draw.choice((1e6, 1e6, 0.0, math.nan))
+            await asyncio.sleep(draw.uniform(0.0, 10.0))
+            self.strike("faulty owner", f"{number}, by {factor:g}")
+            self.fault.factors[peer_identity(number).peer_id] = factor
+            await asyncio.sleep(draw.uniform(5.0, 20.0))
+            self.fault.factors.clear()
 
     def draw_shape(self) -> Shape:
         shape = Shape.draw(self.random)

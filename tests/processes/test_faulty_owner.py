@@ -1,0 +1,38 @@
+"""A real volunteer whose means come out wrong is named on every screen, and the run goes on."""
+
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from swarm import events
+from tests.faulty_owner import RealFault
+from tests.long import LAB
+from tests.processes.conftest import LOOPBACK
+from tests.processes.papers import MODEL
+from tests.processes.processes import STAND_IN, Peer, digests_of, tapestry, wait_for
+from tests.processes.test_found import Founded
+
+
+def said(peer: Peer) -> str:
+    return " ".join((peer.stdout + peer.stderr).split())
+
+
+@LAB
+def test_a_faulty_volunteer_is_named_and_barred(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(MODEL, "intermediate_size", 8192)  # four chunks, so that every peer owns one
+    with ExitStack() as stack:
+        run, fault = Founded(tmp_path, stack), RealFault(tmp_path / "fault")
+        server, ada = run.bootstrap(), run.train("ada")
+        fault.set(1000)
+        words = (run.invite, "--data", tmp_path / "data", *STAND_IN, "--listen", LOOPBACK)
+        faulty = Peer(tmp_path / "faulty", *words, by="join", environment=fault.environment)
+        stack.callback(faulty.kill)
+        peer, barred = faulty.wait_for(events.NodeStarted).peer, ada.wait_for(events.OwnerBarred)
+        for each in (server, ada, faulty):
+            each.wait_for_round(barred.round + 2)
+            assert {event.peer for event in each.happened(events.OwnerRefused)} == {peer}
+        line = f"tapestry run ban INVITE --identity KEY {peer}"
+        wait_for("the line that bans", lambda: line in said(ada) and "wrong mean of this machine" in said(faulty))
+        assert line in " ".join(tapestry("watch", run.invite, "--once").stdout.split())
+        assert all(len(digests) == 1 for digests in digests_of(server, ada, faulty).values())

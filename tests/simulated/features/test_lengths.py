@@ -1,0 +1,121 @@
+"""The limits on means cost an honest run nothing, and hold against a majority of broken trainers and a slow fault."""
+
+from collections.abc import Callable, Sequence
+
+import numpy as np
+import pytest
+
+from benchmarks.memory_network import run_virtual
+from benchmarks.shared_work import memoised
+from swarm import events
+from swarm.state.committee import barred
+from swarm.state.lengths import MOST_REACHES
+from swarm.vector.grid import Vector
+from tests.faulty_owner import faulty_owners
+from tests.long import LAB, LONG
+from tests.simulated.chaos.test_owners import named, owned, result_lengths, warned
+from tests.simulated.home import context, end
+from tests.simulated.lengths import FRAGMENTS, INNER_LR, Crew, Story, Walker
+
+ELEMENTS, CHUNK_ELEMENTS, STEPS = 4096, 256, 8
+HONEST, BROKEN = range(10, 15), range(20, 26)
+BENDS: dict[str, Callable[[Vector], Vector]] = {
+    "zeros": lambda moved_N: 0 * moved_N,
+    "noise": lambda moved_N: np.random.default_rng(abs(moved_N.view(np.int32)[:4])).permutation(moved_N),
+    "huge": lambda moved_N: -100 * moved_N,
+    "means": lambda moved_N: moved_N,
+}
+
+
+@LONG
+def test_an_honest_run_loses_no_attempt_and_no_mean_is_scaled() -> None:
+    async def main() -> None:
+        phases = await Story(Crew(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500), crowd=6).play()
+        assert not [phase for phase in phases if phase.failed_attempts or phase.refused or phase.scaled]
+        assert max(phase.most_counted for phase in phases) == 6
+        assert max(phase.refused_from for phase in phases) < 1000
+
+    with memoised():
+        run_virtual(main())
+
+
+class Bent(Walker):
+    """Some peers' steps come out wrong."""
+
+    def __init__(self, faults: dict[int, str]) -> None:
+        super().__init__(ELEMENTS)
+        self._faults = faults
+
+    def train(self, number: int, weights_N: Vector, rates: Sequence[float]) -> None:
+        after_N = weights_N.copy()
+        super().train(number, after_N, rates)
+        weights_N += BENDS[self._faults.get(number, "means")](after_N - weights_N)
+
+    def distance(self, crew: Crew) -> float:
+        return float(np.mean(np.abs(context(crew.sim, 0).head.base_N - self.goal_N)))
+
+
+@pytest.mark.parametrize(
+    "kinds",
+    [
+        pytest.param("zeros zeros huge huge noise means", marks=LONG),
+        *(pytest.param(kind, marks=LAB) for kind in BENDS),
+    ],
+)
+def test_six_broken_peers_beside_five_leave_one_model_that_learns(kinds: str) -> None:
+    faults = dict(zip(BROKEN, kinds.split() * 6, strict=False))
+
+    async def main() -> None:
+        learner = Bent(faults)
+        crew = Crew(learner, CHUNK_ELEMENTS, warmup_steps=0, servers=1)
+        sim = crew.sim
+
+        async def gain() -> float:
+            before = learner.distance(crew)
+            await crew.rounds(FRAGMENTS + 1)
+            return before - learner.distance(crew)
+
+        with crew.training(), faulty_owners() as fault:
+            await crew.start_servers()
+            await crew.seat(dict.fromkeys(HONEST, STEPS))
+            await crew.rounds(1)
+            usual = await gain()
+            await crew.seat(dict.fromkeys((*HONEST, *BROKEN), STEPS))
+            fault.factors = {sim.peers[number].id: -1000.0 for number, kind in faults.items() if kind == "means"}
+            await crew.rounds(1)
+            assert await gain() > usual * (0.5 if kinds == "noise" else 0.9)
+            service = context(sim, 0).electorate.service
+            assert barred(service).keys() == fault.struck and bool(fault.struck) == ("means" in kinds)
+            for number, kind in faults.items():
+                assert warned(sim, number, "changed no weight") == (kind == "zeros")
+                if kind in ("zeros", "huge") or sim.peers[number].id in fault.struck:
+                    assert dict(service).get(sim.peers[number].id, 0) <= 0 and not owned(sim, number)
+            for number in (0, *HONEST):
+                assert named(sim, number) == fault.struck
+                # Guards cannot tell a majority of noise, as long as honest updates, from those. It only slows the run.
+                assert warned(sim, number, "left out as broken") == (kinds not in ("noise", "means"))
+            await end(sim)
+
+    with memoised():
+        run_virtual(main())
+
+
+def test_an_owner_that_grows_its_results_slowly_meets_the_charters_bound() -> None:
+    async def main() -> None:
+        crew = Crew(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=0, servers=1)
+        sim = crew.sim
+        with crew.training(), faulty_owners() as fault:
+            await crew.start_servers()
+            await crew.seat(dict.fromkeys(HONEST[:1], STEPS))
+            longest = 0.0
+            while not named(sim, HONEST[0]):
+                fault.factors[sim.peers[0].id] = 1.3 ** sim.committed(0)
+                await crew.rounds(1)
+                longest = max(longest, *result_lengths(sim, 0, sim.committed(0)))
+            reach = INNER_LR * STEPS * FRAGMENTS
+            assert reach < longest <= 2 * MOST_REACHES * reach
+            assert [event.peer for event in sim.peers[0].of(events.OwnerRefused)] == [sim.peers[0].id]
+            await end(sim)
+
+    with memoised():
+        run_virtual(main())

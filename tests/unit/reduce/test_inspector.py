@@ -1,0 +1,158 @@
+"""Signatures and limits of owners' means, and what a statement proves."""
+
+import math
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from peers.founding.pacing import with_codec
+from swarm.errors import ProtocolError
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.reduce.inspector import Inspector, WrongMeanError
+from swarm.reduce.open_sums import Taken
+from swarm.reduce.plan import Owning, Plan
+from swarm.round.suspects import Suspects
+from swarm.state.committee import PROVEN_ROUNDS, barred, refused, service_after, unproven
+from swarm.state.lengths import MOST_REACHES, Lengths, Limits, agree
+from swarm.state.proofs import BARRED_ROUNDS, MOST_REFUSED, read_refused
+from swarm.state.roster import Roster, Seat
+from swarm.state.run import Run
+from tests.simulation import clocked, make_charter, peer_identity
+
+KEYS = tuple(map(peer_identity, range(4)))
+IDS = tuple(key.peer_id for key in KEYS)
+RUN = Run(clocked(make_charter(1, elements=2048)))
+USUAL = (0.01, 0.01, 0.01, 1e-7)
+"""The last chunk is idle."""
+
+
+def roster_of(round_number: int = 9, tokens: int = 1024, statements: tuple[wire.Sealed, ...] = ()) -> Roster:
+    """Four volunteers. The last one cannot be dialled."""
+    seats = tuple(Seat(peer, "open", "", True, peer != IDS[3], tokens) for peer in IDS)
+    return Roster(round_number, wire.Ballot(1, IDS[0]), seats, (1,) * 4, bytes([round_number % 256]), (), statements)
+
+
+ROSTER = roster_of()
+ALL = ROSTER.bitmap(range(4))
+BEFORE = Limits(RUN, ROSTER, Lengths()).after([ALL] * 4, USUAL)
+
+
+def inspector(number: int, run: Run = RUN, roster: Roster = ROSTER, seen: list | None = None) -> Inspector:
+    said = [] if seen is None else seen
+    limits = Limits(run, roster, BEFORE)
+    return Inspector(run, roster, Plan(roster, 4, 2), limits, KEYS[number], lambda sealed, _: said.append(sealed))
+
+
+def result(rms: float, chunk: int = 0, by: int = 1) -> wire.ChunkResult:
+    data = RUN.codec.encode(np.full(512, rms, np.float32))
+    return inspector(by).signed(wire.ChunkResult(chunk, ALL, memoryview(data)))
+
+
+def statement(rms: float, by: int = 1) -> wire.Sealed:
+    made = result(rms, by=by).made
+    assert made is not None
+    return made
+
+
+@pytest.mark.parametrize(("rms", "chunk"), [(0.01, 0), (0.15, 0), (1e-9, 0), (0.15, 3), (0.0, 3)])
+def test_a_result_within_the_limits_passes_from_any_peer(rms: float, chunk: int) -> None:
+    inspector(0).check(result(rms, chunk), IDS[2])
+
+
+@pytest.mark.parametrize(("rms", "chunk"), [(0.2, 0), (0.2, 3), (0.0, 0), (1e25, 0)])
+def test_a_wrong_result_names_its_maker_and_not_the_peer_that_passed_it_on(rms: float, chunk: int) -> None:
+    seen: list[wire.Sealed] = []
+    with pytest.raises(WrongMeanError):
+        inspector(0, seen=seen).check(result(rms, chunk), IDS[2])
+    assert [sealed.author for sealed in seen] == [IDS[1]]
+
+
+def test_nobody_is_blamed_for_bytes_that_it_has_not_signed() -> None:
+    good, seen = result(0.01), []
+    assert good.made is not None
+    for bent in (
+        replace(good, made=None),
+        replace(good, data=result(5.0).data),
+        replace(good, chunk=1),
+        replace(good, contributors=ROSTER.bitmap([0])),
+        replace(good, made=replace(good.made, author=IDS[2])),
+        result(0.01, by=3),
+    ):
+        with pytest.raises(ProtocolError):
+            inspector(0, seen=seen).check(bent, IDS[1])
+    with pytest.raises(ProtocolError):
+        inspector(0, roster=roster_of(10), seen=seen).check(good, IDS[1])
+    with pytest.raises(ProtocolError):
+        inspector(0, seen=seen).check(wire.Sum(0, ALL, good.data, made=good.made), IDS[1])
+    assert not seen
+
+
+@pytest.mark.parametrize("codec", ["bfloat16", "int8", "int4", "int3", "int2"])
+def test_no_updates_make_an_honest_owner_fail(codec: str) -> None:
+    """Blocks of one large value and many small ones are those that quantising lengthens most."""
+    run = Run(with_codec(RUN.charter, codec))
+    owner, receiver = inspector(1, run), inspector(0, run)
+    for small in (0.0, *np.geomspace(1e-3, 1, 60)):
+        for scale in (0.0, 1e-30, 1e-14, 1e-12, 1e6):
+            mean_n = np.where(np.arange(512) % 256, small * scale, scale).astype(np.float32)
+            taken = owner.bounded(0, Taken(frozenset(range(4)), mean_n), None)
+            data = memoryview(run.result_codec.encode(taken.values_n))
+            receiver.check(owner.signed(wire.ChunkResult(0, ROSTER.bitmap(taken.counted), data)), IDS[1])
+
+
+def test_the_charters_rate_bounds_the_first_round_and_any_history() -> None:
+    run = Run(replace(RUN.charter, model=replace(RUN.charter.model, config_json="{}")))
+    roster, rate = roster_of(tokens=100 * 1024), run.charter.training.inner_lr
+    grown = Limits(run, roster, Lengths()).after([ALL] * 4, [5.0] * 4)
+    for before in (Lengths(), grown):
+        assert Limits(run, roster, before).most_rms(0, ALL) == pytest.approx(MOST_REACHES * 100 * rate)
+
+
+def test_voters_allow_for_rounding_in_a_summary_and_for_nothing_else() -> None:
+    limits = Limits(RUN, ROSTER, Lengths())
+    assert agree(limits.after([ALL] * 4, [rms * 1.1 for rms in USUAL]), BEFORE)
+    assert not agree(limits.after([ALL] * 4, [rms * 1.5 for rms in USUAL]), BEFORE)
+    for bent in (replace(BEFORE, reach=math.nan), replace(BEFORE, loose_until=99), replace(BEFORE, ratios=b"")):
+        assert not agree(bent, BEFORE)
+
+
+def test_only_a_proof_bars_its_author_and_only_for_a_while() -> None:
+    roster = roster_of(10, statements=(statement(5.0), statement(0.01, by=2)))
+    service = service_after(RUN, ((IDS[1], 500),), roster, [ALL])
+    assert barred(service) == {IDS[1]: BARRED_ROUNDS - 1} and refused(roster, ()) == set(IDS[1:3])
+    for _ in range(BARRED_ROUNDS - 1):
+        assert refused(ROSTER, service) == {IDS[1]}
+        service = service_after(RUN, service, ROSTER, [ALL])
+    assert not barred(service) and unproven(ROSTER, service) == {IDS[1]}
+    assert not barred(service_after(RUN, service, roster_of(9 + BARRED_ROUNDS, statements=roster.refused), [ALL]))
+
+
+def test_a_leader_takes_only_proofs_against_peers_that_it_knows() -> None:
+    suspects, proof = Suspects(RUN.id, lambda event: None), statement(5.0)
+    suspects.hear((statement(0.01), statement(5.0, by=2), proof), {IDS[1]})
+    assert suspects.statements == (proof,)
+    for bad in ((replace(proof, author=IDS[0]),), (proof,) * (MOST_REFUSED + 1)):
+        with pytest.raises(ProtocolError):
+            suspects.hear(bad, set(IDS))
+    with pytest.raises(ProtocolError, match="another run"):
+        read_refused((proof,), "other")
+
+
+def test_service_takes_tokens_and_most_chunks() -> None:
+    few = [ROSTER.bitmap(seats) for seats in ((0, 1, 2), (0, 1, 2), (0, 1), (0,), (), ())]
+    assert dict(service_after(RUN, (), ROSTER, few)).keys() == set(IDS[:2])
+    assert not service_after(RUN, (), roster_of(tokens=0), [ALL])
+
+
+@pytest.mark.parametrize(("proven", "bad", "owners"), [("01", "", "01"), ("01", "0", "1"), ("0", "0", "12")])
+def test_heirs_are_proven_and_not_refused_unless_nobody_else_is_left(proven: str, bad: str, owners: str) -> None:
+    def ids(numbers: str) -> frozenset[PeerId]:
+        return frozenset(IDS[int(number)] for number in numbers)
+
+    service = tuple((peer, PROVEN_ROUNDS - (peer not in ids(proven))) for peer in IDS)
+    plan, failed = Plan(ROSTER, 4, 2, owning=Owning.of(RUN, unproven(ROSTER, service), ids(bad))), set[int]()
+    while (seat := plan.owner(plan.root, 0, failed)) is not None:
+        failed.add(seat)
+    assert {IDS[seat] for seat in failed} == ids(owners)
