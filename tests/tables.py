@@ -229,6 +229,16 @@ def faults() -> Rows:
     yield from (f"- {_origin(name)}" for name in names)
 
 
+def lengths() -> Rows:
+    name = "faults/lengths.json"
+    made = _read(name)
+    yield "phase", "rounds", "failed attempts", "refused", "scaled down", "longest mean / limit", "a fault is refused from"
+    for one in made["phases"]:
+        counts = (one["rounds"], one["failed_attempts"], one["refused"], f"{one['scaled']} of {one['means']}")
+        yield one["name"], *counts, f"{one['longest']:.2f}", f"x {one['refused_from']}"
+    yield f"{made['parameters'] / 1e6:.1f} M parameters, {made['steps']:,} inner steps. Source: {_origin(name)}."
+
+
 def sizes() -> Rows:
     name = "sizes.json"
     yield "parameters", "like", "GPU memory", "by the tracker", "memory", "disk", "wire time of all fragments"

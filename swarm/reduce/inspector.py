@@ -132,6 +132,8 @@ class Inspector:
             raise ProtocolError("a mean without its owner's signature")
         stated, maker, own = read_made(mean.made, self._run.id), mean.made.author, self._statement(mean)
         if _subject(stated) != _subject(own):
+            if maker == sender:  # no proof for others, but this peer knows who is at the other end
+                self._on_refused(mean.made, f"for chunk {mean.chunk} is not the one that it has signed")
             raise ProtocolError("a mean that is not the one that its owner has signed")
         if not (maker == sender if own.is_sum else self._may_own(maker, mean.chunk)):
             raise ProtocolError("a mean that another peer than an owner of its chunk has signed")

@@ -25,7 +25,7 @@ from peers.models.model import load_vector
 from swarm.vector.flatten import gather, named_parameters
 from swarm.vector.grid import Vector
 from tests.lab.languages.updates import MODEL, fortunes
-from tests.simulated.lengths import FOREIGNER, STEP_TOKENS, Crew, Story
+from tests.simulated.lengths import FOREIGNER, STEP_TOKENS, Crew, Phase, Story
 
 _SIZES = {"hidden_size": 16, "intermediate_size": 512, "num_hidden_layers": 2, "num_attention_heads": 2}
 _CHUNK_ELEMENTS, _WARMUP_STEPS, _CROWD, _TEXTS = 32_768, 500, 50, 2000
@@ -73,14 +73,12 @@ def main() -> int:
     given.cache.mkdir(parents=True, exist_ok=True)
     machine, learner = fingerprint(), Transformer(given.cache.resolve())
 
-    async def play() -> Story:
-        story = Story(Crew(learner, _CHUNK_ELEMENTS, _WARMUP_STEPS), _CROWD)
-        await story.play()
-        return story
+    async def play() -> list[Phase]:
+        crew = Crew(learner, _CHUNK_ELEMENTS, _WARMUP_STEPS)
+        return await Story(crew, _CROWD, lambda phase: print(phase, flush=True)).play()
 
     with memoised():
-        phases = run_virtual(play()).phases
-    print(*phases, sep="\n")
+        phases = run_virtual(play())
     if given.out:
         document = {
             "machine": machine,

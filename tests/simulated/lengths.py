@@ -7,7 +7,7 @@ Shape letters: N elements of the model, n of a chunk.
 """
 
 import asyncio
-from collections.abc import Collection, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from statistics import median
@@ -181,6 +181,7 @@ class Story:
 
     crew: Crew
     crowd: int
+    say: Callable[[Phase], None] = lambda phase: None
     phases: list[Phase] = field(default_factory=list[Phase])
     _shares: list[float] = field(default_factory=list[float])
 
@@ -244,3 +245,4 @@ class Story:
         phase.longest = round(max(self._shares), 3)
         phase.refused_from = round(QUANTISED / median(sorted(self._shares)[len(self._shares) * 3 // 4 :]))
         self.phases.append(phase)
+        self.say(phase)

@@ -16,7 +16,7 @@ from swarm.reduce.plan import Owning, Plan
 from swarm.round.suspects import Suspects
 from swarm.state.committee import PROVEN_ROUNDS, barred, refused, service_after, unproven
 from swarm.state.lengths import MOST_REACHES, Lengths, Limits, agree
-from swarm.state.proofs import BARRED_ROUNDS, MOST_REFUSED, read_refused
+from swarm.state.proofs import BARRED_ROUNDS, MOST_REFUSED, convicted, read_refused
 from swarm.state.roster import Roster, Seat
 from swarm.state.run import Run
 from tests.simulation import clocked, make_charter, peer_identity
@@ -69,7 +69,7 @@ def test_a_wrong_result_names_its_maker_and_not_the_peer_that_passed_it_on(rms: 
     assert [sealed.author for sealed in seen] == [IDS[1]]
 
 
-def test_nobody_is_blamed_for_bytes_that_it_has_not_signed() -> None:
+def test_a_peer_that_passes_a_result_on_cannot_frame_its_maker() -> None:
     good, seen = result(0.01), []
     assert good.made is not None
     for bent in (
@@ -81,12 +81,15 @@ def test_nobody_is_blamed_for_bytes_that_it_has_not_signed() -> None:
         result(0.01, by=3),
     ):
         with pytest.raises(ProtocolError):
-            inspector(0, seen=seen).check(bent, IDS[1])
+            inspector(0, seen=seen).check(bent, IDS[2])
     with pytest.raises(ProtocolError):
-        inspector(0, roster=roster_of(10), seen=seen).check(good, IDS[1])
+        inspector(0, roster=roster_of(10), seen=seen).check(good, IDS[2])
     with pytest.raises(ProtocolError):
-        inspector(0, seen=seen).check(wire.Sum(0, ALL, good.data, made=good.made), IDS[1])
+        inspector(0, seen=seen).check(wire.Sum(0, ALL, good.data, made=good.made), IDS[2])
     assert not seen
+    with pytest.raises(ProtocolError):
+        inspector(0, seen=seen).check(replace(good, data=result(5.0).data), IDS[1])
+    assert seen == [good.made] and not convicted(seen, 10)
 
 
 @pytest.mark.parametrize("codec", ["bfloat16", "int8", "int4", "int3", "int2"])
