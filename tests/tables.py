@@ -232,7 +232,15 @@ def faults() -> Rows:
 def lengths() -> Rows:
     name = "faults/lengths.json"
     made = _read(name)
-    yield "phase", "rounds", "failed attempts", "refused", "scaled down", "longest mean / limit", "a fault is refused from"
+    yield (
+        "phase",
+        "rounds",
+        "failed attempts",
+        "refused",
+        "scaled down",
+        "longest mean / limit",
+        "a fault is refused from",
+    )
     for one in made["phases"]:
         counts = (one["rounds"], one["failed_attempts"], one["refused"], f"{one['scaled']} of {one['means']}")
         yield one["name"], *counts, f"{one['longest']:.2f}", f"x {one['refused_from']}"

@@ -5,8 +5,8 @@
     the roster     gives those owners no chunks
     the record     bars the authors of proofs for `BARRED_ROUNDS` (`swarm.state.committee`)
 
-A statement with a false length, or for other bytes, proves nothing by itself. It keeps its author from chunks only under
-a leader that has refused the mean. That gives leaders no new power: they may leave any peer out.
+A statement with a false length, or for other bytes, proves nothing by itself. It keeps its author from chunks only
+under a leader that has refused the mean. That gives leaders no new power: they may leave any peer out.
 """
 
 from collections.abc import Callable, Set

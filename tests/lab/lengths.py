@@ -85,7 +85,9 @@ def main() -> int:
             "command": "python -m tests.lab.lengths",
             "parameters": learner.base_N.size,
             "steps": len(learner.losses),
-            "first_and_last_loss": [round(float(np.mean(part)), 2) for part in (learner.losses[:8], learner.losses[-50:])],
+            "first_and_last_loss": [
+                round(float(np.mean(part)), 2) for part in (learner.losses[:8], learner.losses[-50:])
+            ],
             "phases": phases,
         }
         given.out.write_text(to_json(document) + "\n")

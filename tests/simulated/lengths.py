@@ -1,4 +1,4 @@
-"""An honest run in which the lengths of updates change as much as they can, and how near its means come to their limits.
+"""An honest run whose updates change their lengths as much as they can. Measures its means against their limits.
 
 Real engines run in virtual time, with guards, int2, error feedback and four fragments. A `Learner` makes the steps:
 `Walker` in CI, and a transformer in `tests/lab/lengths.py`.
@@ -65,7 +65,7 @@ class Walker:
 
 
 def charter_for(base_N: Vector, chunk_elements: int, warmup_steps: int, servers: int) -> Charter:
-    """What `tapestry found` writes for home links, with so small a model."""
+    """The settings of `tapestry found` for home links, with so small a model."""
     made = make_charter(servers, elements=base_N.size, chunk_elements=chunk_elements, ceiling_s=10.0)
     made = replace(with_codec(clocked(made, ROUND_S, is_guarded=True), "int2"), outer=BESIDE)
     outer_VN = (np.zeros_like(base_N),) * Run(made).rule.vectors

@@ -390,7 +390,9 @@ class ClockedSchedule(Schedule):
     """
 
     async def run(self) -> Outcome:
-        with faulty_owners() as self.fault:
+        """Half of the seeds pass all frames along a tree, as large runs do."""
+        tree = narrow_tree(1 + self.seed // 2 % 2) if self.seed % 2 else nullcontext()
+        with tree, faulty_owners() as self.fault:
             spoiling = asyncio.create_task(self.spoil_means())
             try:
                 outcome = await super().run()
@@ -427,11 +429,6 @@ class ClockedSchedule(Schedule):
         genesis = self.genesis if kind == "majority" else self.random.choice((1, 1, self.genesis))
         made = self.shape.charter(genesis, witnesses if self.has_witness else ())
         return clocked(made, self.random.choice((1.0, 3.0, 6.0, 6.0)), kind=kind)
-
-    async def run(self) -> Outcome:
-        """Half of the seeds pass all frames along a tree, as large runs do."""
-        with narrow_tree(1 + self.seed // 2 % 2) if self.seed % 2 else nullcontext():
-            return await super().run()
 
     def _can_count(self, alive: set[int]) -> bool:
         """Whether some trainer has a dialable peer in its region. Single updates go to no other region."""

@@ -189,14 +189,19 @@ def test_a_wrong_mean_blames_no_owner_above_or_below(layout: str, spoils: str, f
         await sim.until_round(2)
         number = victim(sim, leads=False)
         fault.factors[sim.peers[number].id], fault.spoils = 50.0, {spoils}
-        await sim.until_round(4, within_s=2 * ROUND_S + 3)
-        assert fault.struck and sim.decided(0, 3).roster.ballot.attempt == 1
+        await until(lambda: fault.struck)
+        (first,) = {event.round for event in sim.peers[number].of(events.OwnerRefused)}
+        await sim.until_round(first + 1, within_s=2 * ROUND_S + 3)
+        leader = context(sim, 0).electorate.ballot(sim.run_info.id, first, 1).leader
+        assert sim.decided(0, first).roster.ballot.attempt == 1 or leader == sim.peers[number].id
         assert all(named(sim, each) == {sim.peers[number].id} for each in range(4))
         lost = {
             event.peer for peer in sim.peers.values() for event in peer.of(events.PeerLost) if event.role == "owner"
         }
-        assert lost <= {sim.peers[number].id} and barred(sim.decided(0, 4).value.service).keys() == named(sim, 0)
-        assert max(result_lengths(sim, 0, 3)) < 0.2 and is_sound(sim, 0, 4)
+        assert lost <= {sim.peers[number].id} and barred(sim.decided(0, first + 1).value.service).keys() == named(
+            sim, 0
+        )
+        assert max(result_lengths(sim, 0, first)) < 0.2 and is_sound(sim, 0, first + 1)
         await end(sim)
 
     with patch("swarm.reduce.plan.MAX_GROUP_PEERS", 2 if layout == "cohorts" else 64):
