@@ -285,8 +285,8 @@ def followed(rules: Rules, documents: Sequence[bytes], round_number: int) -> Rul
     for data in documents:
         document = decode(data)
         # A rollback brings amendments before their round. The voters' joins show that they hold them to be in force.
-        is_timed = isinstance(document, SignedAmendment) and not rules.charter.is_clocked
-        if is_timed and document.amendment.from_round > round_number:
+        is_timed = not rules.charter.is_clocked
+        if is_timed and isinstance(document, SignedAmendment) and document.amendment.from_round > round_number:
             raise CharterError(
                 f"epoch {document.amendment.epoch} counts from round {document.amendment.from_round} on, "
                 f"not in round {round_number}"

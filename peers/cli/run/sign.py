@@ -34,7 +34,7 @@ def sign(
     is_restart = any(isinstance(document, SignedRestart) for document in documents)
     if is_restart and len(documents) > 1:
         raise CharterError(f"{file} has a restart beside other documents: a restart needs a file of its own")
-    check, work = (check_founder, _sign_restart) if is_restart else (check_member, sign_documents)
+    check, work = (check_founder, sign_restart) if is_restart else (check_member, sign_documents)
     if not yes and sys.stdin is not None and sys.stdin.isatty():
         for line in visit(invite, identity, check, partial(_read, documents)).lines:
             warn(line)
@@ -56,7 +56,7 @@ async def sign_documents(documents: list[proposal.Document], file: Path, at: Vis
     return outcome
 
 
-async def _sign_restart(documents: list[proposal.Document], file: Path, at: Visit) -> Outcome:
+async def sign_restart(documents: list[proposal.Document], file: Path, at: Visit) -> Outcome:
     from swarm.observer.recovery import Recovery
 
     entrance = at.entrance

@@ -1,7 +1,7 @@
 """Mixes a run's corpora by their shares, sequence by sequence, so that every peer trains on the same mixture."""
 
 from collections.abc import Iterator, Mapping
-from functools import cache
+from functools import cache, partial
 from itertools import chain, islice
 from pathlib import Path
 from typing import TypeVar
@@ -27,7 +27,7 @@ class Mixture:
     def __init__(self, scratch: Path, training: Training, seed: int) -> None:
         self._scratch = scratch
         self._batch_size = training.batch_size
-        self._text_in = cache(lambda folder: ProvidedText(folder, training, seed))
+        self._text_in = cache(partial(ProvidedText, training=training, seed=seed))
         self._shares = self._offered_shares()
 
     def _offered_shares(self) -> dict[ProvidedText, float]:

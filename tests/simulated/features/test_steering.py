@@ -1,7 +1,7 @@
 """`tapestry run set`, `ban`, `finish` and `sign` in virtual time."""
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from pathlib import Path
 from unittest.mock import patch
@@ -11,16 +11,18 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from peers.cli.run import sign
 from peers.cli.run.ban import ban_peers
+from peers.cli.run.enacting import Outcome
 from peers.cli.run.finish import finish_run
 from peers.cli.run.set_ import Wanted, set_values
 from swarm import events
 from swarm.charter import epochs, proposal
 from swarm.charter.documents import read_document
+from swarm.charter.manifest import Founders
 from swarm.errors import CharterError, PassportError, StateError, UsageError
 from swarm.observer.steering import ConflictError
 from swarm.round import ending
 from swarm.round.ruling import told_documents
-from tests.governing import amendment
+from tests.governing import amendment, changed
 from tests.long import LAB, LONG
 from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until, voters
 from tests.simulated.steering import command, visitor_id
@@ -244,6 +246,37 @@ def test_members_sign_one_after_the_other(round_s: float, tmp_path: Path, monkey
             with pytest.raises(CharterError, match="no final round"):
                 await command(sim, partial(finish_run, None))
         await end(sim)
+
+    monkeypatch.chdir(tmp_path)
+    run_virtual(main())
+
+
+@LONG
+def test_a_ban_by_several_members_collects_the_founders_restart_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def signs(sim: Simulation, member: int, said: Outcome, work: Callable[..., Awaitable[Outcome]]) -> Outcome:
+        file = Path(str(said.fields["file"]))
+        documents = proposal.decode(read_document(file, 2**20, CharterError))
+        return await command(sim, partial(work, documents, file), member=member)
+
+    async def main() -> None:
+        founders = Founders(keys=tuple(key.peer_id for key in MEMBER_KEYS[:2]), threshold=2)
+        charter = changed(make_charter(4, members=3), founders=founders, governance={"amend_threshold": 2})
+        sim = Simulation(clocked(charter, ROUND_S, kind="majority"))
+        for number in range(4):
+            await sim.start(number)
+        await sim.until_round(1)
+        own = await command(sim, partial(ban_peers, [sim.peers[3].id], "stolen"))
+        assert own.fields["in_force"], "a member bans its own peer alone"
+        said = await command(sim, partial(ban_peers, [sim.peers[1].id, sim.peers[2].id], "noise"))
+        said = await signs(sim, 1, said, sign.sign_documents)
+        assert not said.fields["in_force"] and "to another founder" in said.lines[-1]
+        assert (await signs(sim, 0, said, sign.sign_restart)).fields["in_force"]
+        await sim.until_round(sim.committed(0) + 2, 0)
+        assert voters(sim, 0) == {0} and len(context(sim, 0).head.rules.revoked.entries) == 3
+        await until(lambda: all(refusal_of(sim, number) for number in (1, 2, 3)))
+        await sim.finish()
 
     monkeypatch.chdir(tmp_path)
     run_virtual(main())

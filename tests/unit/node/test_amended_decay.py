@@ -7,12 +7,14 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from swarm.charter.epochs import RulesId
 from swarm.charter.manifest import RateDecay
 from swarm.node.link import NodeEnd, TrainerEnd
-from swarm.node.messages import Base
+from swarm.node.messages import Base, FromTrainer, Warned
 from swarm.node.shared import SharedVectors
 from swarm.node.spawn import make_shared_fd
 from swarm.state.run import Run
+from tests.governing import changed
 from tests.unit.state.samples import small_charter, zero_head
 
 
@@ -33,3 +35,23 @@ def test_the_rules_of_the_head_count_and_not_those_of_the_first_charter(decay: R
             theirs.close()
 
     assert asyncio.run(heard()) == Base(1, None, decay, tokens=tokens)
+
+
+def test_the_trainer_gets_an_amended_rate_and_the_end_of_the_plan_is_reported() -> None:
+    said: list[FromTrainer] = []
+
+    async def heard() -> object:
+        ours, theirs = socket.socketpair()
+        trainer, head = TrainerEnd(theirs), zero_head(Run(small_charter()))
+        charter = changed(head.rules.charter, training={"inner_lr": 0.5}, lr_decay={"tokens": 60})
+        shared = SharedVectors(make_shared_fd(), head.base_N.size)
+        end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", said.append)
+        end.tokens_at = lambda round_number, digest: 70
+        end.begin(replace(head, rules=replace(head.rules, charter=charter, in_force=RulesId(1))))
+        trainer.await_charter()
+        with theirs:
+            return await asyncio.to_thread(trainer.receive)
+
+    assert asyncio.run(heard()) == Base(1, None, RateDecay(tokens=60), tokens=70, inner_lr=0.5)
+    (warned,) = said
+    assert isinstance(warned, Warned) and "has reached its planned tokens" in warned.text
