@@ -258,6 +258,18 @@ def sizes() -> Rows:
     yield f"Source of the tracker's column: {_origin(name, 'benchmarks/results')}."
 
 
+def page() -> Rows:
+    document = _read("page.json")
+    cpu_s, rounds = document["cpu_s"], document["rounds"]
+    yield f"{rounds:,} rounds of {document['seats']:,} peers, {document['peers']:,} names", "CPU seconds"
+    yield "a start with kept sums", f"{cpu_s['start']:.2f}"
+    yield "a refresh with a new round", f"{cpu_s['new_round']:.2f}"
+    yield "a refresh without one", f"{cpu_s['no_new_round']:.2f}"
+    yield "reading one record", f"{cpu_s['one_record']:.3f}"
+    yield "the first reading of all records, predicted from that", f"{rounds * cpu_s['one_record']:.0f}"
+    yield f"The sums take {document['sums_bytes'] / 1e6:.1f} MB. Source: {_origin('page.json')}."
+
+
 def _markdown(given: Rows) -> str:
     try:
         header, *lines = given
