@@ -7,22 +7,28 @@ tmpfs in a mount namespace), which is filled and emptied again:
     no room for anything        the peer ends with one line that says so; the others go on
     room again                  the same command goes on, at the last round it had committed or later, as the same peer
 
+Then the same happens to two auxiliary peers of a run of `found`: its bootstrap node as the only voter, and a
+`join --no-trainer`. Each gives up older checkpoints, rests on a disk without any room, and goes on by itself.
+
 No round has two state digests. Needs root, or unprivileged user namespaces.
 """
 
 import argparse
 import os
+import signal
 import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from swarm import events
+from swarm.state.store import KEPT_SNAPSHOTS, snapshot_rounds
 from tests.processes.conftest import Bootstrap, Crew
 from tests.processes.papers import MODEL, Papers
 from tests.processes.processes import Peer, wait_for
+from tests.processes.test_found import Founded
 
 SMALL = "cy"
 OTHERS = ("ada", "bo")
@@ -108,6 +114,46 @@ def _fill(crew: Crew, ballast: Ballast, say: Callable[[str], None]) -> None:
     _check_one_state_a_round([*crew.peers.values(), small])
 
 
+def play_auxiliary(folder: Path, say: Callable[[str], None]) -> None:
+    """Raises AssertionError if a check fails."""
+    with ExitStack() as stack:
+        for name in ("server", "helper"):
+            stack.enter_context(_mounted(folder / name))
+        run = Founded(folder, stack, "--round-seconds", 0.5)
+        server, ada = run.bootstrap(), run.train("ada")
+        _fill_auxiliary(server, ada, say)
+        helper = run.join("helper", "--no-trainer")
+        _fill_auxiliary(helper, ada, say)
+        Ballast(helper.state).leave(0)
+        wait_for("a second rest", lambda: helper.stdout.count("the disk is full") == 2)
+        assert helper.end(signal.SIGINT) == 0, helper.stderr
+        _check_one_state_a_round([server, helper, ada])
+
+
+def _fill_auxiliary(peer: Peer, trainer: Peer, say: Callable[[str], None]) -> None:
+    ballast = Ballast(peer.state)
+
+    def said(words: str) -> str:
+        wait_for(repr(words), lambda: words in peer.stdout + peer.stderr)
+        return next(line for line in (peer.stdout + peer.stderr).splitlines() if words in line)
+
+    say(said("older checkpoints"))
+    wait_for("older checkpoints", lambda: len(snapshot_rounds(peer.state)) > KEPT_SNAPSHOTS + 1)
+    ballast.leave(2 * 2**20)
+    say(said("the disk is nearly full"))
+    peer.wait_for_round(peer.round + ROUNDS_ON)
+    ballast.leave(0)
+    wait_for("a full disk", lambda: ballast.leave(0) or "the disk is full" in peer.stdout + peer.stderr)
+    say(said("the disk is full"))
+    stood = trainer.round
+    ballast.drop()
+    say(said("room again"))
+    peer.wait_for_round(stood + ROUNDS_ON)
+    trainer.wait_for(events.RoundCommitted, lambda event: event.round > stood + 1 and peer.id in event.peers)
+    assert peer.is_running and "Traceback" not in peer.stderr, peer.stderr
+    say(f"the same process has its seat again, in round {peer.round}")
+
+
 def _check_one_state_a_round(peers: list[Peer]) -> None:
     digests: dict[int, set[str]] = {}
     for peer in peers:
@@ -127,6 +173,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="tapestry-disk-") as folder, _mounted(Path(folder) / "crew" / SMALL):
         try:
             play(Path(folder), lambda text: print(text, flush=True))
+            play_auxiliary(Path(folder) / "founded", lambda text: print(text, flush=True))
         except AssertionError as error:
             print(f"failed: {error}", file=sys.stderr)
             sys.exit(1)
