@@ -1,0 +1,73 @@
+"""The public run of `bench home` goes back to a state that only its server has: `python -m tests.lab.rollback`.
+
+All PCs are on, and download the state at once over shared links, in virtual time. Prints the minutes from the rollback
+to its record, and until the first PC, half of them and all of them count again. Fails if one does not within the limit.
+"""
+
+import argparse
+import asyncio
+import json
+import sys
+from collections.abc import Callable
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from benchmarks.home import charters, play
+from benchmarks.home.day import DAY_S, MINUTE_S, Setup
+from benchmarks.home.log import Log
+from benchmarks.home.machine import Machine
+from swarm import events
+from swarm.charter import restart as restarts
+from swarm.clock import monotonic_s
+from swarm.state.chain import kept_digest
+
+AT_S, LIMIT_S, PAST = 100 * MINUTE_S, 60 * MINUTE_S, 2
+"""Most PCs come after round `PAST`, and the server loses power at the end of the limit."""
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--peers", type=int, default=50)
+    peers, live = parser.parse_args().peers, play._live
+    counted_before: set[str] = set()
+    again_s: dict[str, float] = {}
+    commits_s: list[float] = []
+
+    async def with_rollback(machines: list[Machine], log: Log, end_s: float, say: Callable[[str], None]) -> None:
+        async def roll_back() -> None:
+            await asyncio.sleep(AT_S)
+            ctx = machines[0]._engine.ctx
+            record, charter = kept_digest(ctx.store.load_record, PAST).hex(), ctx.run.genesis.charter
+            restart = restarts.new_restart(
+                charter, term=1, round_number=PAST, record=record, electors=[("", ctx.me)], witnesses=()
+            )
+            unsigned = restarts.SignedRestart(restart=replace(restart, undoes=ctx.head.round - PAST))
+            ctx.told_restarts((restarts.encode(restarts.sign_restart(unsigned, charter, charters.FOUNDER)),))
+
+        await asyncio.gather(live(machines, log, end_s, say), roll_back())
+
+    def see(number: int, event: events.AnyEvent) -> None:
+        if number or not isinstance(event, events.RoundCommitted | events.RoundEmpty):
+            return
+        counted, since_s = getattr(event, "contributors", ()), monotonic_s() - AT_S
+        if since_s < 0:
+            counted_before.update(counted)
+            return
+        commits_s.append(since_s)
+        for peer in counted_before.intersection(counted):
+            again_s.setdefault(peer, since_s)
+
+    links = {"up_mbit": 20.0, "down_mbit": 100.0, "server_mbit": 1000.0}
+    setup = Setup(peers=peers, days=(AT_S + LIMIT_S) / DAY_S, seed=0, nat_share=0.8, night_share=0.0, **links)
+    with patch.object(play, "_live", with_rollback):
+        play.play(charters.chosen(None, None, "today", 20.0), setup, lambda text: print(text, file=sys.stderr), see)
+    minutes = [round(seconds / MINUTE_S, 1) for seconds in sorted(again_s.values())]
+    assert minutes, "no PC counts again"
+    found = {"peers": len(counted_before), "back": len(minutes), "record_min": round(commits_s[0] / MINUTE_S, 1)}
+    print(json.dumps(found | {"first_min": minutes[0], "half_min": minutes[len(minutes) // 2], "all_min": minutes[-1]}))
+    sys.exit(len(minutes) < len(counted_before))
+
+
+if __name__ == "__main__":
+    main()
