@@ -105,8 +105,11 @@ soak: setup #: real peers for ten minutes, somebody joining or killed every seco
 partitions: setup #: a real swarm of five on two sides of a cable that is cut for several rounds
 	$(BIN)/python -m tests.lab.partitions
 
-fulldisk: setup #: a real peer whose disk fills up in the middle of its rounds, in a mount namespace
+fulldisk: setup #: a trainer and auxiliary peers whose disks fill up in the middle of their rounds, in a mount namespace
 	$(BIN)/python -m tests.lab.fulldisk
+
+rollback: setup #: the public run of `bench home` goes back, and 48 PCs download the old state at once (two minutes)
+	$(BIN)/python -m tests.lab.rollback
 
 simulate: setup #: 1,000 peers under churn on the in-memory network, in virtual time
 	$(BIN)/python -m tests.simulated.scale

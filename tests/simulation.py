@@ -383,6 +383,9 @@ class Simulation:
                     await witness.learn(record)
                 case wire.PushRestarts(documents):
                     await witness.restart(documents)
+                case wire.GetStatus() if self.charter.is_clocked:
+                    mark = witness.chain.mark
+                    await stream.send(wire.Status(mark.round, mark.digest, 0, "bootstrap", term=mark.electorate.term))
                 case _:
                     await stream.send(wire.Refusal("witness", "a witness only votes"))
 

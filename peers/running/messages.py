@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from peers.running import pausing, reachability
-from peers.terminal.figures import counted
+from peers.terminal.figures import counted, in_bytes
 from swarm import events
 from swarm.telemetry import warnings
 
@@ -112,10 +112,17 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
                 f"{counted(event.undone, 'later round')} given up"
             )
             return [(text, "bold yellow")]
+        case events.CheckpointBudget():
+            kept = f"keeps up to {counted(event.checkpoints, 'older checkpoint')} in {in_bytes(event.bytes)}"
+            if event.days:
+                reach = f"hourly ones for {counted(event.hours, 'hour')}, daily ones for {counted(event.days, 'day')}"
+                return [(f"{kept} for rollbacks: {reach}", "")]
+            more = f"Each takes {in_bytes(event.checkpoint_bytes)}: give more with --checkpoint-disk"
+            return [(f"{kept}, so a rollback may reach back less than a day. {more}", "yellow")]
         case events.CheckpointsGivenUp():
             text = (
-                f"the disk is nearly full: {counted(len(event.rounds), 'older checkpoint')} given up, of rounds "
-                f"{event.rounds[0]} to {event.rounds[-1]}. This peer has {event.left} left for rollbacks: make room"
+                f"the disk is nearly full: {counted(len(event.rounds), 'older checkpoint')} given up, the oldest of "
+                f"round {event.rounds[0]}. This peer has {event.left} left for rollbacks: make room"
             )
             return [(text, "yellow")]
         case events.RestartRefused():

@@ -84,6 +84,7 @@ class Screen(InPlace):
     def see(self, stamped: events.Stamped) -> None:
         event = stamped.event
         is_wanted = self._is_detailed or (isinstance(event, events.VotersChanged) and self._voters == 1)
+        is_wanted |= isinstance(event, events.CheckpointBudget)
         for text, style in sentences(event):
             if is_wanted or (style.endswith(("yellow", "red")) and not isinstance(event, _FOR_OPERATORS)):
                 self.say(as_seen_by(self._totals.fields["peer_id"], text), style)

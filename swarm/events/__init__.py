@@ -23,6 +23,7 @@ from swarm.events.peers import (
     ChainsApart,
     ChainSwitched,
     CharterReady,
+    CheckpointBudget,
     CheckpointFailed,
     CheckpointSaved,
     CheckpointsGivenUp,
@@ -92,6 +93,7 @@ __all__ = [
     "ChainSwitched",
     "ChainsApart",
     "CharterReady",
+    "CheckpointBudget",
     "CheckpointFailed",
     "CheckpointSaved",
     "ChunkTakenOver",
@@ -205,6 +207,7 @@ AnyEvent = (
     | IslandEnded
     | Restarted
     | RolledBack
+    | CheckpointBudget
     | CheckpointsGivenUp
     | RestartRefused
     | DocumentTaken

@@ -125,6 +125,18 @@ class CheckpointFailed(Event, frozen=True, kw_only=True):
     """The round of the newest checkpoint, from which a restart would begin."""
 
 
+class CheckpointBudget(Event, frozen=True, kw_only=True):
+    """An auxiliary peer's room for older checkpoints, at its start."""
+
+    bytes: int
+    checkpoint_bytes: int
+    checkpoints: int
+    hours: int
+    """Hourly checkpoints reach at least this far back."""
+    days: int
+    """Daily ones likewise."""
+
+
 class CheckpointsGivenUp(Event, frozen=True, kw_only=True):
     """An auxiliary peer has removed older checkpoints, since its disk is nearly full."""
 

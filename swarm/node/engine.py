@@ -224,7 +224,7 @@ class Engine:
             asyncio.create_task(self.membership.keep(self.ctx)),
         ]
         if self._history is not None:
-            self._sink(self._history.note)
+            self._sink(self._history.budget)
             self._tasks.append(asyncio.create_task(self._history.keep(lambda: self.run_now)))
         return head
 

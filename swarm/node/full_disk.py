@@ -74,7 +74,7 @@ def _wait_for_room(
         sink(events.Note(text=text, is_warning=True, holds_up="peer"))
     while not stopping.wait(_LOOK_EVERY_S):
         if _fits(state, needed_bytes):
-            sink(events.Note(text="the disk has room again: this peer goes on"))
+            sink(events.Note(text="the disk has room again: this peer goes on", holds_up="peer"))
             return
 
 

@@ -72,6 +72,10 @@ class Rollback:
         """The last verified round."""
         return self._chain.end.round
 
+    @property
+    def witnesses(self) -> frozenset[PeerId]:
+        return self._chain.end.electorate.witnesses
+
     async def look(self, seeds: Collection[PeerId]) -> None:
         """Verifies the chain, and collects the bans and amendments. Raises NetworkError if no peer answers."""
         chain, dialable = self._chain, [peer for peer, entry in self._announced.items() if entry.dialable]
@@ -79,8 +83,8 @@ class Rollback:
         self._asked = [*seeds, *furthest, *sorted(dialable, key=self._rank)[:_MOST_ASKED]]
         self._say("asking the run's peers")
         await self._follow()
-        if not chain.end.electorate.witnesses.issubset(self._asked):
-            self._asked += chain.end.electorate.witnesses
+        if not self.witnesses.issubset(self._asked):
+            self._asked += self.witnesses
             await self._follow()
         if self._first_term is None:
             self._first_term = self._term
@@ -122,7 +126,7 @@ class Rollback:
             round_number=past.round,
             record=chain.mark(past.round).digest.hex(),
             electors=[(self._member(past.holder), past.holder)],
-            witnesses=sorted(end.electorate.witnesses.intersection(chain.donors) - {past.holder}),
+            witnesses=sorted(self.witnesses.intersection(chain.donors) - {past.holder}),
         )
         epoch = max(end.rules.epoch, 0 if chain.restart is None else chain.restart.epoch)
         return replace(restart, undoes=end.round - past.round, epoch=epoch)

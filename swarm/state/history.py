@@ -5,6 +5,7 @@ They lie in STATE/snapshots with the newest ones, so a restart, a donor and an e
 """
 
 import asyncio
+import math
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -64,16 +65,17 @@ class History:
         """By the digest of a checkpoint's record."""
 
     @property
-    def note(self) -> events.Note:
+    def budget(self) -> events.CheckpointBudget:
         """Says how far back a rollback can go."""
         hours, days = retention.reach(self._count)
-        kept = f"keeps up to {self._count:,} older checkpoints in {self._budget_bytes / 1e9:,.3g} GB for rollbacks"
-        if days:
-            longest = (self._run.charter.run.expires - self._run.charter.run.created) / 86_400
-            daily = "the whole run" if days >= longest else f"{days:,} day{'s' * (days > 1)}"
-            return events.Note(text=f"{kept}: hourly ones for {hours} h, and daily ones for {daily}")
-        text = f"{kept}, which may reach back less than a day. Each takes {state_bytes(self._run) / 1e9:,.3g} GB"
-        return events.Note(text=f"{text}: give more with --checkpoint-disk", is_warning=True)
+        run_days = (self._run.charter.run.expires - self._run.charter.run.created) / 86_400
+        return events.CheckpointBudget(
+            bytes=self._budget_bytes,
+            checkpoint_bytes=state_bytes(self._run),
+            checkpoints=self._count,
+            hours=hours,
+            days=min(days, math.ceil(run_days)),
+        )
 
     def is_due(self, head_round: int) -> bool:
         """Whether the current hour has no checkpoint yet."""

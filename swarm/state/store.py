@@ -215,9 +215,10 @@ class DiskStore:
 
     def _remove_old_results(self, round_number: int) -> None:
         oldest = _name(_oldest_kept(round_number, self.kept_rounds, self.snapshots()))
+        abandoned = _name(round_number + self.kept_rounds + 1)  # far later rounds are those of a chain that was left
         with told(self.folder / "results"):
             for path in (self.folder / "results").iterdir():
-                if path.name < oldest:
+                if path.name < oldest or path.name > abandoned:
                     path.unlink(missing_ok=True)
 
     def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:

@@ -4,6 +4,7 @@ import signal
 from contextlib import ExitStack
 from pathlib import Path
 
+from peers.training.state_files import NAME
 from swarm import events
 from swarm.identity.key import Identity
 from tests.processes.processes import digests_of, done, in_process
@@ -21,7 +22,7 @@ def test_a_founder_takes_a_run_back_to_an_old_checkpoint(tmp_path: Path) -> None
         for peer in (ada, bo):
             peer.wait_for(events.FirstCounted)
             peer.wait_for_round(20)
-        assert "older checkpoints in 0.5 GB" in server.stderr
+        assert "older checkpoints in 500 MB" in server.stderr
         assert bo.end(signal.SIGTERM) == 0
         assert "is no founder" in in_process(*rollback, tmp_path / "run/bootstrap.key", "--round", PAST).stderr
         listed = {row["round"]: row for row in done(*rollback, key)["restorable"]}
@@ -29,6 +30,8 @@ def test_a_founder_takes_a_run_back_to_an_old_checkpoint(tmp_path: Path) -> None
         exported = done("export", server.state, "--round", PAST, "--out", tmp_path / "old")
         assert {exported["state_digest"]} == digests_of(server)[PAST]
 
+        optimizer_state = ada.state / "trainer" / NAME
+        optimizer_state.touch()
         said = done(*rollback, key, "--before", PAST + 1)
         assert (said["round"], said["voters"]) == (PAST, [server.id])
         assert said["committed"] > PAST and said["lost_rounds"] >= 20 - PAST and said["lost_tokens"] > 0
@@ -40,5 +43,6 @@ def test_a_founder_takes_a_run_back_to_an_old_checkpoint(tmp_path: Path) -> None
         both = {ada.id, bo.id}
         last = bo.wait_for(events.RoundCommitted, lambda event: set(event.contributors) == both)
         server.wait_for(events.RoundCommitted, lambda event: event.state_digest == last.state_digest)
+        assert not optimizer_state.exists()
         for screen in (server.stderr, ada.stdout, bo.stdout):
             assert f"the run went back to round {PAST}, by the word of founder …{founder}" in screen

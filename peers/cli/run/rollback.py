@@ -115,7 +115,9 @@ async def _deliver(found: "Rollback", document: bytes) -> Said:
         f"given up: {counted(lost_rounds, 'round')} with {counted(lost_tokens, 'token')}, and any after round {head}",
         "bans and amendments stay in force; peers that are away follow when they return",
     ]
-    return fields, "\n".join(lines)
+    if silent := sorted(found.witnesses.difference(restart.witnesses, restart.peers)):
+        lines.append(f"witnesses that did not answer, and vote no more: {', '.join(silent)}")
+    return fields | {"lost_witnesses": silent}, "\n".join(lines)
 
 
 def _age(age_s: float | None) -> str:

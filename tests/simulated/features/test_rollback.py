@@ -56,7 +56,7 @@ async def long_run(trainers: int, rounds: int = 20, round_s: float = ROUND_S) ->
 
 def caller_of(sim: Simulation, number: int) -> Caller:
     visitor = peer_identity(number)
-    passport = passports.volunteer(visitor, sim.charter, "DE", CREATED_S + 10**7, CREATED_S)
+    passport = passports.issue(MEMBER_KEYS[0], sim.charter, visitor.peer_id, "DE", CREATED_S + 10**7, CREATED_S)
     door = strangers_door(sim.network.transport(visitor.peer_id), Ledger(None, lambda: 0.0), sim.charter.needs)
     return Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport)))
 
@@ -249,7 +249,7 @@ def test_a_banned_peer_is_no_voter_even_if_only_it_has_the_state() -> None:
     run_virtual(main())
 
 
-@pytest.mark.parametrize("wanted", [(0, 3), (3, 0)])
+@pytest.mark.parametrize("wanted", [(0, 3), pytest.param((3, 0), marks=LAB)])
 def test_of_two_rollbacks_at_once_one_wins_and_the_other_says_so(wanted: tuple[int, int]) -> None:
     async def main() -> None:
         sim = await long_run(2, rounds=5)
@@ -328,12 +328,40 @@ def test_a_full_disk_costs_old_checkpoints_and_no_round() -> None:
     run_virtual(main())
 
 
-def test_long_rounds_leave_a_checkpoint_in_every_hour() -> None:
+def test_a_small_budget_keeps_hourly_checkpoints_and_the_last_before_a_damage(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarm.state.retention.HOUR_S", 2 * ROUND_S)
+    monkeypatch.setattr(
+        "swarm.round.joining._held_out", lambda ctx: 9.0 if ctx.head.round > 6 else 5 - ctx.head.round / 9
+    )
+
     async def main() -> None:
-        sim = await long_run(1, rounds=4, round_s=1200.0)
-        assert sim.peers[0].store.snapshots() == [3, 0]
-        assert "hourly ones for 3 h, and daily ones for 2 days" in sim.peers[0].of(events.Note)[0].text
+        sim = Simulation(clocked(make_charter(1, ceiling_s=10.0), ROUND_S))
+        await start_auxiliary(sim, states=4)
+        await sim.start(1)
+        await sim.until_round(17)
+        await asyncio.sleep(ROUND_S - 0.5)
+        assert sim.peers[0].store.snapshots() == [16, 14, 12, 10, 8, 6, 0]
+        await sim.until_round(21)
+        assert sim.peers[0].store.snapshots() == [20, 18, 16, 14, 12, 6, 0]
+        found = (await visit(sim)).figures([6, 12])
+        assert (found[6].held_out, found[12].held_out) == pytest.approx((5 - 6 / 9, 9.0))
         await sim.finish()
+
+    run_virtual(main())
+
+
+@LONG
+def test_members_with_a_witness_go_back() -> None:
+    async def main() -> None:
+        sim = Simulation(clocked(make_charter(3, witnesses=(peer_identity(9).peer_id,)), ROUND_S, kind="majority"))
+        await sim.start_witness(9)
+        for number in range(3):
+            await sim.start(number)
+        await sim.until_round(4)
+        restart = await roll_back(sim, 1)
+        assert restart.witnesses == (sim.peers.pop(9).id,)
+        await all_follow(sim, restart)
+        assert voters(sim, 0) == {0, 1, 2}
 
     run_virtual(main())
 

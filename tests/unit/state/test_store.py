@@ -264,3 +264,10 @@ def test_what_was_set_aside_under_the_same_name_or_by_hand_is_no_hindrance(tmp_p
         assert sorted(os.listdir(tmp_path / "snapshots")) == ["000000001.damaged", "mine.damaged"]
 
     asyncio.run(main())
+
+
+def test_results_of_a_chain_that_was_left_are_removed(tmp_path: Path) -> None:
+    store = DiskStore(tmp_path)
+    for number in (900, 901, 12, 11):
+        asyncio.run(store.save_results(number, b"digest", [b"result"]))
+    assert [path.name[:9] for path in sorted((tmp_path / "results").iterdir())] == ["000000011", "000000012"]

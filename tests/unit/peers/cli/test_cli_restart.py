@@ -103,3 +103,17 @@ def test_a_run_whose_expiry_was_amended_is_restarted_past_the_first_one(tmp_path
     tapestry(*words)
     tapestry("sign", out, *charter, "--identity", place / "founder.key")
     assert json.loads(tapestry("verify", out, *charter, "--json"))["round"] == 1
+
+
+def test_a_state_that_the_folder_lacks_is_named_with_a_warning(place: Path) -> None:
+    def warning(name: str, *more: object) -> str:
+        words = ("charter", "restart", "new", place / name, "--charter", place / "charter.toml", *SURVIVORS, *more)
+        result = CliRunner().invoke(app, [str(word) for word in words])
+        assert result.exit_code == 0, result.output
+        return result.stderr
+
+    state, after = ("--state", place / "state"), CHAIN[0].after
+    asyncio.run(DiskStore(place / "state").save_snapshot(1, after.vectors.all))
+    assert not warning("held.json", *state, "--round", 1)
+    assert "cannot restore round 2; the nearest earlier one is --round 1" in warning("gone.json", *state)
+    assert "nothing shows that round 1" in warning("blind.json", "--round", 1, "--record", after.record_digest.hex())
