@@ -51,7 +51,7 @@ def outlast_full_disk(config: NodeConfig, life: Life, sink: Callable[[events.Any
             gc.collect()  # the next node needs the memory of this one
             for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
                 if signal.getsignal(number) is not signal.SIG_IGN:
-                    signal.signal(number, lambda *_: stopping.set())
+                    signal.signal(number, lambda number, frame: stopping.set())
             _wait_for_room(config, run, cause, stopping, sink)
 
 

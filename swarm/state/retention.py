@@ -29,7 +29,7 @@ def by_worth(rounds: Sequence[int], round_s: float, losses: Mapping[int, float])
     in_turns = zip_longest(_firsts(rounds, day), _firsts(rounds, hour)[: HOURS_A_DAY + 1])
     widths = [_NARROWEST_ROUNDS << power for power in range((hour // _NARROWEST_ROUNDS).bit_length())]
     dense = zip_longest(*(_firsts(rounds, width)[:_OF_EACH_WIDTH] for width in widths))
-    ranked = chain(_before_damage(rounds, losses), *in_turns, *dense)
+    ranked = chain[int | None](_before_damage(rounds, losses), *in_turns, *dense)
     return list(dict.fromkeys(number for number in ranked if number is not None))
 
 
