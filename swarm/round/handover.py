@@ -98,8 +98,7 @@ def _is_needed(ctx: Context) -> bool:
     roster = ctx.open.roster
     if roster is None or (not ctx.is_in_group and ctx.has_whole_state.is_set()):
         return False
-    givers = roster.bitmap(number for number, seat in enumerate(roster.seats) if seat.contributes)
-    service = service_after(ctx.run, ctx.electorate.origin.service, roster, [givers])
+    service = service_after(ctx.run, ctx.electorate.origin.service, roster, [roster.givers])
     return ctx.me in Electorate.after(ctx.run, roster, ctx.electorate, service).peers
 
 

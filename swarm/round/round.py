@@ -2,7 +2,7 @@
 
     wait for this peer's update, or for a reason to act without it   clocked.py
     attempt 1, 2, ...   lead it or follow its leader           lead.py, follow.py
-        form                signed joins -> one signed roster    closing.py, seats.py, witnesses.py
+        form                signed joins -> one signed roster    closing.py, seats.py, witnesses.py, spreading.py
         reduce              all-reduce with error feedback       swarm.reduce
         vote                durable votes -> certificate         acceptor.py, shared_steps.py
     commit              the successor becomes the head; what was not delivered is carried on   settle.py

@@ -117,10 +117,14 @@ class Roster:
         if len(bitmap) != self.bitmap_bytes:
             raise ProtocolError(f"a contributor bitmap of {len(bitmap)} bytes, expected {self.bitmap_bytes}")
         bits = int.from_bytes(bitmap, "little")
-        numbers = tuple(number for number in range(bits.bit_length()) if bits >> number & 1)
-        if any(number >= len(self.seats) or not self.seats[number].contributes for number in numbers):
+        if bits & ~int.from_bytes(self.givers, "little"):
             raise ProtocolError("a contributor bitmap names a peer that contributes nothing")
-        return numbers
+        return tuple([number for number, digit in enumerate(f"{bits:b}"[::-1]) if digit == "1"])
+
+    @cached_property
+    def givers(self) -> bytes:
+        """The bitmap of all seats that contribute."""
+        return self.bitmap(number for number, seat in enumerate(self.seats) if seat.contributes)
 
     def bitmap(self, numbers: Iterable[int]) -> bytes:
         return sum(1 << number for number in numbers).to_bytes(self.bitmap_bytes, "little")
@@ -135,7 +139,7 @@ class Roster:
         A peer that knows a mean and its own region's part can compute the part of the others. So each region in the
         mean must have at least `least_members` distinct members.
         """
-        return all(members >= least_members for members in self.members_by_region(numbers).values())
+        return least_members <= 1 or all(count >= least_members for count in self.members_by_region(numbers).values())
 
     def members_by_region(self, numbers: Iterable[int]) -> dict[str, int]:
         """Distinct members among these seats, by region."""

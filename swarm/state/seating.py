@@ -43,6 +43,5 @@ def check_voters_signed(run: Run, electorate: Electorate, roster: Roster) -> Non
 
 
 def _voters(run: Run, electorate: Electorate, roster: Roster) -> frozenset[PeerId]:
-    givers = roster.bitmap(number for number, seat in enumerate(roster.seats) if seat.contributes)
-    service = service_after(run, electorate.origin.service, roster, [givers])
+    service = service_after(run, electorate.origin.service, roster, [roster.givers])
     return electorate.voters.union(seat.peer for seat in committee(roster, service))

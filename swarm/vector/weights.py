@@ -15,9 +15,6 @@ import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from fractions import Fraction
-from typing import TypeVar
-
-_Number = TypeVar("_Number", int, Fraction)
 
 MAX_WEIGHT = 2**20
 """Largest weight; every weight is at least 1. Exact as a float32."""
@@ -40,7 +37,7 @@ def capped_weights(claims: Sequence[int], members: Sequence[str], cap: Fraction)
         raise ValueError(
             f"{distinct} members cannot each keep to a share of {cap}; a cap is never undone by renormalising"
         )
-    positive = [Fraction(max(1, claim)) for claim in claims]
+    positive = [max(1, claim) for claim in claims]
     filled = _filled(positive, members, cap)
     if filled == positive and max(positive) <= MAX_WEIGHT:
         return tuple(int(weight) for weight in filled)
@@ -49,13 +46,13 @@ def capped_weights(claims: Sequence[int], members: Sequence[str], cap: Fraction)
     if exact is not None:
         return exact
     highest = max(filled)
-    scaled = [max(1, int(weight * MAX_WEIGHT / highest)) for weight in filled]
+    scaled = [max(1, weight * MAX_WEIGHT // highest) for weight in filled]
     rounded = _rounded(scaled, members, cap)
     if rounded is not None:
         return rounded
     # The cap leaves so little room that only an exact solution fits. Coarser claims have one in smaller integers.
     for shift in range(1, MAX_WEIGHT.bit_length()):
-        coarse = [Fraction(max(1, weight >> shift)) for weight in scaled]
+        coarse = [max(1, weight >> shift) for weight in scaled]
         exact = _as_integers(_filled(coarse, members, cap))
         if exact is not None:
             return exact
@@ -64,24 +61,22 @@ def capped_weights(claims: Sequence[int], members: Sequence[str], cap: Fraction)
 
 def capped_members(claims: Sequence[int], members: Sequence[str], cap: Fraction) -> tuple[str, ...]:
     """Members whose claims `capped_weights` lowers, sorted. The arguments must be valid for `capped_weights`."""
-    totals = _totals([Fraction(max(1, claim)) for claim in claims], members)
+    totals = _totals([max(1, claim) for claim in claims], members)
     level = _level(totals, cap)
     return tuple(sorted(member for member, total in totals.items() if total > level))
 
 
-def _filled(claims: Sequence[Fraction], members: Sequence[str], cap: Fraction) -> list[Fraction]:
+def _filled(claims: Sequence[int], members: Sequence[str], cap: Fraction) -> list[int | Fraction]:
     """The exact water-filling; capped members divide their level in proportion to their peers' claims."""
     totals = _totals(claims, members)
     level = _level(totals, cap)
-    return [
-        claim if totals[member] <= level else claim * level / totals[member]
-        for claim, member in zip(claims, members, strict=True)
-    ]
+    factors = {member: level / total for member, total in totals.items() if total > level}
+    return [claim * factors.get(member, 1) for claim, member in zip(claims, members, strict=True)]
 
 
-def _level(totals: Mapping[str, Fraction], cap: Fraction) -> Fraction:
+def _level(totals: Mapping[str, int], cap: Fraction) -> Fraction:
     """The most that a member's claims may total."""
-    uncapped = sum(totals.values(), Fraction(0))
+    uncapped = Fraction(sum(totals.values()))
     level = uncapped
     for capped, total in enumerate(sorted(totals.values(), reverse=True)):
         # never a division by zero: a member above the level implies room for one more cap (n * cap >= 1)
@@ -92,7 +87,7 @@ def _level(totals: Mapping[str, Fraction], cap: Fraction) -> Fraction:
     return level
 
 
-def _as_integers(weights: Sequence[Fraction]) -> tuple[int, ...] | None:
+def _as_integers(weights: Sequence[int | Fraction]) -> tuple[int, ...] | None:
     """The smallest integers in exactly these proportions, or None if one of them is above `MAX_WEIGHT`."""
     scale = math.lcm(*(weight.denominator for weight in weights))
     integers = [int(weight * scale) for weight in weights]
@@ -133,8 +128,8 @@ def _rounded(claims: Sequence[int], members: Sequence[str], cap: Fraction) -> tu
     )
 
 
-def _totals(claims: Sequence[_Number], members: Sequence[str]) -> dict[str, _Number]:
-    totals: dict[str, _Number] = {}
+def _totals(claims: Sequence[int], members: Sequence[str]) -> dict[str, int]:
+    totals: dict[str, int] = {}
     for claim, member in zip(claims, members, strict=True):
         totals[member] = totals[member] + claim if member in totals else claim
     return totals

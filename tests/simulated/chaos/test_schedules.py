@@ -42,7 +42,7 @@ def test_a_schedule_that_once_failed_does_not_fail_again(seed: int) -> None:
     assert play(seed).faults
 
 
-@pytest.mark.parametrize("offset", long_after(1, (0, 31, 48, 662)))
+@pytest.mark.parametrize("offset", long_after(1, (0, 3, 5, 31, 48, 662)))
 def test_schedules_with_rounds_by_the_clock_keep_one_state_and_recover(offset: int) -> None:
     assert play(schedules.CLOCKED + offset).rounds >= schedules.MORE_ROUNDS
 
