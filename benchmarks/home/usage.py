@@ -42,7 +42,7 @@ _FILES_A_ROUND = 9
 
 
 class Pair(msgspec.Struct, frozen=True):
-    """A day of one kind of PC: the simulation's mean, and the statement of `tapestry join`."""
+    """A day of one kind of PC: the statement of `tapestry join`, and the mean of PCs that lead no rounds, if any."""
 
     simulated: Daily
     stated: Daily
@@ -91,6 +91,7 @@ class _Stretch:
     """The rounds of one company."""
 
     rounds: int = 0
+    leaders: set[PeerId] = field(default_factory=set[PeerId])
     seconds: dict[PeerId, float] = field(default_factory=lambda: defaultdict(float))
     totals: dict[PeerId, np.ndarray] = field(default_factory=lambda: defaultdict(lambda: np.zeros(3)))
 
@@ -116,6 +117,7 @@ class Usage:
         if company == self._company and totals.keys() == self._before.keys():
             stretch = self._stretches[company]
             stretch.rounds += 1
+            stretch.leaders.add(roster.ballot.leader)
             for peer, total in totals.items():
                 stretch.seconds[peer] += now_s - self._at_s
                 stretch.totals[peer] += total - self._before[peer]
@@ -136,6 +138,7 @@ class Usage:
             peers = [peer for peer, host in hosts.items() if host.is_dialable == is_dialable]
             if not peers:
                 return None
+            peers = [peer for peer in peers if peer not in stretch.leaders] or peers
             days = [stretch.totals[peer] * DAY_S / stretch.seconds[peer] for peer in peers]
             place = Place(charter=charter, company=company, is_dialable=is_dialable, link_bps=hosts[peers[0]].up_bps)
             round_s = charter.training.round_seconds or max(stretch.seconds.values()) / stretch.rounds

@@ -13,6 +13,7 @@ import msgspec
 from peers.machine.needs import Choices, inner_state_bytes, round_traffic
 from peers.terminal.figures import in_bytes
 from swarm.charter.manifest import Charter
+from swarm.net.dht.listing import WHOLE_ENTRIES
 from swarm.node.announcements import rest_s
 from swarm.node.clocks import CHECK_EVERY_S, MOST_ASKED
 from swarm.node.evidence import MOST_SHOWN
@@ -37,6 +38,7 @@ UPKEEP_BYTES_PER_S = {False: 1300, True: 4400}
 """libp2p's own traffic, such as tests of reachability, by whether a peer is dialable. Measured among seven peers."""
 _JOIN_BYTES, _CHUNK_BYTES, _VOTERS = 1300, 36, 3
 """A signed join with its vote, and a chunk's digest, in a record."""
+_DIALABLE_SHARE = 0.2
 _RELAYED_FRAMES = 10
 """Frames of the questions that a peer behind NAT puts to others behind NAT in a round."""
 _SMALL_FRAME_BYTES = 700
@@ -64,7 +66,9 @@ class Company(msgspec.Struct, frozen=True, kw_only=True):
         """With one more peer. A lone peer sends nothing, and none but trainers make rounds: then one more is there."""
         auxiliary = self.auxiliary + (not trains)
         trainers = max(1, 2 - auxiliary, self.trainers + trains)
-        return Company(trainers=trainers, auxiliary=auxiliary, dialable=max(1, self.dialable + is_dialable))
+        # The DHT shows only a sample of a large run.
+        least = auxiliary + round(_DIALABLE_SHARE * trainers) if self.seats > WHOLE_ENTRIES else 1
+        return Company(trainers=trainers, auxiliary=auxiliary, dialable=max(least, self.dialable + is_dialable))
 
 
 class Daily(msgspec.Struct, frozen=True, kw_only=True):
@@ -94,6 +98,8 @@ class Place:
     is_dialable: bool
     choices: Choices = field(default_factory=Choices)
     link_bps: float = HOME_BPS
+    votes: bool = False
+    """Whether long service has brought it into the committee."""
 
     @property
     def owned(self) -> float:
@@ -141,9 +147,8 @@ class Place:
         if not self.charter.is_clocked:
             return [1 / max(dialable, seats // MAX_GROUP_PEERS)] * dialable
         if seats > MAX_GROUP_PEERS:
-            rates_bps += [rates_bps[0]] * seats  # the DHT shows only a few of a large run's dialable PCs
             loads = cohorts.owners(dict(enumerate(rates_bps)), {}, seats, cohorts.peer_bps(run))
-            weights = [loads.get(number, 0) for number in range(len(rates_bps))]
+            weights = [loads.get(number, 0) for number in range(dialable)]
         else:
             if min(self._reduced(1 / dialable)) < _MEASURED_BYTES:
                 rates_bps = [0] * dialable
@@ -177,15 +182,13 @@ class Place:
         return frames + 3 * clocks + self._partners() - called + relayed + self._leading_share() * as_leader
 
     def _leading_share(self) -> float:
-        """The part of the rounds that it leads, as the mean over dialable peers of its kind."""
+        """The part of the rounds that it leads. A newcomer is in a committee only if that lacks dialable peers."""
         company = self.company
         if self.charter.quorum.kind != "committee":
             return 1 / company.dialable
-        voting = min(_VOTERS, company.dialable)
-        servers = min(voting, company.auxiliary)
-        if not self.choices.has_trainer:
-            return servers / voting / company.auxiliary
-        return (voting - servers) / voting / max(1, company.dialable - company.auxiliary)
+        has_place = company.auxiliary < _VOTERS or not self.choices.has_trainer
+        votes = (self.votes and has_place) or company.dialable < _VOTERS or company.seats <= _VOTERS
+        return votes / min(_VOTERS, company.dialable)
 
     def _partners(self) -> float:
         """Exchanges of heads and receipts in a round. Every peer calls dialable ones."""

@@ -1,6 +1,7 @@
 """Estimates in a few lines the memory, disk and traffic that a run takes of this machine. Pure functions."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from peers.machine.accelerator import Device
 from peers.machine.daily import HOME_BPS, Company, Place
@@ -70,7 +71,9 @@ def _use(charter: Charter, found: Found, planned: Planned) -> list[str]:
     said = [f"{place.among}, it sends {in_bytes(sent)} and receives {in_bytes(received)} a round"]
     transfer_s = 8 * max(sent, received) / link_bps if planned.room.link_bps else 0.0
     if round_s := _round_s(charter.training, found, transfer_s):
-        said.append(place.daily(round_s).sentence)
+        day, voting = place.daily(round_s), replace(place, votes=True).daily(round_s)
+        more = f"; if it comes to vote, the disk grows by {in_bytes(voting.growth_bytes)}" if voting != day else ""
+        said.append(day.sentence + more)
     if not is_dialable:
         return [*said, "it owns no chunks of the all-reduce, since nobody can dial it"]
     share = (

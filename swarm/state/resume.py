@@ -11,6 +11,7 @@ import numpy as np
 from safetensors import SafetensorError
 from safetensors.numpy import load_file
 
+from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
 from swarm.state.archive import Archive
@@ -20,6 +21,8 @@ from swarm.state.run import Run
 from swarm.state.store import Store
 from swarm.state.vectors import StateVectors
 from swarm.vector.digest import leaves_by_turns, root_of_state, state_leaves
+
+_SAY_EVERY_S = 15.0
 
 
 async def resume(run: Run, store: Store, say: Callable[[str], None], *, until: int = wire.MAX_ROUND) -> Head | None:
@@ -80,8 +83,11 @@ async def _head_at(run: Run, store: Store, round_number: int) -> Head | None:
 
 async def _replay(run: Run, store: Store, head: Head, say: Callable[[str], None], until: int) -> Head:
     """Applies the rounds after the snapshot, as far as their records and results are kept."""
-    archive = Archive(run, store)
+    archive, said_s = Archive(run, store), monotonic_s()
     while head.round < until and (data := store.load_record(head.round + 1)) is not None:
+        if monotonic_s() - said_s >= _SAY_EVERY_S:
+            said_s = monotonic_s()
+            say(f"replaying the rounds since the last checkpoint: round {head.round + 1}")
         try:
             decided = head.mark.verify(run, data)
         except ProtocolError:

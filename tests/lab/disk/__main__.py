@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from benchmarks.document import to_json
+from benchmarks.document import commit, to_json
 from benchmarks.machine import fingerprint
 from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from peers.machine.daily import Daily
@@ -25,7 +25,7 @@ from tests.lab.disk import steady
 from tests.lab.disk.real import BEHIND_NAT, DIALABLE, KEPT, OTHER, OWNER, Reading, Swarm
 from tests.processes.processes import Peer, in_process, wait_for
 
-ROUNDS = 44
+ROUNDS = 31
 """About the pause between two saves of the inner optimizer, and two checkpoints."""
 _SIZE = r"([\d.,]+) ([kMGT])B"
 _DAY = re.compile(f"grows by about {_SIZE} and takes {_SIZE} of writes, and its traffic is {_SIZE}")
@@ -76,6 +76,7 @@ def measure(swarm: Swarm) -> dict[str, dict[str, Any]]:
         stopped_at = peer.happened(events.NodeStopped)[-1].round
         found[kind] = {
             "has_built_in_trainer": host == OTHER,
+            "mean_round_s": round((after[host].at_s - before[host].at_s) / ROUNDS, 2),
             "measured": a_day(before[host], after[host]),
             "stated": Daily(growth_bytes=growth, written_bytes=written, traffic_bytes=traffic),
             "grown_bytes": dict(sorted(grown.items())),
@@ -90,7 +91,7 @@ def measure(swarm: Swarm) -> dict[str, dict[str, Any]]:
 def compare(charter_path: Path, kinds: dict[str, dict[str, Any]]) -> None:
     """Adds the figures of `bench home`. Its PCs save an inner optimizer, so a stand-in's writes are not judged."""
     charter = files.read(charter_path).charter
-    seconds = 80 + (ROUNDS + 6) * charter.training.round_seconds
+    seconds = 60 + (2 * ROUNDS + 2) * charter.training.round_seconds
     usual = steady.usual(charter, pcs=DIALABLE + BEHIND_NAT, dialable=DIALABLE, seconds=seconds)
     for kind, found in kinds.items():
         found["simulated"] = getattr(usual, kind).simulated
@@ -120,6 +121,7 @@ def main() -> int:
     parser.add_argument("--out", type=Path, help="a file for the result")
     options = parser.parse_args()
     become_root_of_a_user_namespace()
+    commit()  # the code may change meanwhile
     computer = fingerprint()
     # Not in /tmp: where that lies in memory, the kernel counts no writes.
     with tempfile.TemporaryDirectory(dir="/var/tmp") as scratch:

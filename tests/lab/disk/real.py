@@ -31,7 +31,7 @@ OWNER, OTHER = 1, DIALABLE + BEHIND_NAT
 KEPT = ("heads.jsonl", "ledger.jsonl", "ledger.tree", "receipts", "records")
 """The files that grow for good. All others are bounded, and count in the size of the whole folder."""
 _MODEL = MODEL | {"hidden_size": 256, "intermediate_size": 1024, "num_hidden_layers": 4}
-_RULES = ("--round-seconds", 4, "--batch-size", 1, "--sequence-length", 64, "--tokens", "1B")
+_RULES = ("--round-seconds", 6, "--batch-size", 1, "--sequence-length", 64, "--tokens", "1B")
 
 
 @dataclass(frozen=True)

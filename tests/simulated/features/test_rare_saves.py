@@ -1,9 +1,12 @@
 """A trainer whose vectors exceed the budget of writes saves rarely, and loses nothing but its residual in a crash."""
 
+import asyncio
+
 import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.node.process import _leave
 from swarm.state import saves
 from swarm.state.residual import read_left_over
 from tests.simulated.chaos.interrupt import say_goodbye
@@ -55,6 +58,24 @@ def test_a_clean_stop_saves_all_and_the_next_start_uses_the_residual_once() -> N
         assert (await pc.engine._work._residual.values(0) == residual_N).all()
         await more_rounds(sim, 2)
         assert pc.store.load_residual() is None, "a crash now finds nothing to add again"
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_node_that_leaves_waits_for_a_slow_disk() -> None:
+    async def main() -> None:
+        sim = await home_run(3, behind_nat=[3])
+        pc, said = sim.peers[3], list[events.AnyEvent]()
+        assert pc.engine is not None and pc.task is not None
+        pc.task.cancel()
+        await asyncio.wait([pc.task])
+        sim.write_s = lambda: 10.0
+        await _leave(pc.engine, said.append)
+        assert [type(event) for event in said] == [events.LastSaveBegan]
+        assert pc.store.load_residual() and pc.store.snapshots()[0] == pc.engine.head.round
+        sim.write_s = lambda: 0.0
+        sim.kill(3)
         await end(sim)
 
     run_virtual(main())

@@ -20,6 +20,7 @@ from peers.running.totals import Totals
 from swarm import events
 from swarm.charter import files
 from swarm.charter.signing import SignedCharter
+from swarm.clock import process_s
 from swarm.errors import StateError
 from swarm.node.config import NodeConfig
 from swarm.node.spawn import NodeProcess
@@ -130,3 +131,27 @@ def test_the_output_of_a_script_keeps_its_newest_lines(tmp_path: Path, monkeypat
         peer._follow(cast(NodeProcess, Node(events.Note(text=""))), cast("subprocess.Popen[bytes]", Trainer()))
         output.write(b"1000\n")
     assert list(map(int, (tmp_path / "output.log").read_bytes().split())) == list(range(876, 1001))
+
+
+@pytest.mark.parametrize(("is_hurried", "killed_at"), [(False, 5), (True, 1)])
+def test_a_node_that_saves_is_not_ended_unless_the_user_hurries(
+    tmp_path: Path, is_hurried: bool, killed_at: int
+) -> None:
+    class Saving:
+        looks, ended, is_handing_over, hand_over_s = 0, False, False, 0.0
+
+        @property
+        def is_saving(self) -> bool:
+            return self.looks < 5
+
+        def next_event(self, timeout_s: float) -> None:
+            self.looks += 1
+
+        def kill(self) -> None:
+            self.ended = True
+
+    training = Training(given=Given(trained=()), data=tmp_path)
+    peer, node = Peer(NodeConfig(join=(), state=str(tmp_path)), training, lambda _: None), Saving()
+    peer._asked_s, peer._is_hurried = process_s() - 60, is_hurried
+    peer._follow(cast(NodeProcess, node), None)
+    assert node.looks == killed_at
