@@ -235,7 +235,8 @@ class Context:
             if new := shelf.hold(carried_documents(self.store.load_record, since)):
                 self.in_background(shelf.save(new))
             shelf.drop_outvoted(self.head.rules)
-            if self.head.rules.last_round or self.rulebook.run.rules.finish_from:
+            before = self.rulebook.run.rules  # a rollback goes to an earlier epoch, and calls no end off
+            if self.head.rules.last_round or (before.finish_from and self.head.rules.epoch >= before.epoch):
                 self.sink(events.RunFinishing(round=since, last_round=self.head.rules.last_round))
         restarts = (read_restart(document, self.run) for document in (*self.electorate.restarts, *self.news.restarts))
         is_changed = self.rulebook.adopt(self.head.rules, self.round, max((one.epoch for one in restarts), default=0))
