@@ -19,6 +19,7 @@ from tests.processes.processes import Peer, digests_of, done, entrance_of, in_pr
 from tests.processes.test_found import Founded
 
 
+@LAB
 def test_set_ban_and_finish(tmp_path: Path) -> None:
     with ExitStack() as stack:
         run = Founded(tmp_path, stack)

@@ -82,6 +82,7 @@ def test_of_two_commands_at_once_one_wins_and_the_other_says_so() -> None:
     run_virtual(main())
 
 
+@LONG
 def test_three_voters_with_three_amendments_of_one_epoch_agree_and_forget_the_losers() -> None:
     async def main() -> None:
         sim = await home_run(3, rounds=2)
@@ -125,6 +126,7 @@ def test_six_peers_of_one_person_are_banned_with_the_quorum_that_they_hold(obeyi
     run_virtual(main())
 
 
+@LONG
 def test_a_ban_finds_peers_that_are_off_and_reaches_those_that_missed_it() -> None:
     async def main() -> None:
         sim = await home_run(4, behind_nat=[3, 4], rounds=2)
@@ -197,6 +199,7 @@ def test_a_finish_keeps_its_clock_without_trainers_and_can_be_called_off() -> No
     run_virtual(main())
 
 
+@LONG
 def test_a_peer_that_wakes_after_all_have_ended_ends_too() -> None:
     async def main() -> None:
         sim = await home_run(2, behind_nat=[1, 2], rounds=1)
