@@ -45,18 +45,24 @@ class Signal:
     """
 
     def __init__(self) -> None:
-        self._event = asyncio.Event()
+        self._event: asyncio.Event | None = None
+        """Made only for a waiter: most signals fire for nobody."""
 
     def fire(self) -> None:
-        self._event.set()
-        self._event = asyncio.Event()
+        if self._event is not None:
+            self._event.set()
+            self._event = None
+
+    def _next(self) -> asyncio.Event:
+        self._event = self._event or asyncio.Event()
+        return self._event
 
     def wait(self) -> Coroutine[Any, Any, None]:
-        return _until_set(self._event)
+        return _until_set(self._next())
 
     def wait_within(self, seconds: float) -> Coroutine[Any, Any, bool]:
         """False if the signal did not fire in time."""
-        return _set_within(self._event, seconds)
+        return _set_within(self._next(), seconds)
 
 
 async def _until_set(event: asyncio.Event) -> None:
