@@ -111,7 +111,10 @@ fulldisk: setup #: a trainer and auxiliary peers whose disks fill up in the midd
 rollback: setup #: the public run of `bench home` goes back, and 48 PCs download the old state at once (two minutes)
 	$(BIN)/python -m tests.lab.rollback
 
-simulate: setup #: 1,000 peers under churn on the in-memory network, in virtual time
+thousand: setup #: ten rounds of 1,000 home PCs on shared uplinks, in virtual time (ten minutes of one core)
+	$(BIN)/python -m tests.lab.thousand --out benchmarks/results/home/thousand.json
+
+simulate: setup #: 200 peers in four regions under churn, with a majority and no clock, in virtual time
 	$(BIN)/python -m tests.simulated.scale
 
 unequal: setup #: two peers, and the same two with one ten times slower, on loopback (about five minutes)

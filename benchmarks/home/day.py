@@ -13,7 +13,7 @@ for some minutes. The last newcomer comes at 17:00.
 
 More than 100 PCs would download for hours. They all hold the first state instead, and none keeps to the night:
 
-    0:00   the servers start; the PCs follow within two minutes
+    0:00   the servers start; the PCs follow within a minute
     1:00   from now on, 5 % of the PCs lose power in every hour, each for some minutes
     1:10   the first server loses power for an hour, as it does every day at 12:00
 """
@@ -133,7 +133,7 @@ def _steady_stays(setup: Setup, count: int, draw: random.Random) -> list[tuple[S
 
 
 def _with_cuts(setup: Setup, draw: random.Random) -> tuple[Stay, ...]:
-    from_s, at_s, cuts = draw.uniform(0.5, 2) * MINUTE_S, HOUR_S, list[tuple[float, float]]()
+    from_s, at_s, cuts = draw.uniform(30, 40), HOUR_S, list[tuple[float, float]]()
     while (cut_s := at_s + draw.expovariate(_CUT_AN_HOUR) * HOUR_S) < setup.days * DAY_S:
         at_s = cut_s + draw.uniform(1, 10) * MINUTE_S
         cuts.append((cut_s, at_s))

@@ -84,7 +84,7 @@ def auxiliary_line(charter: Charter) -> str:
     needs = ", ".join(f"{row['needed']:,} for {row['trainers']:,} PCs" for row in auxiliary_document(charter))
     return (
         f"auxiliary peers at 1 Gbit/s that the bytes need, this server included: {needs}; "
-        "`tapestry join INVITE --no-trainer` adds one, and dialable PCs carry what is missing"
+        "dialable PCs carry what is missing (docs/running.md, Auxiliary peers)"
     )
 
 

@@ -60,6 +60,18 @@ def three_vote(run: Founded) -> tuple[Peer, Peer, Peer]:
     return server, helper, trainer
 
 
+def test_a_server_with_the_founders_passport_is_the_members_auxiliary_peer(run: Founded) -> None:
+    """The commands of docs/running.md."""
+    key, passport, founder = (run.folder / name for name in ("second.key", "second.pass", "run-founder.key"))
+    named = ("--peer", done("keys", "new", key)["peer_id"], "--jurisdiction", "DE")
+    done("passport", "issue", passport, "--charter", run.folder / "run" / "charter.toml", "--identity", founder, *named)
+    first, second = run.bootstrap(), run.join("second", "--no-trainer", "--identity", key, "--passport", passport)
+    ada = run.train("ada")
+    second.wait_for(events.RoundCommitted, lambda committed: len(committed.peers) == 3)
+    members = [peer.happened(events.NodeStarted)[0].member for peer in (first, second, ada)]
+    assert members[0] == members[1] != members[2] and second.happened(events.NodeStarted)[0].is_auxiliary
+
+
 def test_volunteers_who_take_turns_train_one_model(run: Founded) -> None:
     server, helper, ada = three_vote(run)
     assert "hangs on its one voter, this machine" in server.stderr

@@ -1,1 +1,1 @@
-"""A thousand peers under churn, in virtual time: `make simulate`."""
+"""Large swarms in virtual time. `make simulate` plays one of several regions under churn."""

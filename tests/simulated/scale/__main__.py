@@ -19,7 +19,7 @@ _WANTED_SHARE = 0.999
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.simulated.scale", description=__doc__)
-    parser.add_argument("--peers", type=int, default=1000)
+    parser.add_argument("--peers", type=int, default=200)
     parser.add_argument("--rounds", type=int, default=100)
     parser.add_argument("--regions", type=int, default=4, choices=range(1, 5))
     parser.add_argument("--churn-percent", type=float, default=5.0, help="of the peers, per minute")

@@ -3,6 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
+from benchmarks.home.charters import of_found
 from peers.founding import summary
 from peers.founding.recipe import Chosen, step_seconds
 from peers.founding.settings import with_settings
@@ -90,3 +91,9 @@ def test_the_decay_ends_with_the_planned_tokens_however_many_steps_a_round_has(p
         )
     assert [shares[steps] for steps in (0, 800, 1600, 1800, 2000)] == pytest.approx([1 / 200, 1, 1, 0.5, LEAST])
     assert share_by_tokens(charter.training, charter.lr_decay, 10**6, 0) == shares[0], "records without updates"
+
+
+def test_found_says_how_many_auxiliary_peers_the_bytes_need() -> None:
+    public, on_fibre = of_found(10**9, 20), of_found(10**9, 100)
+    assert "1 for 50 PCs, 2 for 200 PCs, 6 for 1,000 PCs" in summary.auxiliary_line(public)
+    assert summary.auxiliary_document(on_fibre)[-1]["needed"] > 6, "shorter rounds need more"
