@@ -16,7 +16,8 @@ from swarm.charter import admission, passport
 from swarm.net import wire
 from swarm.net.wire import codec
 from swarm.reduce.plan import Plan
-from swarm.state import records, roster
+from swarm.round import deadlines
+from swarm.state import committee, records, roster
 from swarm.state.committee import helpers
 from swarm.state.electorate import Electorate
 from swarm.state.lengths import Limits
@@ -62,6 +63,9 @@ def shared_work(run: Run) -> Iterator[None]:
         patch("swarm.net.wire.encode", _shared_encode(wire.encode)),
         patch("swarm.net.wire.decode", _shared_decode(wire.decode)),
         patch("swarm.round.shared_steps.Plan", plain_plan),
+        patch("swarm.round.shared_steps.reduce_limit_s", lru_cache(8)(deadlines.reduce_limit_s)),
+        patch("swarm.round.shared_steps.unproven", lru_cache(8)(committee.unproven)),
+        patch("swarm.round.shared_steps.refused", lru_cache(8)(committee.refused)),
         patch("swarm.round.lengths.Limits", lru_cache(8)(Limits)),
         patch("swarm.round.lengths.helpers", lru_cache(8)(helpers)),
         patch("swarm.state.roster._remembered_roster", lru_cache(256)(roster._read_roster)),

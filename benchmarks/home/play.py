@@ -19,10 +19,11 @@ from benchmarks.home.log import Log
 from benchmarks.home.loop import QuickLoop
 from benchmarks.home.machine import Machine, See, World
 from benchmarks.home.network import HomeNetwork
-from benchmarks.home.scale import Scale
+from benchmarks.home.scale import CHUNKS_A_ROUND, CHUNKS_OF_SERVERS, Scale
 from benchmarks.machine import fingerprint
 from swarm.charter.manifest import Charter
 from swarm.clock import monotonic_s, process_s, thread_cpu_s
+from swarm.reduce.cohorts import SERVER_BPS
 
 _SAY_EVERY_S = 10.0
 _LOOK_EVERY_S = 10.0
@@ -38,7 +39,7 @@ def play(
     """Simulates a run with the rules of a charter. `hosts` replaces the machines of `day.hosts`."""
     commit()  # the code may change during a long simulation
     computer, began_s = fingerprint(), thread_cpu_s()
-    scale = Scale(charters.with_our_keys(charter, setup.seed), setup.peers)
+    scale = Scale(charters.with_our_keys(charter, setup.seed), setup.peers, _chunks_a_round(charter, setup))
     identities = [charters.identity(number, setup.seed) for number in range(setup.servers + setup.peers)]
     links = {
         identity.peer_id: HostLink(host) for identity, host in zip(identities, hosts or day.hosts(setup), strict=True)
@@ -49,6 +50,13 @@ def play(
         runner.run(_live(machines, world.log, setup.days * day.DAY_S, say))
     world.log.errors += map(repr, world.network.errors)
     return document(charter, setup, world.log, world.usage, machines, computer, thread_cpu_s() - began_s)
+
+
+def _chunks_a_round(charter: Charter, setup: day.Setup) -> int:
+    """Few, if several servers own all chunks from start to end."""
+    needed = max(2, charters.servers(charter, setup.peers))
+    servers_suffice = charter.is_clocked and setup.servers >= needed and setup.server_mbit * 1e6 >= SERVER_BPS
+    return CHUNKS_OF_SERVERS if setup.holds_state and servers_suffice and not day.outages(setup) else CHUNKS_A_ROUND
 
 
 async def _live(machines: list[Machine], log: Log, end_s: float, say: Callable[[str], None]) -> None:

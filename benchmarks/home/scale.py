@@ -13,8 +13,10 @@ from swarm.state.run import Run
 from swarm.vector.digest import LEAF_BYTES, state_digest
 from swarm.vector.grid import Grid
 
-_CHUNKS_A_ROUND = 32
+CHUNKS_A_ROUND = 32
 """With fewer, ten owners could not share half of the chunks. More cost processor time."""
+CHUNKS_OF_SERVERS = 8
+"""Enough while every group has one owner. Coarser chunks make a round longer, since each waits for its last part."""
 _PASS_BYTES_PER_S = 500e6
 """Assumed rate of a node's outer step with its hashing, and of its disk."""
 _WITH_VALUE = (b"Propose", b"RecordIs", b"PushRecord")
@@ -23,11 +25,11 @@ _WITH_VALUE = (b"Propose", b"RecordIs", b"PushRecord")
 class Scale:
     """A real run and its small copy."""
 
-    def __init__(self, charter: Charter, peers: int) -> None:
+    def __init__(self, charter: Charter, peers: int, chunks_a_round: int = CHUNKS_A_ROUND) -> None:
         self.real = real = Run(charter)
         fragments = real.fragments.count
         width = math.lcm(charter.reduce.block_elements, *BLOCK_ELEMENTS.values())
-        chunks = max(fragments, min(real.grid.chunks, _CHUNKS_A_ROUND * fragments))
+        chunks = max(fragments, min(real.grid.chunks, chunks_a_round * fragments))
         self.times = real.grid.elements / (chunks * width)
         """Real elements for each simulated one."""
         self.base_N = np.random.default_rng(0).standard_normal(chunks * width, np.float32) * np.float32(0.02)

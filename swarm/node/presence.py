@@ -30,6 +30,8 @@ LOOKED_AT_PER_S = 64
 """Entries per second that a peer reads while it does not lead: in a large swarm it looks less often."""
 _LEADER_LOOKS = 4
 """Where rounds go by the clock, a leader looks so many times as often as other peers."""
+_SAMPLED_RESTS = 2
+"""A peer reads a sample so much more rarely than all entries. Entries are renewed after one rest, and last three."""
 
 
 @dataclass
@@ -144,7 +146,7 @@ class Presence:
         """
         while True:
             rare_s = min(max(LOOK_EVERY_S, len(self.known) / LOOKED_AT_PER_S), LONGEST_LOOK_S)
-            rest = rest_s(self._rulebook.run)
+            rest = rest_s(self._rulebook.run) * (_SAMPLED_RESTS if self.is_sampled and not self.needs_all() else 1)
             with suppress(TimeoutError):
                 async with asyncio.timeout(max(LOOK_EVERY_S, rest / _LEADER_LOOKS) if leads() else max(rare_s, rest)):
                     await self._look_now.wait()

@@ -16,6 +16,7 @@ from swarm.state.electorate import few_of
 
 _MOST_ASKED = 32
 """Peers that are asked after a failed attempt, others each time. Questions to all would make the next one fail."""
+_MANY, _RARER = 64, 5
 _REFUSED = wire.Status(-1, b"", 0, "")
 """Stands for a peer that lives, and whose answer does not help."""
 
@@ -49,7 +50,16 @@ async def keep_polling(ctx: Context) -> None:
         if is_waiting and monotonic_s() - max(heard_s, ctx.open.began_s) > grace_s(ctx.run) + poll_s(ctx.run):
             heard_s = monotonic_s()
             ctx.call_to(ctx.open.attempt + 1)
-        await asyncio.sleep(poll_s(ctx.run))
+        await asyncio.sleep(pause_s(ctx))
+
+
+def pause_s(ctx: Context) -> float:
+    """Seconds until this peer next asks its leader.
+
+    A thousand peers would keep it busy. Those that do not vote and know the time only need to hear of a new leader.
+    """
+    is_one_of_many = len(ctx.others.seated) > _MANY and ctx.timer.is_known and not ctx.is_voter
+    return poll_s(ctx.run) * (_RARER if is_one_of_many and ctx.timer.left_s else 1)
 
 
 async def _poll(ctx: Context, leader: PeerId) -> bool:

@@ -11,6 +11,7 @@ import asyncio
 
 from swarm.clock import monotonic_s
 from swarm.net.tasks import ended, first_of
+from swarm.round.asking import pause_s
 from swarm.round.context import Context
 from swarm.round.handover import wants_record
 from swarm.round.hardware import ensure_intact
@@ -63,8 +64,8 @@ def _wait_s(ctx: Context, *, has_update: bool) -> float:
     if wanted_s is not None and (ctx.is_auxiliary or ctx.is_leaving or not is_about_due(ctx)):
         return 0.0
     if has_update:
-        return min(left_s, poll_s(ctx.run))
-    return poll_s(ctx.run) if wanted_s is None else wanted_s + grace_s(ctx.run) - monotonic_s()
+        return min(left_s, pause_s(ctx))
+    return pause_s(ctx) if wanted_s is None else wanted_s + grace_s(ctx.run) - monotonic_s()
 
 
 def _has_guests(ctx: Context) -> bool:

@@ -75,8 +75,9 @@ class Forming:
             training = None if is_clocked else ctx.others.awaited(joined, self._dead() - joined)
             if training:
                 self._say_who_trains(training)
+            waiting = wire.Waiting(len(joined), len(expected | joined))
             for guest in guests:
-                guest.waiting = wire.Waiting(len(joined), len(expected | joined))
+                guest.waiting = waiting
             half_s = None if is_clocked else ctx.half_here_s(self._ballot)
             waited_s = self._tried_s if half_s is None else monotonic_s() - max(half_s, ctx.open.early_s)
             match decide(
