@@ -19,7 +19,8 @@ CHUNKS_OF_SERVERS = 8
 """Enough while every group has one owner. Coarser chunks make a round longer, since each waits for its last part."""
 _PASS_BYTES_PER_S = 500e6
 """Assumed rate of a node's outer step with its hashing, and of its disk."""
-_WITH_VALUE = (b"Propose", b"RecordIs", b"PushRecord")
+_WITH_VALUE = (b"Propose", b"RecordIs", b"PushRecord", b"PassedIs")
+"""`PassedIs` may carry a roster instead, which is then counted as longer than it is."""
 
 
 class Scale:
