@@ -4,11 +4,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from benchmarks.home.network import HomeNetwork
+from benchmarks.home.network import HomeNetwork, kind_of
 from swarm.identity.peer_id import PeerId
 from swarm.net import audited
 from swarm.reduce import cohorts
 from swarm.reduce.silence import Silence
+from swarm.round import spreading
 from swarm.state import catchup, download, saves, upload
 
 
@@ -23,7 +24,11 @@ def coarse_chunks(network: HomeNetwork) -> Iterator[None]:
         else:
             await ask(silence, peer)
 
+    def is_really_long(frame: bytes) -> bool:
+        return scale.of_frame(kind_of(frame), len(frame))[0] > spreading.SHORT_BYTES
+
     with (
+        patch.object(spreading, "is_long", is_really_long),
         patch.object(Silence, "_ask", ask_if_still),
         # These two limits are for one real frame. The network itself breaks streams to dead machines.
         patch.object(audited, "SEND_LIMIT_S", None),

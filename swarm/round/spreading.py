@@ -37,10 +37,14 @@ def are_many(run: Run, peers: int) -> bool:
     return run.charter.is_clocked and peers > FEW
 
 
+def is_long(data: bytes) -> bool:
+    return len(data) > SHORT_BYTES
+
+
 def tell_all(ctx: Context, guests: Sequence[Guest], frame: wire.Frame) -> None:
     """Sends a frame to the guests, along a tree if they are many and the frame is long."""
     notices: dict[PeerId, wire.FetchFrom] = {}
-    if are_many(ctx.run, len(guests)) and len(data := wire.encode(frame)) > SHORT_BYTES:
+    if are_many(ctx.run, len(guests)) and is_long(data := wire.encode(frame)):
         held = ctx.passing.hold(data)
         held.most_copies = FEW
         voters = _few_voters(ctx)

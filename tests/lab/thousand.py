@@ -28,7 +28,7 @@ def played(peers: int, days: float) -> Document:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.lab.thousand", description=__doc__)
-    parser.add_argument("--days", type=float, default=0.04, help="0.06 adds power cuts, and the loss of a server")
+    parser.add_argument("--days", type=float, default=0.039, help="0.06 adds power cuts, and the loss of a server")
     parser.add_argument("--out", type=Path, help="write the result to this file")
     given = parser.parse_args()
     document = played(1000, given.days)
