@@ -1,0 +1,156 @@
+"""`python -m tests.lab.steering`: an owner damages the model, and the founder repairs and finishes the run.
+
+A server and three volunteers with built-in trainers learn German from scratch. The founder types only the lines that
+the screens show. One volunteer's means are first negated, which no limit can see, and then far too long.
+Exit code 1 if a bar is missed.
+"""
+
+import argparse
+import json
+import re
+import shlex
+import sys
+import tempfile
+from collections.abc import Mapping
+from contextlib import ExitStack, chdir
+from pathlib import Path
+from typing import Any
+
+from benchmarks.document import to_json
+from benchmarks.machine import fingerprint
+from swarm import events
+from tests.faulty_owner import RealFault
+from tests.lab.continued.peers import typed
+from tests.lab.continued.texts import LICENCES, write_texts
+from tests.processes.conftest import LOOPBACK
+from tests.processes.processes import Peer, entrance_of, tapestry, wait_for
+
+LIMIT_S = 1200.0
+KEY = "run-founder.key"
+MODEL = {
+    "model_type": "llama",
+    "vocab_size": 1024,
+    "hidden_size": 128,
+    "intermediate_size": 352,
+    "num_hidden_layers": 4,
+    "num_attention_heads": 4,
+    "max_position_embeddings": 256,
+    "tie_word_embeddings": True,
+}
+"""It has four chunks, so that every peer owns one."""
+SOUND_LOSS = 5.6
+"""The held-out loss at which the fault begins."""
+
+
+class Story:
+    def __init__(self, stack: ExitStack) -> None:
+        self._stack, self.fault = stack, RealFault(Path("fault").absolute())
+        self.server = self.start("server", "bootstrap", "--charter", "run/charter.toml", "--json")
+        self.invite: str = entrance_of(self.server)["invite"]
+        self.honest = [self.start(name, "join", self.invite) for name in ("first", "second")]
+        self.faulty = self.start("faulty", "join", self.invite, environment=self.fault.environment)
+
+    def start(self, name: str, command: str, *words: object, environment: Mapping[str, str] | None = None) -> Peer:
+        peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, by=command, environment=environment)
+        self._stack.callback(lambda: Path(f"screen-{name}.txt").write_text(peer.stdout + peer.stderr))
+        self._stack.callback(peer.kill)
+        return peer
+
+    def await_line(self, command: str) -> list[str]:
+        """The words of a command that the server's and the honest volunteers' screens all recommend."""
+        pattern = re.compile(rf"tapestry (run {command} INVITE --identity KEY (?:--before )?\w+)")
+        screens = (self.server, *self.honest)
+
+        def lines() -> set[str]:
+            return {found[1] if (found := pattern.search(said(peer))) else "" for peer in screens}
+
+        wait_for(f"the line for {command}", lambda: "" not in lines(), LIMIT_S)
+        (line,) = lines()
+        return shlex.split(line.replace("INVITE", self.invite).replace("KEY", KEY))
+
+    def unseen_loss(self, name: str) -> float:
+        """Of the newest model, exported by the invite."""
+        typed("export", self.invite, "--out", name)
+        return score(name)
+
+
+def said(peer: Peer) -> str:
+    return " ".join((peer.stdout + peer.stderr).split())
+
+
+def score(model: str) -> float:
+    return round(typed("eval", model, "--text", "unseen-german", "--max-tokens", 8192)["loss"], 3)
+
+
+def play(story: Story) -> dict[str, Any]:
+    first, staying = story.honest[0], (story.server, *story.honest)
+    for peer in (*story.honest, story.faulty):
+        wait_for("a counted update", lambda peer=peer: bool(peer.happened(events.FirstCounted)), LIMIT_S)
+    wait_for("a sound model", lambda: first.happened(events.HeldOutLoss)[-1].loss < SOUND_LOSS, LIMIT_S)
+    false_alarms = sum(
+        len(peer.happened(kind)) for peer in staying for kind in (events.LossJumped, events.OwnerRefused)
+    )
+
+    fault_round = story.server.round + 1
+    story.fault.set(-4)
+    going_back = story.await_line("rollback")
+    (jump,) = story.server.happened(events.LossJumped)
+    watched = " ".join(tapestry("watch", story.invite, "--once").stdout.split())
+    typed("page", story.invite, "--out", "site", "--state", "page")
+    unseen = {"damaged": story.unseen_loss("damaged")}
+    story.fault.set(1000)
+    banned = typed(*story.await_line("ban"))["banned"]
+    faulty_exit = story.faulty.end(limit_s=LIMIT_S)
+
+    back = typed(*going_back)
+    for peer in staying:
+        peer.wait_for(events.LossRecovered)
+    typed("export", story.server.state, "--round", back["round"], "--out", "restored")
+    unseen["restored"] = score("restored")
+
+    last = typed("run", "finish", story.invite, "--identity", KEY, "--rounds", 12)["last_round"]
+    exits = [peer.end(limit_s=LIMIT_S) for peer in staying]
+    again = story.start("server", "bootstrap", "--charter", "run/charter.toml", "--json")
+    story.invite = entrance_of(again)["invite"]
+    unseen["final"] = story.unseen_loss("final")
+    folders = (Path("final"), *(peer.state / "final-model" for peer in staying))
+    line = f"--before {jump.good_round + 1}"
+    return {
+        "fault_from_round": fault_round,
+        "jump": jump,
+        "rollback": {key: back[key] for key in ("round", "lost_rounds", "lost_tokens")},
+        "last_round": last,
+        "unseen_loss": unseen,
+        "bars": {
+            "the sound run raises no alarm and refuses no mean": not false_alarms,
+            "watch and the public page show the alarm": line in watched and line in Path("site/index.html").read_text(),
+            "the screens name the faulty peer, and the ban ends it": (banned, faulty_exit) == ([story.faulty.id], 1),
+            "the rollback undoes the damage": unseen["restored"] < unseen["damaged"] - 0.25,
+            "the run learns on after the rollback": unseen["final"] < unseen["restored"],
+            "the finish ends every peer": exits == [0] * len(staying),
+            "all exports are one model": len({(each / "model.safetensors").read_bytes() for each in folders}) == 1,
+        },
+    }
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--folder", type=Path, help="an empty folder that keeps the run and the machines' screens")
+    parser.add_argument("--out", type=Path, help="a file for the result")
+    options = parser.parse_args()
+    result: dict[str, Any] = {"command": "python -m tests.lab.steering", "machine": fingerprint()}
+    with tempfile.TemporaryDirectory() as scratch, chdir(options.folder or scratch), ExitStack() as stack:
+        write_texts(Path.cwd())
+        Path("model.json").write_text(json.dumps(MODEL))
+        typed("corpus", "pack", "german", "--out", "packed", "--vocabulary", 1024, "--licence", LICENCES["german"])
+        found = typed("found", "run", "--name", "German", "--corpus", "packed", "--open", "--config", "model.json")
+        result |= {"parameters": found["parameters"], **play(Story(stack))}
+    text = to_json(result)
+    print(text)
+    if options.out:
+        options.out.write_text(text + "\n")
+    return 0 if all(result["bars"].values()) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
