@@ -44,8 +44,8 @@ class Round:
     digest: bytes
     tokens: int
     """As the learning rate's schedule counts them."""
-    loss_before: float | None
-    """The held-out loss of the state before this round."""
+    held_out: tuple[int, float] | None
+    """The newest round whose state the seats have scored, and its held-out loss."""
     shares: tuple[Share, ...]
     restart: Restart | None
     """The founders' restart that this round follows."""

@@ -99,8 +99,7 @@ class Sums(msgspec.Struct):
 
     def _add(self, found: Round) -> None:
         now = self.now
-        if found.loss_before is not None:
-            self.points.append(Point(now.round, now.tokens, found.loss_before))
+        _extend(self.points, found, now.tokens)
         now.round, now.digest, now.tokens = found.number, found.digest, now.tokens + found.tokens
         for peer, tokens, member, country in found.shares:
             before, rounds, *_ = now.credit.get(peer, (0, 0))
@@ -127,9 +126,14 @@ class Sums(msgspec.Struct):
             return
         rounds, tokens, points = 0, 0, list[Point]()
         for found in records.taken_back(now.round, now.digest):
-            if found.loss_before is not None:
-                points.append(Point(found.number - 1, now.tokens + tokens, found.loss_before))
+            _extend(points, found, now.tokens + tokens)
             rounds, tokens = rounds + 1, tokens + found.tokens
         lost = max(rounds, restart.undoes), tokens if rounds >= restart.undoes else None
         if now.round or lost[0]:  # a run may begin with a restart
             self.rollbacks.append(Rollback(now.round, now.digest, restart.term, now.tokens, *lost, tuple(points)))
+
+
+def _extend(points: list[Point], found: Round, tokens: int) -> None:
+    """Adds a record's loss, unless it repeats the last one. `tokens` are those before that record."""
+    if found.held_out is not None and (not points or points[-1].round < found.held_out[0]):
+        points.append(Point(found.held_out[0], tokens, found.held_out[1]))

@@ -28,7 +28,7 @@ class LossAlarm:
         if last is not None and last.value.previous == self._digest:
             self._curve = self._curve.after(last.roster)
         else:
-            self._curve = curve_at(self._roster, head.round, self._run.fragments.count)
+            self._curve = curve_at(self._roster, head.round)
         self._digest, jump = head.record_digest, self._curve.jump
         if jump is not None and (before is None or before.good_round != jump.good_round):
             self._sink(

@@ -20,6 +20,7 @@ from swarm.node.messages import (
 )
 from swarm.node.private_training import PrivateTraining
 from swarm.node.startup import Startup
+from swarm.round.trainer import HeldOutScore
 from swarm.sandbox.levels import UNCONFINED, typed
 from swarm.sovereignty.decisions import SANDBOX_ENTRY
 from swarm.sovereignty.gate import Gate
@@ -92,8 +93,10 @@ class Reports:
                     )
                 )
             case HeldOut(round_number, loss):
-                if message.is_shared and self.engine is not None and self.engine.ctx is not None:
-                    self.engine.ctx.trainer.held_out = round_number, math.inf if loss is None else loss
+                ctx = None if self.engine is None else self.engine.ctx
+                if message.is_shared and ctx is not None and round_number <= ctx.head.round:
+                    stated = math.inf if loss is None else loss
+                    ctx.trainer.held_out = HeldOutScore(ctx.electorate.term, round_number, stated)
                 if loss is not None:
                     self._sink(events.HeldOutLoss(round=round_number, loss=loss))
             case _:

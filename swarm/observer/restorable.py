@@ -116,6 +116,6 @@ def figures(run: Run, chain: TakingHome, rounds: Sequence[int]) -> dict[int, Fig
         return read_roster(value.roster, run.under(chain.mark(number).rules), value.base_digest)
 
     for number in sorted(rounds):  # upwards, so that each record is counted once
-        measured, loss = loss_near(roster_of, number, run.fragments.count) or (None, None)
+        measured, loss = loss_near(roster_of, number) or (None, None)
         found[number] = Figures(tokens.at(number, kept_digest(chain.record, number) or b""), loss, measured)
     return found

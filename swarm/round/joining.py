@@ -12,12 +12,13 @@ from swarm.round.deadlines import Phase
 from swarm.round.outcome import Offer
 from swarm.round.spreading import are_many
 from swarm.state.records import DIGEST_BYTES
-from swarm.state.seat import MAX_HELD_OUT
+from swarm.state.seat import MAX_HELD_OUT, MAX_HELD_OUT_AGE
 
 
 def sealed_join(ctx: Context, ballot: wire.Ballot, offer: Offer | None) -> wire.Sealed:
     """This peer's join. The promise that it carries must be on disk already."""
     gives, mask_key = entry(ctx, ballot, offer)
+    held_out, held_out_age = _held_out(ctx)
     return ctx.seal(
         wire.Join(
             run_id=ctx.run.id,
@@ -39,15 +40,20 @@ def sealed_join(ctx: Context, ballot: wire.Ballot, offer: Offer | None) -> wire.
             is_auxiliary=ctx.is_auxiliary,
             is_part_time=ctx.is_part_time and ctx.run.charter.is_clocked,
             leaves=ctx.is_leaving or ctx.round == ctx.last_round,
-            held_out=_held_out(ctx),
+            held_out=held_out,
+            held_out_age=held_out_age,
         )
     )
 
 
-def _held_out(ctx: Context) -> float | None:
-    scored, loss = ctx.trainer.held_out or (-1, 0.0)
-    may_tell = ctx.run.charter.is_clocked and ctx.gate.may_tell_loss
-    return min(max(0.0, loss), MAX_HELD_OUT) if scored == ctx.head.round and may_tell else None
+def _held_out(ctx: Context) -> tuple[float | None, int]:
+    """The trainer's newest loss on the run's held-out text, and its age in rounds."""
+    scored = ctx.trainer.held_out
+    if scored is None or scored.term != ctx.electorate.term or not ctx.gate.may_tell_loss:
+        return None, 0  # after a rollback, the loss may be of a base that was given up
+    age = ctx.head.round - scored.round
+    is_told = ctx.run.charter.is_clocked and 0 <= age <= MAX_HELD_OUT_AGE
+    return (min(max(0.0, scored.loss), MAX_HELD_OUT), age) if is_told else (None, 0)
 
 
 def _reported_vote(ctx: Context) -> wire.Accepted | None:

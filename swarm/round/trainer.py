@@ -8,6 +8,15 @@ from swarm.round.outcome import Offer
 from swarm.round.scorer import Scorer
 
 
+@dataclass(frozen=True)
+class HeldOutScore:
+    """The loss of a round's base on the run's held-out text."""
+
+    term: int
+    round: int
+    loss: float
+
+
 @dataclass
 class TrainerSide:
     """Callbacks to the trainer, set by the engine."""
@@ -20,7 +29,6 @@ class TrainerSide:
     """Sends the trainer on if it waits for a round's result; None if the charter lets no island train."""
     start_over: "Callable[[], asyncio.Future[Offer]] | None" = None
     """Trains anew from the head, with other batches, after an update has diverged or was spent in vain."""
-    held_out: tuple[int, float] | None = None
-    """The last round whose base the trainer has scored on the run's held-out text, and the loss."""
+    held_out: HeldOutScore | None = None
     hurry: Callable[[], None] = lambda: None
     """Asks for the update after the current step."""

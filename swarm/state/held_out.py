@@ -1,37 +1,46 @@
 """The held-out loss on record, and the alarm when it jumps. Pure.
 
-Trainers on the run's own text all score the same held-out sequences. Each states the loss of a round's base in its
-join, so every peer reads the same curve from the commit records. With fragments, one round in so many has a loss.
+Trainers on the run's own text all score the same held-out sequences. Each states its newest score in its join, with
+that base's age. So every peer reads the same curve from the commit records.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from functools import reduce
+from functools import cache, reduce
 from statistics import median_low
 
 from swarm.state.roster import Roster
+from swarm.state.seat import MAX_HELD_OUT_AGE
 
-RECENT = 8
-"""Losses before a jump that it is measured against."""
+Point = tuple[int, float]
+"""A round, and the held-out loss of the state after it."""
 _LEAST_NATS, _LEAST_SHARE = 0.25, 0.1
 """A jump is above the usual loss by both of these."""
+_SOUND = 0.2
+"""The share of that margin within which a state is worth going back to."""
 
 
-def loss_in(roster: Roster) -> float | None:
-    """The held-out loss of the state before a roster's round; None if no seat states one.
+def loss_in(roster: Roster) -> Point | None:
+    """The newest loss that a roster's seats know; None if none states one.
 
-    The median, so that fewer than half of the seats cannot move it.
+    Medians, so that fewer than half of those seats cannot move it.
     """
-    losses = [seat.held_out for seat in roster.seats if seat.held_out is not None]
-    return median_low(losses) if losses else None
+    stated = [(seat.held_out_age, seat.held_out) for seat in roster.seats if seat.held_out is not None]
+    if not stated:
+        return None
+    return max(0, roster.round - 1 - median_low(age for age, _ in stated)), median_low(loss for _, loss in stated)
 
 
-def loss_near(roster_of: Callable[[int], Roster | None], state: int, fragments: int) -> tuple[int, float] | None:
-    """The nearest round with a measured loss, and that loss. Later rounds come first: they show a state's damage."""
-    for number in (*range(state, state + fragments), *range(state - 1, max(-1, state - 1 - fragments), -1)):
-        if (roster := roster_of(number + 1)) is not None and (loss := loss_in(roster)) is not None:
-            return number, loss
-    return None
+def loss_near(roster_of: Callable[[int], Roster | None], state: int) -> Point | None:
+    """The first measured loss from a state on, since it shows that state's damage; else the last one before it."""
+    found = None
+    for number in range(max(1, state), state + MAX_HELD_OUT_AGE + 1):
+        if (roster := roster_of(number)) is None:
+            break
+        found = loss_in(roster) or found
+        if found is not None and found[0] >= state:
+            break
+    return found
 
 
 @dataclass(frozen=True)
@@ -51,52 +60,51 @@ class Jump:
 
 @dataclass(frozen=True)
 class Curve:
-    """The end of a chain's held-out losses."""
+    """What the alarm keeps of a chain's held-out losses."""
 
-    recent: tuple[tuple[int, float], ...] = ()
-    """Rounds with their states' losses, oldest first. Losses of a jump are not among them."""
+    round: int = -1
+    lowest: tuple[float, ...] = ()
+    """The two lowest losses. The higher one is the usual loss, so that one false claim raises no alarm."""
+    good: Point = (0, 0.0)
     jump: Jump | None = None
     """Lasts until the loss is usual again."""
 
     def after(self, roster: Roster) -> "Curve":
         """The curve with the roster of the chain's next record."""
-        loss = loss_in(roster)
-        return self if loss is None else self.with_loss(roster.round - 1, loss)
+        point = loss_in(roster)
+        return self if point is None else self.with_loss(*point)
 
     def with_loss(self, round_number: int, loss: float) -> "Curve":
-        # The second lowest, so that one false claim raises no alarm.
-        usual = max(sorted(earlier for _, earlier in self.recent)[:2], default=loss)
+        if round_number <= self.round:
+            return self
+        lowest = tuple(sorted((*self.lowest, loss))[:2])
+        usual = max(self.lowest, default=loss)
         margin = max(_LEAST_NATS, _LEAST_SHARE * usual)
-        if loss <= usual + margin:
-            return Curve((*self.recent, (round_number, loss))[-RECENT:])
-        # A loss that was already on its way up is no good one to go back to.
-        good = next(point for point in reversed(self.recent) if point[1] <= usual + margin / 2)
-        return replace(self, jump=self.jump or Jump(*good, round_number, loss))
+        if loss <= usual + _SOUND * margin:
+            return Curve(round_number, lowest, (round_number, loss))
+        # Between the two limits nothing changes, so that a noisy loss does not raise and end the alarm by turns.
+        jump = self.jump or (Jump(*self.good, round_number, loss) if loss > usual + margin else None)
+        return replace(self, round=round_number, jump=jump)
 
 
-def curve_at(roster_of: Callable[[int], Roster | None], head: int, fragments: int) -> Curve:
+def curve_at(roster_of: Callable[[int], Roster | None], head: int) -> Curve:
     """The curve of a kept chain, from a number of records that grows with the logarithm of its length.
 
-    It reads the last losses, and others at doubling distances from both ends. Bisection finds the rounds of a jump.
+    It reads records at doubling distances from both ends. Bisection then finds where a jump began.
     """
-    losses: dict[int, float] = {}
 
-    def read(round_number: int) -> None:
-        for number in range(round_number, max(0, round_number - fragments), -1):
-            if (roster := roster_of(number)) is not None and (loss := loss_in(roster)) is not None:
-                losses[number - 1] = loss
-                return
+    @cache
+    def point_in(number: int) -> Point | None:
+        roster = roster_of(number) if number <= head else None
+        return None if roster is None else loss_in(roster)
 
-    back = 0
-    while back < head:
-        read(head - back)
-        back += fragments if back < RECENT * fragments else back
-    for power in range(head.bit_length()):
-        read(2**power)
-    curve = Curve()
-    for _ in range(head.bit_length() + 1):
-        curve = reduce(lambda curve, point: curve.with_loss(*point), sorted(losses.items()), Curve())
-        if curve.jump is None or curve.jump.round - curve.jump.good_round <= fragments:
+    steps = [2**power for power in range(head.bit_length())]
+    numbers, curve = {*steps, *(head + 1 - step for step in steps)}, Curve()
+    for _ in range(2 * head.bit_length()):
+        points = {number: point for number in sorted(numbers) if (point := point_in(number)) is not None}
+        curve = reduce(lambda curve, point: curve.with_loss(*point), points.values(), Curve())
+        if curve.jump is None:
             break
-        read((curve.jump.good_round + curve.jump.round + fragments + 1) // 2)
+        good = max(number for number, point in points.items() if point[0] <= curve.good[0])
+        numbers.add((good + min((number for number in numbers if number > good), default=good)) // 2)
     return curve

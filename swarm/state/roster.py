@@ -19,7 +19,7 @@ from swarm.net.transport import Buffer
 from swarm.sovereignty.privacy import fault_of
 from swarm.state.proofs import read_refused
 from swarm.state.run import Run
-from swarm.state.seat import MAX_BPS, MAX_HELD_OUT, Seat
+from swarm.state.seat import MAX_BPS, MAX_HELD_OUT, MAX_HELD_OUT_AGE, Seat
 from swarm.state.short_seats import SEAT_BYTES, unpack
 from swarm.state.voices import Voices, voices
 from swarm.vector.masks import KEY_BYTES
@@ -216,6 +216,8 @@ def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Seat]:
         raise ProtocolError("a join with a role that only rounds by the clock have")
     if join.held_out is not None and not (run.charter.is_clocked and 0 <= join.held_out <= MAX_HELD_OUT):
         raise ProtocolError("a join with an impossible held-out loss")
+    if not 0 <= join.held_out_age <= MAX_HELD_OUT_AGE:
+        raise ProtocolError("a join with a held-out loss of an impossible age")
     if join.is_auxiliary and join.contributes:
         raise ProtocolError("a join of an auxiliary peer with an update")
     seat = Seat(
@@ -238,6 +240,7 @@ def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Seat]:
         is_part_time=join.is_part_time,
         leaves=join.leaves,
         held_out=join.held_out,
+        held_out_age=join.held_out_age,
     )
     return join, seat
 

@@ -10,6 +10,8 @@ MAX_BPS = 2**43
 """Bits per second that a join may claim. Only the division of chunks among owners depends on it."""
 MAX_HELD_OUT = 1000.0
 """Nats a token. A higher held-out loss, or one that is no number, is stated as this."""
+MAX_HELD_OUT_AGE = 32
+"""Rounds for which a peer repeats a held-out loss."""
 
 
 @dataclass(frozen=True)
@@ -38,6 +40,8 @@ class Seat:
     is_part_time: bool = False
     leaves: bool = False
     held_out: float | None = None
-    """The loss of the round's base on the run's held-out text, by this peer's word."""
+    """The loss of a recent base on the run's held-out text, by this peer's word."""
+    held_out_age: int = 0
+    """The rounds from that base to the one of this round."""
     is_short: bool = False
     """Whether the seat is its leader's word, without a signed join and so without a passport (`short_seats.py`)."""

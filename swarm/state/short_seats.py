@@ -1,4 +1,4 @@
-"""Volunteers' seats in 65 bytes each, instead of signed joins of a kilobyte. Pure.
+"""Volunteers' seats in 66 bytes each, instead of signed joins of a kilobyte. Pure.
 
 A volunteer signs its own passport, so its signature proves little: a leader can make any number of volunteers. A short
 seat is its leader's word, and the volunteer checks it before it sends an update. `docs/sovereignty.md` has the risks.
@@ -17,10 +17,10 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId, peer_id_of, public_key_of
 from swarm.net import wire
 from swarm.state.run import Run
-from swarm.state.seat import MAX_BPS, MAX_HELD_OUT, Seat
+from swarm.state.seat import MAX_BPS, MAX_HELD_OUT, MAX_HELD_OUT_AGE, Seat
 
-_SEAT = struct.Struct("<32sBQffffd")
-"""Public key, flags, tokens, bits a second up and down, deadline, tokens a second, held-out loss."""
+_SEAT = struct.Struct("<32sBQffffdB")
+"""Public key, flags, tokens, bits a second up and down, deadline, tokens a second, held-out loss and its age."""
 SEAT_BYTES = _SEAT.size
 _CONTRIBUTES, _DIALABLE, _AUXILIARY, _PART_TIME, _LEAVES, _HAS_HELD_OUT = (1 << bit for bit in range(6))
 _peer_of = lru_cache(2 * wire.MAX_PEERS)(peer_id_of)
@@ -53,7 +53,7 @@ def _packed(seat: Seat) -> bytes:
         | _HAS_HELD_OUT * (seat.held_out is not None)
     )
     rates = seat.up_bps, seat.down_bps, seat.reduce_s, seat.tokens_per_s
-    return _SEAT.pack(public_key_of(seat.peer), flags, seat.tokens, *rates, seat.held_out or 0.0)
+    return _SEAT.pack(public_key_of(seat.peer), flags, seat.tokens, *rates, seat.held_out or 0.0, seat.held_out_age)
 
 
 def unpack(data: bytes, run: Run) -> list[Seat]:
@@ -68,7 +68,7 @@ def unpack(data: bytes, run: Run) -> list[Seat]:
         raise ProtocolError("a roster with short seats in a run that takes signed joins only")
     region = run.charter.regions[0].name
     seats: list[Seat] = []
-    for key, flags, tokens, up_bps, down_bps, reduce_s, pace, held_out in _rows(data):
+    for key, flags, tokens, up_bps, down_bps, reduce_s, pace, held_out, age in _rows(data):
         peer = _peer_of(key)
         is_in_range = (
             math.isfinite(up_bps + down_bps + reduce_s + pace + held_out)
@@ -76,6 +76,7 @@ def unpack(data: bytes, run: Run) -> list[Seat]:
             and max(up_bps, down_bps) <= MAX_BPS
             and max(tokens, reduce_s, pace) <= wire.MAX_ROUND
             and held_out <= MAX_HELD_OUT
+            and age <= MAX_HELD_OUT_AGE
         )
         if not is_in_range or flags >= 2 * _HAS_HELD_OUT or (flags & _AUXILIARY and flags & _CONTRIBUTES):
             raise ProtocolError(f"a short seat of {peer} that no join can have")
@@ -97,6 +98,7 @@ def unpack(data: bytes, run: Run) -> list[Seat]:
                 is_part_time=bool(flags & _PART_TIME),
                 leaves=bool(flags & _LEAVES),
                 held_out=held_out if flags & _HAS_HELD_OUT else None,
+                held_out_age=age,
                 is_short=True,
             )
         )

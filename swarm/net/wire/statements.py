@@ -96,7 +96,9 @@ class Join(Frame, frozen=True):
     leaves: bool = False
     """Whether this peer stops after this round, and so should not vote on the next."""
     held_out: float | None = None
-    """The loss of the base on the run's held-out text, if this peer has scored it (`swarm.state.held_out`)."""
+    """The loss of the last base that this peer has scored on the run's held-out text (`swarm.state.held_out`)."""
+    held_out_age: int = 0
+    """The rounds since that base."""
 
 
 class Name(Frame, frozen=True):

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.charter.manifest import Corpus, Data
+from swarm.round.trainer import HeldOutScore
 from tests.simulated.features.test_observatory import Watched
 from tests.simulated.home import ROUND_S, context, end, more_rounds
 from tests.simulation import Simulation, clocked, make_charter
@@ -18,7 +19,8 @@ TEXT = Corpus(name="text", digest="ab" * 32, bytes=1, tokens=1, licences=("CC0-1
 async def score(sim: Simulation, number: int, loss_of: Callable[[int], float]) -> None:
     while True:
         ctx = context(sim, number)
-        ctx.trainer.held_out = ctx.head.round, loss_of(ctx.head.round)
+        scored = ctx.head.round - 1  # a slow trainer's score comes after the next commit
+        ctx.trainer.held_out = HeldOutScore(ctx.electorate.term, scored, loss_of(scored))
         await asyncio.sleep(0.5)
 
 
@@ -39,7 +41,7 @@ def test_peers_without_a_trainer_newcomers_and_observers_raise_the_alarm() -> No
         watched = Watched(sim, head=sim.committed(0))
         await watched.door.serve(watched.server.handle)
         assert any("--before 7" in remark for remark in (await watched.look(b"")).remarks)
-        await sim.until_round(16)
+        await sim.until_round(17)
         assert all(len(peer.of(events.LossRecovered)) == 1 for peer in sim.peers.values())
         for task in scoring:
             task.cancel()

@@ -14,9 +14,11 @@ from swarm.state.roster import Roster
 from swarm.state.seat import Seat
 
 
-def roster(round_number: int, *losses: float | None) -> Roster:
+def roster(round_number: int, *losses: float | None, age: int = 0) -> Roster:
     seats = tuple(
-        Seat(PeerId(f"p{n}"), "open", "world", contributes=True, dialable=True, tokens=1, held_out=loss)
+        Seat(
+            PeerId(f"p{n}"), "open", "world", contributes=True, dialable=True, tokens=1, held_out=loss, held_out_age=age
+        )
         for n, loss in enumerate(losses)
     )
     return Roster(round_number, wire.Ballot(1, PeerId("p0")), seats, (1,) * len(seats))
@@ -27,7 +29,7 @@ def curve(losses: Iterable[float]) -> Curve:
 
 
 def test_fewer_than_half_of_the_seats_cannot_move_the_loss() -> None:
-    assert loss_in(roster(1, None, 3.0, 3.0, 3.0, 0.0, 900.0)) == 3.0 and loss_in(roster(1, None)) is None
+    assert loss_in(roster(1, None, 3.0, 3.0, 3.0, 0.0, 900.0)) == (0, 3.0) and loss_in(roster(1, None)) is None
 
 
 def test_a_noisy_fall_raises_no_alarm() -> None:
@@ -44,12 +46,12 @@ def test_one_false_low_claim_raises_no_alarm() -> None:
 def test_a_jump_lasts_until_the_loss_is_usual_again() -> None:
     losses = [5.0, 4.0, 3.0, 2.9, 6.0, *[5.0] * 50]
     assert curve(losses).jump == Jump(3, 2.9, 4, 6.0)
-    assert curve([*losses, 3.1]).jump is None
+    assert curve([*losses, 3.0]).jump is None
 
 
-def test_a_steady_rise_is_a_jump_from_where_it_began() -> None:
-    jump = curve([3.0] * 10 + [3.0 + 0.1 * step for step in range(1, 9)]).jump
-    assert jump is not None and jump.good_loss <= 3.15
+def test_a_slow_rise_is_a_jump_from_where_it_began() -> None:
+    jump = curve([3.0] * 10 + [3.0 + 0.001 * step for step in range(1, 400)]).jump
+    assert jump is not None and jump.good_loss < 3.07
 
 
 @pytest.mark.parametrize("fragments", [1, 4])
@@ -59,11 +61,12 @@ def test_a_peer_that_starts_finds_an_old_jump_in_few_records(fragments: int, dam
 
     def roster_of(number: int) -> Roster:
         read.add(number)
-        loss = 2.0 + 9.0 / math.sqrt(number) + 3.0 * (damaged is not None and number - 1 >= damaged)
-        return roster(number, loss if (number - 1) % fragments == 0 else None)
+        age = (number - 1) % fragments
+        scored = number - 1 - age
+        return roster(number, 2.0 + 9.0 / math.sqrt(1 + scored) + 3.0 * (scored >= (damaged or math.inf)), age=age)
 
-    jump = curve_at(roster_of, 26_000, fragments).jump
-    assert len(read) <= 50 * fragments
+    jump = curve_at(roster_of, 26_000).jump
+    assert len(read) <= 45
     if damaged is None:
         assert jump is None
     else:

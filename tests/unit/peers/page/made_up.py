@@ -58,7 +58,8 @@ class Chain:
         number, term = len(self.rounds) + 1, self._restart.term if self._restart else 0
         restart = self._restart if self._restart and self._restart.round == number - 1 else None
         tokens = sum(share.tokens for share in shares)
-        self.rounds.append(Round(number, f"{number}/{term}".encode(), tokens, loss, tuple(shares), restart))
+        held_out = None if loss is None else (number - 1, loss)
+        self.rounds.append(Round(number, f"{number}/{term}".encode(), tokens, held_out, tuple(shares), restart))
 
     def roll_back(self, number: int) -> None:
         term, record = self._restart.term + 1 if self._restart else 1, self._digest(number).hex()

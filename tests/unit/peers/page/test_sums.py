@@ -39,7 +39,7 @@ def test_sums_stay_right_through_rollbacks_and_restarts_of_the_page(tmp_path: Pa
 
         tokens, rounds, points, total = Counter[str](), Counter[str](), list[Point](), 0
         for each in chain.rounds:
-            points += [] if each.loss_before is None else [Point(each.number - 1, total, each.loss_before)]
+            points += [] if each.held_out is None else [Point(each.number - 1, total, each.held_out[1])]
             total += each.tokens
             tokens.update({share.peer: share.tokens for share in each.shares})
             rounds.update(share.peer for share in each.shares)
