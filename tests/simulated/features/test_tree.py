@@ -62,16 +62,17 @@ def aborted(sim: Simulation) -> int:
 @pytest.mark.parametrize("kind", [pytest.param("committee", marks=LONG), pytest.param("majority", marks=LAB)])
 def test_the_busiest_peers_bytes_grow_no_faster_than_the_peers(kind: str) -> None:
     async def most_bytes(trainers: int) -> int:
-        sim = await crowd(trainers, dialable_every=5, kind=kind)
+        sim = await crowd(trainers, dialable_every=4, kind=kind)
         tap = Tap(sim)
         await more_rounds(sim, 1)
         assert len(counted(sim, 0)) == trainers and tap.frames["PassedIs"] >= trainers // 2
         await end(sim)
         return max(*tap.sent.values(), *tap.received.values())
 
-    with memoised():
-        few, many = run_virtual(most_bytes(40)), run_virtual(most_bytes(80))
-    assert many < 2.3 * few
+    # A narrow tree has forwarders with all their children in the smaller run already.
+    with memoised(), narrow_tree(2, few=4):
+        few, many = run_virtual(most_bytes(20)), run_virtual(most_bytes(40))
+    assert many < 2.1 * few
 
 
 async def _dies(sim: Simulation, number: int, _: AuditedStream) -> None:
