@@ -149,7 +149,7 @@ class Peer(Running):
             file.seek(self._from_bytes)
             lines = file.read().split(b"\n")[:-1]
         self._from_bytes += sum(len(line) + 1 for line in lines)
-        self._seen += (events.decode_line(line).event for line in lines)
+        self._seen += (events.decode_line(line).event for line in lines if line.endswith(b"}}"))  # else torn
         return [event for event in self._seen if isinstance(event, kind)]
 
     @property

@@ -303,6 +303,7 @@ def test_more_peers_than_a_donor_serves_download_the_old_state(trainers: int) ->
     run_virtual(main())
 
 
+@LONG
 def test_a_full_disk_costs_old_checkpoints_and_no_round() -> None:
     async def main() -> None:
         sim = Simulation(clocked(make_charter(1, ceiling_s=10.0), ROUND_S))
@@ -328,6 +329,7 @@ def test_a_full_disk_costs_old_checkpoints_and_no_round() -> None:
     run_virtual(main())
 
 
+@LONG
 def test_a_small_budget_keeps_hourly_checkpoints_and_the_last_before_a_damage(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarm.state.retention.HOUR_S", 2 * ROUND_S)
     monkeypatch.setattr(

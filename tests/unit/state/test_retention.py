@@ -6,6 +6,7 @@ from itertools import pairwise
 import pytest
 
 from swarm.state.retention import by_worth, reach
+from tests.long import LAB
 
 ROUND_S, HOUR, DAY = 300.0, 12, 288
 NEWEST = 2
@@ -23,7 +24,7 @@ def kept_after(
     return kept
 
 
-@pytest.mark.parametrize("count", [5, 6, 25, 60])
+@pytest.mark.parametrize("count", [5, 6, 25, pytest.param(60, marks=LAB)])
 @pytest.mark.parametrize("hours_more", [0, 1, 13])
 def test_recent_hours_and_older_days_reach_as_far_as_the_peer_says(count: int, hours_more: int) -> None:
     now = (count // 2 + 6) * DAY + hours_more * HOUR
