@@ -89,5 +89,5 @@ def _fits(folder: Path, size_bytes: int) -> bool:
 
 def _is_of_full_disk(error: BaseException | None) -> bool:
     while error is not None and getattr(error, "errno", 0) not in (errno.ENOSPC, errno.EDQUOT):
-        error = error.__context__
+        error = error.__cause__ or error.__context__
     return error is not None

@@ -5,9 +5,11 @@ disk is a StateError of one sentence that names the file.
 """
 
 import asyncio
+import errno
 import os
+import shutil
 from collections.abc import Generator, Iterable, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -39,6 +41,15 @@ def read_file(path: Path) -> bytes | None:
         return None
     except OSError as error:
         raise StateError(f"cannot read {path}: {error.strerror}") from None
+
+
+def require_room(path: Path, size_bytes: int) -> None:
+    """Raises StateError if a file cannot fit. Trying would fill the disk for a moment, and the ledger would fail."""
+    with suppress(OSError):  # the write then names the cause
+        usage = shutil.disk_usage(path.parent)
+        if usage.total and usage.free < size_bytes:  # some network file systems report no sizes
+            full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            raise StateError(f"cannot write {path}: {full.strerror}") from full
 
 
 async def write_file(path: Path, parts: "Iterable[Buffer]", *, mode: int = 0o644) -> None:

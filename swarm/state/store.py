@@ -30,7 +30,7 @@ import numpy as np
 
 from swarm.charter.epochs import MAX_DOCUMENT_BYTES
 from swarm.errors import StateError
-from swarm.state.disk import half_written, read_file, remove_half_written, replace_files, told, write_file
+from swarm.state.disk import half_written, read_file, remove_half_written, replace_files, require_room, told, write_file
 from swarm.state.run import KEPT_ROUNDS
 from swarm.state.tensors import read_vectors, safetensors_parts
 from swarm.vector.bounds import Buffer
@@ -232,7 +232,9 @@ class DiskStore:
 
     async def save_snapshot(self, round_number: int, vectors: Sequence[np.ndarray]) -> None:
         tensors = {_vector_name(number): vector for number, vector in enumerate(vectors)}
-        await write_file(self.folder / "snapshots" / _name(round_number), safetensors_parts(tensors))
+        path = self.folder / "snapshots" / _name(round_number)
+        require_room(path, sum(vector.nbytes for vector in vectors))
+        await write_file(path, safetensors_parts(tensors))
         await asyncio.to_thread(self._remove_old_snapshots)
 
     def _remove_old_snapshots(self) -> None:
