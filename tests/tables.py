@@ -183,7 +183,7 @@ def age() -> Rows:
     cases = {"newcomer": "newcomer", "restart": "restart", "server": "start of an auxiliary peer"}
     cases |= {"visitor": "visitor", "visitor_again": "visitor, again"}
     runs = {"short seats": "home/age.json", "signed joins": "home/age-joins.json"}
-    yield "records with", "", "seconds", "CPU seconds", "MB of memory", "MB received", "seconds more for 1,000 rounds"
+    yield "records with", "", "seconds", "CPU seconds", "MB of memory", "MB received", "CPU seconds for 1,000 rounds"
     notes = ["- Each cell has the figure for the short chain, and then for the long one."]
     for kind, name in runs.items():
         run = _read(name)
@@ -193,7 +193,7 @@ def age() -> Rows:
             cells = (
                 f"{short[of] / unit:.{n}f} / {long[of] / unit:.{n}f}" if of in long else "" for of, unit, n in units
             )
-            rate = 1000 * (long["seconds"] - short["seconds"]) / (run["long"]["rounds"] - run["short"]["rounds"])
+            rate = 1000 * (long["cpu_s"] - short["cpu_s"]) / (run["long"]["rounds"] - run["short"]["rounds"])
             yield kind, told, *cells, f"{rate:.2f}"
         size = f"{run['long']['rounds']:,} records of {run['record_bytes'] / 1000:.0f} kB"
         notes.append(f"- With {kind}: {size}; the bars are {_verdict(run['is_met'])}. {_origin(name)}")

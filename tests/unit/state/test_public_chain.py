@@ -1,0 +1,19 @@
+"""The chain of the lab suite `age`, at a small size: committees, short seats and signed joins."""
+
+import pytest
+
+from swarm.state.certificates import check_batch
+from swarm.state.chain import Mark, kept_chain
+from tests.lab.age.chain import ALWAYS_ON, PEERS, OldRun
+
+
+@pytest.mark.parametrize("keeps_joins", [False, True])
+def test_certificates_give_the_voters_that_full_verification_gives(keeps_joins: bool) -> None:
+    old = OldRun()
+    records = list(old.records([5], keeps_joins=keeps_joins))
+    verified = list(kept_chain(old.run, dict(enumerate(records, 1)).get))
+    assert len(verified) == len(records)
+    for count, (mark, decided) in enumerate(verified, 1):
+        assert check_batch(old.run, Mark.genesis(old.run), records[:count]) == (mark, ())
+        assert len(decided.roster.seats) == PEERS and len(mark.electorate.voters) == ALWAYS_ON
+        assert len(decided.roster.signed.seats) == (PEERS if keeps_joins else ALWAYS_ON)
