@@ -169,6 +169,20 @@ def home() -> Rows:
     yield from (f"- {_origin(name)}" for name in names)
 
 
+def thousand() -> Rows:
+    name = "home/thousand.json"
+    run = _read(name)
+    bars = {bar["name"]: bar for bar in run["bars"]}
+    yield f"{run['setup']['peers']:,} PCs and {run['setup']['servers']} servers", "value", "bar"
+    for field in ("full_rounds", "counted_share", "leader_bytes_per_round", "forks", "errors"):
+        limit = bars[field]["limit"]
+        stated = str(round(limit)) if field == "errors" else shown(field, limit)
+        yield FIGURES[field][0], shown(field, run[field]), f"{stated}: {'met' if bars[field]['met'] else '**missed**'}"
+    for field in ("on_time_share", "busiest_bytes_per_round", "peak_owner_share", "server_bytes_per_day"):
+        yield FIGURES[field][0], shown(field, run[field]), ""
+    yield f"Source: {_origin(name)}. The simulation took {run['cpu_s'] / 60:.0f} CPU minutes."
+
+
 def friends() -> Rows:
     name = "home/friends.json"
     run = _read(name)

@@ -20,6 +20,7 @@ from swarm.clock import monotonic_s
 from swarm.errors import NetworkError
 from swarm.net.lifeline import tie_to_parent
 from swarm.net.private_folder import PrivateFolder
+from swarm.net.wire import MAX_PEERS
 from swarm.output_log import trim
 
 START_LIMIT_S = 60.0
@@ -89,6 +90,9 @@ class Daemon:
             "-dhtServer",
             "-tls=1",
             "-connManager=1",
+            # By default p2pd cuts back to 256 connections once it has 512, and a leader has one to every peer.
+            f"-connLo={MAX_PEERS}",
+            f"-connHi={2 * MAX_PEERS}",
             "-relay=0",  # without this option p2pd uses its own default, not the file
             "-natPortMap=0",
             "-quic=0",
