@@ -145,7 +145,7 @@ def test_a_forwarded_stream_is_good_for_no_other_name_no_second_relay_and_no_dia
                 await circuit.call(claimed, HUB, RUN.id, DEE.peer_id)
 
             nested = await crew.bo.transport.open(DEE.peer_id)
-            await nested.send(crew.bo.caller._hello)
+            await nested.send(crew.bo.caller._hello())
             await nested.send(wire.ForwardFrom(BO.peer_id))
             with pytest.raises(StreamLostError):
                 await nested.receive(wire.RelayData, PLENTY)

@@ -108,7 +108,7 @@ class Node:
     async def hello(self, peer: PeerId) -> AuditedStream:
         """Opens a stream to a peer, which echoes on it."""
         stream = await self.transport.open(peer)
-        await stream.send(self.caller._hello)
+        await stream.send(self.caller._hello())
         await stream.send(wire.GetStatus())
         return stream
 
@@ -210,7 +210,7 @@ def test_the_next_stream_finds_another_parked_one_and_bulk_takes_the_same_way() 
         async with Crew() as crew:
             for _ in range(3):
                 stream = await crew.bo.transport.open_bulk(CY.peer_id)
-                await stream.send(crew.bo.caller._hello)
+                await stream.send(crew.bo.caller._hello())
                 await stream.send(wire.GetStatus())
                 await stream.send(wire.CharterIs(b"again"))
                 assert (await stream.receive(wire.CharterIs, PLENTY)).charter == b"again"
