@@ -11,6 +11,7 @@ from typing import Any
 
 from benchmarks.home.report import FIGURES, shown
 from peers.machine.needs import DRIVER_BYTES
+from peers.terminal.figures import in_bytes
 from tests.lab.sizes.rows import FRAGMENTS, ROWS
 
 ROOT = Path(__file__).parents[1]
@@ -181,6 +182,17 @@ def thousand() -> Rows:
     for field in ("on_time_share", "busiest_bytes_per_round", "peak_owner_share", "server_bytes_per_day"):
         yield FIGURES[field][0], shown(field, run[field]), ""
     yield f"Source: {_origin(name)}. The simulation took {run['cpu_s'] / 60:.0f} CPU minutes."
+
+
+def disk() -> Rows:
+    name = "home/disk.json"
+    yield "PC", "in 24 hours", "measured", "`join` states", "`bench home` simulates"
+    for kind, pc in _read(name)["pcs"].items():
+        for field, told in (("growth_bytes", "growth"), ("written_bytes", "writes"), ("traffic_bytes", "traffic")):
+            simulated = in_bytes(pc["simulated"][field]) if field in pc["simulated_over_measured"] else "-"
+            sizes = (in_bytes(pc[source][field]) for source in ("measured", "stated"))
+            yield kind.replace("_nat", " NAT"), told, *sizes, simulated
+    yield f"- {_origin(name)}"
 
 
 def friends() -> Rows:

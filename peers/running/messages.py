@@ -76,7 +76,9 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
             )
             return [(text, "yellow")]
         case events.LastSaveBegan():
-            return [("this peer saves its checkpoint: a second Ctrl+C cuts that off, and slows the next start", "dim")]
+            return [
+                ("this peer saves its checkpoint: a second Ctrl+C cuts that off, and slows the next start", "yellow")
+            ]
         case events.HeldOutLoss():
             return [(f"base of round {event.round}: loss {event.loss:.3f} on text that is held out", "dim")]
         case events.LossJumped():
