@@ -58,8 +58,8 @@ async def _serve(
         if asked_s is None:
             asked_s = process_s()
             on_stop()
-            node.stop()
-        elif process_s() - asked_s > AGAIN_AFTER_S and node.is_handing_over:
+            node.stopping.ask()
+        elif process_s() - asked_s > AGAIN_AFTER_S and node.stopping.is_handing_over:
             sink(CUT_OFF)
             running.cancel()
 

@@ -3,7 +3,7 @@
     daemon up -> charter fetched, verified, pinned -> DHT joined -> state verified -> rounds until told to stop
 
 Everything that happens is an event: one JSON line each on stdout and in STATE/events.jsonl. The node stops when its
-trainer goes away or on SIGTERM, and says what was saved. A voter hands its vote over first.
+trainer goes away or on SIGTERM, and says what was saved (`stopping.py`).
 
 A node without a trainer is an auxiliary peer. `tapestry bootstrap` runs one in its own process.
 """
@@ -14,10 +14,9 @@ import signal
 from collections.abc import Callable, Coroutine
 from functools import partial
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any
 
 import uvloop
-from msgspec.structs import replace
 from multiaddr import Multiaddr
 
 from swarm import events
@@ -28,7 +27,7 @@ from swarm.charter.passport import Passport, SignedPassport
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import process_began_s, process_s, unix_s
 from swarm.corpora.uploading import HOSTED_NAME, Hosted
-from swarm.errors import CharterError, ProtocolError, StateError
+from swarm.errors import CharterError, ProtocolError
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
@@ -44,7 +43,7 @@ from swarm.node.announcements import rest_s
 from swarm.node.auxiliary import require_clock
 from swarm.node.charters import ask_documents, governed
 from swarm.node.clocks import ClockCheck
-from swarm.node.config import TRAINER_STOP_LIMIT_S, NodeConfig
+from swarm.node.config import NodeConfig
 from swarm.node.contacts import Contacts
 from swarm.node.engine import Engine
 from swarm.node.event_log import EventLog, print_event
@@ -53,7 +52,6 @@ from swarm.node.full_disk import outlast_full_disk
 from swarm.node.hosting import Hosting
 from swarm.node.key_in_use import KeyInUse
 from swarm.node.link import NodeEnd
-from swarm.node.membership import RunExpiredError
 from swarm.node.naming import Naming
 from swarm.node.network import Network, open_peer_network
 from swarm.node.observatory import Observatory
@@ -65,25 +63,17 @@ from swarm.node.reach import Reach, Reaching
 from swarm.node.reports import Reports
 from swarm.node.shared import SharedVectors
 from swarm.node.sinks.services import Services
-from swarm.node.spawn import CUT_OFF
 from swarm.node.startup import Startup
 from swarm.node.state_lock import StateLock
+from swarm.node.stopping import Stopping, leave
 from swarm.node.unlabelled import require_label
 from swarm.node.way_in import enter
-from swarm.round import ending, handover
+from swarm.round import ending
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.state.run import Run
 from swarm.state.store import DiskStore
 from swarm.state.tokens import TOKENS_NAME, TokensOnRecord
-
-_SOON_S = 1.5
-"""The user is told if the trainer needs longer than this to end its step."""
-_AT_ONCE_S = 0.01
-"""A peer without a vote to hand over is done by then."""
-LEAVE_LIMIT_S = 1.0
-
-T = TypeVar("T")
 
 
 class Node:
@@ -117,12 +107,7 @@ class Node:
         self._private = None if config.dp is None else PrivateTraining(config.dp, self._state, self._sink)
         self._reports = Reports(self._sink, self._ledger, self._startup, self._private)
         self._keeping: list[asyncio.Task[None]] = []
-        self._stopping = asyncio.Event()
-        self.is_handing_over = False
-
-    def stop(self) -> None:
-        """Asks for a clean end."""
-        self._stopping.set()
+        self.stopping = Stopping(self._state, self._sink)
 
     async def run(self) -> None:
         """Runs the node from start to end. Raises TapestryError for a problem that a person must mend."""
@@ -130,35 +115,20 @@ class Node:
             self._say(self._config.sandbox)
         async with self._stack:
             opening = open_peer_network(self._identity_path, self._config, self._book.port, self._say)
-            network = await self._unless_stopped(self._stack.enter_async_context(opening))
+            network = await self.stopping.unless_asked(self._stack.enter_async_context(opening))
             if network is None:
                 return
             watching = asyncio.create_task(network.daemon.watch())
             self._stack.callback(watching.cancel)
             with self._clocks.blamed():
-                ready = await self._unless_stopped(self._come_up(network), watching)
+                ready = await self.stopping.unless_asked(self._come_up(network), watching)
             if ready is None:
                 self._sink(events.NodeStopped(round=0, saved="nothing new: this peer had not taken part yet"))
                 return
             if self._hosting is not None:
                 self._hosting.opened(await network.transport.addresses(), network.outside)
-            await self._take_part(*ready, watching)
-
-    async def _unless_stopped(self, work: Coroutine[Any, Any, T], *watching: asyncio.Task[NoReturn]) -> T | None:
-        """The result of `work`; None if the node is told to stop first. Raises errors of `work` and `watching`."""
-        task, told = asyncio.create_task(work), asyncio.create_task(self._stopping.wait())
-        try:
-            await asyncio.wait((task, told, *watching), return_when=asyncio.FIRST_COMPLETED)
-            for watcher in watching:
-                if watcher.done() and not told.done():  # one SIGTERM to all processes ends the daemon as well
-                    watcher.result()
-            return task.result() if task.done() else None
-        finally:
-            for each in (task, told):
-                each.cancel()
-            await asyncio.gather(task, told, return_exceptions=True)
-
-    # --- coming up ----------------------------------------------------------------------------------------------------
+            engine, link = ready
+            await self.stopping.after(self._rounds(engine, link), engine, link, watching, self._keeping)
 
     async def _come_up(self, network: Network) -> tuple[Engine, NodeEnd | None]:
         """Goes from a running daemon to a verified state."""
@@ -330,7 +300,7 @@ class Node:
             self._stack.callback(self._keeping[-1].cancel)
         await engine.start(seeds, contacts.enter_anew)
         self._hand_restart(engine)
-        self._stack.push_async_callback(_leave, engine, self._sink)
+        self._stack.push_async_callback(leave, engine, self._sink)
         relayed.park_at(reach.relays, reach.host)
         asking = self._clocks.keep_checking(Caller(strangers_door(transport, self._ledger)), contacts.everybody)
 
@@ -369,83 +339,6 @@ class Node:
         except ProtocolError as error:
             raise CharterError(f"{self._config.restart}: {error}") from None
 
-    # --- taking part --------------------------------------------------------------------------------------------------
-
-    async def _take_part(self, engine: Engine, link: NodeEnd | None, watching: asyncio.Task[NoReturn]) -> None:
-        """Takes part until the last round, until the trainer goes, or until SIGTERM; then leaves cleanly."""
-        listening = asyncio.create_task(_for_ever() if link is None else link.listen())
-        rounds = asyncio.create_task(self._rounds(engine, link))
-        told = asyncio.create_task(self._stopping.wait())
-        tasks = (listening, rounds, told)
-        keeping = (watching, *engine.keeping, *self._keeping)
-        try:
-            await asyncio.wait((*tasks, *keeping), return_when=asyncio.FIRST_COMPLETED)
-            ended = None
-            try:
-                for task in (*keeping, listening, rounds):
-                    if task.done() and not told.done():  # one SIGTERM to all processes ends the daemon as well
-                        task.result()
-            except RunExpiredError as error:
-                ended = events.RunEnded(round=engine.head.round, is_final=False, reason=str(error))
-            reason = "the last round is done" if rounds.done() else "asked to stop"
-            assert engine.ctx is not None, "it has started"
-            if rounds.done():
-                ended = ending.ended(engine.ctx)
-            else:
-                await self._hand_over(engine, rounds, watching)
-            if ended is not None:
-                self._sink(replace(ended, round=engine.head.round))
-            if link is not None and not listening.done():
-                rounds.cancel()
-                await asyncio.gather(rounds, return_exceptions=True)
-                await self._end_training(link.stop(engine.head, reason, TRAINER_STOP_LIMIT_S), listening)
-            if ended and ended.is_final:
-                await self._unless_stopped(ending.stay(engine.ctx), watching)
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
-            self._sink(
-                events.NodeStopped(
-                    round=engine.head.round,
-                    saved=f"the Shared Base of round {engine.head.round}, {engine.head.round} commit records, votes "
-                    f"and ledger in {self._state}",
-                )
-            )
-
-    async def _hand_over(self, engine: Engine, *needed: asyncio.Task[Any]) -> None:
-        """Votes on until a record has replaced this peer, or until one of the `needed` tasks ends."""
-        began_s, handing = process_s(), asyncio.create_task(engine.hand_over())
-        try:
-            await asyncio.wait((handing,), timeout=_AT_ONCE_S)
-            if not handing.done():
-                self.is_handing_over = True
-                self._sink(events.HandOverBegan(limit_s=handover.limit_s(engine.run_now)))
-                await asyncio.wait((handing, *needed), return_when=asyncio.FIRST_COMPLETED)
-                self._sink(events.HandOverEnded(seconds=process_s() - began_s))
-            if handing.done():
-                handing.result()
-            else:
-                self._sink(CUT_OFF)
-        finally:
-            self.is_handing_over = False
-            handing.cancel()
-            await asyncio.gather(handing, return_exceptions=True)
-
-    async def _end_training(self, stop: Coroutine[Any, Any, None], listening: asyncio.Task[None]) -> None:
-        """Lets the trainer end its step and take the Shared Base, unless the trainer goes away first."""
-        stopping = asyncio.create_task(stop)
-        done, _ = await asyncio.wait((stopping, listening), timeout=_SOON_S, return_when=asyncio.FIRST_COMPLETED)
-        if not done:
-            text = (
-                f"the trainer ends its step first, for at most {TRAINER_STOP_LIMIT_S / 60:.0f} minutes: Ctrl+C again "
-                "ends at once, without a Shared Base to load"
-            )
-            self._sink(events.Note(text=text, holds_up="peer"))
-            await asyncio.wait((stopping, listening), return_when=asyncio.FIRST_COMPLETED)
-        stopping.cancel()
-        await asyncio.gather(stopping, return_exceptions=True)
-
     async def _rounds(self, engine: Engine, link: NodeEnd | None) -> None:
         assert engine.ctx is not None, "it has started"
         if self._hosting is not None and ending.is_over(engine.ctx):
@@ -479,32 +372,10 @@ def run_node(config: NodeConfig) -> None:
 
     async def life(config: NodeConfig, on_stop: Callable[[], None] = lambda: None) -> None:
         node = Node(config, print_event)
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, lambda: (on_stop(), node.stop()))
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, lambda: (on_stop(), node.stopping.ask()))
         await node.run()
 
     if config.has_trainer:
         uvloop.run(life(config))
     else:
         outlast_full_disk(config, life, lambda event: print_event(unix_s(), event))
-
-
-async def _for_ever() -> None:
-    await asyncio.Event().wait()
-
-
-async def _leave(engine: Engine, sink: Callable[[events.AnyEvent], None]) -> None:
-    """Says goodbye, but not for long: a DHT that does not answer must not hold up a peer that leaves.
-
-    A peer that saves rarely waits for its disk.
-    """
-    leaving = asyncio.create_task(engine.leave())
-    await asyncio.wait((leaving,), timeout=LEAVE_LIMIT_S)
-    if not leaving.done() and (limit_s := engine.checkpoints.last_limit_s):
-        with contextlib.suppress(TimeoutError, StateError):  # a full disk refuses the event too
-            sink(events.LastSaveBegan(limit_s=limit_s))
-            await asyncio.wait_for(engine.checkpoints.finish(), limit_s)
-            await asyncio.wait((leaving,), timeout=LEAVE_LIMIT_S)
-    leaving.cancel()
-    await asyncio.gather(leaving, return_exceptions=True)
-    if engine.ctx is not None:
-        engine.ctx.close()

@@ -60,7 +60,7 @@ class Jump:
 
 @dataclass(frozen=True)
 class Curve:
-    """What the alarm keeps of a chain's held-out losses."""
+    """A summary of a chain's held-out losses, for the alarm."""
 
     round: int = -1
     lowest: tuple[float, ...] = ()

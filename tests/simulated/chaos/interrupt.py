@@ -5,7 +5,7 @@ import asyncio
 from tests.simulation import Simulation
 
 LEAVE_LIMIT_S = 1.0
-"""As in `swarm.node.process`, which is not imported here, since it loads torch."""
+"""As in `swarm.node.stopping`."""
 
 
 async def interrupt(sim: Simulation, number: int) -> None:

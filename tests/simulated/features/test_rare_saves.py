@@ -6,7 +6,7 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.node.process import _leave
+from swarm.node.stopping import leave
 from swarm.state import saves
 from swarm.state.residual import read_left_over
 from tests.simulated.chaos.interrupt import say_goodbye
@@ -71,7 +71,7 @@ def test_a_node_that_leaves_waits_for_a_slow_disk() -> None:
         pc.task.cancel()
         await asyncio.wait([pc.task])
         sim.write_s = lambda: 10.0
-        await _leave(pc.engine, said.append)
+        await leave(pc.engine, said.append)
         assert [type(event) for event in said] == [events.LastSaveBegan]
         assert pc.store.load_residual() and pc.store.snapshots()[0] == pc.engine.head.round
         sim.write_s = lambda: 0.0
