@@ -109,7 +109,7 @@ fulldisk: setup #: a trainer and auxiliary peers whose disks fill up in the midd
 	$(BIN)/python -m tests.lab.fulldisk
 
 rollback: setup #: the public run of `bench home` goes back, and 48 PCs download the old state at once (two minutes)
-	$(BIN)/python -m tests.lab.rollback
+	$(BIN)/python -m tests.lab.rollback > benchmarks/results/home/rollback.json
 
 thousand: setup #: ten rounds of 1,000 home PCs on shared uplinks, in virtual time (ten minutes of one core)
 	$(BIN)/python -m tests.lab.thousand --out benchmarks/results/home/thousand.json

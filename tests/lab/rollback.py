@@ -6,13 +6,13 @@ to its record, and until the first PC, half of them and all of them count again.
 
 import argparse
 import asyncio
-import json
 import sys
 from collections.abc import Callable
 from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from benchmarks.document import to_json
 from benchmarks.home import charters, play
 from benchmarks.home.day import DAY_S, MINUTE_S, Setup
 from benchmarks.home.log import Log
@@ -65,7 +65,8 @@ def main() -> None:
     minutes = [round(seconds / MINUTE_S, 1) for seconds in sorted(again_s.values())]
     assert minutes, "no PC counts again"
     found = {"peers": len(counted_before), "back": len(minutes), "record_min": round(commits_s[0] / MINUTE_S, 1)}
-    print(json.dumps(found | {"first_min": minutes[0], "half_min": minutes[len(minutes) // 2], "all_min": minutes[-1]}))
+    found |= {"first_min": minutes[0], "half_min": minutes[len(minutes) // 2], "all_min": minutes[-1]}
+    print(to_json({"command": "python -m tests.lab.rollback", **found}))
     sys.exit(len(minutes) < len(counted_before))
 
 
