@@ -32,7 +32,7 @@ FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
     "never_counted": ("PCs that were never counted", str),
     "rounds": ("rounds with updates", str),
     "on_time_share": ("rounds that keep their clock", _percent),
-    "full_rounds": ("such rounds in a row with all PCs", str),
+    "full_rounds": ("rounds in a row on time, with all PCs", str),
     "longest_pause_s": ("longest pause", _minutes),
     "largest_owner_share": ("largest owner's chunks, median round", _percent),
     "peak_owner_share": ("largest owner's chunks, worst round", _percent),
