@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import Set
 
 from swarm import events
+from swarm.charter.passport import CLOCK_SKEW_S
+from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -30,6 +32,8 @@ _ALL_AWAITED_EVERY = 4
 """Every so many clocked rounds wait for absent peers too. A peer without a seat gets results late, and stays late."""
 _PROBED_AT_ONCE = 64
 """Missing peers asked at once, the least asked first. Of a thousand that still train, hardly any are dead."""
+_VOLUNTEER_MARGIN_S = 2 * CLOCK_SKEW_S
+"""A volunteer chooses its own expiry, and could choose the moment at which followers read the roster."""
 
 
 class Forming:
@@ -68,6 +72,7 @@ class Forming:
             give_up_s += limit_s
         has_said_so = False
         while True:
+            self._dismiss_lapsed()
             guests = self.guests
             joined = {ctx.me, *(guest.peer for guest in guests)}
             promised = (joined | self.promises.keys()) & electorate.voters
@@ -104,6 +109,16 @@ class Forming:
                         return Aborted(f"electors with {came} came: no quorum")
             await ctx.seats.changed.wait_within(0.1)
             await asyncio.sleep(LOOK_S_PER_GUEST * len(guests))
+
+    def _dismiss_lapsed(self) -> None:
+        """Dismisses guests whose joins have no valid passport now. All peers would refuse a roster with one of them."""
+        now_unix_s = self._ctx.wall_clock()
+        margin_s = _VOLUNTEER_MARGIN_S if self._ctx.run.charter.is_clocked else 0
+        for guest in self.guests:
+            seat = guest.seat
+            if not seat.valid_from_s <= now_unix_s < seat.expires_s - margin_s * (seat.member == OPEN_MEMBER):
+                guest.tell(wire.Refusal("passport", "the passport in the join is not valid now, or about to expire"))
+                guest.dismiss()
 
     def _are_enough(self, promised: Set[PeerId], limit_s: float) -> bool:
         """Whether a roster may close on these promises.

@@ -3,6 +3,7 @@
 import asyncio
 
 from swarm import events
+from swarm.charter.passport import MAX_PASSPORT_BYTES
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -23,6 +24,8 @@ from swarm.state.roster import read_join
 _ROSTER_RACE_S = 10.0
 """How long a lane may wait until this peer knows the lane's roster. The time of a pass over the state is added, since
 the gate may judge this peer's update first."""
+_MOST_JOIN_BYTES = MAX_PASSPORT_BYTES + 4 * wire.KIB
+"""Without a voter's earlier vote. Rosters repeat joins, so one long join could make every roster too long to send."""
 
 
 async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request, region: str) -> None:
@@ -116,7 +119,10 @@ async def _seat(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> Non
     if join.ballot.attempt < ctx.open.attempt:
         await stream.send(wire.Refusal("late", f"this peer is in attempt {ctx.open.attempt} already"))
         return
-    if stream.remote in ctx.electorate.voters:
+    is_voter = stream.remote in ctx.electorate.voters
+    if len(sealed.payload) > _MOST_JOIN_BYTES + (len(join.accepted.value) if is_voter and join.accepted else 0):
+        raise ProtocolError(f"a join of more than {_MOST_JOIN_BYTES} bytes, beside a voter's earlier vote")
+    if is_voter:
         check_accepted(ctx, join.ballot, join.accepted)
     elif not ctx.seats.has_room(join, stream.remote, ctx.electorate.peers):
         await stream.send(wire.Refusal("full", f"a round has at most {wire.MAX_PEERS} peers"))

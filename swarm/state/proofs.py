@@ -24,6 +24,8 @@ def read_made(sealed: wire.Sealed, run_id: str) -> wire.MeanMade:
     made = wire.unseal(sealed, wire.MeanMade)
     if made.run_id != run_id:
         raise ProtocolError("an owner's statement of another run")
+    if not 1 <= made.round <= wire.MAX_ROUND:
+        raise ProtocolError("an owner's statement of an impossible round")
     return made
 
 

@@ -1,0 +1,75 @@
+"""One volunteer without a vote sends what its own key can sign. The run goes on without a lost attempt."""
+
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from benchmarks.memory_network import run_virtual
+from swarm import events
+from swarm.charter import passport as passports
+from swarm.net import wire
+from swarm.round import follow
+from swarm.round.context import Context
+from swarm.sovereignty.privacy import Spent
+from tests.simulated.home import context, counted, end, home_run, more_rounds, voters
+from tests.simulation import Simulation
+
+SPENT = Spent("sequence", 1.0, 1e-6, 1.0, 1.0, 3, "made up")
+"""A statement of privacy keeps a volunteer's whole join in the roster."""
+
+
+async def with_rogue() -> tuple[Simulation, int]:
+    sim = await home_run(3, rounds=2)
+    (rogue,) = {1, 2, 3} - voters(sim, 0)
+    return sim, rogue
+
+
+def passport(ctx: Context, from_s: float, until_s: float) -> dict[str, Any]:
+    now_s = ctx.wall_clock()
+    signed = passports.volunteer(ctx.identity, ctx.run.charter, "DE", now_s + until_s, now_s + from_s)
+    return {"passport": passports.encode(signed)}
+
+
+JOINS: dict[str, Callable[[Context], dict[str, Any]]] = {
+    "expired": lambda ctx: passport(ctx, -2000, -1000),
+    "about to expire": lambda ctx: passport(ctx, 0, 2),
+    "of the future": lambda ctx: passport(ctx, 10**9, 2 * 10**9),
+    "long": lambda ctx: {"accepted": wire.Accepted(ctx.ballot(1), bytes(100_000))},
+}
+
+
+@pytest.mark.parametrize("fault", JOINS)
+def test_a_join_that_would_spoil_the_roster_gets_no_seat(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def main() -> None:
+        sim, rogue = await with_rogue()
+        honest = follow.sealed_join
+
+        def changed(ctx: Context, *given: Any) -> wire.Sealed:
+            sealed = honest(ctx, *given)
+            if ctx.me != sim.peers[rogue].id:
+                return sealed
+            return ctx.seal(replace(wire.decode(sealed.payload, wire.Join), privacy=SPENT, **JOINS[fault](ctx)))
+
+        monkeypatch.setattr(follow, "sealed_join", changed)
+        await more_rounds(sim, 2, *voters(sim, 0))
+        assert counted(sim, 0) == {1, 2, 3} - {rogue}
+        assert sim.decided(0, sim.committed(0)).roster.ballot.attempt == 1
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_statement_of_an_impossible_round_stops_no_peer() -> None:
+    async def main() -> None:
+        sim, rogue = await with_rogue()
+        ctx = context(sim, rogue)
+        proof = ctx.seal(wire.MeanMade(ctx.run.id, -1, b"", 0, False, b"", 9.0, 0.0, 1.0))
+        join = follow.sealed_join(ctx, ctx.ballot(1), None)
+        await ctx.push([sim.peers[number].id for number in voters(sim, 0)], wire.JoinRound(join, (proof,)))
+        await more_rounds(sim, 2)
+        assert any("impossible round" in event.reason for event in sim.peers[0].of(events.FrameRefused))
+        await end(sim)
+
+    run_virtual(main())
