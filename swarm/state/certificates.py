@@ -11,7 +11,7 @@ from swarm.errors import PassportError, ProtocolError
 from swarm.net import wire
 from swarm.state.chain import Mark
 from swarm.state.electorate import Electorate
-from swarm.state.records import Record, Value, check_votes, rules_after, value_digest
+from swarm.state.records import Value, check_votes, read_record, rules_after, value_digest
 from swarm.state.restarts import in_force
 from swarm.state.roster import Roster
 from swarm.state.run import Run
@@ -36,7 +36,7 @@ def check_batch(run: Run, mark: Mark, records: Sequence[bytes]) -> tuple[Mark, t
 
 def _certified(run: Run, mark: Mark, data: bytes) -> tuple[Mark, Electorate]:
     """The point after a record, and the record's voters."""
-    record = wire.decode(data, Record)
+    record = read_record(data)
     value, digest = wire.decode(record.value, Value), value_digest(record.value)
     if (value.run_id, value.round) != (run.id, mark.round + 1):
         raise ProtocolError(f"a value of another run or round (wanted round {mark.round + 1}, got {value.round})")

@@ -340,6 +340,14 @@ def count_votes(
     return by_ballot
 
 
+def read_record(data: bytes) -> Record:
+    """Decodes another peer's record. Raises ProtocolError for padding: peers keep the bytes, and pass them on."""
+    record = wire.decode(data, Record)
+    if len(data) > len(wire.encode(record)):
+        raise ProtocolError("a record with more bytes than its fields need")
+    return record
+
+
 def verify_record(
     data: bytes, run: Run, electorate: Electorate, *, round_number: int, previous: bytes, base_digest: bytes
 ) -> Decided:
@@ -357,7 +365,7 @@ def verify_record(
 def _verify(
     data: bytes, run: Run, electorate: Electorate, round_number: int, previous: bytes, base_digest: bytes
 ) -> Decided:
-    record = wire.decode(data, Record)
+    record = read_record(data)
     digest = value_digest(record.value)
     electorate = in_force(run, electorate, record.restarts, round_number=round_number - 1, record=previous)
     value, roster = read_value(
@@ -383,6 +391,9 @@ def check_votes(
             f"a record of round {roster.round} with votes of {most:.3g} of {electorate.voices.all} voices: no quorum"
             + (", those of peers whose passports are withdrawn left out" if silent else "")
         )
+    # No signature covers the list of votes, and a kept record's term is read from it (`swarm.state.chain`).
+    if any(ballot.term != electorate.term or not voters <= electorate.voters for ballot, voters in by_ballot.items()):
+        raise ProtocolError(f"a record of round {roster.round} with a vote of another term, or of a stranger")
 
 
 _remembered = lru_cache(_REMEMBERED)(_verify)

@@ -14,6 +14,7 @@ from swarm.charter.manifest import Admission, Quorum
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.sovereignty.privacy import Spent
+from swarm.state.certificates import check_batch
 from swarm.state.chain import Mark
 from swarm.state.committee import service_after
 from swarm.state.records import Record, Value, packed, value_digest
@@ -201,3 +202,23 @@ def test_other_runs_take_signed_joins_only(changes: dict[str, object]) -> None:
     assert has_short_seats(RUN) and not has_short_seats(other)
     with pytest.raises(ProtocolError, match="signed joins only"):
         unpack(Table(12).listed.short_seats, other)
+
+
+@pytest.mark.parametrize("added", ["a stranger's vote", "a vote of a later term", "a field twice"])
+def test_a_donor_can_add_nothing_to_a_record(added: str) -> None:
+    """Peers keep a record's very bytes, and read its term from its votes when they start again."""
+    table = Table(12, Table(12).committed())
+    good, after = table.record(), Table(12, table.committed()).record()
+    record = wire.decode(good, Record)
+    vote = wire.decode(record.votes[0].payload, wire.Vote)
+    if added == "a field twice":
+        bad = bytes([good[0] + 1]) + msgspec.msgpack.encode("value") + msgspec.msgpack.encode(bytes(999)) + good[1:]
+    else:
+        author = peer_identity(99) if added == "a stranger's vote" else table.keys[record.votes[0].author]
+        term = int(added == "a vote of a later term")
+        more = wire.seal(author, msgspec.structs.replace(vote, ballot=wire.Ballot(1, author.peer_id, term)))
+        bad = wire.encode(Record(record.value, (*record.votes, more)))
+    assert check_batch(RUN, table.mark, [good, after])[0].round == 3
+    for batch in ([bad], [bad, after]):
+        with pytest.raises(ProtocolError, match="a record"):
+            check_batch(RUN, table.mark, batch)
