@@ -37,7 +37,7 @@ class Suspects:
         made, peer = wire.decode(sealed.payload, wire.MeanMade), sealed.author
         if peer not in self._kept and len(self._kept) >= _MOST_KEPT:
             self._forget(next(iter(self._kept)))
-        if peer not in self._kept or is_proof(made) or not is_proof(self._kept[peer][1]):
+        if peer not in self._kept or _weight(made) >= _weight(self._kept[peer][1]):
             self._kept[peer] = sealed, made
         if self._said.get(peer, -1) < made.round:
             self._said[peer] = made.round
@@ -67,3 +67,8 @@ class Suspects:
 
     def _forget(self, peer: PeerId) -> None:
         del self._kept[peer], self._said[peer]
+
+
+def _weight(made: wire.MeanMade) -> tuple[bool, int]:
+    """The newest proof bars for longest. An owner can sign one against itself for any round."""
+    return is_proof(made), made.round

@@ -59,7 +59,8 @@ def service_after(run: Run, before: Service, roster: Roster, contributors: Seque
         helped |= {seat.peer for seat in roster.seats if seat.is_auxiliary and seat.member != OPEN_MEMBER}
         after = {peer: rounds + 1 if rounds < 0 else rounds // 2 for peer, rounds in before}
         after |= {peer: served.get(peer, 0) + 1 for peer in helped}
-    after |= {peer: -rounds for peer, rounds in convicted(roster.refused, roster.round).items()}
+    proven = convicted(roster.refused, roster.round)
+    after |= {peer: min(-rounds, after.get(peer, 0)) for peer, rounds in proven.items()}
     return tuple(sorted(pair for pair in after.items() if pair[1]))
 
 

@@ -143,6 +143,15 @@ def test_a_leader_takes_only_proofs_against_peers_that_it_knows() -> None:
         read_refused((proof,), "other")
 
 
+def test_an_owner_cannot_shorten_its_bar_with_an_older_proof() -> None:
+    suspects, proof = Suspects(RUN.id, lambda event: None), statement(5.0)
+    older = wire.seal(KEYS[1], replace(wire.decode(proof.payload, wire.MeanMade), round=1))
+    suspects.hear((proof, older), {IDS[1]})
+    assert suspects.statements == (proof,)
+    late = roster_of(BARRED_ROUNDS, statements=(older,))
+    assert barred(service_after(RUN, ((IDS[1], -200),), late, [ALL])) == {IDS[1]: 199}
+
+
 def test_service_takes_tokens_and_most_chunks() -> None:
     few = [ROSTER.bitmap(seats) for seats in ((0, 1, 2), (0, 1, 2), (0, 1), (0,), (), ())]
     assert dict(service_after(RUN, (), ROSTER, few)).keys() == set(IDS[:2])
