@@ -135,7 +135,7 @@ class Rollback:
         """Puts a signed rollback in force. Returns the first round that the run has committed on top of it.
 
         Raises:
-            StateError: another restart has won, or the state is gone (`GoneError`).
+            StateError: another restart has won, an amendment is newer, or the state is gone (`GoneError`).
             NetworkError: the voter does not answer, or commits nothing.
         """
         restart = read_restart(document, self._run)
@@ -143,6 +143,8 @@ class Rollback:
         if not self._may_vote(voter):
             await self._refuse_if_overtaken()
             raise NetworkError(f"{voter}, the rollback's voter, is away or banned. {kept}: begin the rollback again")
+        if (epoch := self._chain.end.rules.epoch) > restart.epoch:  # it would wait for its `from_round` again
+            raise StateError(f"epoch {epoch} has begun since this rollback was planned. {kept}: begin it again")
         self._say(f"the voter restores round {restart.round}")
         await self._ask(voter, wire.PushDocuments(self._documents))
         answer = await self._ask(voter, wire.OfferRestart(document), restore_limit_s(self._run))

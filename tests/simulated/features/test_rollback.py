@@ -198,6 +198,24 @@ def test_only_sound_states_are_offered_and_exported() -> None:
     run_virtual(main())
 
 
+def test_a_later_signer_delivers_a_rollback_unless_it_would_suspend_a_new_amendment() -> None:
+    async def main() -> None:
+        sim = await long_run(1, rounds=5)
+        stale = await (await visit(sim)).plan(0)
+        longer = replace(sim.charter, run=replace(sim.charter.run, expires=sim.charter.run.expires + 1))
+        govern(sim, proposal.next_epoch(sim.run_info.rules, longer, "more days", from_round=6))
+        await more_rounds(sim, 2)
+        with pytest.raises(StateError, match=r"epoch 1 .* Nothing was changed"):
+            await (await visit(sim, OTHER_FOUNDER)).deliver(signed(sim, stale))
+        restart = await (await visit(sim)).plan(0)
+        await more_rounds(sim, 2)
+        assert await (await visit(sim, OTHER_FOUNDER)).deliver(signed(sim, restart)) == 1
+        assert context(sim, 0).head.rules.epoch == 1
+        await all_follow(sim, restart)
+
+    run_virtual(main())
+
+
 @LONG
 def test_bans_and_amendments_outlast_two_rollbacks_and_all_processes() -> None:
     async def main() -> None:
