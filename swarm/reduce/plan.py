@@ -237,8 +237,8 @@ class Plan:
                 place = group.able.index(group.first[chunk])
                 heirs = group.able[place + 1 :] + group.able[:place]
                 # Equal owners repeat every len(able) chunks. The quotient spreads a failed owner's chunks over its
-                # heirs.
-                begin = chunk // len(group.able)
+                # heirs. A cohort's server owns all chunks, and one home PC could not inherit them.
+                begin = chunk // len(group.able if self._owning is None else group.owned)
                 for step in range(len(heirs)):
                     yield heirs[(begin + step) % len(heirs)]
             return

@@ -60,7 +60,9 @@ def test_the_servers_that_found_asks_for_carry_all_in_half_a_round(pcs: int, ser
 def test_volunteers_own_nothing_while_the_servers_suffice_and_are_their_heirs() -> None:
     plan, _ = plan_of([SERVER_BPS] * 6, 200, 800)
     assert owners_of(plan) == set(range(6))
-    assert all(plan.owner(cohort, 0, set(range(6))) is not None for cohort in plan.root.children)
+    for cohort in plan.root.children:
+        heirs = Counter(plan.owner(cohort, chunk, set(range(6))) for chunk in range(CHUNKS))
+        assert None not in heirs and max(heirs.values()) <= CHUNKS // 29, "all 33 dialable PCs share a server's chunks"
 
 
 @pytest.mark.parametrize(("servers", "most_rounds"), [(5, 0.6), (1, 0.75), (0, 0.9)])
