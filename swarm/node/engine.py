@@ -256,6 +256,12 @@ class Engine:
         finally:
             self._is_running = False
 
+    async def until_taken_back(self) -> None:
+        """Stays in a finished run until founders restart it. Its phase tells them that this peer can vote again."""
+        await self.run(None, None)
+        self._enter("auxiliary")
+        await ending.until_taken_back(self._context)
+
     async def hand_over(self) -> None:
         """Stays until a record has replaced this peer as a voter, if one can. Call it while `run` is running."""
         if self._is_running:

@@ -343,8 +343,7 @@ class Node:
         assert engine.ctx is not None, "it has started"
         if self._hosting is not None and ending.is_over(engine.ctx):
             self._say(f"the run has finished with round {engine.head.round}: this node gives its model until Ctrl+C")
-            await engine.run(None, None)
-            await ending.until_taken_back(engine.ctx)
+            await engine.until_taken_back()
         if link is not None and not ending.is_over(engine.ctx):
             charter = engine.run_info.genesis.charter
             link.tokens_at = TokensOnRecord(charter, engine.load_record, self._state / TOKENS_NAME).at

@@ -215,7 +215,7 @@ class Rollback:
     def _may_vote(self, peer: PeerId) -> bool:
         """Whether a peer is dialable, stays, and is admitted by the newest rules."""
         entry, status = self._announced.get(peer), self._chain.donors.get(peer)
-        if entry is None or status is None or status.phase == BOOTSTRAP or entry.phase == "leaving":
+        if entry is None or status is None or status.phase == BOOTSTRAP or entry.phase in ("leaving", "finished"):
             return False
         signed = passports.decode(entry.passport)
         is_banned = self._chain.end.rules.revoked.withdraws(signed)

@@ -202,7 +202,7 @@ class Announcement(Frame, frozen=True, forbid_unknown_fields=False):
     tokens: int
     tokens_per_s: float
     phase: str
-    """"joining", "training", "ready", "auxiliary" or "leaving"."""
+    """"joining", "training", "ready", "auxiliary", "leaving" or "finished"."""
     at: float
     """Unix seconds on the author's clock."""
     dialable: bool

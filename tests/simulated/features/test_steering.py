@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from benchmarks.memory_network import run_virtual
-from peers.cli.run import sign
+from peers.cli.run import rollback, sign
 from peers.cli.run.ban import ban_peers
 from peers.cli.run.enacting import Outcome
 from peers.cli.run.finish import finish_run
@@ -280,6 +280,40 @@ def test_a_ban_by_several_members_collects_the_founders_restart_too(
         assert voters(sim, 0) == {0} and len(context(sim, 0).head.rules.revoked.entries) == 3
         await until(lambda: all(refusal_of(sim, number) for number in (1, 2, 3)))
         await sim.finish()
+
+    monkeypatch.chdir(tmp_path)
+    run_virtual(main())
+
+
+@LONG
+@pytest.mark.parametrize("is_over", [False, True])
+def test_two_founders_roll_a_finishing_run_back_and_it_ends_again(
+    is_over: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def goes_on(sim: Simulation) -> None:
+        """As a bootstrap node does in a finished run."""
+        await sim.peers[0].engine.until_taken_back()
+        await sim.peers[0].engine.run(None, None)
+
+    async def main() -> None:
+        founders = Founders(keys=tuple(key.peer_id for key in MEMBER_KEYS[:2]), threshold=2)
+        charter = changed(make_charter(3, members=3), founders=founders, governance={"amend_threshold": 1})
+        sim = await home_run(2, rounds=2, charter=clocked(charter, ROUND_S, kind="majority"))
+        first = (await command(sim, partial(finish_run, 4))).fields["from_round"]
+        await until(lambda: all(has_ended(sim, n) for n in sim.peers) if is_over else sim.committed(0) > first)
+        waiting = [asyncio.create_task(goes_on(sim))] if is_over else []
+        await asyncio.sleep(ROUND_S * is_over)
+        back_to = first if is_over else first - 1
+        fields, _ = await command(sim, partial(rollback._go_back, back_to, or_earlier=False))
+        file = Path(fields["file"])
+        documents = proposal.decode(read_document(file, 2**20, CharterError))
+        assert (await command(sim, partial(sign.sign_restart, documents, file), member=1)).fields["in_force"]
+        await until(lambda: all(has_ended(sim, n) for n in sim.peers) and all(task.done() for task in waiting))
+        heads = [context(sim, number).head for number in ((0,) if is_over else sim.peers)]
+        assert all(head.electorate.term and head.round == head.rules.last_round == first + 3 for head in heads)
+        assert len({head.record_digest for head in heads}) == 1
+        await sim.finish()
+        assert not sim.errors
 
     monkeypatch.chdir(tmp_path)
     run_virtual(main())
