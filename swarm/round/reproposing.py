@@ -12,6 +12,8 @@ from swarm.net import wire
 from swarm.round.acceptor import highest, may_be_decided
 from swarm.round.context import Context
 
+_TRIED_ATTEMPTS = 3
+
 
 def to_propose_again(
     ctx: Context, votes: Mapping[PeerId, wire.Accepted], present: Set[PeerId], promised: Set[PeerId]
@@ -25,14 +27,17 @@ def to_propose_again(
 
 
 def _is_void(ctx: Context, value: bytes, votes: Mapping[PeerId, wire.Accepted], promised: Set[PeerId]) -> bool:
-    """Whether a value cannot have been decided, in a run with quality votes: then the members are asked anew.
+    """Whether a value cannot have been decided, and is better given up: with quality votes, or after a few attempts.
 
     A leader that leaves quality votes out is left alone with its own vote (`objecting.hear_members`). If another leader
     proposed that value again, members that were not there to refuse it the first time could pass it.
+
+    A voter can report a vote for a value whose results nobody has. Where rounds go by the clock, leaders give it up.
     """
     electorate = ctx.electorate
     made, _ = ctx.head.mark.read(ctx.run, value)
-    if electorate.may_thin or isinstance(ctx.run_of(made).charter.quality, NoFloor):
+    is_tried = ctx.run.charter.is_clocked and ctx.open.attempt > _TRIED_ATTEMPTS
+    if electorate.may_thin or (isinstance(ctx.run_of(made).charter.quality, NoFloor) and not is_tried):
         return False
     return not may_be_decided(value, votes, promised & electorate.voters, electorate)
 

@@ -1,4 +1,4 @@
-"""One volunteer without a vote sends what its own key can sign. The run goes on without a lost attempt."""
+"""One volunteer sends whatever its own key can sign, and the run goes on."""
 
 from collections.abc import Callable
 from typing import Any
@@ -10,9 +10,12 @@ from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.charter import passport as passports
 from swarm.net import wire
-from swarm.round import follow
+from swarm.round import follow, joining, shared_steps
+from swarm.round import round as attempts
 from swarm.round.context import Context
+from swarm.round.outcome import Aborted
 from swarm.sovereignty.privacy import Spent
+from tests.long import LONG
 from tests.simulated.home import context, counted, end, home_run, more_rounds, voters
 from tests.simulation import Simulation
 
@@ -70,6 +73,39 @@ def test_a_statement_of_an_impossible_round_stops_no_peer() -> None:
         await ctx.push([sim.peers[number].id for number in voters(sim, 0)], wire.JoinRound(join, (proof,)))
         await more_rounds(sim, 2)
         assert any("impossible round" in event.reason for event in sim.peers[0].of(events.FrameRefused))
+        await end(sim)
+
+    run_virtual(main())
+
+
+@LONG
+def test_a_voter_that_reports_a_vote_for_a_made_up_value_stops_no_round(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nobody has that value's results. The other two voters show that it was not decided."""
+
+    async def main() -> None:
+        sim = await home_run(2, rounds=2)
+        ctx, proposed = context(sim, 1), dict[int, wire.Accepted]()
+        honest_vote, honest_report = shared_steps.vote, joining._reported_vote
+        honest_lead = attempts.lead
+
+        async def vote(own: Context, ballot: wire.Ballot, held: shared_steps.Candidate) -> wire.Sealed | None:
+            if ballot.attempt > 1:
+                return await honest_vote(own, ballot, held)
+            made_up = wire.with_fields(held.encoded, chunk_digests=[bytes(32)] * len(held.value.chunk_digests))
+            proposed[own.round] = wire.Accepted(ballot, made_up)
+            return None  # the first attempt of each round fails
+
+        def report(own: Context) -> wire.Accepted | None:
+            return proposed.get(own.round) if own is ctx else honest_report(own)
+
+        async def lead(own: Context, ballot: wire.Ballot, offer: Any) -> Any:
+            return Aborted("it never leads") if own is ctx else await honest_lead(own, ballot, offer)
+
+        monkeypatch.setattr(follow, "vote", vote)
+        monkeypatch.setattr(joining, "_reported_vote", report)
+        monkeypatch.setattr(attempts, "lead", lead)
+        await more_rounds(sim, 2)
+        assert proposed and counted(sim, 0) == {1, 2}
         await end(sim)
 
     run_virtual(main())
