@@ -52,10 +52,10 @@ from swarm.state.archive import Archive
 from swarm.state.chain import Chain
 from swarm.state.head import Head
 from swarm.state.history import History
+from swarm.state.memory_store import MemoryStore
 from swarm.state.records import Decided
 from swarm.state.resume import state_zero
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore
 from swarm.vector.digest import state_digest
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid

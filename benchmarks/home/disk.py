@@ -15,8 +15,8 @@ from peers.machine.needs import Choices, inner_state_bytes
 from peers.training.state_files import Saves
 from swarm.clock import monotonic_s
 from swarm.state import saves
+from swarm.state.memory_store import MemoryStore
 from swarm.state.partial import Partial, Partials
-from swarm.state.store import MemoryStore
 from swarm.vector.bounds import Buffer
 
 _SYNC_S = 0.01

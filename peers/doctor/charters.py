@@ -8,8 +8,8 @@ from swarm.clock import unix_s
 from swarm.errors import CharterError, NetworkError
 from swarm.net.calls import Caller
 from swarm.node.charters import ask_charter, ask_documents, governed
+from swarm.state.memory_store import MemoryStore
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore
 
 
 async def run_at(caller: Caller, address: Multiaddr) -> Run:

@@ -22,8 +22,8 @@ from swarm.node.network import Network
 from swarm.node.outside import fresh_identity, from_outside, strangers_door
 from swarm.node.way_in import by_peer, no_way_in, reach
 from swarm.sovereignty.ledger import Ledger
+from swarm.state.memory_store import MemoryStore
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore
 
 Sign = Callable[[Run], SignedPassport]
 """Signs a passport for a run under the rules in force."""

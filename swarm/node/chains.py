@@ -29,10 +29,11 @@ from swarm.state.checkpoints import Checkpoints
 from swarm.state.electorate import few_of
 from swarm.state.forks import Fork, find_fork
 from swarm.state.head import Head
+from swarm.state.memory_store import MemoryStore
 from swarm.state.partial import Partials
 from swarm.state.restarts import ballot_term, read_restarts
 from swarm.state.restorer import Restorer
-from swarm.state.store import MemoryStore, Store
+from swarm.state.store import Store
 from swarm.state.survey import survey
 
 COMPARE_EVERY_S = 2.0

@@ -16,9 +16,10 @@ from swarm.net import wire
 from swarm.net.addresses import peer_of
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
+from swarm.state.memory_store import MemoryStore
 from swarm.state.run import Run
 from swarm.state.shelf import Shelf
-from swarm.state.store import MemoryStore, Store
+from swarm.state.store import Store
 
 _LIMIT_S = 5.0
 _TRIES = 3

@@ -25,8 +25,9 @@ from swarm.node.outside import strangers_door
 from swarm.node.way_in import by_peer, connects, no_way_in, reach
 from swarm.observer.record_cache import cached_records
 from swarm.sovereignty.ledger import Ledger
+from swarm.state.memory_store import MemoryStore
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore, Store
+from swarm.state.store import Store
 
 
 @dataclass(frozen=True)

@@ -26,9 +26,10 @@ from swarm.observer.restorable import ASK_LIMIT_S, Figures, Past, figures, past_
 from swarm.observer.taking_home import BOOTSTRAP, TakingHome
 from swarm.state.electorate import few_of
 from swarm.state.fetching import fetch_records
+from swarm.state.memory_store import MemoryStore
 from swarm.state.restarts import ballot_term, next_term, read_restart, read_restarts
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore, Store
+from swarm.state.store import Store
 
 _MOST_ASKED, _MOST_HOLDERS = 32, 8
 _PAUSE_S = 1.0

@@ -27,10 +27,11 @@ from swarm.round.timer import poll_s
 from swarm.state.chain import Mark
 from swarm.state.electorate import Electorate, few_of
 from swarm.state.fetching import fetch_records
+from swarm.state.memory_store import MemoryStore
 from swarm.state.restarts import ballot_term, named_by
 from swarm.state.run import Run
 from swarm.state.shelf import Shelf
-from swarm.state.store import MemoryStore, Store
+from swarm.state.store import Store
 
 RECENT_RECORDS = 300
 """Peers of so many records can be named, even if they are off now: a day of a large run."""

@@ -27,13 +27,14 @@ from swarm.state.fetching import take_records
 from swarm.state.forks import find_fork
 from swarm.state.head import Head, foresee, take_step, unchanged
 from swarm.state.holders import fetch_results
+from swarm.state.memory_store import MemoryStore
 from swarm.state.old_records import OldRecords
 from swarm.state.partial import Partials, Target
 from swarm.state.records import Decided
 from swarm.state.records_ahead import RecordsAhead
 from swarm.state.restarts import ballot_term, read_restarts
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore, Store
+from swarm.state.store import Store
 from swarm.state.vectors import StateVectors
 
 _ASK_LIMIT_S = 5.0

@@ -30,9 +30,9 @@ from swarm.observer.observed_chain import ObservedChain
 from swarm.printable import printable
 from swarm.state.committee import barred
 from swarm.state.electorate import few_of
+from swarm.state.memory_store import MemoryStore
 from swarm.state.run import Run
 from swarm.state.shelf import Shelf
-from swarm.state.store import MemoryStore
 from swarm.telemetry import seen, warnings
 
 LOOK_EVERY_S = 2.0

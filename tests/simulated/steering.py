@@ -13,7 +13,7 @@ from swarm.net.calls import Caller
 from swarm.node.outside import strangers_door
 from swarm.observer.entrance import Entrance
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.store import MemoryStore
+from swarm.state.memory_store import MemoryStore
 from tests.simulated.home import context
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, peer_identity
 

@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 
 from swarm.round.acceptor import AcceptorState
-from swarm.state.store import MemoryStore
+from swarm.state.memory_store import MemoryStore
 
 
 @dataclass

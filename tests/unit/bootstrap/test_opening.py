@@ -15,9 +15,9 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.node.paths import OPENING_KEY_NAME
+from swarm.state.memory_store import MemoryStore
 from swarm.state.restarts import read_restarts
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore
 from tests.unit.charter import samples
 
 NODE = samples.identity(31)

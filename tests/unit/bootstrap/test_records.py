@@ -3,8 +3,8 @@
 from benchmarks.memory_network import run_virtual
 from bootstrap.records import follow
 from swarm.state.chain import Chain
+from swarm.state.memory_store import MemoryStore
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore
 from tests.simulated.home import context, end, home_run, more_rounds
 
 

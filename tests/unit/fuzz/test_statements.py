@@ -13,10 +13,10 @@ from swarm.node.announcements import MAX_CLOCK_SKEW_S, read_announcement
 from swarm.round.acceptor import Acceptor, AcceptorState
 from swarm.round.witness import Witness
 from swarm.state.chain import Chain
+from swarm.state.memory_store import MemoryStore
 from swarm.state.records import Record, Value, value_digest, verify_record
 from swarm.state.roster import read_join, read_roster
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore
 from tests.long import example_count
 from tests.simulation import CREATED_S, peer_identity
 from tests.unit.fuzz.frames import of

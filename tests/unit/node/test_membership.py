@@ -7,10 +7,10 @@ from swarm.charter.passport import issue
 from swarm.identity.peer_id import PeerId
 from swarm.node.membership import Membership
 from swarm.round.context import Context
+from swarm.state.memory_store import MemoryStore
 from swarm.state.rulebook import Rulebook
 from swarm.state.run import Run
 from swarm.state.shelf import Shelf
-from swarm.state.store import MemoryStore
 from tests.governing import revocation
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.state.samples import small_charter

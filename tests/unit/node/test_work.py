@@ -33,12 +33,12 @@ from swarm.node.work import (
 )
 from swarm.round.outcome import Offer
 from swarm.state.head import Head
+from swarm.state.memory_store import MemoryStore
 from swarm.state.residual import Residual
 from swarm.state.resume import state_zero
 from swarm.state.rulebook import Rulebook
 from swarm.state.run import Run
 from swarm.state.shelf import Shelf
-from swarm.state.store import MemoryStore
 from tests.simulation import base_zero, make_charter, peer_identity
 
 ME = peer_identity(0).peer_id

@@ -10,8 +10,8 @@ from swarm.net import wire
 from swarm.round.acceptor import Acceptor, AcceptorState
 from swarm.round.witness import Elsewhere, Witness
 from swarm.state.chain import Chain
+from swarm.state.memory_store import MemoryStore
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore
 from tests.simulation import peer_identity
 from tests.unit.state.samples import MadeRound, make_chain, small_charter, vote_for
 

@@ -19,9 +19,9 @@ from swarm.state.archive import Archive
 from swarm.state.catchup import CatchUp, CaughtUp
 from swarm.state.donor import Donor
 from swarm.state.head import Head
+from swarm.state.memory_store import MemoryStore
 from swarm.state.partial import Partials
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore
 from swarm.state.upload import Upload, free_upload
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.state.samples import MadeRound, keep

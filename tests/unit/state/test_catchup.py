@@ -15,9 +15,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.state.fetching import DONOR_LIMIT_S, fetch_records
+from swarm.state.memory_store import MemoryStore
 from swarm.state.partial import Partials, Target
 from swarm.state.run import KEPT_ROUNDS, Run
-from swarm.state.store import MemoryStore
 from swarm.vector.digest import chunk_bytes, state_leaves
 from tests.simulation import peer_identity
 from tests.unit.state.crowd import ME, Answer, Crowd, assert_is

@@ -7,9 +7,9 @@ import pytest
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.state.chain import Chain, Mark
+from swarm.state.memory_store import MemoryStore
 from swarm.state.records import Record, round_of
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore
 from tests.unit.state.samples import make_chain, small_charter
 
 RUN = Run(small_charter())

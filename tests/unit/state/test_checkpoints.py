@@ -17,10 +17,11 @@ from swarm import events
 from swarm.errors import StateError
 from swarm.state.checkpoints import Checkpoints
 from swarm.state.head import Head
+from swarm.state.memory_store import MemoryStore
 from swarm.state.residual import Residual
 from swarm.state.resume import resume
 from swarm.state.run import KEPT_ROUNDS, Run
-from swarm.state.store import KEPT_SNAPSHOTS, DiskStore, MemoryStore, Store
+from swarm.state.store import KEPT_SNAPSHOTS, DiskStore, Store
 from swarm.state.tensors import safetensors_parts
 from tests.simulation import peer_identity
 from tests.unit.state.samples import ELEMENTS, MadeRound, keep, make_chain, small_charter

@@ -19,8 +19,8 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.state.donor import HELD_S, HELD_STATES, MAX_NEWCOMERS, Donor
 from swarm.state.guests import BUSY, IDLE_LIMIT_S
 from swarm.state.head import Head
+from swarm.state.memory_store import MemoryStore
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore
 from swarm.state.upload import SHARE, Upload, free_upload
 from swarm.state.vectors import StateVectors
 from swarm.vector.digest import root_of_state, state_leaf

@@ -12,8 +12,8 @@ from swarm.state import fetching
 from swarm.state.archive import Archive
 from swarm.state.fetching import MOST_ASKED
 from swarm.state.holders import fetch_results
+from swarm.state.memory_store import MemoryStore
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore
 from tests.simulation import make_charter
 from tests.unit.state.crowd import Crowd, assert_is
 from tests.unit.state.samples import make_chain, small_charter

@@ -23,10 +23,11 @@ from swarm.observer.taking_home import TakingHome
 from swarm.state import roster, tokens
 from swarm.state.certificates import check_batch
 from swarm.state.chain import Chain, Mark, kept_mark, load_restarts
+from swarm.state.memory_store import MemoryStore
 from swarm.state.old_records import RECENT
 from swarm.state.records import Record
 from swarm.state.run import Run
-from swarm.state.store import DiskStore, MemoryStore, Store
+from swarm.state.store import DiskStore, Store
 from swarm.state.tokens import TokensOnRecord
 from tests.governing import amendment, revocation
 from tests.simulation import MEMBER_KEYS, peer_identity

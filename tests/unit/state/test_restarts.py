@@ -12,9 +12,9 @@ from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.state.chain import Chain, Mark, kept_mark
 from swarm.state.electorate import Electorate
+from swarm.state.memory_store import MemoryStore
 from swarm.state.records import Record
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.state.samples import MadeRound, make_chain, make_round, small_charter
 

@@ -8,10 +8,11 @@ import pytest
 
 from swarm.net import wire
 from swarm.state.head import Head
+from swarm.state.memory_store import MemoryStore
 from swarm.state.records import Record
 from swarm.state.resume import resume, state_zero
 from swarm.state.run import Run
-from swarm.state.store import DiskStore, MemoryStore, Store
+from swarm.state.store import DiskStore, Store
 from tests.simulation import base_zero, make_charter
 from tests.unit.state.samples import ELEMENTS, keep, make_chain, small_charter, zero_head
 

@@ -1,10 +1,10 @@
 """The rules in force at one peer: one answer, which changes when a round says so, not when a document arrives."""
 
 from swarm.charter.epochs import plus
+from swarm.state.memory_store import MemoryStore
 from swarm.state.rulebook import Rulebook
 from swarm.state.run import Run
 from swarm.state.shelf import Shelf
-from swarm.state.store import MemoryStore
 from tests.governing import amendment
 from tests.simulation import MEMBER_KEYS
 from tests.unit.state.samples import small_charter

@@ -13,11 +13,12 @@ from swarm.sovereignty.labels import Label
 from swarm.state.archive import Archive
 from swarm.state.chain import kept_mark, last_mark
 from swarm.state.head import Head
+from swarm.state.memory_store import MemoryStore
 from swarm.state.records import Record, value_digest
 from swarm.state.roster import read_roster
 from swarm.state.run import Run
 from swarm.state.shelf import Shelf
-from swarm.state.store import DiskStore, MemoryStore
+from swarm.state.store import DiskStore
 from tests.governing import amendment, revocation
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.state.samples import (

@@ -13,8 +13,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from swarm.errors import StateError
+from swarm.state.memory_store import MemoryStore
 from swarm.state.run import KEPT_ROUNDS
-from swarm.state.store import KEPT_SNAPSHOTS, DiskStore, MemoryStore, Store
+from swarm.state.store import KEPT_SNAPSHOTS, DiskStore, Store
 from tests.long import example_count
 
 VECTORS = (np.arange(10, dtype=np.float32), np.zeros(10, np.float32))

@@ -13,8 +13,8 @@ from peers.training.learning_rate import LEAST, set_rate
 from swarm.charter import epochs
 from swarm.charter.epochs import Rules
 from swarm.node.charters import governed
+from swarm.state.memory_store import MemoryStore
 from swarm.state.run import Run
-from swarm.state.store import MemoryStore
 from tests.governing import amendment, changed
 from tests.processes.processes import in_process
 from tests.simulation import MEMBER_KEYS, clocked, make_charter
