@@ -23,7 +23,7 @@ class Doing:
         self._thread = threading.Thread(target=self._keep_saying, daemon=True)
 
     def say(self, text: str) -> None:
-        """Sets the current work. May be called as often as it changes."""
+        """Sets the current work. May be called as often as it changes. An empty text means none."""
         self._now = text
 
     def __enter__(self) -> "Doing":
@@ -38,8 +38,8 @@ class Doing:
         said, pause_s = "", self._quiet_s
         while not self._over.wait(pause_s):
             pause_s = self._every_s
-            if self._now != said:
-                said = self._now
+            if (now := self._now) not in (said, ""):
+                said = now
                 print(said, file=sys.stderr, flush=True)
 
 

@@ -27,6 +27,11 @@ FAILED = 1
 WRONG_USAGE = 2
 INTERRUPTED = 130
 """Typer's own exit code for Ctrl+C."""
+_NO_NUMBER = {
+    "Input should be a valid number": "write a number with a point and without a unit, such as 0.5 or 1e-4",
+    "Input should be a valid integer": "write a whole number in digits alone, such as 1200",
+}
+"""Typer's words for `0,5` or `10m`, and the remedy."""
 
 
 class TapestryGroup(TyperGroup):
@@ -51,6 +56,8 @@ class TapestryGroup(TyperGroup):
         except TyperException as error:
             command = getattr(getattr(error, "ctx", None), "command_path", "tapestry")
             cause = error.format_message().rstrip(".")
+            for words, remedy in _NO_NUMBER.items():
+                cause = cause.partition(words)[0] + remedy if words in cause else cause
             if "extra argument" in cause and has_split_invite(typed):
                 cause = "too many words: if they are parts of an invite, it is cut or has a wrong letter; copy it again"
             _fail(f"{cause} (see `{command} --help`)", error.exit_code)

@@ -61,6 +61,8 @@ def page(
     run_id = found.run.id if isinstance(found, Folder) else found.run_id
     line = _invite(found, run_id, invite, warn)
     place = state or default_state().with_name(f"page-{run_id[:16]}")
+    if place.is_file():
+        raise UsageError(f"--state: {place} is a file: give the page an empty folder of its own")
     if (place / "charter.toml").exists():
         raise UsageError(f"--state: {place} is the folder of a peer or a run: give the page an empty folder of its own")
     follows = follow or serve is not None
@@ -81,6 +83,7 @@ def page(
         def ready(figures: "Figures") -> None:
             nonlocal is_ready
             is_ready = True
+            doing.say("")
             document = {"folder": out and str(out), "url": url, "run_id": run_id, "state": figures.state}
             document |= {"round": figures.round, "tokens": figures.tokens, "peers": figures.peers}
             places = " and at ".join(filter(None, (url, out and str(out / "index.html"))))

@@ -18,7 +18,7 @@ from peers.terminal.figures import counted
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.names import SHORT_ID
 
-INDEX, FIGURES = "index.html", "page.json"
+INDEX, FIGURES, CREDIT, CREDIT_FIGURES = "index.html", "page.json", "credit.html", "credit.json"
 TOP_PEERS, _TOP_COUNTRIES, _LISTED_ROLLBACKS = 12, 13, 3
 _DAY_S = 86_400
 _STYLE = files("peers.page").joinpath("style.css").read_text(encoding="utf-8")
@@ -42,8 +42,8 @@ def files_of(figures: Figures) -> dict[str, bytes]:
     top = msgspec.structs.replace(figures, credit=figures.credit[:TOP_PEERS])
     return {
         FIGURES: msgspec.json.encode(top),
-        "credit.json": msgspec.json.encode({"round": figures.round, "credit": figures.credit}),
-        "credit.html": _document(figures, "Credit \N{MIDDLE DOT} ", _all_credit(figures)),
+        CREDIT_FIGURES: msgspec.json.encode({"round": figures.round, "credit": figures.credit}),
+        CREDIT: _document(figures, "Credit \N{MIDDLE DOT} ", _all_credit(figures)),
         INDEX: _document(figures, "", _front(top)),
     }
 

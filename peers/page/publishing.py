@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from peers.page.figures import Figures
-from peers.page.markup import FIGURES, INDEX, files_of
+from peers.page.markup import CREDIT, CREDIT_FIGURES, FIGURES, INDEX, files_of
 from peers.page.mirror import Mirror
 from peers.page.page import Heard, Page, rest_s
 from peers.page.server import Server
@@ -95,9 +95,12 @@ class Publishing:
 
 def prepare(out: Path) -> None:
     """Makes the folder for the files. Raises UsageError if it has somebody else's page, and StateError."""
-    if (out / INDEX).exists() and not (out / FIGURES).exists():
-        raise UsageError(f"{out / INDEX} is no page of a run: give --out another folder")
     if out.exists() and not out.is_dir():
         raise UsageError(f"{out} is a file: give --out a folder")
     with told(out):
         out.mkdir(parents=True, exist_ok=True)
+        there = [out / name for name in (INDEX, FIGURES, CREDIT, CREDIT_FIGURES) if (out / name).exists()]
+        # The figures are written first, so even a page that was cut short has them.
+        is_ours = (out / FIGURES).is_file() and (out / FIGURES).read_bytes().startswith(b'{"run_id":')
+    if there and not is_ours:
+        raise UsageError(f"{there[0]} is no page of a run, and would be overwritten: give --out another folder")

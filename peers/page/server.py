@@ -44,7 +44,7 @@ class _File:
 def open_port(text: str) -> socket.socket:
     """A listening socket for `[HOST:]PORT`; port 0 is any free one. Raises UsageError or NetworkError."""
     host, _, port = text.rpartition(":")
-    if not (port.isascii() and port.isdigit() and len(port) <= 5 and int(port) < 65_536):
+    if "/" in host or not (port.isascii() and port.isdigit() and len(port) <= 5 and int(port) < 65_536):
         raise UsageError(f"--serve: {text!r} is neither a port such as 8471, nor of the form 0.0.0.0:8471")
     host = host.strip("[]") or LOOPBACK
     try:

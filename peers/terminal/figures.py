@@ -17,6 +17,13 @@ def in_mbit_s(rate_bps: float) -> str:
     return f"{rate_bps / 1e6:.2g} Mbit/s" if rate_bps < 10e6 else f"{rate_bps / 1e6:,.0f} Mbit/s"
 
 
+def in_time(seconds: float) -> str:
+    """A span of time, such as "25 min"."""
+    units = (("days", 86_400), ("h", 3_600), ("min", 60))
+    name, unit_s = next(((name, unit_s) for name, unit_s in units if seconds >= 2 * unit_s), ("s", 1))
+    return f"{seconds / unit_s:,.0f} {name}"
+
+
 def counted(count: int, noun: str) -> str:
     """A number with its noun, such as "1 shard" or "2,000 shards"."""
     return f"{count:,} {noun}" + "s" * (count != 1)

@@ -292,7 +292,7 @@ def followed(rules: Rules, documents: Sequence[bytes], round_number: int) -> Rul
                 f"not in round {round_number}"
             )
         rules = plus(rules, data)
-    if not documents:
-        return rules
-    finish_from = (rules.finish_from or round_number) if rules.charter.run.final_rounds else 0
-    return replace(rules, since=round_number, finish_from=finish_from)
+        # After a rollback, one record may call a finish off and bring a new one.
+        finish_from = (rules.finish_from or round_number) if rules.charter.run.final_rounds else 0
+        rules = replace(rules, since=round_number, finish_from=finish_from)
+    return rules

@@ -47,7 +47,7 @@ def encode(document: Document) -> bytes:
 
 def decode(data: bytes) -> list[Document]:
     """The documents of a proposal; nothing is verified yet. Raises CharterError."""
-    lines = [line + b"\n" for line in data.split(b"\n") if line]
+    lines = [line.strip() + b"\n" for line in data.split(b"\n") if line.strip()]
     if not 1 <= len(lines) <= MOST_DOCUMENTS:
         raise CharterError(f"the file has {len(lines)} lines, expected 1 to {MOST_DOCUMENTS} signed documents")
     return [restarts.decode(line) if line.startswith(_RESTART_BEGINS) else epochs.decode(line) for line in lines]

@@ -54,15 +54,16 @@ class Identity:
             status = path.stat()
             if not stat.S_ISREG(status.st_mode):
                 raise IdentityError(f"{path} is not a file")
-            if status.st_mode & _OTHERS:
-                raise IdentityError(f"others can read the key file {path}: run `chmod 600 {path}`")
             with path.open("rb") as file:
                 raw = file.read(_FILE_BYTES + 1)
         except FileNotFoundError:
             raise UsageError(f"identity file {path} does not exist: make one with `tapestry keys new`") from None
         except OSError as error:
             raise IdentityError(f"cannot read the identity file {path}: {error.strerror}") from None
-        return cls(_decode(raw, path))
+        key = _decode(raw, path)  # first, so that nobody is told to hide a file that is no key
+        if status.st_mode & _OTHERS:
+            raise IdentityError(f"others can read the key file {path}: run `chmod 600 {path}`")
+        return cls(key)
 
     @classmethod
     def load_or_make(cls, path: Path) -> "Identity":
@@ -120,7 +121,7 @@ class Identity:
 
 def _decode(raw: bytes, path: Path) -> Ed25519PrivateKey:
     if len(raw) != _FILE_BYTES or not raw.startswith(_PREFIX):
-        raise IdentityError(f"{path} is not an Ed25519 key file of libp2p")
+        raise IdentityError(f"{path} is not an Ed25519 key file of libp2p: give the key file, or a whole copy of it")
     seed, public_key = raw[len(_PREFIX) :][:_SEED_BYTES], raw[len(_PREFIX) + _SEED_BYTES :]
     key = Ed25519PrivateKey.from_private_bytes(seed)
     if key.public_key().public_bytes_raw() != public_key:

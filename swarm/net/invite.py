@@ -36,6 +36,8 @@ _LOOK_ALIKES = frozenset("0OIl")
 """Letters that base58 does not use."""
 _LETTERS = frozenset(base58.BITCOIN_ALPHABET.decode())
 _AROUND = re.compile(r"^[\W_]+|[\W_]+$")
+_JOIN_LINE = re.compile(r"^\W*tapestry\s+join\s")
+"""People copy the whole line that a bootstrap node prints."""
 _SOFT_BREAK = re.compile(r"[-=\\](?=\s)")
 """Mail programs and editors end a broken line with one of these."""
 _LONGEST_HOST = 40
@@ -144,6 +146,7 @@ def ways_in(texts: Iterable[str], run_id: str | None = None, *, invite: str | No
 
 def _bare(text: str) -> str:
     """The text without characters that programs and people put into or around an invite."""
+    text = _JOIN_LINE.sub("", text)
     invisible = (letter for letter in set(text) if letter.isspace() or unicodedata.category(letter) == "Cf")
     return _AROUND.sub("", _SOFT_BREAK.sub("", text).translate(dict.fromkeys(map(ord, (_QUOTING, *invisible)))))
 

@@ -74,6 +74,11 @@ class Rollback:
         return self._chain.end.round
 
     @property
+    def is_finishing(self) -> bool:
+        """Whether the newest rules have a final round."""
+        return self._run.charter.run.final_rounds > 0
+
+    @property
     def witnesses(self) -> frozenset[PeerId]:
         return self._chain.end.electorate.witnesses
 
@@ -162,7 +167,7 @@ class Rollback:
         return await self._committed(restart, document)
 
     async def _committed(self, restart: Restart, document: bytes) -> int:
-        self._say(f"waiting for the first record after round {restart.round}")
+        self._say(f"waiting for the first record after round {restart.round}; the rollback stays if you press Ctrl+C")
         run, voter = self._run, restart.peers[0]
         until_s = monotonic_s() + _COMMIT_S + run.charter.training.round_seconds + restore_limit_s(run)
         start = self._chain.mark(restart.round).restarted(run.genesis, (document,))

@@ -32,6 +32,7 @@ from swarm.state.restarts import ballot_term, named_by
 from swarm.state.run import Run
 from swarm.state.shelf import Shelf
 from swarm.state.store import Store
+from swarm.state.tokens import TokensOnRecord
 
 RECENT_RECORDS = 300
 """Peers of so many records can be named, even if they are off now: a day of a large run."""
@@ -111,6 +112,11 @@ class Steering:
         records, _ = await fetch_records(self._genesis, self._caller, donor, first)
         found = {seat.peer: seat.member for decided in records for seat in decided.roster.seats}
         return found | {peer: passports.decode(one.passport).payload.member for peer, one in self._announced.items()}
+
+    def tokens(self) -> int:
+        """The tokens on record."""
+        self._say("counting the tokens on record")
+        return TokensOnRecord(self._genesis.charter, self._chain.record).at(self.end.round, self.end.digest)
 
     def check(self, amendment: SignedAmendment) -> None:
         """Raises ConflictError if the amendment does not follow the epochs that are known by now."""

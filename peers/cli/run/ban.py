@@ -28,9 +28,8 @@ def ban(
         list[str], typer.Argument(metavar="PEER...", help="Peer ids, or their last letters as screens show them.")
     ],
     identity: KeyOption,
-    reason: Annotated[
-        str, typer.Option(help="Why, in a sentence that the banned peers show.")
-    ] = "banned by the members",
+    reason: Annotated[str, typer.Option(help="Why, in a sentence that the banned peers show.")] = "no reason given",
+    anyway: Annotated[bool, typer.Option("--anyway", help="Also ban a server: a member's auxiliary peer.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Shut peers out for good. If they held the quorum, the run is restarted with other voters.
@@ -40,14 +39,19 @@ def ban(
     check_reason(reason)
     if len(peers) > MOST_DOCUMENTS:
         raise UsageError(f"at most {MOST_DOCUMENTS} peers at once: name the others in a second command")
-    visit(invite, identity, check_member, partial(ban_peers, peers, reason)).show(as_json=as_json)
+    visit(invite, identity, check_member, partial(ban_peers, peers, reason, anyway=anyway)).show(as_json=as_json)
 
 
-async def ban_peers(typed: Sequence[str], reason: str, at: Visit) -> Outcome:
-    """Raises UsageError for an id that is unknown or ambiguous; nobody is banned then."""
+async def ban_peers(typed: Sequence[str], reason: str, at: Visit, *, anyway: bool = False) -> Outcome:
+    """Raises UsageError for an id that is unknown or ambiguous, and for a server. Nobody is banned then."""
     steering = await steering_of(at)
     known, rules = await steering.peers(), steering.rules
     named = list(dict.fromkeys(_named(text, known) for text in typed))
+    if not anyway and (server := next((peer for peer in at.servers if peer in named), None)):
+        raise UsageError(
+            f"{server} is a server of the run: with it go its checkpoints and the invites to it, for good. "
+            "If you mean it, add --anyway. Nobody was banned"
+        )
     outcome = Outcome({"run_id": rules.run_id, "banned": named})
     documents: list[SignedRevocation] = []
     for peer in named:
@@ -60,7 +64,9 @@ async def ban_peers(typed: Sequence[str], reason: str, at: Visit) -> Outcome:
         await enact(at, steering, documents, outcome)
     else:
         outcome.add(in_force=True)
-    if rules.charter.admits_volunteers:
+    if {*at.entrance.seeds} <= {*named}:
+        outcome.add("this invite leads to banned peers only: `tapestry invite` makes one to a peer with an open port")
+    if rules.charter.admits_volunteers and any(known[peer] == OPEN_MEMBER for peer in named):
         outcome.add(
             "a banned person can return as a volunteer under a new key. If that happens, "
             "`tapestry run set --closed` keeps out all whom `tapestry admit` has not let in"

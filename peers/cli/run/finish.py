@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from peers.cli.output import JsonFlag
 from peers.cli.run.enacting import Outcome, described, enact, steering_of
 from peers.cli.run.visit import InviteArgument, KeyOption, Visit, check_member, visit
-from peers.terminal.figures import counted
+from peers.terminal.figures import counted, in_time
 from swarm.charter import proposal
 from swarm.clock import unix_s
 from swarm.errors import CharterError, UsageError
@@ -68,7 +68,7 @@ async def finish_run(span: int | None, at: Visit) -> Outcome:
     )
     outcome = described([amendment], rules)
     if span > 1:
-        takes = _duration(span * charter.training.round_seconds)
+        takes = in_time(span * charter.training.round_seconds)
         outcome.add(f"the learning rate falls to a hundredth in {span:,} rounds, which take at least {takes}")
     if span and unix_s() + (span - 1) * charter.training.round_seconds > max(unix_s(), charter.run.expires) + 1:
         raise UsageError("the run's days end before that: give fewer --rounds, or first `tapestry run set --days N`")
@@ -86,9 +86,3 @@ def _usual_span(charter: "Charter", rounds_so_far: int) -> int:
     training = charter.training
     most = int((charter.run.expires - unix_s()) / training.round_seconds / 2)
     return max(1, min(most, max(round(USUAL_SHARE * rounds_so_far), _LEAST_TURNS * training.fragments)))
-
-
-def _duration(seconds: float) -> str:
-    units = (("days", 86_400), ("hours", 3_600), ("minutes", 60))
-    name, unit_s = next(((name, unit_s) for name, unit_s in units if seconds >= 2 * unit_s), ("seconds", 1))
-    return f"{seconds / unit_s:,.0f} {name}"

@@ -9,12 +9,10 @@ from msgspec.structs import replace
 from peers.cli.run.enacting import Outcome
 from peers.cli.run.visit import Visit
 from peers.terminal.figures import counted, in_bytes
-from swarm.charter import passport as passports
 from swarm.charter import proposal
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Charter, Corpus
-from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import NetworkError, ProtocolError, UsageError
 
 if TYPE_CHECKING:
@@ -97,11 +95,7 @@ async def hand_over(at: Visit, text: Text, rules: Rules, amendment: SignedAmendm
         outcome.add("this run has no auxiliary peers: copy the text to its server, and give it to `bootstrap` there")
         return
     document = b"" if amendment is None else proposal.encode(proposal.signed(amendment, rules, at.key))
-    hosts = sorted(
-        peer
-        for peer, told in entrance.known.items()
-        if told.phase == "auxiliary" and passports.decode(told.passport).payload.member != OPEN_MEMBER
-    )
+    hosts = at.servers
     await entrance.dial(hosts)
     faults: list[str] = []
     for host in hosts:

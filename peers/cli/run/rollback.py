@@ -9,7 +9,7 @@ import typer
 from peers.cli.output import JsonFlag, show
 from peers.cli.run.signatures import Unsigned, sign_here
 from peers.cli.run.visit import InviteArgument, KeyOption, Visit, check_founder, visit
-from peers.terminal.figures import counted
+from peers.terminal.figures import counted, in_time
 from swarm.charter import restart as restarts
 from swarm.charter.restart import MAX_RESTART_ROUND, SignedRestart
 from swarm.errors import UsageError
@@ -73,7 +73,8 @@ async def _list(at: Visit) -> Said:
         of = figures[past.round]
         loss = "-" if of.held_out is None else f"{of.held_out:.3f}"
         loss += "" if of.held_out_round in (None, past.round) else f" (of round {of.held_out_round})"
-        lines.append(f"{past.round:>9} {_age(past.age_s):>9} {of.tokens:>19,}  {loss}")
+        age = "-" if past.age_s is None else in_time(past.age_s)
+        lines.append(f"{past.round:>9} {age:>9} {of.tokens:>19,}  {loss}")
     lines.append(f"the run stands at round {head}. To go back, type this command again with --round N")
     return document, "\n".join(lines)
 
@@ -113,17 +114,12 @@ async def _deliver(found: "Rollback", document: bytes) -> Said:
     lines = [
         f"the run went back to round {restart.round}, and has committed round {committed} on top of it",
         f"given up: {counted(lost_rounds, 'round')} with {counted(lost_tokens, 'token')}, and any after round {head}",
-        "bans and amendments stay in force; peers that are away follow when they return",
+        "peers that are away follow when they return; bans and amendments stay in force",
     ]
+    if found.is_finishing:
+        lines.append(
+            "so does the finish: the run goes to its end again, unless you type `tapestry run finish --cancel`"
+        )
     if silent := sorted(found.witnesses.difference(restart.witnesses, restart.peers)):
         lines.append(f"witnesses that did not answer, and vote no more: {', '.join(silent)}")
     return fields | {"lost_witnesses": silent}, "\n".join(lines)
-
-
-def _age(age_s: float | None) -> str:
-    if age_s is None:
-        return "-"
-    for unit, unit_s in (("days", 86_400), ("h", 3600), ("min", 60)):
-        if age_s >= 2 * unit_s:
-            return f"{age_s / unit_s:.0f} {unit}"
-    return f"{age_s:.0f} s"

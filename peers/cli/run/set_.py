@@ -17,6 +17,7 @@ from peers.cli.run.visit import InviteArgument, KeyOption, Visit, check_member, 
 from swarm import growing
 from swarm.charter import proposal, rules
 from swarm.charter.changes import as_reason, changes
+from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Admission, Charter
 from swarm.charter.needs import stated
 from swarm.clock import unix_s
@@ -26,6 +27,8 @@ _FASTEST = 16
 """The fastest machine makes so many times the charter's inner steps."""
 _STEEP = 4
 """A rate that rises more than this at once gets a warning."""
+_STEEPEST = 10
+"""A rate above so many times the run's highest is refused: it is probably mistyped, and would ruin the model."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,7 +54,7 @@ def set_(
         typer.Option(metavar="S", min=rules.MIN_ROUND_S, max=rules.MAX_ROUND_S, help="Least time between rounds."),
     ] = None,
     corpus: Annotated[
-        Path | None,
+        list[Path] | None,
         typer.Option(metavar="DIR[=SHARE]", help="More text, packed with the run's tokenizer. It goes to the server."),
     ] = None,
     tokens: Annotated[
@@ -67,13 +70,15 @@ def set_(
     for option, number in (("--inner-lr", inner_lr), ("--round-seconds", round_seconds)):
         if number is not None and (math.isnan(number) or number <= 0):
             raise UsageError(f"{option} takes a number above 0")
+    if corpus and len(corpus) > 1:
+        raise UsageError("give one --corpus, and the next one in a second command")
     wanted = Wanted(
         inner_lr=inner_lr,
         round_seconds=round_seconds,
         tokens=None if tokens is None else arguments.count(tokens, "--tokens", rules.MAX_RUN_TOKENS),
         days=days,
         closed=closed,
-        text=None if corpus is None else more_text.read(corpus),
+        text=more_text.read(corpus[0]) if corpus else None,
     )
     if wanted == Wanted():
         raise UsageError("say what to change: --inner-lr, --round-seconds, --corpus, --tokens, --days or --closed")
@@ -81,7 +86,7 @@ def set_(
 
 
 async def set_values(wanted: Wanted, at: Visit) -> Outcome:
-    """Raises CharterError for a change that the run's peers would refuse."""
+    """Raises CharterError for a change that the run's peers would refuse, and UsageError for a harmful one."""
     steering = await steering_of(at)
     before = steering.rules
     charter = amended(before.charter, wanted)
@@ -91,6 +96,14 @@ async def set_values(wanted: Wanted, at: Visit) -> Outcome:
         if wanted.text is not None:  # a server may have lost it
             await more_text.hand_over(at, wanted.text, before, None, outcome)
         return outcome
+    _check_rate(charter.training.inner_lr, before)
+    if charter.lr_decay.tokens != before.charter.lr_decay.tokens and charter.lr_decay.tokens <= (
+        had := steering.tokens()
+    ):
+        raise UsageError(
+            f"--tokens counts the whole run, and {had:,} are on record already: give more, "
+            "or end the run with `tapestry run finish`"
+        )
     amendment = proposal.next_epoch(before, charter, as_reason(found))
     outcome = described([amendment], before)
     if wanted.text is not None:
@@ -122,6 +135,18 @@ def amended(charter: Charter, wanted: Wanted) -> Charter:
     if wanted.text is not None:
         charter = _readable(more_text.added(charter, wanted.text), "--corpus")
     return charter
+
+
+def _check_rate(rate: float, before: Rules) -> None:
+    """Raises UsageError. All epochs count, so that a rate that was set far too low can be set right at once."""
+    highest, earlier = 0.0, before
+    while earlier is not None:
+        highest, earlier = max(highest, earlier.charter.training.inner_lr), earlier.before
+    if rate > (most := float(f"{_STEEPEST * highest:g}")):
+        raise UsageError(
+            f"--inner-lr {rate:g} would probably ruin the model: the run's highest rate so far is {highest:g}. "
+            f"Give at most {most:g}, and watch the held-out loss before the next rise"
+        )
 
 
 def _with_rate(charter: Charter, rate: float) -> Charter:

@@ -30,7 +30,11 @@ def sign(
 
     In a terminal it first shows what the proposal does, and asks.
     """
-    documents = proposal.decode(read_document(file, proposal.MAX_PROPOSAL_BYTES, CharterError))
+    data = read_document(file, proposal.MAX_PROPOSAL_BYTES, CharterError)
+    try:
+        documents = proposal.decode(data)
+    except CharterError as error:
+        raise CharterError(f"{file}: {error}. Ask for the file as `tapestry run` wrote it, as an attachment") from None
     is_restart = any(isinstance(document, SignedRestart) for document in documents)
     if is_restart and len(documents) > 1:
         raise CharterError(f"{file} has a restart beside other documents: a restart needs a file of its own")

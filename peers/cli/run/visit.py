@@ -7,7 +7,9 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from swarm.errors import CharterError
+from swarm.charter import passport as passports
+from swarm.charter.rules import OPEN_MEMBER
+from swarm.errors import CharterError, UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 
@@ -29,9 +31,17 @@ class Visit:
     key: Identity
     """The key of `--identity`."""
     invite: str
-    """As it was typed."""
     say: Callable[[str], None]
     """Gets the current work."""
+
+    @property
+    def servers(self) -> list[PeerId]:
+        """The members' auxiliary peers that are online."""
+        return sorted(
+            peer
+            for peer, told in self.entrance.known.items()
+            if told.phase == "auxiliary" and passports.decode(told.passport).payload.member != OPEN_MEMBER
+        )
 
 
 def visit(
@@ -41,12 +51,17 @@ def visit(
     from peers.cli.long_work import Doing, ended_by_signals
     from peers.export.source import new_passport, run_until_signal
     from swarm.charter.passport import SignedPassport
-    from swarm.net.invite import decode
+    from swarm.net.invite import decode, encode
     from swarm.node.network import Network
     from swarm.node.outside import fresh_identity, from_outside
     from swarm.observer.entrance import Visitor, enter
 
-    found, key = decode(invite), Identity.load(identity)
+    found = decode(invite)
+    if not identity.is_file():  # `load` advises a new key, which could sign nothing here
+        raise UsageError(
+            f"--identity: there is no file {identity}; `tapestry found RUN` wrote RUN-founder.key beside RUN"
+        )
+    key = Identity.load(identity)
     with ended_by_signals(), Doing() as doing, fresh_identity() as visitor:
 
         def passport(run: "Run") -> SignedPassport:
@@ -56,7 +71,7 @@ def visit(
         async def inside(network: Network) -> T:
             entrance = await enter(network, found, Visitor(visitor, passport))
             await entrance.look()
-            return await work(Visit(entrance, key, invite, doing.say))
+            return await work(Visit(entrance, key, encode(found), doing.say))
 
         doing.say("looking for the run")
         return run_until_signal(from_outside(visitor, inside))

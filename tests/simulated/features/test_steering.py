@@ -66,6 +66,25 @@ def test_new_values_count_from_the_round_that_the_command_names() -> None:
     run_virtual(main())
 
 
+def test_slips_that_would_harm_the_run_are_refused() -> None:
+    async def main() -> None:
+        sim = await home_run(2, rounds=2)
+        await command(sim, partial(set_values, Wanted(inner_lr=1e-9)))
+        server = partial(ban_peers, [sim.peers[1].id, sim.peers[0].id], "why")
+        for cause, work in {
+            "at most 0.02,": partial(set_values, Wanted(inner_lr=5.0)),
+            "on record already": partial(set_values, Wanted(tokens=1)),
+            "--anyway": server,
+        }.items():
+            with pytest.raises(UsageError, match=cause):
+                await command(sim, work)
+        assert (await command(sim, partial(set_values, Wanted(inner_lr=0.02)))).fields["epoch"] == 2
+        assert not context(sim, 0).head.rules.revoked.entries
+        await end(sim)
+
+    run_virtual(main())
+
+
 def test_of_two_commands_at_once_one_wins_and_the_other_says_so() -> None:
     async def main() -> None:
         sim = await home_run(2, rounds=2)

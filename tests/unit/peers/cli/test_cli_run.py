@@ -10,8 +10,9 @@ import pytest
 
 from peers.cli.run.set_ import Wanted, amended
 from peers.training.learning_rate import LEAST, set_rate
-from swarm.charter import epochs
+from swarm.charter import epochs, proposal
 from swarm.charter.epochs import Rules
+from swarm.net.invite import Invite, encode
 from swarm.node.charters import governed
 from swarm.state.memory_store import MemoryStore
 from swarm.state.run import Run
@@ -44,6 +45,13 @@ def test_the_rate_falls_from_the_record_of_a_finish_to_the_last_round() -> None:
     assert with_fields(rules, finish_from=0).last_round == 0, "an amendment that no record has carried sets no round"
 
 
+def test_a_record_that_calls_a_finish_off_and_brings_another_begins_a_new_decay() -> None:
+    rules = epochs.followed(GENESIS, [amendment(GENESIS, FOUNDER, run={"final_rounds": 500})], 8)
+    off = amendment(rules, FOUNDER, run={"final_rounds": 0})
+    again = amendment(epochs.plus(rules, off), FOUNDER, run={"final_rounds": 5})
+    assert epochs.followed(rules, [off, again], 13).last_round == 17
+
+
 def test_a_peer_that_left_with_the_losing_amendment_starts_under_the_winner() -> None:
     loser, winner = sorted(
         (amendment(GENESIS, FOUNDER, training={"inner_lr": rate}) for rate in (0.1, 0.2)), key=epochs.digest_of
@@ -63,6 +71,9 @@ def test_a_peer_that_left_with_the_losing_amendment_starts_under_the_winner() ->
         (["set", "--inner-lr", "0"], "above 0"),
         (["set", "--tokens", "many"], "no count"),
         (["set", "--corpus", "nowhere"], "nowhere"),
+        (["set", "--corpus", "one", "--corpus", "two"], "give one --corpus"),
+        (["set", "--inner-lr", "0,0001"], "with a point"),
+        (["rollback", "--round", "4,210"], "digits alone"),
         (["finish", "--now", "--rounds", "3"], "only one of"),
         (["sign", "nowhere"], "does not exist"),
     ],
@@ -70,3 +81,18 @@ def test_a_peer_that_left_with_the_losing_amendment_starts_under_the_winner() ->
 def test_bad_options_are_refused_before_the_visit(words: list[str], cause: str, tmp_path: Path) -> None:
     ended = in_process("run", words[0], "INVITE", "--identity", tmp_path / "key", *words[1:])
     assert ended.returncode == 2 and cause in ended.stderr
+
+
+def test_wrong_files_are_named_with_the_right_remedy(tmp_path: Path) -> None:
+    invite = encode(Invite("ab" * 32, (f"/ip4/127.0.0.1/tcp/1/p2p/{FOUNDER[0].peer_id}",)))
+    missing = in_process("run", "finish", "tapestry", "join", invite, "--identity", tmp_path / "key")
+    assert missing.returncode == 2 and "RUN-founder.key" in missing.stderr
+    (other := tmp_path / "charter.toml").write_text("[run]")
+    assert "give the key file" in in_process("run", "finish", invite, "--identity", other).stderr
+    refused = in_process("run", "sign", invite, other, "--identity", other)
+    assert refused.returncode == 1 and f"{other}: " in refused.stderr and "attachment" in refused.stderr
+
+
+def test_spaces_around_the_lines_of_a_proposal_do_not_matter() -> None:
+    line = amendment(GENESIS, FOUNDER, training={"inner_lr": 0.01})
+    assert proposal.decode(b" \n  " + line.rstrip() + b" \n\t\n") == proposal.decode(line)

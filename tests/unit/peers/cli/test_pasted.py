@@ -30,6 +30,8 @@ OTHER = f"/ip4/127.0.0.1/tcp/2/p2p/{PEER}"
         textwrap.wrap(INVITE, 10),
         [f"<{INVITE[:70]}=", f"{INVITE[70:]}>."],
         [f"{INVITE[:70]}-", INVITE[70:]],
+        ["tapestry", "join", INVITE],
+        [f"$ tapestry join {INVITE}"],
     ],
 )
 def test_the_words_of_an_invite_become_one_and_its_neighbours_stay(pieces: list[str]) -> None:

@@ -47,6 +47,8 @@ def test_the_page_of_a_charters_folder_gets_the_invite_of_its_bootstrap_node(run
 def test_wrong_input_is_refused_with_a_remedy(run: Path, tmp_path: Path) -> None:
     (mine := tmp_path / "mine").mkdir()
     (mine / "index.html").write_text("my site")
+    (blog := tmp_path / "blog").mkdir()
+    (blog / "page.json").write_text("{}")
     out = ("--out", tmp_path / "out")
     cases = {
         "say where the page goes": (run,),
@@ -56,6 +58,9 @@ def test_wrong_input_is_refused_with_a_remedy(run: Path, tmp_path: Path) -> None
         "leads to another run": (run, *out, "--invite", encode(Invite("ab" * 32, (ADDRESS,)))),
         "an empty folder of its own": (run, *out, "--state", run),
         "neither a port": (run, "--serve", "web"),
+        "nor of the form": (run, "--serve", "http://127.0.0.1:0"),
+        "would be overwritten": (run, "--out", blog),
+        "is a file: give the page": (run, *out, "--state", blog / "page.json"),
     }
     for words, typed in cases.items():
         refused = in_process("page", *typed)
