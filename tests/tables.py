@@ -205,6 +205,30 @@ def friends() -> Rows:
     yield f"- {_origin(name)}"
 
 
+def steering() -> Rows:
+    name = "home/steering.json"
+    run = _read(name)
+    loss, back = run["unseen_loss"], run["rollback"]["round"]
+    yield "step", "round", "loss on unseen text"
+    yield "the owner begins to negate its means", run["fault_from_round"], ""
+    yield (
+        "the alarm names this base; the founder exports a little later",
+        run["jump"]["round"],
+        f"{loss['damaged']:.2f}",
+    )
+    yield "the rollback restores", back, f"{loss['restored']:.2f}"
+    yield "the run finishes", run["last_round"], f"{loss['final']:.2f}"
+    yield f"{sum(run['bars'].values())} of {len(run['bars'])} checks hold. Source: {_origin(name)}."
+
+
+def rollback() -> Rows:
+    name = "home/rollback.json"
+    run = _read(name)
+    yield "minutes until the rollback is on record", "the first PC counts again", "half of them", "all"
+    yield run["record_min"], run["first_min"], run["half_min"], run["all_min"]
+    yield f"{run['back']} of {run['peers']} PCs came back. Source: {_origin(name)}."
+
+
 def age() -> Rows:
     cases = {"newcomer": "newcomer", "restart": "restart", "server": "start of an auxiliary peer"}
     cases |= {"visitor": "visitor", "visitor_again": "visitor, again"}

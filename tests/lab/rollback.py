@@ -17,6 +17,7 @@ from benchmarks.home import charters, play
 from benchmarks.home.day import DAY_S, MINUTE_S, Setup
 from benchmarks.home.log import Log
 from benchmarks.home.machine import Machine
+from benchmarks.machine import fingerprint
 from swarm import events
 from swarm.charter import restart as restarts
 from swarm.clock import monotonic_s
@@ -66,7 +67,7 @@ def main() -> None:
     assert minutes, "no PC counts again"
     found = {"peers": len(counted_before), "back": len(minutes), "record_min": round(commits_s[0] / MINUTE_S, 1)}
     found |= {"first_min": minutes[0], "half_min": minutes[len(minutes) // 2], "all_min": minutes[-1]}
-    print(to_json({"command": "python -m tests.lab.rollback", **found}))
+    print(to_json({"command": "python -m tests.lab.rollback", "machine": fingerprint(), **found}))
     sys.exit(len(minutes) < len(counted_before))
 
 
