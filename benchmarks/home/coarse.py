@@ -1,6 +1,6 @@
 """Adapts the engines' few absolute limits to coarse chunks. One simulated frame stands for a train of real ones."""
 
-from collections.abc import Iterator
+from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
@@ -11,6 +11,7 @@ from swarm.reduce import cohorts
 from swarm.reduce.silence import Silence
 from swarm.round import spreading
 from swarm.state import catchup, download, saves, upload
+from swarm.state.donor import Donor
 
 
 @contextmanager
@@ -27,7 +28,12 @@ def coarse_chunks(network: HomeNetwork) -> Iterator[None]:
     def is_really_long(frame: bytes) -> bool:
         return scale.of_frame(kind_of(frame), len(frame))[0] > spreading.SHORT_BYTES
 
+    def record_turn(donor: Donor, size_bytes: int) -> Awaitable[None]:
+        """Records keep their real size. Counted as they are, they would make a donor's uplink seem endless."""
+        return donor._upload.turn(scale.shrunk(size_bytes))
+
     with (
+        patch.object(Donor, "_record_turn", record_turn),
         patch.object(spreading, "is_long", is_really_long),
         patch.object(Silence, "_ask", ask_if_still),
         # These two limits are for one real frame. The network itself breaks streams to dead machines.

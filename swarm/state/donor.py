@@ -72,11 +72,15 @@ class Donor:
             if record is None:
                 break
             if request.count:
-                await self._upload.turn(len(record))
+                await self._record_turn(len(record))
                 await asyncio.sleep(0)
             await stream.send(wire.RecordIs(record))
             self.gave_s = monotonic_s()
         await stream.send(wire.Missing())
+
+    async def _record_turn(self, size_bytes: int) -> None:
+        """Batches of old records share the uplink with rounds, like pieces of a state."""
+        await self._upload.turn(size_bytes)
 
     async def give_state(self, stream: AuditedStream, request: wire.GetState, head: Head) -> None:
         """Sends the leaves of a state, then the pieces that this request and later ones on the same stream name.
