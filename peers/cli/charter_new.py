@@ -17,6 +17,7 @@ from peers.cli.output import JsonFlag, show
 from peers.founding.pacing import Wish, paced
 from peers.founding.recipe import with_safe_rate
 from peers.founding.usual_recipe import usual_decay, usual_recipe
+from peers.models.lora import Lora, wished
 from swarm.charter import countries, files, manifest
 from swarm.charter.model_config import with_tokens
 from swarm.charter.needs import stated
@@ -41,6 +42,7 @@ class Draft:
     out: Path
     state_file: Path
     adopt: Path | None
+    lora: Lora | None
     corpora: Sequence[Path]
     seed: int
     sets_rate: bool
@@ -111,6 +113,9 @@ def draft(
     quality: options.Quality = "none",
     quality_tolerance: options.QualityTolerance = options.TOLERANCE_PERCENT,
     quality_silence: options.QualitySilence = "accept",
+    # --- an adapter on frozen weights ---
+    lora: options.Lora = None,
+    lora_targets: options.LoraTargets = None,
     context: typer.Context = cast(typer.Context, None),  # noqa: B008
 ) -> Draft:
     """Write an unsigned charter and, beside it, the state that the run begins from."""
@@ -198,6 +203,7 @@ def draft(
         out=out,
         state_file=state_file,
         adopt=adopt,
+        lora=wished(lora, lora_targets, adopt, seed),
         corpora=corpus or (),
         seed=seed,
         sets_rate=sets_rate,
@@ -211,10 +217,8 @@ def new(*typed: Any, json: bool = False, **named: Any) -> None:
     made = draft(*typed, json=json, **named)
     charter, start = begin(made)
     if charter.model.checkpoint_digest:
-        from peers.models.trial import try_model
-
         charter = charter if made.sets_rate else with_safe_rate(charter, made.wish.rounds)
-        try_model(charter, start.base_N, start.files, start.adopted_LV)
+        start.try_with(charter)
     charter, pacing = paced(stated(charter), made.wish)
     charter = write(replace(made, charter=charter), start)
     notes = "".join(f"note: {text}\n" for text in quorum_warnings(charter))
@@ -237,7 +241,7 @@ def begin(made: Draft) -> "tuple[manifest.Charter, Start]":
 
     if made.adopt is None:
         return start.fresh(made.charter, made.corpora, made.seed)
-    return start.adopted(made.charter, made.corpora, made.adopt)
+    return start.adopted(made.charter, made.corpora, made.adopt, made.lora)
 
 
 def write(made: Draft, start: "Start") -> manifest.Charter:

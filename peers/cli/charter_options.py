@@ -6,6 +6,7 @@ from typing import Annotated, Literal, get_args
 import typer
 
 from swarm.charter import manifest
+from swarm.charter.adapter import MAX_RANK
 
 OPTIONS = {
     "run.name": "--name",
@@ -88,6 +89,21 @@ Adopt = Annotated[
     typer.Option(
         metavar="MODEL",
         help="Instead of --config: open weights, as a Hugging Face id or folder; or a safetensors file.",
+    ),
+]
+Lora = Annotated[
+    int | None,
+    typer.Option(
+        metavar="RANK",
+        min=1,
+        max=MAX_RANK,
+        help="With --adopt: keep the weights frozen, and train a LoRA adapter of this rank, such as 16.",
+    ),
+]
+LoraTargets = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="NAME,...", help="The linear layers to adapt, such as q_proj,v_proj; all but the head if left out."
     ),
 ]
 Corpus = Annotated[

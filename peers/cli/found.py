@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
 
 import typer
 
-from peers.cli import arguments
+from peers.cli import arguments, charter_options
 from peers.cli.output import JsonFlag, show
 from peers.founding.recipe import Chosen
 from swarm.charter import rules
@@ -45,6 +45,8 @@ def found(
             metavar="MODEL", help="Continue open weights: a Hugging Face id (owner/name[@revision]) or a folder."
         ),
     ] = None,
+    lora: charter_options.Lora = None,
+    lora_targets: charter_options.LoraTargets = None,
     corpus: Annotated[
         list[Path] | None,
         typer.Option(
@@ -121,7 +123,17 @@ def found(
         gpu_gb=gpu_gb,
         replays=replay is not None,
     )
-    plan = Plan(name=name, config=config, adopt=adopt, corpora=texts, is_open=open_, days=days, chosen=chosen)
+    plan = Plan(
+        name=name,
+        config=config,
+        adopt=adopt,
+        corpora=texts,
+        is_open=open_,
+        days=days,
+        chosen=chosen,
+        lora=lora,
+        lora_targets=lora_targets,
+    )
     key = identity or arguments.new_file(folder.with_name(f"{folder.name}-founder.key"))
     founder = Identity.generate() if identity is None else Identity.load(identity)
     with ended_by_signals(), _whole_or_not_at_all(folder) as papers, Doing() as doing:

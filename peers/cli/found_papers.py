@@ -33,6 +33,8 @@ class Plan:
     is_open: bool
     days: int
     chosen: recipe.Chosen
+    lora: int | None = None
+    lora_targets: list[str] | None = None
 
 
 def write_papers(folder: Path, founder: Identity, plan: Plan, say: Callable[[str], None]) -> Charter:
@@ -40,11 +42,8 @@ def write_papers(folder: Path, founder: Identity, plan: Plan, say: Callable[[str
     draft = _draft(folder, founder, plan)
     charter, start = charter_new.begin(draft)
     charter = settings.with_settings(charter, plan.chosen)
-
-    from peers.models.trial import try_model  # imports torch
-
     say("trying a training step")
-    try_model(charter, start.base_N, start.files, start.adopted_LV)
+    start.try_with(charter)
     say("writing state 0")
     charter = charter_new.write(replace(draft, charter=charter), start)
     files.write_signatures(draft.out, sign_charter(files.read(draft.out), founder))
@@ -74,6 +73,8 @@ def _draft(folder: Path, founder: Identity, plan: Plan) -> charter_new.Draft:
         member=[f"{_MEMBER}={founder.peer_id}"],
         config=smallest if chooses_model else plan.config,
         adopt=plan.adopt,
+        lora=plan.lora,
+        lora_targets=plan.lora_targets,
         corpus=[each.folder for each in plan.corpora],
         share=bool(plan.corpora),
         open_=plan.is_open,

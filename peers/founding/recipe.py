@@ -73,7 +73,7 @@ def length_for(parameters: int) -> int:
 
 def with_recipe(charter: Charter, chosen: Chosen) -> Charter:
     """The draft of a charter whose model is known, with rate, warm-up, context, batch, inner steps and decay."""
-    parameters, is_pretrained = charter.model.parameters, bool(charter.model.checkpoint_digest)
+    parameters, is_pretrained = charter.model.all_parameters, bool(charter.model.checkpoint_digest)
     usual_length = length_for(parameters)
     context = context_of(json.loads(charter.model.config_json or "{}")) or usual_length
     length = chosen.sequence_length or min(usual_length, context)
@@ -119,7 +119,7 @@ def gpu_seconds(parameters: int, tokens: float) -> float:
 
 def step_seconds(charter: Charter) -> float:
     """A gaming GPU's time for one inner step."""
-    return gpu_seconds(charter.model.parameters, charter.training.batch_size * charter.training.sequence_length)
+    return gpu_seconds(charter.model.all_parameters, charter.training.batch_size * charter.training.sequence_length)
 
 
 def epochs(corpora: Sequence[Corpus], tokens: int) -> list[float]:
@@ -129,7 +129,7 @@ def epochs(corpora: Sequence[Corpus], tokens: int) -> list[float]:
 
 def _planned_tokens(charter: Charter, corpora: Sequence[Corpus]) -> int:
     """As many tokens as the text is good for, if the swarm can train on them before the charter expires."""
-    parameters = charter.model.parameters
+    parameters = charter.model.all_parameters
     tokens = PEERS * _DUTY * (charter.run.expires - charter.run.created) / gpu_seconds(parameters, 1)
     if corpora:
         main = max(corpora, key=lambda corpus: corpus.share)

@@ -4,7 +4,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from msgspec.structs import replace
@@ -14,6 +14,7 @@ from peers.data.tokenizer import tokenizer_digest_of
 from peers.data.tokens import read_tokenizer
 from peers.lineage.verify import require_shareable
 from peers.models import locate
+from peers.models.lora import Lora
 from swarm.charter.manifest import Charter, Outer
 from swarm.charter.model_config import text_config
 from swarm.corpora.model_files import digest_over
@@ -37,6 +38,19 @@ class Start:
     files: dict[str, bytes] = field(default_factory=dict[str, bytes])
     adopted_LV: "Tensor | None" = None
     """Logits of the adopted checkpoint, for `peers.models.trial`."""
+    adapted: Any = None
+    """The frozen model with its adapter, in an adapter run."""
+    frozen: Path | None = None
+    """The folder of its frozen weights."""
+
+    def try_with(self, charter: Charter) -> None:
+        """Tries a training step as a peer will make it. Raises ModelError."""
+        from peers.models.trial import try_model, try_step  # imports torch
+
+        if self.adapted is None:
+            try_model(charter, self.base_N, self.files, self.adopted_LV)
+        else:
+            try_step(self.adapted, charter.training.sequence_length)
 
 
 def fresh(draft: Charter, corpora: Sequence[Path], seed: int) -> tuple[Charter, Start]:
@@ -48,7 +62,7 @@ def fresh(draft: Charter, corpora: Sequence[Path], seed: int) -> tuple[Charter, 
     return _with_loss(_with_state(draft, state), tokenizer), Start(state.base, draft.outer, draft.reduce.chunk_elements)
 
 
-def adopted(draft: Charter, corpora: Sequence[Path], typed: Path) -> tuple[Charter, Start]:
+def adopted(draft: Charter, corpora: Sequence[Path], typed: Path, lora: Lora | None = None) -> tuple[Charter, Start]:
     """The weights of a Hugging Face id, a model folder or a safetensors file.
 
     Raises:
@@ -72,7 +86,7 @@ def adopted(draft: Charter, corpora: Sequence[Path], typed: Path) -> tuple[Chart
 
     from peers.models.checkpoint import adopt
 
-    checkpoint = adopt(found.folder, draft.outer, draft.reduce)
+    checkpoint = adopt(found.folder, draft.outer, draft.reduce, lora)
     model = replace(
         draft.model,
         config_json=checkpoint.config_json,
@@ -82,10 +96,17 @@ def adopted(draft: Charter, corpora: Sequence[Path], typed: Path) -> tuple[Chart
         origin=found.origin or printable(found.folder.resolve().name),
         licence=checkpoint.licence,
         dtype=checkpoint.dtype,
+        adapter=checkpoint.adapter,
     )
     charter = _with_state(replace(draft, model=model), checkpoint.state)
     start = Start(
-        checkpoint.state.base, draft.outer, draft.reduce.chunk_elements, checkpoint.files, checkpoint.logits_LV
+        checkpoint.state.base,
+        draft.outer,
+        draft.reduce.chunk_elements,
+        checkpoint.files,
+        checkpoint.logits_LV,
+        checkpoint.adapted,
+        None if lora is None else found.folder,
     )
     return _with_loss(charter, found.folder if model.tokenizer_digest else None), start
 

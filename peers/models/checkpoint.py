@@ -23,13 +23,17 @@ from safetensors.torch import save
 from peers.data.digests import files_digest
 from peers.data.tokenizer import TOKENIZER_NAME, tokenizer_digest_of, tokenizer_files
 from peers.data.tokens import read_tokenizer
+from peers.models.adapter import add_adapter, targets_in
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, ORIGINAL_CARD_NAME, licence_in, read_files, require_size
-from peers.models.hub import CONFIG_NAME, INDEX_NAME, refuse_only_pickles
+from peers.models.frozen import load_frozen
+from peers.models.hub import CONFIG_NAME, INDEX_NAME, refuse_only_pickles, weight_names
+from peers.models.lora import Lora
 from peers.models.model import BYTE_VALUES, State0, state_of
 from peers.models.trial import logits_of
 from peers.models.weights import buffers_of, generation_settings, load_model
-from swarm.charter.manifest import Dtype, Outer, Reduce
+from swarm.charter.manifest import Adapter, Dtype, Outer, Reduce
 from swarm.charter.rules import MAX_CONFIG_BYTES
+from swarm.corpora import contents, frozen
 from swarm.errors import ModelError, UsageError
 from swarm.vector.flatten import named_parameters
 
@@ -52,12 +56,15 @@ class Checkpoint:
     """The files that every peer gets, by name."""
     licence: str
     dtype: Dtype
-    logits_LV: torch.Tensor
-    """The checkpoint's own answer to the tokens of `peers.models.trial`."""
+    logits_LV: torch.Tensor | None
+    """The checkpoint's own answer to the tokens of `peers.models.trial`, unless it stays frozen."""
+    adapter: Adapter
+    adapted: Any
+    """The frozen model with its new adapter, as a peer loads it; None without an adapter."""
 
 
-def adopt(folder: Path, outer: Outer, reduce: Reduce) -> Checkpoint:
-    """Reads a checkpoint folder.
+def adopt(folder: Path, outer: Outer, reduce: Reduce, lora: Lora | None = None) -> Checkpoint:
+    """Reads a checkpoint folder. With `lora` its weights stay frozen, and state 0 is a new adapter.
 
     Raises:
         UsageError: the folder does not exist.
@@ -74,9 +81,10 @@ def adopt(folder: Path, outer: Outer, reduce: Reduce) -> Checkpoint:
     tokenizer_digest = _check_tokenizer(folder, fields)
     files = read_files(folder)
     generation_settings(folder)  # transformers passes over a damaged file, and the charter would pin it
-    model = load_model(folder)
+    model, adapter = (load_model(folder), Adapter()) if lora is None else _with_new_adapter(folder, lora)
     dtype = _dtype_of(folder / name for name in weights)
-    files |= _beside_parameters(model, dtype)
+    if lora is None:
+        files |= _beside_parameters(model, dtype)
     require_size(sum(map(len, files.values())), folder)
     embedded = int(model.get_input_embeddings().weight.shape[0])
     if tokenizer_digest and (count := read_tokenizer(folder).size) > embedded:
@@ -92,8 +100,27 @@ def adopt(folder: Path, outer: Outer, reduce: Reduce) -> Checkpoint:
         files,
         licence_in(files.get(ORIGINAL_CARD_NAME, b"")),
         dtype,
-        logits_of(model),
+        logits_of(model) if lora is None else None,
+        adapter,
+        None if lora is None else model,
     )
+
+
+def _with_new_adapter(folder: Path, lora: Lora) -> tuple[Any, Adapter]:
+    model = load_frozen(folder)
+    targets = targets_in(model, lora.targets)
+    names = [CONFIG_NAME, *weight_names(folder), *([INDEX_NAME] if (folder / INDEX_NAME).is_file() else [])]
+    encoded = frozen.contents_of(folder, names)
+    adapter = Adapter(
+        rank=lora.rank,
+        alpha=lora.alpha,
+        targets=targets,
+        frozen_digest=contents.digest_of(encoded),
+        frozen_parameters=sum(each.numel() for each in named_parameters(model).values()),
+        frozen_bytes=contents.decode(encoded).bytes,
+    )
+    add_adapter(model, adapter, lora.seed)
+    return model, adapter
 
 
 def _read_config(folder: Path) -> dict[str, Any]:

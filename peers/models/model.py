@@ -26,7 +26,7 @@ from swarm.corpora.model_files import Files, as_tensors
 from swarm.errors import ModelError, StateError, UsageError
 from swarm.state.run import outer_rule
 from swarm.vector.digest import state_digest
-from swarm.vector.flatten import elements, gather, named_parameters, scatter, schema, schema_digest
+from swarm.vector.flatten import elements, gather, named_parameters, scatter, schema, schema_digest, trained_parameters
 from swarm.vector.grid import Grid
 
 
@@ -76,7 +76,12 @@ def initial_state(config_json: str, seed: int, outer: Outer, reduce: Reduce) -> 
 
 def state_of(model: PreTrainedModel, outer: Outer, reduce: Reduce) -> State0:
     """State 0 from a model as it is. Raises ModelError."""
-    return _state0(named_parameters(model), outer, reduce)
+    return _state0(vector_parameters(model), outer, reduce)
+
+
+def vector_parameters(model: torch.nn.Module) -> dict[str, torch.Tensor]:
+    """The parameters in the flat vector: the adapter's if the model has one, and else all."""
+    return trained_parameters(model) if hasattr(model, "peft_config") else named_parameters(model)
 
 
 def adopted_state(path: Path, outer: Outer, reduce: Reduce) -> State0:
@@ -114,7 +119,7 @@ def write_state0(path: Path, base_N: np.ndarray, files: Files | None = None) -> 
 
 def load_vector(model: PreTrainedModel, vector_N: np.ndarray) -> None:
     """Puts a flat base into a model. Raises ValueError if the base is another model's."""
-    scatter(vector_N, named_parameters(model))
+    scatter(vector_N, vector_parameters(model))
 
 
 def _state0(named: dict[str, torch.Tensor], outer: Outer, reduce: Reduce) -> State0:

@@ -45,14 +45,18 @@ def try_model(charter: Charter, base_N: np.ndarray, files: Mapping[str, bytes], 
         raise _refusal(f"its config does not give its weights' shapes ({first_line(error)})") from None
     if schema_digest(schema(named_parameters(model).items())) != charter.model.schema_digest:
         raise _refusal("its config does not give its weights' names")
-    logits_LV = logits_of(model)
-    if adopted_LV is not None and not _are_close(logits_LV, adopted_LV):
+    if adopted_LV is not None and not _are_close(logits_of(model), adopted_LV):
         raise _refusal("built from its config, it computes other logits than its checkpoint")
-    if not _are_close(logits_of(model, (*_TOKENS[:2], *_TOKENS[:1:-1]))[:2], logits_LV[:2]):
+    try_step(model, charter.training.sequence_length)
+
+
+def try_step(model: Any, length: int) -> None:
+    """Makes one forward and backward pass with a model that is to train on sequences of a length. Raises ModelError."""
+    if not _are_close(logits_of(model, (*_TOKENS[:2], *_TOKENS[:1:-1]))[:2], logits_of(model)[:2]):
         raise _refusal("it looks at later tokens, so it is no causal language model")
-    _require_context(model, charter.training.sequence_length)
+    _require_context(model, length)
     try:
-        is_finite = _backward(model, charter.training.sequence_length)
+        is_finite = _backward(model, length)
     except Exception as error:  # noqa: BLE001 - as above
         raise _refusal(f"a training step fails ({first_line(error)})") from None
     if not is_finite:
@@ -88,7 +92,8 @@ def _backward(model: Any, length: int) -> bool:
 
 
 def _are_close(ours_LV: Tensor, theirs_LV: Tensor) -> bool:
-    return bool((ours_LV - theirs_LV).abs().max() <= 1e-4 * theirs_LV.abs().max())
+    share = max(1e-4, 4 * torch.finfo(ours_LV.dtype).eps)
+    return bool((ours_LV - theirs_LV).abs().max() <= share * theirs_LV.abs().max())
 
 
 def _refusal(cause: str) -> ModelError:

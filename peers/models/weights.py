@@ -25,8 +25,8 @@ from swarm.errors import ModelError
 from swarm.vector.flatten import check_length, gather, named_parameters, places
 
 
-def load_model(folder: Path) -> Any:
-    """The model with exactly the folder's weights, in float32. Raises ModelError."""
+def load_model(folder: Path, dtype: torch.dtype = torch.float32) -> Any:
+    """The model with the folder's weights; in float32 they are exact. Raises ModelError."""
     transformers_logging.set_verbosity_error()
     transformers_logging.disable_progress_bar()
     try:
@@ -35,7 +35,7 @@ def load_model(folder: Path) -> Any:
             local_files_only=True,
             use_safetensors=True,
             trust_remote_code=False,
-            dtype=torch.float32,
+            dtype=dtype,
             output_loading_info=True,
         )
     except SafetensorError as error:

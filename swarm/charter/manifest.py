@@ -31,6 +31,22 @@ class RunTable(_Part, frozen=True, kw_only=True):
 Dtype = Literal["float32", "bfloat16", "float16"]
 
 
+class Adapter(_Part, frozen=True, kw_only=True):
+    """A LoRA adapter on frozen weights. The flat vector is then the adapter alone."""
+
+    rank: int = 0
+    """0: the run has no adapter, and trains all weights."""
+    alpha: int = 0
+    """The product of a layer's factors is scaled by alpha / rank."""
+    targets: tuple[str, ...] = ()
+    """The linear layers that get factors, by the last part of their names."""
+    frozen_digest: str = ""
+    """Names the frozen model's config and weights, which peers pass on (`swarm.corpora.frozen`)."""
+    frozen_parameters: int = 0
+    frozen_bytes: int = 0
+    """Of those files."""
+
+
 class Model(_Part, frozen=True, kw_only=True):
     config_json: str = ""
     """A `transformers` causal LM config as JSON; empty when members bring the model themselves (library use).
@@ -54,6 +70,17 @@ class Model(_Part, frozen=True, kw_only=True):
     """The licence in the adopted model's card."""
     dtype: Dtype = "float32"
     """Of the adopted weights, and so of exports. The Shared Base is always float32."""
+    adapter: Adapter = Adapter()
+
+    @property
+    def is_adapter(self) -> bool:
+        """Whether the adopted weights stay frozen, and the Shared Base is an adapter."""
+        return self.adapter.rank > 0
+
+    @property
+    def all_parameters(self) -> int:
+        """The parameters that a forward pass computes with, frozen ones included."""
+        return self.parameters + self.adapter.frozen_parameters
 
     @property
     def is_from_folder(self) -> bool:
@@ -377,8 +404,9 @@ class Charter(_Part, frozen=True, kw_only=True):
 
     @property
     def shared(self) -> frozenset[str]:
-        """Digests of the corpora and of the model's files, which peers may pass on."""
-        return frozenset(filter(None, (self.model.files_digest, *(corpus.digest for corpus in self.data.corpora))))
+        """Digests of the corpora, of the model's files and of its frozen weights, which peers may pass on."""
+        of_model = (self.model.files_digest, self.model.adapter.frozen_digest)
+        return frozenset(filter(None, (*of_model, *(corpus.digest for corpus in self.data.corpora))))
 
     @property
     def jurisdictions(self) -> tuple[str, ...]:

@@ -26,6 +26,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from swarm.charter.adapter import check_adapter
 from swarm.charter.checks import (
     HEX_DIGEST,
     MAX_NAME_CHARACTERS,
@@ -165,6 +166,7 @@ def _check_run_and_model(charter: Charter) -> None:
             raise CharterError(f"{key} must be at most {MAX_ORIGIN_CHARACTERS} printable characters")
     if charter.model.config_json:
         _check_config(charter.model.config_json)
+    check_adapter(charter.model)
 
 
 def _check_config(config_json: str) -> None:

@@ -113,7 +113,10 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self.state = inner.state
         self._model = model
         self._ranks = ranks
-        self._named = named = shared_parameters(model)
+        named = shared_parameters(model)
+        if sum(each.numel() for each in named.values()) != shared.base_N.size:  # the run shares an adapter
+            named = {name: each for name, each in named.items() if each.requires_grad} or named
+        self._named = named
         self._weights = places(named)
         self._copied = [place for place in self._weights if not place.is_shard]
         """Parameters that every rank has whole: the first rank makes the update of them."""

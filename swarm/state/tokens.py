@@ -31,7 +31,7 @@ def counted(charter: Charter, claims: Sequence[int]) -> int:
     usual = training.target_tokens or training.round_steps * training.batch_size * training.sequence_length
     most, medians = _MOST_ROUNDS * usual, _MOST_MEDIANS
     if charter.is_clocked:
-        most = max(most, int(_MOST_FLOPS * training.round_seconds / (6 * charter.model.parameters)))
+        most = max(most, int(_MOST_FLOPS * training.round_seconds / (6 * charter.model.all_parameters)))
         medians = _MOST_MEDIANS_CLOCKED
     return sum(min(tokens, most, medians * median) for tokens in claims)
 

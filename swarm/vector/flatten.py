@@ -30,6 +30,11 @@ def named_parameters(module: nn.Module) -> dict[str, torch.Tensor]:
     }
 
 
+def trained_parameters(module: nn.Module) -> dict[str, torch.Tensor]:
+    """Those of `named_parameters` that are not frozen."""
+    return {name: parameter for name, parameter in named_parameters(module).items() if parameter.requires_grad}
+
+
 def schema(parameters: Iterable[tuple[str, torch.Tensor]]) -> Schema:
     """The names and shapes of some parameters, sorted by name.
 
