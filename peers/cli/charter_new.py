@@ -11,11 +11,11 @@ import typer
 
 from peers.cli import arguments
 from peers.cli import charter_options as options
-from peers.cli.charter_text import quorum_warnings
+from peers.cli.charter_text import quorum_warnings, size_in_words
 from peers.cli.keys_typed import said_with_options
 from peers.cli.output import JsonFlag, show
 from peers.founding.pacing import Wish, paced
-from peers.founding.recipe import with_safe_rate
+from peers.founding.recipe import Chosen, with_adapter_batch, with_safe_rate
 from peers.founding.usual_recipe import usual_decay, usual_recipe
 from peers.models.lora import Lora, wished
 from swarm.charter import countries, files, manifest
@@ -47,6 +47,8 @@ class Draft:
     seed: int
     sets_rate: bool
     """Whether the founder has asked for the rate of the optimizer that sees gradients."""
+    chosen: Chosen
+    """Context and batch, as far as the founder has asked for them."""
     wish: Wish
     """How rounds and inner steps fit together."""
 
@@ -207,6 +209,10 @@ def draft(
         corpora=corpus or (),
         seed=seed,
         sets_rate=sets_rate,
+        chosen=Chosen(
+            sequence_length=sequence_length if arguments.is_typed(context, "sequence_length") else None,
+            batch_size=batch_size if arguments.is_typed(context, "batch_size") else None,
+        ),
         wish=wish,
     )
 
@@ -216,19 +222,28 @@ def new(*typed: Any, json: bool = False, **named: Any) -> None:
     """The command: its options are those of `draft`."""
     made = draft(*typed, json=json, **named)
     charter, start = begin(made)
+    if charter.model.is_adapter:
+        charter = with_adapter_batch(charter, made.chosen)
     if charter.model.checkpoint_digest:
         charter = charter if made.sets_rate else with_safe_rate(charter, made.wish.rounds)
         start.try_with(charter)
     charter, pacing = paced(stated(charter), made.wish)
     charter = write(replace(made, charter=charter), start)
     notes = "".join(f"note: {text}\n" for text in quorum_warnings(charter))
-    founders = charter.founders
+    founders, training = charter.founders, charter.training
+    size = f"{charter.model.parameters:,} parameters"
+    if charter.model.is_adapter:
+        size = size_in_words(charter.model)
+        notes = (
+            f"an inner step has {training.batch_size:,} x {training.sequence_length:,} tokens (--batch-size, "
+            f"--sequence-length), at a rate of {training.inner_lr:g} (--inner-lr)\n{notes}"
+        )
     show(
         {"file": str(made.out), "state_file": str(made.state_file), "run_id": run_id(charter)}
         | {"parameters": charter.model.parameters, "state_digest": charter.model.state_digest}
         | {"waits": charter.training.waits, "fragments": charter.training.fragments, "pacing": pacing},
         f"run {run_id(charter)}\ncharter in {made.out}, state 0 in {made.state_file} "
-        f"({charter.model.parameters:,} parameters)\n{pacing}\n{notes}"
+        f"({size})\n{pacing}\n{notes}"
         f"next: {founders.threshold} of {len(founders.keys)} founders run "
         f"`tapestry charter sign {made.out} --identity KEY`",
         as_json=json,

@@ -6,12 +6,13 @@ from typing import Annotated, Literal, get_args
 import typer
 
 from swarm.charter import manifest
-from swarm.charter.adapter import MAX_RANK
 
 OPTIONS = {
     "run.name": "--name",
     "run.expires": "--valid-days",
     "model.config_json": "--config",
+    "model.adapter.rank": "--lora",
+    "model.adapter.targets": "--lora-targets",
     "training.mode": "--mode",
     "training.inner_steps": "--inner-steps",
     "training.target_tokens": "--target-tokens",
@@ -95,16 +96,12 @@ Lora = Annotated[
     int | None,
     typer.Option(
         metavar="RANK",
-        min=1,
-        max=MAX_RANK,
-        help="With --adopt: keep the weights frozen, and train a LoRA adapter of this rank, such as 16.",
+        help="Train only a LoRA adapter on --adopt, such as 16.",
     ),
 ]
 LoraTargets = Annotated[
     list[str] | None,
-    typer.Option(
-        metavar="NAME,...", help="The linear layers to adapt, such as q_proj,v_proj; all but the head if left out."
-    ),
+    typer.Option(metavar="NAME,...", help="The layers to adapt; all linear ones if left out."),
 ]
 Corpus = Annotated[
     list[Path] | None,
@@ -128,9 +125,7 @@ Open = Annotated[
 ]
 Mixed = Annotated[
     bool,
-    typer.Option(
-        "--mixed", rich_help_panel=_PEOPLE, help="Admit members' peers and volunteers, who are one member together."
-    ),
+    typer.Option("--mixed", rich_help_panel=_PEOPLE, help="Admit members' peers, and volunteers as one member."),
 ]
 ValidDays = Annotated[
     int,
@@ -185,9 +180,7 @@ Quorum = Annotated[
 ]
 Island = Annotated[
     bool,
-    typer.Option(
-        "--island/--no-island", rich_help_panel=_QUORUM, help="Train on locally while cut off from the quorum."
-    ),
+    typer.Option("--island/--no-island", rich_help_panel=_QUORUM, help="Train on while cut off from the quorum."),
 ]
 
 # --- inner steps ---
@@ -223,12 +216,12 @@ SequenceLength = Annotated[
         metavar="N",
         min=1,
         rich_help_panel=_TRAINING,
-        help="Tokens per sequence; bytes, in a run without a tokenizer.",
+        help="Tokens (or bytes) per sequence.",
     ),
 ]
 InnerLr = Annotated[
     float,
-    typer.Option(metavar="X", rich_help_panel=_TRAINING, help="Of the inner optimizer; a safe one with --adopt."),
+    typer.Option(metavar="X", rich_help_panel=_TRAINING, help="Inner rate; a safe one with --adopt."),
 ]
 InnerOptimizer = Annotated[
     Literal["adamw", "muon"],
@@ -249,7 +242,7 @@ Rounds = Annotated[
 ]
 Seed = Annotated[
     int,
-    typer.Option(metavar="N", min=0, rich_help_panel=_TRAINING, help="Seed of the untrained model's weights."),
+    typer.Option(metavar="N", min=0, rich_help_panel=_TRAINING, help="Of untrained weights."),
 ]
 
 # --- rounds and the outer step ---
@@ -403,7 +396,7 @@ DataLicence = Annotated[
     typer.Option(
         metavar="NAME",
         rich_help_panel=_BORDERS,
-        help="Licence that data may be under, as policies name it; any if left out. Repeat for more.",
+        help="A licence that data may have; any if left out. Repeat for more.",
     ),
 ]
 

@@ -10,6 +10,7 @@ from swarm.charter.manifest import (
     Corpus,
     Deadlines,
     Mean,
+    Model,
     Nesterov,
     NoFloor,
     Quality,
@@ -126,12 +127,25 @@ def _rows(signed: SignedCharter, cause: str | None) -> list[tuple[str, str]]:
     ]
 
 
+def size_in_words(model: Model) -> str:
+    """The parameters that a run trains, and those that it keeps frozen."""
+    if model.is_adapter:
+        return f"an adapter of {model.parameters:,} parameters on {model.adapter.frozen_parameters:,} frozen ones"
+    return f"a model of {model.parameters:,} parameters"
+
+
 def _adopted(charter: Charter) -> list[tuple[str, str]]:
     if not charter.model.checkpoint_digest:
         return []
     tokens = f"tokens of its tokenizer {charter.model.tokenizer_digest[:16]}..." * bool(charter.model.tokenizer_digest)
     origin = (charter.model.origin, charter.model.licence, f"checkpoint {charter.model.checkpoint_digest[:16]}...")
-    return [("adopted", ", ".join(filter(None, (*origin, tokens or "tokens are bytes"))))]
+    rows = [("adopted", ", ".join(filter(None, (*origin, tokens or "tokens are bytes"))))]
+    if (adapter := charter.model.adapter).rank:
+        rows += [
+            ("frozen", f"{adapter.frozen_parameters:,} parameters, weights {adapter.frozen_digest[:16]}..."),
+            ("adapter", f"LoRA of rank {adapter.rank} and alpha {adapter.alpha} on {', '.join(adapter.targets)}"),
+        ]
+    return rows
 
 
 def _codes(codes: Sequence[str]) -> str:

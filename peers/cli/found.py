@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
 
+import msgspec
 import typer
 
 from peers.cli import arguments, charter_options
@@ -149,6 +150,7 @@ def found(
         "identity": str(key),
         "run_id": run_id(charter),
         "parameters": charter.model.parameters,
+        "adapter": msgspec.to_builtins(charter.model.adapter) if charter.model.is_adapter else None,
         "origin": charter.model.origin or None,
         "recipe": summary.document(charter),
         "server": {"memory_bytes": server.memory_bytes, "disk_bytes": server.disk_bytes},
@@ -188,8 +190,9 @@ def _whole_or_not_at_all(folder: Path) -> Generator[Path]:
 
 
 def _size(charter: "Charter", chosen: Chosen, *, is_chosen: bool) -> str:
+    from peers.cli.charter_text import size_in_words
     from peers.founding.first_model import needs
     from peers.machine.fit import traffic
 
     why = f"; the largest that a GPU of {chosen.gpu_gb:g} GB holds (--gpu-gb)" if is_chosen else ""
-    return f"a model of {charter.model.parameters:,} parameters, {traffic(needs(charter), chosen.link_mbit * 1e6)}{why}"
+    return f"{size_in_words(charter.model)}, {traffic(needs(charter), chosen.link_mbit * 1e6)}{why}"

@@ -11,7 +11,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from swarm.charter.manifest import WARM_UP_SHARE, AdamW, Charter, Codec, Corpus, RateDecay, Training
+from swarm.charter.manifest import WARM_UP_SHARE, AdamW, Charter, Codec, Corpus, Model, RateDecay, Training
 from swarm.charter.model_config import context_of
 from swarm.charter.rules import MAX_BATCH_SEQUENCES, MAX_RUN_TOKENS
 
@@ -36,6 +36,10 @@ _WARM_UP, _WARM_UP_PRETRAINED = 500, 100
 _INNER_STEPS = 30
 _MOST_RATES = {"adamw": 2e-3, "muon": 7e-3}
 """The best rates of the smallest models (`tapestry bench scaling`)."""
+_ADAPTER_RATE, _MOST_ADAPTER_RATE = 3.4e-4, 1e-3
+"""That makes 2e-4 at eight billion parameters, as in QLoRA (arXiv 2305.14314)."""
+_ADAPTER_STEP_TOKENS = 2**13
+"""Some dozen conversations. Instruction data is small, and larger batches would leave few steps."""
 _MOST_STEP_TOKENS = 2**16
 """With home links, a round then holds over seven steps of a gaming GPU at any model size. Slower machines make one."""
 
@@ -66,6 +70,13 @@ def rate_for(parameters: int, *, is_pretrained: bool, optimizer: str = "adamw") 
     return float(f"{min(most, rate * (_ANCHOR / parameters) ** 0.25):.2g}")
 
 
+def rate_of(model: Model, optimizer: str = "adamw") -> float:
+    """The same for a charter's model. An adapter needs about ten times the rate of the weights below it."""
+    if model.is_adapter:
+        return float(f"{min(_MOST_ADAPTER_RATE, _ADAPTER_RATE * (_ANCHOR / model.all_parameters) ** 0.25):.2g}")
+    return rate_for(model.parameters, is_pretrained=bool(model.checkpoint_digest), optimizer=optimizer)
+
+
 def length_for(parameters: int) -> int:
     """Tokens of a sequence, where the model allows so many."""
     return Training().sequence_length if parameters < TINY else 1024 if parameters < 1e8 else 2048
@@ -74,23 +85,22 @@ def length_for(parameters: int) -> int:
 def with_recipe(charter: Charter, chosen: Chosen) -> Charter:
     """The draft of a charter whose model is known, with rate, warm-up, context, batch, inner steps and decay."""
     parameters, is_pretrained = charter.model.all_parameters, bool(charter.model.checkpoint_digest)
-    usual_length = length_for(parameters)
-    context = context_of(json.loads(charter.model.config_json or "{}")) or usual_length
-    length = chosen.sequence_length or min(usual_length, context)
+    length = chosen.sequence_length or _usual_length(charter.model)
     tokens = chosen.tokens or _planned_tokens(charter, charter.data.corpora[: -1 if chosen.replays else None])
     if parameters < TINY:
         batch_size, inner_steps = Training().batch_size, Training().inner_steps
         warmup_steps = inner_steps // 5
     else:
         step_tokens = (2**19 if is_pretrained else 2**21) / PEERS * math.sqrt(min(1.0, parameters / _ANCHOR))
-        sequences = min(step_tokens, _MOST_STEP_TOKENS, tokens / (PEERS * _LEAST_STEPS)) / length
+        most_tokens = _ADAPTER_STEP_TOKENS if charter.model.is_adapter else _MOST_STEP_TOKENS
+        sequences = min(step_tokens, most_tokens, tokens / (PEERS * _LEAST_STEPS)) / length
         batch_size = min(MAX_BATCH_SEQUENCES, 2 ** max(0, round(math.log2(sequences))))
         inner_steps = _INNER_STEPS
         warmup_steps = _WARM_UP_PRETRAINED if is_pretrained else PEERS * _WARM_UP
     batch_size = chosen.batch_size or batch_size
     warmup_steps = warmup_steps if chosen.warmup_steps is None else chosen.warmup_steps
     warmup_steps = min(warmup_steps, int(WARM_UP_SHARE * tokens / (batch_size * length)))
-    rate = rate_for(parameters, is_pretrained=is_pretrained, optimizer=charter.training.recipe.optimizer)
+    rate = rate_of(charter.model, charter.training.recipe.optimizer)
     training = replace(
         charter.training,
         sequence_length=length,
@@ -104,12 +114,21 @@ def with_recipe(charter: Charter, chosen: Chosen) -> Charter:
 
 def with_safe_rate(charter: Charter, rounds: int | None) -> Charter:
     """The draft of a charter with the rate and the warm-up of a pretrained model, and nothing else of the recipe."""
-    training, rate = charter.training, rate_for(charter.model.parameters, is_pretrained=True)
+    training, rate = charter.training, rate_of(charter.model)
     if training.mode == "gradient":  # the outer optimizer is the only one
         return replace(charter, outer=replace(charter.outer, lr=rate)) if isinstance(charter.outer, AdamW) else charter
     most = int(WARM_UP_SHARE * rounds * training.inner_steps) if rounds else _WARM_UP_PRETRAINED
     recipe = replace(training.recipe, warmup_steps=min(_WARM_UP_PRETRAINED, most))
     return replace(charter, training=replace(training, inner_lr=rate, recipe=recipe))
+
+
+def with_adapter_batch(charter: Charter, chosen: Chosen) -> Charter:
+    """The draft of an adapter run with the recipe's context and batch, and nothing else of the recipe."""
+    length = chosen.sequence_length or _usual_length(charter.model)
+    is_toy = charter.model.all_parameters < TINY
+    sequences = Training().batch_size if is_toy else min(MAX_BATCH_SEQUENCES, max(1, _ADAPTER_STEP_TOKENS // length))
+    training = replace(charter.training, sequence_length=length, batch_size=chosen.batch_size or sequences)
+    return replace(charter, training=training)
 
 
 def gpu_seconds(parameters: int, tokens: float) -> float:
@@ -127,6 +146,11 @@ def epochs(corpora: Sequence[Corpus], tokens: int) -> list[float]:
     return [tokens * corpus.share / corpus.tokens for corpus in corpora]
 
 
+def _usual_length(model: Model) -> int:
+    usual = length_for(model.all_parameters)
+    return min(usual, context_of(json.loads(model.config_json or "{}")) or usual)
+
+
 def _planned_tokens(charter: Charter, corpora: Sequence[Corpus]) -> int:
     """As many tokens as the text is good for, if the swarm can train on them before the charter expires."""
     parameters = charter.model.all_parameters
@@ -136,4 +160,6 @@ def _planned_tokens(charter: Charter, corpora: Sequence[Corpus]) -> int:
         of_text = (_EPOCHS_PRETRAINED if charter.model.checkpoint_digest else MOST_EPOCHS) * main.tokens / main.share
         is_toy = parameters < TINY and not charter.model.checkpoint_digest  # its few pages would end it within seconds
         tokens = min(tokens, max(of_text, TOKENS_A_PARAMETER * parameters if is_toy else 0))
+    elif charter.model.is_adapter:  # the members' text is unknown, but an adapter holds only so much
+        tokens = min(tokens, TOKENS_A_PARAMETER * charter.model.parameters)
     return max(1, min(MAX_RUN_TOKENS, int(tokens)))

@@ -8,10 +8,10 @@ import msgspec
 
 from peers.founding.enough import in_words, predicted
 from peers.founding.first_model import fits, needs
-from peers.founding.recipe import MOST_EPOCHS, TOKENS_A_PARAMETER, Chosen, epochs, rate_for, step_seconds
+from peers.founding.recipe import MOST_EPOCHS, TOKENS_A_PARAMETER, Chosen, epochs, rate_of, step_seconds
 from peers.founding.settings import link_round_seconds, transfer_seconds
 from peers.terminal.figures import counted, in_bytes
-from swarm.charter.manifest import DECAY_SHARE, Charter, Nesterov, Outer
+from swarm.charter.manifest import DECAY_SHARE, Adapter, Charter, Nesterov, Outer
 from swarm.charter.model_config import text_config
 
 _DAY_S = 86_400
@@ -50,6 +50,7 @@ def lines(charter: Charter, link_mbit: float) -> list[str]:
     steps, link_s = int(training.round_seconds / step_seconds(charter)), transfer_seconds(charter, link_mbit)
     expiry = datetime.fromtimestamp(charter.run.expires, UTC)
     rows = [
+        *_adapter_rows(model.adapter),
         ("tokens", f"{tokens:,} by all peers together", "--tokens"),
         ("context", f"{training.sequence_length:,} tokens", "--sequence-length"),
         (
@@ -72,7 +73,8 @@ def lines(charter: Charter, link_mbit: float) -> list[str]:
         ),
     ]
     licence = f"licence {model.licence}" if model.licence else "no licence in its card"
-    title = f"recipe to continue {model.origin} ({licence}):" if model.origin else "recipe to train from scratch:"
+    verb = "adapt" if model.is_adapter else "continue"
+    title = f"recipe to {verb} {model.origin} ({licence}):" if model.origin else "recipe to train from scratch:"
     width = max(len(value) for _, value, _ in rows)
     return [title, *(f"  {name:8} {value:{width}}  {option}" for name, value, option in rows)]
 
@@ -114,7 +116,7 @@ def auxiliary_line(charter: Charter) -> str:
 def warnings(charter: Charter, chosen: Chosen) -> list[str]:
     """Dangers of the recipe, each with its remedy."""
     model, corpora, found = charter.model, charter.data.corpora, list[str]()
-    if model.checkpoint_digest and not chosen.replays:
+    if model.checkpoint_digest and not chosen.replays and not model.is_adapter:
         found.append(
             "without general text the model will forget what it knows: pack text like that of its pre-training, and "
             "give it with --replay DIR beside --corpus"
@@ -133,12 +135,21 @@ def warnings(charter: Charter, chosen: Chosen) -> list[str]:
             f"a new model of this size needs about {TOKENS_A_PARAMETER * model.parameters:,} tokens: bring more text, "
             "take a smaller --config, or continue an open model with --adopt"
         )
-    safe = rate_for(model.parameters, is_pretrained=True)
+    safe = rate_of(model)
     if model.checkpoint_digest and charter.training.inner_lr > _DANGEROUS * safe:
         found.append(f"a rate of {charter.training.inner_lr:g} can wreck a pretrained model: take --inner-lr {safe:g}")
     if text_config(json.loads(model.config_json)).get("router_aux_loss_coef") and not charter.training.router_loss:
         found.append("the loss does not balance the experts: set output_router_logits in the model's config.json")
     return found + _of_machines(charter, chosen)
+
+
+def _adapter_rows(adapter: Adapter) -> list[tuple[str, str, str]]:
+    if not adapter.rank:
+        return []
+    return [
+        ("adapter", f"LoRA of rank {adapter.rank}, alpha {adapter.alpha}", "--lora"),
+        ("layers", ",".join(adapter.targets), "--lora-targets"),
+    ]
 
 
 def _outer_rate(outer: Outer) -> str:

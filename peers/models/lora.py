@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from swarm.charter.adapter import MAX_RANK
 from swarm.errors import UsageError
 
 _SCALE = 2
@@ -29,6 +30,8 @@ def wished(rank: int | None, targets: Sequence[str] | None, adopt: Path | None, 
         if targets:
             raise UsageError("--lora-targets names the layers of an adapter: give its rank too, such as --lora 16")
         return None
+    if not 1 <= rank <= MAX_RANK:
+        raise UsageError(f"--lora takes a rank from 1 to {MAX_RANK:,}, such as 16")
     if adopt is None or adopt.is_file():
         raise UsageError("--lora adapts open weights: give --adopt their Hugging Face id or their folder")
     return Lora(rank, tuple(re.findall(r"""[^\s,;'"\[\]]+""", ",".join(targets or ()))), seed)

@@ -285,6 +285,7 @@ def test_a_refused_charter_names_the_options_that_were_typed(tmp_path: Path, mor
 def test_every_key_that_an_option_sets_is_one_of_the_charter_and_the_other_way_round() -> None:
     charter = msgspec.to_builtins(samples.charter())
     more = {"outer": "momentum", "aggregation": "initial_rms across_regions", "quality": "tolerance_percent silence"}
+    more |= {"model.adapter": "rank targets"}
     known = {f"{table}.{key}" for table, keys in more.items() for key in ("kind", *keys.split())} | {*charter}
     known |= {f"{table}.{key}" for table, values in charter.items() if isinstance(values, dict) for key in values}
     assert {*charter_options.OPTIONS} <= known
