@@ -1,0 +1,96 @@
+"""`found --lora` and `charter new --lora` as a person types them, and the charters that they write."""
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+from msgspec.structs import replace
+from safetensors.torch import load_file
+
+from peers.founding.recipe import Chosen, rate_of, with_adapter_batch
+from peers.models.frozen import adapted
+from peers.models.model import load_vector, vector_parameters
+from swarm.charter import files
+from swarm.charter.adapter import check_adapter
+from swarm.charter.manifest import Charter
+from swarm.errors import CharterError
+from swarm.identity.key import Identity
+from swarm.vector.flatten import schema, schema_digest
+from tests.unit.peers.leaving.test_bundle import tapestry
+from tests.unit.peers.models.architectures import make_model
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return make_model("llama", tmp_path_factory.mktemp("lora") / "model")
+
+
+@pytest.fixture(scope="module")
+def charter(model: Path) -> Charter:
+    said = tapestry("found", model.with_name("run"), "--name", "x", "--adopt", model, "--lora", 4)
+    assert "frozen ones" in said and "LoRA of rank 4" in said and "--replay" not in said
+    return files.read(model.with_name("run") / "charter.toml").charter
+
+
+def test_state_0_is_an_adapter_that_changes_nothing(model: Path, charter: Charter) -> None:
+    base_N = load_file(model.with_name("run") / "charter.state0.safetensors")["base"].numpy()
+    peers = adapted(model, charter.model.adapter)
+    load_vector(peers, base_N)
+    named = vector_parameters(peers)
+    assert schema_digest(schema(named.items())) == charter.model.schema_digest
+    assert base_N.size == charter.model.parameters and charter.needs == "0.9"
+    assert {name.split(".")[-3]: bool(each.any()) for name, each in named.items()} == {"lora_A": True, "lora_B": False}
+    assert all(each.dtype == torch.float32 for each in named.values())
+    assert len(charter.model.adapter.targets) == 7
+
+
+@pytest.mark.parametrize("typed", ["v_proj,q_proj", "Q_PROJ, v_proj", "['q_proj', 'v_proj', 'q_proj']"])
+def test_charter_new_takes_the_same_options(model: Path, tmp_path: Path, typed: str) -> None:
+    key, out = Identity.generate().peer_id, tmp_path / "run.toml"
+    people = ("--region", "eu=DE", "--founder", key, "--member", f"a={key}", "--genesis", Identity.generate().peer_id)
+    adapter = ("--adopt", model, "--lora", 2, "--lora-targets", typed)
+    tapestry("charter", "new", out, "--name", "x", *people, *adapter, "--batch-size", 3)
+    made = files.read(out).charter
+    assert made.model.adapter.targets == ("q_proj", "v_proj")
+    assert (made.training.batch_size, made.training.inner_lr) == (3, rate_of(made.model))
+
+
+@pytest.mark.parametrize(
+    ("words", "code", "said"),
+    [
+        (
+            "--lora 4 --lora-targets q_prj,wq",
+            1,
+            "no linear layer q_prj, wq (did you mean q_proj?): give --lora-targets",
+        ),
+        ("--lora 4 --lora-targets lm_head", 1, "some of down_proj, gate_proj, k_proj"),
+        ("--lora 0", 2, "a rank from 1 to 1,024"),
+        ("--lora 2000", 2, "a rank from 1 to 1,024"),
+        ("--lora-targets q_proj", 2, "give its rank too"),
+    ],
+)
+def test_a_wrong_adapter_is_refused(model: Path, tmp_path: Path, words: str, code: int, said: str) -> None:
+    cause = tapestry("found", tmp_path / "run", "--name", "x", "--adopt", model, *words.split(), code=code)
+    assert said in " ".join(cause.split())
+    assert not list(tmp_path.iterdir())
+
+
+def test_an_adapter_needs_open_weights(tmp_path: Path) -> None:
+    assert "give --adopt" in tapestry("found", tmp_path / "run", "--name", "x", "--lora", 4, code=2)
+
+
+def test_the_recipe_follows_the_frozen_model(charter: Charter) -> None:
+    config = json.dumps({"model_type": "llama", "max_position_embeddings": 131_072})
+    adapter = replace(charter.model.adapter, frozen_parameters=8 * 10**9)
+    large = replace(charter, model=replace(charter.model, config_json=config, adapter=adapter))
+    training = with_adapter_batch(large, Chosen()).training
+    assert (training.batch_size, training.sequence_length, rate_of(large.model)) == (4, 2048, 2e-4)
+
+
+@pytest.mark.parametrize(
+    "change", [{"rank": 0}, {"alpha": 0}, {"targets": ()}, {"targets": (".*",)}, {"frozen_digest": ""}]
+)
+def test_a_charter_names_the_key_of_a_wrong_adapter(charter: Charter, change: dict[str, object]) -> None:
+    with pytest.raises(CharterError, match=f"model.adapter.{next(iter(change))}"):
+        check_adapter(replace(charter.model, adapter=replace(charter.model.adapter, **change)))
