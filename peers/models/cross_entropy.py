@@ -22,14 +22,19 @@ from peers.models.torch_modes import product_dtype
 
 WORDS_AT_ONCE = 4096
 """Words of one piece. It holds two float32 values for each word and token: 32 KiB a token."""
+IGNORED = -100
+"""In place of a target: the token has no loss."""
 
 
 def cross_entropy_in_pieces(hidden_TD: Tensor, head: nn.Linear, logits: Logits, targets_T: Tensor) -> Tensor:
-    """The mean loss [] of the targets, in nats."""
+    """The mean loss [] of the targets, in nats; 0 if all are `IGNORED`."""
     hidden_TD = hidden_TD.to(product_dtype(head.weight))
     losses: Any = _opaque_losses if torch.compiler.is_compiling() else _Eager.apply
     losses_T, _ = losses(hidden_TD, head.weight, head.bias, targets_T, logits.scale, logits.cap)
-    return losses_T.mean()
+    counts_T = targets_T != IGNORED
+    # Without ignored tokens the divisor is exactly 1, so the result has the bits of a plain mean on every device.
+    share = counts_T.sum().clamp(min=1) / targets_T.new_full((), len(targets_T))
+    return losses_T.masked_fill(~counts_T, 0).mean() / share
 
 
 def _losses(

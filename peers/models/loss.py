@@ -1,4 +1,7 @@
-"""The loss of a causal language model. Where all logits at once would be too large, it is computed in pieces."""
+"""The loss of a causal language model. Where all logits at once would be too large, it is computed in pieces.
+
+Every loss is the mean over the batch's targets (peers.data.masks), and 0 for a batch without any.
+"""
 
 from collections.abc import Callable
 from typing import Any
@@ -6,7 +9,8 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn import functional
 
-from peers.models.cross_entropy import cross_entropy_in_pieces
+from peers.data.masks import count_targets, ids_of, is_target
+from peers.models.cross_entropy import IGNORED, cross_entropy_in_pieces
 from peers.models.head import Bypass, Logits, has_plain_head
 
 Loss = Callable[..., Any]
@@ -19,7 +23,7 @@ _COPIES = 3
 
 
 def causal_loss(model: Any, tokens_BL: Tensor, positions_BL: Tensor | None = None) -> Tensor:
-    """Mean cross-entropy, in nats per token, of predicting each token from those before it; tokens [B, L+1].
+    """Mean cross-entropy, in nats per token, of predicting each target from those before it; tokens [B, L+1].
 
     Args:
         positions_BL: of all tokens but the last; given if they do not simply count up.
@@ -59,7 +63,15 @@ def loss_for(model: Any, tokens: int, memory_bytes: int, *, router: bool = True)
 
 
 def _cross_entropy(logits_BLV: Tensor, tokens_BL: Tensor) -> Tensor:
-    return functional.cross_entropy(logits_BLV.flatten(0, 1).float(), tokens_BL[:, 1:].flatten())
+    logits_TV = logits_BLV.flatten(0, 1).float()
+    nats = functional.cross_entropy(logits_TV, _targets(tokens_BL), ignore_index=IGNORED, reduction="sum")
+    return nats / count_targets(tokens_BL).clamp(min=1)
+
+
+def _targets(tokens_BL: Tensor) -> Tensor:
+    """The word to predict at each place [B * L], or `IGNORED`."""
+    next_T = tokens_BL[:, 1:].flatten()
+    return ids_of(next_T).masked_fill(~is_target(next_T), IGNORED)
 
 
 def _in_pieces(
@@ -68,8 +80,7 @@ def _in_pieces(
     """The cross-entropy, plus a term of the model's output."""
 
     def finish(output: Any, hidden_BLD: Tensor, head: nn.Linear, logits: Logits) -> Tensor:
-        targets_T = tokens_BL[:, 1:].flatten()
-        return cross_entropy_in_pieces(hidden_BLD.flatten(0, 1), head, logits, targets_T) + term(output)
+        return cross_entropy_in_pieces(hidden_BLD.flatten(0, 1), head, logits, _targets(tokens_BL)) + term(output)
 
     return Bypass.of(model).call(model, _inputs(tokens_BL, positions_BL), finish)
 
@@ -89,4 +100,4 @@ def _setting(model: Any, name: str) -> Any:
 def _inputs(tokens_BL: Tensor, positions_BL: Tensor | None) -> dict[str, Any]:
     """A model's arguments. A cache would hold all layers' keys, and make `transformers` ignore documents."""
     places = {} if positions_BL is None else {"position_ids": positions_BL}
-    return {"input_ids": tokens_BL[:, :-1], "use_cache": False} | places
+    return {"input_ids": ids_of(tokens_BL[:, :-1]), "use_cache": False} | places

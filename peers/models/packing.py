@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from peers.data.gather import DataFile
+from peers.data.masks import begins
 from peers.data.shards.layout import Shard
 from peers.data.shards.manifest import TOKENIZER_FOLDER, read_manifest
 from peers.data.shards.text import shard_path
@@ -58,11 +59,15 @@ def within_documents(model: Any, loss: Loss, boundary: int, bos: int | None = No
 
 
 def after_bos(loss: Loss, bos: int) -> Loss:
-    """Begins every sequence with BOS, also inside a document: models that were trained with it fail without it."""
+    """Begins every sequence with BOS, also inside a document: models that were trained with it fail without it.
+
+    Conversations stay as their chat template wrote them.
+    """
 
     def begun(model: Any, tokens_BL: "Tensor") -> Any:
-        tokens_BL = tokens_BL.clone()
-        tokens_BL[:, 0] = bos  # no target is lost: the sequence before this one predicts that token
+        tokens_BL, first_B = tokens_BL.clone(), tokens_BL[:, 0]
+        # No target is lost: the sequence before this one predicts that token.
+        tokens_BL[:, 0] = first_B.masked_fill(~begins(first_B), bos)
         return loss(model, tokens_BL)
 
     return begun
@@ -75,5 +80,7 @@ def positions(tokens_BL: "Tensor", boundary: int, bos: int | None = None) -> "Te
     places_BL = torch.arange(tokens_BL.shape[1], device=tokens_BL.device).expand_as(tokens_BL)
     begins_BL = torch.zeros_like(places_BL)
     # Where one token is both BOS and boundary, a document begins at it instead of after it.
-    begins_BL[:, 1:] = places_BL[:, 1:] * ((tokens_BL[:, 1:] if bos == boundary else tokens_BL[:, :-1]) == boundary)
+    in_text_BL = (tokens_BL[:, 1:] if bos == boundary else tokens_BL[:, :-1]) == boundary
+    marked_BL = begins(tokens_BL)
+    begins_BL[:, 1:] = places_BL[:, 1:] * torch.where(marked_BL[:, :1], marked_BL[:, 1:], in_text_BL)
     return places_BL - begins_BL.cummax(1).values

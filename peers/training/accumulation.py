@@ -18,6 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from peers.data.masks import count_targets
 from peers.machine.accelerator import Device, Precision
 from peers.machine.device import DTYPES, NoMemoryError, is_out_of_memory
 from peers.machine.device_memory import Shortage, keep_within_free
@@ -27,7 +28,7 @@ from swarm.clock import process_s
 from swarm.diloco.ranks import ALONE, Ranks
 
 Loss = Callable[[nn.Module, Tensor], Tensor]
-"""Mean loss of a model on tokens [B, L+1]."""
+"""Mean loss of a model on the targets among tokens [B, L+1]."""
 Setting = tuple[int, bool]
 """The micro-batch, and whether activations are computed twice."""
 GROWS_EVERY_S = 30.0
@@ -102,7 +103,7 @@ class Accumulator:
         return torch.autocast(self._device.kind, dtype, enabled=self.precision != "fp32", cache_enabled=False)
 
     def backward(self, tokens_BL: Tensor) -> Tensor:
-        """Replaces the model's gradients by those of the mean loss of a batch, and returns that loss [].
+        """Replaces the model's gradients by those of the mean loss of all ranks' targets, and returns that loss [].
 
         The device may still be computing: reading the number waits for it.
 
@@ -127,7 +128,8 @@ class Accumulator:
         """Tries `backward` in the present setting."""
         # Any call of compiled code may compile again, and compilers fail in many ways.
         expects = is_out_of_memory if self.compiled is None else _any_error
-        if (failed := attempt(partial(self._accumulate, tokens_BL), self.ranks, expects)) is not None:
+        work = partial(self._accumulate, tokens_BL, self._shares(tokens_BL))
+        if (failed := attempt(work, self.ranks, expects)) is not None:
             clean_up(self._model)
             self._shortage.note()
         elif self.ranks.count > 1:
@@ -140,19 +142,27 @@ class Accumulator:
         """Reports the micro-batch, with a reason."""
         self._on_change(self.micro_batch, reason)
 
-    def _accumulate(self, tokens_BL: Tensor) -> None:
+    def _shares(self, tokens_BL: Tensor) -> list[Tensor]:
+        """Each micro-batch's targets, divided by those of an average rank. On the host: no device is waited for."""
+        tokens_BL = tokens_BL.cpu()
+        total = count_targets(tokens_BL)
+        self.ranks.add_up([total])
+        of_a_rank = total.clamp(min=1).double() / self.ranks.count
+        return [count_targets(piece_bL) / of_a_rank for piece_bL in tokens_BL.split(self.micro_batch)]
+
+    def _accumulate(self, tokens_BL: Tensor, shares: list[Tensor]) -> None:
         for parameter in self._parameters or self._model.parameters():
             parameter.grad = None
         self._total = torch.zeros((), device=self._device.kind)
         summed = 1 if is_sharded(self._model) else self.ranks.count  # FSDP takes the mean over ranks by itself
         compiled = self.compiled
-        for piece_bL in tokens_BL.to(self._device.kind, non_blocking=True).split(self.micro_batch):
-            share = len(piece_bL) / len(tokens_BL)
+        pieces = tokens_BL.to(self._device.kind, non_blocking=True).split(self.micro_batch)
+        for piece_bL, share in zip(pieces, shares, strict=True):
             loss_of = compiled if compiled is not None and len(piece_bL) == self.micro_batch else self._loss
             with self.autocast():
                 loss = loss_of(self._model, piece_bL)
-            self.scaler.scale(loss * (share / summed)).backward()
-            self._total += loss.detach() * share
+            self.scaler.scale(loss * (share / summed).float()).backward()
+            self._total += loss.detach() * share.float()
 
     def _shrink(self, rows: int, cause: str) -> bool:
         """Makes the next attempt need less memory; False if nothing more can be saved."""

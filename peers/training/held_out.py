@@ -12,6 +12,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from peers.data.masks import count_targets
 from peers.models.reading import Reading
 from peers.models.scoring import WINDOWS_AT_ONCE
 from peers.training.attempts import attempt, clean_up
@@ -61,7 +62,7 @@ class HeldOutText:
         self._scoring = _Scoring("no held-out loss is shown", step.options.ranks, warn)
 
     def loss_of(self, model: Any) -> Tensor | None:
-        """Mean nats a token []; None if there is too little text to hold any out, or too little memory."""
+        """Mean nats a target []; None if there is too little text to hold any out, or too little memory."""
         if not len(self._tokens_HL):
             return None
         at_once = min(len(self._tokens_HL), self._step.accumulator.micro_batch)
@@ -76,9 +77,10 @@ class HeldOutText:
         step = self._step
         total = torch.zeros((), device=step.device.kind)
         for piece_hL in self._tokens_HL.split(at_once):
+            weight = int(count_targets(piece_hL)) / step.training.sequence_length
             with step.accumulator.autocast():
-                total += step.loss_of_text(model, piece_hL.to(step.device.kind)).float() * len(piece_hL)
-        return total / len(self._tokens_HL)
+                total += step.loss_of_text(model, piece_hL.to(step.device.kind)).float() * weight
+        return total / (int(count_targets(self._tokens_HL)) / step.training.sequence_length)
 
 
 def for_votes(reading: Reading, text: bytes, window: int, ranks: Ranks, warn: Warn) -> Callable[[Any], Sequence[float]]:
