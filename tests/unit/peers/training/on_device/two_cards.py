@@ -13,6 +13,7 @@ import torch.distributed as dist
 from simulated_device import kernels
 from torch.distributed.tensor import DeviceMesh, Shard, distribute_tensor
 
+from peers.data.masks import NO_TARGET
 from peers.machine.accelerator import Precision, cpu
 from peers.machine.device import DTYPES, NoMemoryError
 from peers.models.reading import Reading
@@ -96,6 +97,17 @@ def test_two_ranks_step_as_one_process(
     )
     assert DTYPES[precision] in kernels.PRODUCTS and is_same_on_both(step)
     assert hasattr(step.model.lm_head, "bypass") or not is_cut
+
+
+@pytest.mark.parametrize("options", [WHOLE, PARTS], ids=["whole", "parts"])
+def test_the_loss_is_the_mean_over_the_targets_of_both_ranks(options: StepOptions) -> None:
+    tokens_BL = TOKENS_BL.clone()
+    tokens_BL[1::2] |= NO_TARGET  # all of the second rank's
+    tokens_BL[0, :5] |= NO_TARGET
+    alone, step = step_on(replace(cpu(), precisions=("fp32",))), step_on(CARDS, options)
+    step.accumulator.micro_batch = 1
+    assert float(step(tokens_BL[RANKS.number :: 2])) == pytest.approx(float(alone(tokens_BL)), rel=1e-5)
+    assert distance(gradient_of(step), gradient_of(alone)) < 1e-5
 
 
 def test_ranks_share_muons_work_on_uneven_shards_and_experts() -> None:
