@@ -24,7 +24,7 @@ from swarm.charter.holdings import in_force_now
 from swarm.charter.passport import Passport
 from swarm.charter.signing import check_not_expired, verify_charter
 from swarm.clock import unix_s
-from swarm.corpora import model_files
+from swarm.corpora import frozen, model_files
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
 from swarm.errors import PassportError, ProtocolError, StateError
@@ -119,6 +119,8 @@ class BootstrapNode:
         self._donor = Donor(self._run, self._store, free_upload())
         of_model = model_files.unpack(state0, self._run.charter.model.files_digest, state)
         self._folders: list[CorpusFolder] = [] if of_model is None else [of_model]
+        if of_model is not None and self._run.charter.model.is_adapter:
+            self._folders.append(frozen.folder_in(state, self._run.charter.model.adapter))
         self._giver: Giver | None = None
         """Gives shards to peers. Exists once the node listens."""
         self._relay = Relay()

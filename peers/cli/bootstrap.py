@@ -48,6 +48,12 @@ def bootstrap(
             help="A corpus of the charter to give to peers, unless it is where `found` saw it. Repeat for more.",
         ),
     ] = None,
+    adopt: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="MODEL", help="The frozen weights to give to peers, unless they are where `found` saw them."
+        ),
+    ] = None,
     join: Annotated[
         list[str] | None,
         typer.Option(metavar="INVITE", help="Invite or multiaddr of a peer with the model, if the state was lost."),
@@ -69,6 +75,7 @@ def bootstrap(
     import uvloop
 
     from bootstrap.node import BootstrapNode, Entrance
+    from peers.cli.bootstrap_frozen import point_to_frozen
     from peers.cli.bootstrap_place import place_of
     from peers.cli.bootstrap_role import Start, has_lost_state, is_auxiliary
     from peers.cli.final_model import final_model
@@ -119,6 +126,7 @@ def bootstrap(
     lock_fd = StateLock(folder).descriptor if is_peer else -1
     named = asyncio.run(governed(run, (), DiskStore(folder))).charter.data.corpora
     served = _read_corpora(named, charter, corpus or [], folder / HOSTED_NAME)
+    has_frozen = point_to_frozen(charter, run.charter.model, adopt, folder, _say)
 
     def open_door(entrance: Entrance) -> None:
         offered = entrance.offered
@@ -130,6 +138,8 @@ def bootstrap(
             "serves the charter" + (" and state 0" if entrance.serves_state_0 else "; no state 0 file lies beside it")
         ]
         notes += [f"gives the shards of {each.name}" for each in served]
+        if has_frozen:
+            notes.append("gives the frozen weights")
         if is_peer:
             notes.append("keeps the model as an auxiliary peer")
         document["auxiliary"] = is_peer
@@ -212,9 +222,9 @@ def _read_corpora(
     named: "Sequence[Corpus]", charter: Path, typed: list[Path], hosted: Path
 ) -> "dict[Path, CorpusFolder]":
     """The typed corpora, and the others that `found` has noted, by their folders. The node gives `hosted` itself."""
+    from peers.data.places import noted_place
     from peers.data.progress import shown_reading
     from peers.data.shards.sharing import as_served
-    from peers.founding.corpora import noted_place
 
     served: dict[str, tuple[Path, CorpusFolder]] = {}
 
@@ -226,7 +236,7 @@ def _read_corpora(
     for folder in typed:
         serve(folder)
     for corpus in named:
-        if corpus.digest not in served and (folder := noted_place(charter, corpus)) is not None:
+        if corpus.digest not in served and (folder := noted_place(charter, corpus.digest)) is not None:
             serve(folder)
         if corpus.digest not in served and not (hosted / corpus.digest).is_dir():
             print(f"corpus {corpus.name} is not here, and peers may wait for it: give --corpus DIR", file=sys.stderr)

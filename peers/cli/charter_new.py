@@ -14,6 +14,7 @@ from peers.cli import charter_options as options
 from peers.cli.charter_text import quorum_warnings, size_in_words
 from peers.cli.keys_typed import said_with_options
 from peers.cli.output import JsonFlag, show
+from peers.data.places import note_places
 from peers.founding.pacing import Wish, paced
 from peers.founding.recipe import Chosen, with_adapter_batch, with_safe_rate
 from peers.founding.usual_recipe import usual_decay, usual_recipe
@@ -229,6 +230,7 @@ def new(*typed: Any, json: bool = False, **named: Any) -> None:
         start.try_with(charter)
     charter, pacing = paced(stated(charter), made.wish)
     charter = write(replace(made, charter=charter), start)
+    note_places(made.out, start.places(charter))
     notes = "".join(f"note: {text}\n" for text in quorum_warnings(charter))
     founders, training = charter.founders, charter.training
     size = f"{charter.model.parameters:,} parameters"

@@ -7,6 +7,7 @@ from pathlib import Path
 import msgspec
 
 from peers.cli import charter_new
+from peers.data.places import note_places
 from peers.founding import corpora, first_model, recipe, settings
 from peers.founding.corpora import Named
 from swarm.charter import files, passport
@@ -50,7 +51,8 @@ def write_papers(folder: Path, founder: Identity, plan: Plan, say: Callable[[str
     (node,), until_s = charter.genesis.peers, passport.whole_run(charter)
     admitted = passport.issue(founder, charter, node, UNNAMED_JURISDICTION, until_s, charter.run.created)
     write_document(folder / BOOTSTRAP_PASSPORT_NAME, passport.encode(admitted), PassportError)
-    corpora.note_places(draft.out, charter.data.corpora, draft.corpora)
+    places = {corpus.digest: place for corpus, place in zip(charter.data.corpora, draft.corpora, strict=True)}
+    note_places(draft.out, places | start.places(charter))
     return charter
 
 

@@ -1,8 +1,6 @@
-"""A founder's corpora: their shares of the mixture, and a note of their folders for the bootstrap node."""
+"""A founder's corpora and their shares of the mixture."""
 
-import json
 import math
-import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,11 +9,9 @@ import msgspec
 
 from swarm.charter.manifest import Corpus
 from swarm.errors import UsageError
-from swarm.state.disk import read_file, replace_file
 
 REPLAY_SHARE = 0.25
 """Of general text beside a new language. A new domain needs less."""
-_PLACES_SUFFIX = ".corpora.json"
 _ROUNDING = 0.011
 """Three times 33 % is the whole."""
 
@@ -55,27 +51,3 @@ def with_shares(corpora: Sequence[Corpus], shares: Sequence[float | None]) -> tu
     return tuple(
         msgspec.structs.replace(corpus, share=share or rest * corpus.tokens / free_tokens) for corpus, share in pairs
     )
-
-
-def note_places(charter: Path, corpora: Sequence[Corpus], folders: Sequence[Path]) -> None:
-    """Notes the folders beside the charter. One of two paths stays right if the run moves with its text or without.
-
-    Raises:
-        StateError: the disk refuses.
-    """
-    places = {
-        corpus.digest: [os.path.relpath(folder.resolve(), charter.parent.resolve()), str(folder.resolve())]
-        for corpus, folder in zip(corpora, folders, strict=True)
-    }
-    if places:
-        replace_file(charter.with_suffix(_PLACES_SUFFIX), [json.dumps(places, indent=2).encode()])
-
-
-def noted_place(charter: Path, corpus: Corpus) -> Path | None:
-    """The folder that a corpus was in when the run was founded; None if it is unknown or gone."""
-    try:
-        noted = json.loads(read_file(charter.with_suffix(_PLACES_SUFFIX)) or b"{}")
-        places = msgspec.convert(noted, dict[str, list[str]]).get(corpus.digest, [])
-    except (ValueError, msgspec.ValidationError):
-        return None
-    return next((folder.resolve() for place in places if (folder := charter.parent / place).is_dir()), None)

@@ -43,6 +43,10 @@ class Start:
     frozen: Path | None = None
     """The folder of its frozen weights."""
 
+    def places(self, charter: Charter) -> dict[str, Path]:
+        """The folder of the frozen weights by their digest, for the run's first node."""
+        return {} if self.frozen is None else {charter.model.adapter.frozen_digest: self.frozen}
+
     def try_with(self, charter: Charter) -> None:
         """Tries a training step as a peer will make it. Raises ModelError."""
         from peers.models.trial import try_model, try_step  # imports torch

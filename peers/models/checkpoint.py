@@ -81,10 +81,12 @@ def adopt(folder: Path, outer: Outer, reduce: Reduce, lora: Lora | None = None) 
     tokenizer_digest = _check_tokenizer(folder, fields)
     files = read_files(folder)
     generation_settings(folder)  # transformers passes over a damaged file, and the charter would pin it
-    model, adapter = (load_model(folder), Adapter()) if lora is None else _with_new_adapter(folder, lora)
     dtype = _dtype_of(folder / name for name in weights)
     if lora is None:
+        model, adapter = load_model(folder), Adapter()
         files |= _beside_parameters(model, dtype)
+    else:
+        model, adapter, files[frozen.CONTENTS_NAME] = _with_new_adapter(folder, lora)
     require_size(sum(map(len, files.values())), folder)
     embedded = int(model.get_input_embeddings().weight.shape[0])
     if tokenizer_digest and (count := read_tokenizer(folder).size) > embedded:
@@ -106,7 +108,8 @@ def adopt(folder: Path, outer: Outer, reduce: Reduce, lora: Lora | None = None) 
     )
 
 
-def _with_new_adapter(folder: Path, lora: Lora) -> tuple[Any, Adapter]:
+def _with_new_adapter(folder: Path, lora: Lora) -> tuple[Any, Adapter, bytes]:
+    """The model, its adapter, and the contents of its frozen weights."""
     model = load_frozen(folder)
     targets = targets_in(model, lora.targets)
     names = [CONFIG_NAME, *weight_names(folder), *([INDEX_NAME] if (folder / INDEX_NAME).is_file() else [])]
@@ -119,8 +122,9 @@ def _with_new_adapter(folder: Path, lora: Lora) -> tuple[Any, Adapter]:
         frozen_parameters=sum(each.numel() for each in named_parameters(model).values()),
         frozen_bytes=contents.decode(encoded).bytes,
     )
+    frozen.decode(encoded, adapter)
     add_adapter(model, adapter, lora.seed)
-    return model, adapter
+    return model, adapter, encoded
 
 
 def _read_config(folder: Path) -> dict[str, Any]:

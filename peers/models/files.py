@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from peers.data.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, tokenizer_of
+from peers.models.frozen_files import fault_of, in_cache
 from swarm.charter.manifest import Model
 from swarm.charter.rules import MAX_ORIGIN_CHARACTERS
-from swarm.corpora import desk, model_files
+from swarm.corpora import desk, frozen, model_files
 from swarm.errors import ModelError, NetworkError
 from swarm.printable import printable
 from swarm.sandbox.start import SCRATCH_NAME
@@ -82,6 +83,32 @@ def await_files(node: "TrainerEnd", state: Path, model: Model) -> Path:
             raise NetworkError("the node ended before the model's files were here")
     folder = state / model_files.FOLDER_NAME
     return folder if model.files_digest else folder / TOKENIZER_FOLDER
+
+
+def await_frozen(node: "TrainerEnd", state: Path, model: Model) -> Path:
+    """A trainer's folder with the frozen weights, as soon as its peer has found and checked them.
+
+    Raises:
+        NetworkError: the node ended first.
+    """
+    while not desk.has_frozen(state / SCRATCH_NAME):
+        if node.has_word(_LOOK_EVERY_S):
+            raise NetworkError("the node ended before the frozen weights were here")
+    return frozen.folder_in(state, model.adapter).path
+
+
+def frozen_of(state: Path, model: Model) -> Path:
+    """The verified folder with the frozen weights: below a state folder, or else in the Hugging Face cache.
+
+    Raises:
+        ModelError: they are missing or changed.
+    """
+    folder, faults = frozen.folder_in(state, model.adapter), list[str]()
+    for place in filter(None, (folder.path, in_cache(model))):
+        if not (fault := next(filter(None, (fault_of(place / file.name, file) for file in folder.files)), "")):
+            return place
+        faults.append(fault)
+    raise ModelError(f"the frozen weights are not here ({'; '.join(faults)}): start the peer, which fetches them")
 
 
 def files_of(state: Path, model: Model) -> Path | None:

@@ -53,6 +53,12 @@ def cached(origin: str) -> Path | None:
     return folder if folder and has_weights(folder) else None
 
 
+def pinned(origin: str) -> HubId | None:
+    """The model and commit of a charter's origin; None if the model came from a folder."""
+    named = parse(origin)
+    return named if named and is_commit(named.revision) else None
+
+
 def snapshot_in(cache: Path, revision: str) -> Path | None:
     """The folder of a revision below a `models--owner--name` folder; None if it is not there."""
     try:

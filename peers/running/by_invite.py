@@ -81,7 +81,8 @@ def enter(
         passport = _passport(options, charter, found.peer_id, scout, screen)
         node = msgspec.structs.replace(node, jurisdiction=None, passport=str(passport.absolute()))
     # Weights in the Hugging Face cache help only while peers still have the results that lead on from them.
-    if charter.model.origin and options.adopt is None and found.round <= Run(charter).kept_rounds:
+    is_young = found.round <= Run(charter).kept_rounds
+    if charter.model.origin and not charter.model.is_adapter and options.adopt is None and is_young:
         bring(cached(charter.model.origin), options.folder, screen.say)
     return node
 

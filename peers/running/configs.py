@@ -58,6 +58,7 @@ def for_node(options: Options, lock_fd: int) -> NodeConfig:
         announce=tuple(options.announce or ()),
         forward_port=options.forward_port,
         lock_fd=lock_fd,
+        needs_frozen=not options.no_trainer,
         upload_bps=options.upload_bps,
         corpora_bytes=0 if options.data or options.no_trainer else round(options.data_disk * 1e9),
     )

@@ -14,6 +14,7 @@ from peers.running.options import Options
 from peers.running.schedule import Schedule
 from peers.running.screen import Screen
 from swarm import events
+from swarm.charter import files
 from swarm.clock import process_s
 from swarm.identity.key import Identity
 from swarm.node.paths import CHARTER_NAME
@@ -64,7 +65,9 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         is_compared = charter.exists()
         if text is not None:
             node, training = text.add_to(node, training, screen)
-        bring(training.adopted, state, screen.say)
+        known = Path(node.charter) if node.charter else charter
+        if not (known.exists() and files.read(known).charter.model.is_adapter):
+            bring(training.adopted, state, screen.say)
         first = first or supervisor.Peer(node, training, see, scout)
         first.settings = node
         stop_on_signals(schedule.stop)

@@ -23,6 +23,7 @@ from peers.data.tokenizer import keep_tokenizer
 from peers.lineage.subjects import STATEMENT_NAME
 from peers.machine.accelerator import Choice, Split
 from peers.machine.sandbox_level import HIGHEST, Chosen
+from peers.running.frozen_search import Search
 from peers.terminal.figures import in_bytes
 from peers.training.launcher import NODE_GONE, Launch
 from peers.training.state_files import forget
@@ -30,7 +31,9 @@ from peers.training.trainer import TrainerConfig
 from peers.training.watchdog import LastWords, Movement
 from swarm import events
 from swarm.charter import files
+from swarm.charter.manifest import Model
 from swarm.clock import process_s, unix_s
+from swarm.corpora.frozen import FOLDER_NAME as FROZEN
 from swarm.corpora.model_files import FOLDER_NAME as MODEL_FILES
 from swarm.errors import StateError, TapestryError, UsageError
 from swarm.node.config import TRAINER_STOP_LIMIT_S, NodeConfig
@@ -103,10 +106,10 @@ class Training:
         """The paths that the trainer may read: its data or the run's corpora, and the model's files."""
         data = state / CORPORA_NAME if self.data is None else self.data
         if self.adopted is None:
-            return data, state / MODEL_FILES
+            return data, state / MODEL_FILES, state / FROZEN
         # The files of a hub snapshot are links that lead out of its folder.
         linked = (path.resolve() for path in self.adopted.iterdir() if path.is_symlink() and path.is_file())
-        return data, state / MODEL_FILES, self.adopted, *linked
+        return data, state / MODEL_FILES, state / FROZEN, self.adopted, *linked
 
 
 class Peer:
@@ -135,6 +138,7 @@ class Peer:
         self._output_fd: int | None = None
         self._words: LastWords | None = None
         self._movement: Movement | None = None
+        self._search: Search | None = None
         self.exported: Path | None = None
         """The folder with the exported Shared Base, once the trainer has written it."""
 
@@ -191,6 +195,8 @@ class Peer:
                 self._follow(node, trainer)
                 code, cause = node.outcome()
             finally:
+                if self._search is not None:
+                    self._search.end()
                 # A node that was asked to stop before it could listen dies of the signal. That is no failure.
                 obeyed = self._asked_s is not None and node.exit_code == -signal.SIGTERM
                 complaint = trainer and self._end_trainer(trainer, failed=node.exit_code != 0 and not obeyed)
@@ -210,12 +216,14 @@ class Peer:
             stamped = node.next_event(_TICK_S)
             if stamped is not None:
                 if isinstance(stamped.event, events.CharterReady):
-                    self._keep_tokenizer(Path(stamped.event.path))
+                    self._take_adopted(files.read(Path(stamped.event.path)).charter.model)
                 if isinstance(stamped.event, events.ChainSwitched) and stamped.event.rounds_lost and self._scratch:
                     forget(self._scratch.path)  # a restart must not bring back the optimizer's state of lost rounds
                 self._on_event(stamped)
             if read is not None and (count := read.hear()) is not None:
                 note = events.Note(text=f"the trainer has packed {in_bytes(count)} of text so far", holds_up="trainer")
+                self._on_event(events.Stamped(at=unix_s(), event=note))
+            for note in () if self._search is None else self._search.news():
                 self._on_event(events.Stamped(at=unix_s(), event=note))
             if self._output_fd is not None:
                 trim(self._output_fd, MOST_OUTPUT_BYTES)
@@ -243,11 +251,15 @@ class Peer:
         quiet_s = since_asked_s if self._movement is None else self._movement.quiet_s(counts_work=True)
         return min(quiet_s, since_asked_s) > NODE_STOP_LIMIT_S
 
-    def _keep_tokenizer(self, charter: Path) -> None:
-        """Keeps an adopted checkpoint's tokenizer if it is the run's: trainers refuse others. Raises StateError."""
-        if self._training.adopted is not None:
-            digest = files.read(charter).charter.model.tokenizer_digest
-            keep_tokenizer(Path(self.settings.state), self._training.adopted, digest)
+    def _take_adopted(self, model: Model) -> None:
+        """Keeps an adopted tokenizer if it is the run's, and searches frozen weights. Raises StateError."""
+        adopted = self._training.adopted
+        if adopted is not None:
+            keep_tokenizer(Path(self.settings.state), adopted, model.tokenizer_digest)
+        if model.is_adapter and (adopted or self.settings.needs_frozen):
+            if self._search is not None:  # a full disk has made the node start again
+                self._search.end()
+            self._search = Search(self.settings, model, adopted)
 
     def _start_trainer(self, control: socket.socket, shared_fd: int) -> subprocess.Popen[bytes]:
         """Starts the trainer at once: its imports take seconds. Then it waits until the node has the charter."""
@@ -256,6 +268,7 @@ class Peer:
             scratch = Scratch(Path(self.settings.state))
             # A folder that is missing at the start stays hidden from the trainer.
             (Path(self.settings.state) / MODEL_FILES).mkdir(exist_ok=True)
+            (Path(self.settings.state) / FROZEN).mkdir(exist_ok=True)
             if self._training.data is None:
                 (Path(self.settings.state) / CORPORA_NAME).mkdir(exist_ok=True)
         except OSError as error:

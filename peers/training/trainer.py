@@ -84,7 +84,8 @@ def train(config: TrainerConfig) -> None:
     from peers.data.gather import beginnings
     from peers.data.shards.mixture import Mixture
     from peers.machine import needs
-    from peers.models.files import await_files
+    from peers.models.files import await_files, await_frozen
+    from peers.models.frozen import adapted
     from peers.models.packing import PackedText, packed_among
     from peers.models.reading import read_as
     from peers.models.scoring import MAX_SCORED_BYTES
@@ -118,8 +119,14 @@ def train(config: TrainerConfig) -> None:
     is_cut = needs.is_cut(charter, choices)
     if is_cut and config.inner_state == "8bit":
         raise DeviceError("--inner-state 8bit is for devices that have the whole model: leave it out, or --split whole")
-    end.send(Busy("the trainer builds the model"))
-    model = model_for(charter.model.config_json, is_cut=is_cut)
+    if charter.model.is_adapter:
+        end.send(Busy("the trainer waits for the frozen weights"))
+        frozen = told_path(ranks, lambda: await_frozen(cast("TrainerEnd", node), Path(config.state), charter.model))
+        end.send(Busy("the trainer loads the frozen weights"))
+        model = adapted(frozen, charter.model.adapter)
+    else:
+        end.send(Busy("the trainer builds the model"))
+        model = model_for(charter.model.config_json, is_cut=is_cut)
     gc.freeze()
     gc.enable()
     packed = packed_among(given.trained)
@@ -170,7 +177,7 @@ def train(config: TrainerConfig) -> None:
         from peers.training.private_run import train_on_records
 
         base_N = train_on_records(run, config.dp, config.inner_state)
-    if ranks.is_first:
+    if ranks.is_first and not charter.model.is_adapter:
         with told(Path(config.export)):
             save_model(charter.model, base_N, model_files, Path(config.export))
 

@@ -4,6 +4,7 @@
     shards-trained.json   by the trainer: how far it is
     mixture.json          by the node: the share of each corpus, if the charter has shares
     model-files.json      by the node: whether the model's files are whole
+    frozen.json           by the node: the same of the frozen weights
 
 With shares, each corpus has the first two files in a folder of its own.
 Each file has one writer. In the state folder a trainer sees only its scratch folder and, read-only, the corpora and
@@ -23,7 +24,7 @@ from swarm.errors import StateError
 from swarm.state.disk import read_file, replace_file, told
 
 _OFFERED, _TRAINED = "shards-offered.json", "shards-trained.json"
-_MIXTURE, _MODEL_FILES = "mixture.json", "model-files.json"
+_MIXTURE, _MODEL_FILES, _FROZEN = "mixture.json", "model-files.json", "frozen.json"
 _OWNER_ONLY = 0o600
 
 T = TypeVar("T")
@@ -86,6 +87,15 @@ def offer_model_files(scratch: Path, *, are_whole: bool) -> None:
 
 def has_model_files(scratch: Path) -> bool:
     return _read(scratch / _MODEL_FILES, False)
+
+
+def offer_frozen(scratch: Path, *, are_whole: bool) -> None:
+    """Tells the trainer whether it may read the frozen weights. Raises StateError."""
+    _write(scratch / _FROZEN, are_whole)
+
+
+def has_frozen(scratch: Path) -> bool:
+    return _read(scratch / _FROZEN, False)
 
 
 def offer(scratch: Path, offered: Offered) -> None:

@@ -53,9 +53,19 @@ async def fetch_contents(
 class FileFetch(Sources):
     """Fetches one file of a corpus into its folder."""
 
-    def __init__(self, caller: Caller, folder: CorpusFolder, number: int, liars: set[PeerId], report: Report) -> None:
+    def __init__(
+        self,
+        caller: Caller,
+        folder: CorpusFolder,
+        number: int,
+        liars: set[PeerId],
+        report: Report,
+        subject: str = "a shard",
+    ) -> None:
         """Donors that send data that is not in the corpus are added to `liars`."""
-        super().__init__(caller, liars, report, "a shard")
+        super().__init__(caller, liars, report, subject)
+        self.progress: Callable[[int], None] = lambda _: None
+        """Gets the bytes of the file that are here."""
         self._folder = folder
         self._number = number
         self._file = folder.files[number]
@@ -87,11 +97,17 @@ class FileFetch(Sources):
         async with self._beginning:
             if self._pieces is None:
                 self._digests = answer.digests
-                begun = await asyncio.to_thread(self._folder.begun, self._number)
-                held = {index for index, data in enumerate(begun) if self._is_right(index, data)}
+                held = await asyncio.to_thread(self._held)
                 self._pieces = Pieces(index for index in range(self._file.pieces) if index not in held)
                 self._changed.fire()
         return None
+
+    def _held(self) -> set[int]:
+        return {index for index, data in enumerate(self._folder.begun(self._number)) if self._is_right(index, data)}
+
+    def _tell(self, *, is_due: bool) -> None:
+        assert self._pieces is not None, "a piece has come"
+        self.progress(max(0, self._file.bytes - self._pieces.left * PIECE_BYTES))
 
     async def _receive(self, stream: AuditedStream) -> tuple[int, bytes] | wire.Waiting:
         async with asyncio.timeout(STALL_LIMIT_S):

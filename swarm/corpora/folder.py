@@ -9,6 +9,7 @@ A corpus that `tapestry corpus pack` wrote is such a folder too, with all its sh
 """
 
 import os
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -112,12 +113,21 @@ class CorpusFolder:
                 with suppress(OSError):  # it is not there, or the disk is broken: then nothing more comes either
                     path.unlink()
 
-    def begun(self, number: int) -> list[bytes]:
+    def part(self, number: int) -> Path:
+        """The place of a file while it is unfinished."""
+        return self._part(self.files[number])
+
+    def begun(self, number: int) -> Iterator[bytes]:
         """The pieces of an unfinished file, as they lie on the disk. They are not checked yet."""
+        with suppress(OSError):
+            yield from pieces_of(self.part(number))
+
+    def begun_bytes(self, number: int) -> int:
+        """The room that an unfinished file takes. It may have holes."""
         try:
-            return list(pieces_of(self._part(self.files[number])))
+            return min(512 * self.part(number).stat().st_blocks, self.files[number].bytes)
         except OSError:
-            return []
+            return 0
 
     def put(self, number: int, index: int, data: bytes) -> None:
         """Writes a checked piece of an unfinished file. Raises StateError."""

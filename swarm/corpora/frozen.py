@@ -1,18 +1,130 @@
-"""Brings every trainer of an adapter run the frozen weights: config, safetensors and their index.
+"""Keeps the frozen weights of an adapter run on a peer's disk, and fetches them from other peers.
 
-    STATE/frozen/    the files, with their contents (`folder.py`)
+    STATE/frozen/                      config, safetensors and their index, with their contents (`folder.py`)
+    STATE/model-files/frozen.pieces    the same contents: every peer has them, with the weights or without
+    STATE/frozen.searched              by the supervisor: the folder is checked, and only peers can give the rest
 
-They travel like a corpus of one shard, and the charter names their digest.
+They travel like a corpus of one shard, and the charter names the digest of their contents.
+A file may be a hard link to a file of the user's. So it is replaced or removed, and never written to.
 """
 
+import math
+import re
+import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from swarm.corpora import contents
+from swarm import events
+from swarm.charter.manifest import Adapter
+from swarm.clock import monotonic_s
+from swarm.corpora import contents, model_files
+from swarm.corpora.fetching import FileFetch, Report
+from swarm.corpora.folder import CorpusFolder
+from swarm.errors import DataError, ModelError, StateError
+from swarm.identity.peer_id import PeerId
+from swarm.net.calls import Caller
+from swarm.state.disk import read_file, told
 
 FOLDER_NAME = "frozen"
+CONTENTS_NAME = "frozen.pieces"
+SEARCHED_NAME = "frozen.searched"
+MAX_FILES = 1024
+_TELL_EVERY_S = 30.0
+_NAME = re.compile(r"config\.json|model\.safetensors\.index\.json|[^/]+\.safetensors")
 
 
 def contents_of(folder: Path, names: Sequence[str], progress: Callable[[int], None] = lambda _: None) -> bytes:
     """The encoded contents of these files of a model folder. Their digest is the charter's. Raises DataError."""
     return contents.encode(contents.contents_of(folder, (), [sorted(names)], progress))
+
+
+def folder_in(state: Path, adapter: Adapter) -> CorpusFolder:
+    """The place of the frozen weights below a state folder that has the model's files. Writes nothing.
+
+    Raises:
+        ModelError: the contents are missing or changed, or they name other files or sizes than a model may have.
+        StateError: the disk refuses.
+    """
+    listed = state / model_files.FOLDER_NAME / CONTENTS_NAME
+    encoded = read_file(listed) or b""
+    if contents.digest_of(encoded) != adapter.frozen_digest:
+        raise ModelError(f"{listed} is missing or changed: start the peer, which fetches it again")
+    return CorpusFolder(state / FOLDER_NAME, encoded, decode(encoded, adapter))
+
+
+def decode(encoded: bytes, adapter: Adapter) -> contents.Contents:
+    """Reads contents that a stranger may have written. Raises ModelError."""
+    try:
+        found = contents.decode(encoded)
+    except DataError as error:
+        fault = str(error)
+    else:
+        if other := [file.name for file in found.files if not _NAME.fullmatch(file.name)]:
+            fault = f"{other[0]} is no config, safetensors file or index"
+        elif len(found.files) > MAX_FILES:
+            fault = f"they have more than {MAX_FILES} files"
+        elif found.bytes != adapter.frozen_bytes:
+            fault = f"they have {found.bytes:,} bytes, and the charter says {adapter.frozen_bytes:,}"
+        else:
+            return found
+    raise ModelError(f"peers refuse these frozen weights ({fault}): the founder must adopt another model")
+
+
+def lacking(folder: CorpusFolder) -> list[int]:
+    """The places of the files that are not here."""
+    return [number for number in range(len(folder.files)) if not folder.has(number)]
+
+
+def require_room(folder: CorpusFolder) -> None:
+    """Raises StateError unless the disk can take the rest of the weights."""
+    needed_bytes = sum(folder.files[number].bytes - folder.begun_bytes(number) for number in lacking(folder))
+    with told(folder.path):
+        disk = shutil.disk_usage(folder.path)
+    if disk.total and disk.free < needed_bytes:
+        raise StateError(
+            f"the frozen weights need {needed_bytes / 1e9:,.1f} GB more in {folder.path}, and its disk has "
+            f"{disk.free / 1e9:,.1f} GB free: make room there"
+        )
+
+
+async def fetch(
+    caller: Caller,
+    donors: Sequence[PeerId],
+    folder: CorpusFolder,
+    liars: set[PeerId],
+    report: Report,
+    tell: Callable[[int], None],
+) -> bool:
+    """Fetches the files that a checked folder lacks. Returns whether all are here now.
+
+    Args:
+        liars: donors that are not asked; those that send other weights are added.
+        tell: gets the number of bytes that are here.
+
+    Raises:
+        StateError: the disk refuses, or is too small.
+    """
+    require_room(folder)
+    for number in lacking(folder):
+        whole_bytes = folder.contents.bytes - sum(folder.files[each].bytes for each in lacking(folder))
+        fetching = FileFetch(caller, folder, number, liars, report, folder.files[number].name)
+        fetching.progress = lambda count, whole_bytes=whole_bytes: tell(whole_bytes + count)
+        await fetching.run(donors)  # these donors may have the next file, if not this one
+    return not lacking(folder)
+
+
+class Progress:
+    """Tells how far the weights are: at once, and then now and then."""
+
+    def __init__(self, doing: str, total_bytes: int, sink: Callable[[events.Note], None]) -> None:
+        """`doing` goes on from "the frozen weights"."""
+        self._doing = doing
+        self._total_bytes = total_bytes
+        self._sink = sink
+        self._next_s = -math.inf
+
+    def __call__(self, done_bytes: int) -> None:
+        if monotonic_s() >= self._next_s:
+            self._next_s = monotonic_s() + _TELL_EVERY_S
+            text = f"the frozen weights {self._doing}: {done_bytes / 1e6:,.0f} of {self._total_bytes / 1e6:,.0f} MB"
+            self._sink(events.Note(text=text, holds_up="files"))

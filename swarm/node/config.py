@@ -73,6 +73,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """File of a founders' restart, for this peer to follow and to pass on."""
     has_trainer: bool = True
     """False for an auxiliary peer."""
+    needs_frozen: bool = False
+    """Whether the trainer of an adapter run gets the frozen weights from this peer. The supervisor searches first."""
     is_part_time: bool = False
     """Whether this peer runs at certain hours only. Such peers are the last to become voters."""
     max_rounds: int | None = None

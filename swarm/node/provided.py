@@ -20,6 +20,7 @@ from swarm.corpora.supply import PATIENCE_S, Around, Supply
 from swarm.errors import UnlabelledDataError
 from swarm.identity.peer_id import PeerId
 from swarm.net.tasks import all_of, first_of
+from swarm.node import frozen_weights
 from swarm.node.config import NodeConfig
 from swarm.node.engine import Engine
 from swarm.node.paths import CORPORA_NAME
@@ -91,6 +92,8 @@ def begin(config: NodeConfig, charter: Charter) -> None:
     """Takes back an earlier node's word on the model's files, before the trainer starts. Raises StateError."""
     if model_files.digest_of(charter):
         desk.offer_model_files(Path(config.state) / SCRATCH_NAME, are_whole=False)
+    if charter.model.is_adapter:
+        frozen_weights.begin(Path(config.state))
 
 
 def works(
@@ -200,7 +203,7 @@ async def _keep_model_files(
     sink: Callable[[events.AnyEvent], None],
     downloading: asyncio.Lock,
 ) -> None:
-    """Asks for the model's files until they are here, then gives them to others for ever.
+    """Asks for the model's files and frozen weights until they are here, then gives them to others for ever.
 
     Raises as `model_files.fetch`.
     """
@@ -209,10 +212,13 @@ async def _keep_model_files(
         charter = engine.run_info.charter  # the trainer knows no amendment, and waits by this charter
     comes_with_shards = config.corpora_bytes and not charter.model.files_digest
     refusals: dict[PeerId, str] = {}
+
+    def donors() -> Sequence[PeerId]:
+        return few_of(_donors(engine, seeds), _MOST_DONORS, f"{engine.caller.peer_id}/{monotonic_s()}")
+
     while model_files.digest_of(charter) and not comes_with_shards:
-        donors = few_of(_donors(engine, seeds), _MOST_DONORS, f"{engine.caller.peer_id}/{monotonic_s()}")
         async with downloading:
-            folder = await model_files.fetch(engine.caller, donors, charter, Path(config.state), refusals.__setitem__)
+            folder = await model_files.fetch(engine.caller, donors(), charter, Path(config.state), refusals.__setitem__)
         if folder is not None:
             engine.giver.offer(folder)
             desk.offer_model_files(Path(config.state) / SCRATCH_NAME, are_whole=True)
@@ -222,6 +228,8 @@ async def _keep_model_files(
             text = f"nobody gives the model's tokenizer so far ({why}): start its bootstrap node, or use `peer --adopt`"
             sink(events.Note(text=text, is_warning=True, holds_up="files" if config.has_trainer else ""))
         await asyncio.sleep(_ASK_AGAIN_S)
+    if charter.model.is_adapter:
+        await frozen_weights.keep(config, engine, donors, sink)
     await asyncio.Event().wait()  # the end of one of its tasks ends the node
 
 

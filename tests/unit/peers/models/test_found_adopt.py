@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
+from peers.data.places import noted_place
 from peers.data.shards.layout import Shard
 from peers.data.shards.text import shard_documents
-from peers.founding.corpora import noted_place
 from peers.models.files import licence_in
 from swarm.charter import files
 from swarm.identity.key import Identity
@@ -115,7 +115,7 @@ def test_the_corpus_is_found_after_the_run_has_moved(moved: tuple[str, ...], tmp
     for name in moved:
         shutil.move(name, tmp_path)
     charter = tmp_path / "run/charter.toml"
-    place = noted_place(charter, files.read(charter).charter.data.corpora[0])
+    place = noted_place(charter, files.read(charter).charter.data.corpora[0].digest)
     assert place == (tmp_path if "de" in moved else Path.cwd()) / "de"
 
 

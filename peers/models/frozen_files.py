@@ -1,0 +1,123 @@
+"""Finds the frozen weights on this machine, checks them against the charter, and links them into a peer's folder."""
+
+import fcntl
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from peers.models import hub
+from swarm.charter.manifest import Model
+from swarm.corpora import frozen
+from swarm.corpora.contents import CONTENTS_NAME, File, file_digest, piece_digests, pieces_of
+from swarm.corpora.folder import CorpusFolder
+from swarm.errors import ModelError
+from swarm.state.disk import told
+
+Count = Callable[[int], None]
+"""Gets the number of bytes of each piece that was read."""
+
+
+def fault_of(path: Path, file: File, count: Count = lambda _: None) -> str:
+    """How a file differs from the charter's, as a sentence; empty if it does not."""
+
+    def counted() -> Iterator[bytes]:
+        for piece in pieces_of(path):
+            count(len(piece))
+            yield piece
+
+    try:
+        if (size := path.stat().st_size) != file.bytes:
+            return f"{path} has {size:,} bytes, and the charter's has {file.bytes:,}"
+        is_same = file_digest(piece_digests(counted())) == file.digest
+    except FileNotFoundError:
+        return f"{path} is missing"
+    except OSError as error:
+        return f"{path} cannot be read ({error.strerror})"
+    return "" if is_same else f"{path} has other content than the charter's"
+
+
+def other_weights(fault: str, model: Model) -> ModelError:
+    """The refusal of a folder that was typed."""
+    return ModelError(
+        f"--adopt has other frozen weights than the charter's: {fault}. Give a folder with {model.origin}, or leave "
+        "--adopt out"
+    )
+
+
+def in_cache(model: Model) -> Path | None:
+    """The snapshot of the charter's commit in the Hugging Face cache, whole or not."""
+    named = hub.pinned(model.origin)
+    return named and hub.snapshot_in(named.cache, named.revision)
+
+
+def check(folder: CorpusFolder, count: Count) -> list[str]:
+    """Leaves only the charter's files in a peer's folder, and unfinished ones. Returns the faults of removed ones.
+
+    Raises:
+        StateError: the disk refuses.
+    """
+    faults: list[str] = []
+    CorpusFolder.begin(folder.path, folder.encoded)
+    files = {file.name: file for file in folder.files}
+    known = {CONTENTS_NAME, *(folder.part(number).name for number in range(len(files)))}
+    with told(folder.path):
+        for path in sorted(folder.path.iterdir()):
+            if path.name in known or path.is_dir():
+                continue
+            # transformers might load a stray file, and a sandbox shows nothing behind a symbolic link.
+            if path.name not in files or path.is_symlink():
+                path.unlink()
+            elif fault := fault_of(path, files[path.name], count):
+                faults.append(fault)
+                path.unlink()
+    return faults
+
+
+def take(source: Path, folder: CorpusFolder, count: Count) -> list[str]:
+    """Takes the files that a peer's folder lacks from a model folder. Returns the faults of those that it refuses.
+
+    Raises:
+        StateError: the disk refuses, or has no room for a copy.
+    """
+    faults: list[str] = []
+    for number in frozen.lacking(folder):
+        file = folder.files[number]
+        if fault := fault_of(source / file.name, file, count):
+            faults.append(fault)
+            continue
+        with told(folder.path):
+            _share((source / file.name).resolve(), folder, number)
+    return faults
+
+
+def _share(source: Path, folder: CorpusFolder, number: int) -> None:
+    """Makes a reflink, or else a hard link, or else a copy."""
+    target, part = folder.path / folder.files[number].name, folder.part(number)
+    with suppress(OSError), source.open("rb") as old, part.open("wb") as new:
+        fcntl.ioctl(new, fcntl.FICLONE, old.fileno())
+        part.rename(target)
+        return
+    part.unlink(missing_ok=True)
+    with suppress(OSError):
+        os.link(source, target)  # never by way of the part, which a download writes to
+        return
+    frozen.require_room(folder)
+    shutil.copyfile(source, part)
+    folder.finish(number)
+
+
+def point_to(source: Path, folder: CorpusFolder, count: Count) -> list[str]:
+    """As `take`, with symbolic links: a bootstrap node has no sandbox, and may have no room for a copy."""
+    faults: list[str] = []
+    for number in frozen.lacking(folder):
+        file = folder.files[number]
+        if fault := fault_of(source / file.name, file, count):
+            faults.append(fault)
+            continue
+        with told(folder.path):
+            folder.path.mkdir(parents=True, exist_ok=True)
+            (folder.path / file.name).unlink(missing_ok=True)
+            (folder.path / file.name).symlink_to((source / file.name).absolute())
+    return faults
