@@ -7,8 +7,8 @@ import torch
 from jinja2 import TemplateError
 from transformers import AutoTokenizer
 
+from peers.data.byte_tokens import CHAT_TEMPLATE
 from peers.export.opened import Opened
-from peers.models.byte_tokenizer import CHAT_TEMPLATE
 from swarm.errors import ModelError, UsageError
 
 

@@ -140,16 +140,16 @@ def _object(line: str, where: str) -> Row:
 def _checked(value: Any, where: str) -> Row:
     if not isinstance(value, dict):
         raise DataError(f"{where}: not a JSON object, but {_KINDS.get(type(value), 'a number')}")
-    return _whole(value)
+    return whole(value)
 
 
-def _whole(value: Any) -> Any:
+def whole(value: Any) -> Any:
     """The value with the replacement character for each half character in the JSON, such as a lone "\\ud83d"."""
     if isinstance(value, str):
         return value if value.isascii() else value.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
     if isinstance(value, dict):
-        return {_whole(key): _whole(each) for key, each in value.items()}
-    return [_whole(each) for each in value] if isinstance(value, list) else value
+        return {whole(key): whole(each) for key, each in value.items()}
+    return [whole(each) for each in value] if isinstance(value, list) else value
 
 
 def _limit(error: Exception) -> str:

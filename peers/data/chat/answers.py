@@ -1,0 +1,146 @@
+"""Finds the answers in a rendered conversation.
+
+A template with generation marks says where they are. For any other, each answer is rendered as the last turn. It
+begins behind the generation prompt, and ends with the token that ends the turn.
+
+Some templates rewrite earlier answers: Qwen3's drops their reasoning. Each answer then stands as the model writes it,
+which is also what TRL's training templates do.
+"""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from os.path import commonprefix
+from typing import Any
+
+from peers.data.chat.controls import Piece
+from peers.data.chat.conversation import Turn
+from peers.data.chat.rendering import RefusedError, Renderer
+from swarm.errors import ModelError
+
+Tools = Sequence[Mapping[str, Any]]
+_STAND_IN = "\ufdd1x\ufdd1"
+"""Content that shows where a template puts a turn."""
+_ASKED: Turn = {"role": "user", "content": "a"}
+_ANSWERED: Turn = {"role": "assistant", "content": _STAND_IN}
+
+
+@dataclass(frozen=True)
+class _Answer:
+    """An answer in the text that it is the last turn of."""
+
+    turn: int
+    text: str
+    start: int
+    end: int
+
+
+class Answers:
+    """What a template makes of the assistant's turns."""
+
+    def __init__(self, renderer: Renderer, added: re.Pattern[str]) -> None:
+        """`added` matches the tokenizer's added tokens. Raises ModelError if the template renders no answer."""
+        self.renderer = renderer
+        self._added = added
+        try:
+            last = renderer.render([_ASKED, _ANSWERED]).text
+            earlier = renderer.render([_ASKED, _ANSWERED, _ASKED]).text
+        except RefusedError as error:
+            raise ModelError(f"the chat template fails on a question with its answer: {str(error)!r}") from None
+        if _STAND_IN not in last:
+            raise ModelError("the chat template leaves the assistant's answer out")
+        self.turn_tokens = frozenset(added.findall(earlier))
+        """The added tokens of a plain conversation."""
+        closing = last.rpartition(_STAND_IN)[2]
+        end = added.search(closing)
+        self.end_token = end.group() if end else ""
+        """Empty if only the next turn shows that an answer has ended."""
+        self._behind = closing[end.end() :] if end else ""
+        self._earlier_closing = self._closing(earlier, closing)
+
+    def _closing(self, earlier: str, closing: str) -> str:
+        """The text that ends an answer if other turns follow."""
+        end = self._added.search(earlier.rpartition(_STAND_IN)[2])
+        return end.group() if end and self.end_token else closing
+
+    def pieces(self, turns: Sequence[Turn], answers: Sequence[int], tools: Tools) -> Iterator[Piece]:
+        """The conversation's text in pieces. Raises RefusedError, or ModelError for a template beyond its limits."""
+        if self.renderer.has_marks:
+            whole = self.renderer.render(turns, tools)
+            spoken = [number for number, turn in enumerate(turns) if turn["role"] == "assistant"]
+            if whole.marked and list(answers) == spoken:
+                return _cut(whole.text, whole.marked)
+            if len(whole.marked) == len(spoken):
+                return _cut(whole.text, [span for at, span in zip(spoken, whole.marked, strict=True) if at in answers])
+        return self._by_prefixes(turns, answers, tools)
+
+    def _by_prefixes(self, turns: Sequence[Turn], answers: Sequence[int], tools: Tools) -> Iterator[Piece]:
+        before: _Answer | None = None
+        for number, turn in enumerate(answers, 1):
+            answer = self.last_answer(turns[: turn + 1], tools)
+            begin = 0 if before is None else self._end_of(before, answer, turns, tools)
+            yield answer.text[begin : answer.start], 0
+            yield answer.text[answer.start : answer.end], number
+            before = answer
+        if before is not None:
+            yield before.text[before.end :], 0
+
+    def last_answer(self, turns: Sequence[Turn], tools: Tools) -> _Answer:
+        """Raises RefusedError, or ModelError for a template beyond its limits."""
+        render, last = self.renderer.render, len(turns) - 1
+        text = render(turns, tools).text
+        prompt = render(turns[:last], tools, asks=True).text if last else ""
+        start = len(prompt)
+        if not last or not text.startswith(prompt):
+            start = self._start_of(text, prompt, turns, tools)
+        is_usual = self._behind and text.endswith(self._behind)
+        end = len(text) - len(self._behind) if is_usual else len(text.rstrip() if self.end_token else text)
+        if end <= start:
+            raise RefusedError("an answer is left out")
+        return _Answer(last, text, start, end)
+
+    def _start_of(self, text: str, prompt: str, turns: Sequence[Turn], tools: Tools) -> int:
+        """Where the last turn begins, if the generation prompt is not the way in which the template begins it."""
+        other = self.renderer.render([*turns[:-1], _ANSWERED], tools).text
+        latest = _shared(text, other)
+        if not prompt:
+            return latest
+        shared = _shared(text, prompt)
+        # The prompt may end otherwise, as with "<think>". If it differs earlier, questions must not become targets.
+        is_behind_turns = shared >= _shared(prompt, self.renderer.render(turns[:-1], tools).text)
+        return min(shared, latest) if is_behind_turns else latest
+
+    def _end_of(self, before: _Answer, answer: _Answer, turns: Sequence[Turn], tools: Tools) -> int:
+        """Where the answer before ends in the text of this answer."""
+        if answer.text.startswith(before.text[: before.end]):
+            return before.end
+        following = before.turn + 1
+        changed = [*turns[:following], {**turns[following], "content": _STAND_IN}, *turns[following + 1 :]]
+        inside = _shared(answer.text, self.renderer.render(changed[: answer.turn + 1], tools).text)
+        inside = min(inside, answer.start)
+        if not self._earlier_closing:  # the next turn begins with the last added token before its content
+            found = list(self._added.finditer(answer.text, 0, inside))
+            if found:
+                return found[-1].start()
+            raise RefusedError("earlier answers are rewritten, and nothing ends them")
+        endings = {self._earlier_closing, *self._added.findall(before.text[before.start : before.end])[-1:]}
+        ends = [at + len(ending) for ending in endings if (at := answer.text.rfind(ending, 0, inside)) >= 0]
+        if not ends:
+            raise RefusedError("earlier answers are rewritten, and nothing ends them")
+        return max(ends)
+
+
+def _shared(one: str, other: str) -> int:
+    """The length of the common beginning."""
+    return len(commonprefix([one, other]))  # noqa: RUF071  # texts, not paths
+
+
+def _cut(text: str, spans: Sequence[tuple[int, int]]) -> Iterator[Piece]:
+    at, number = 0, 0
+    for start, end in spans:
+        if end > at:
+            number += start > at or not number  # marks that touch are one answer
+            yield text[at:start], 0
+            yield text[max(at, start) : end], number
+            at = end
+    yield text[at:], 0

@@ -1,0 +1,131 @@
+"""Finds the conversation in a row.
+
+    prompt, completion            two texts, or two lists of turns
+    messages                      [{"role": ..., "content": ...}, ...]
+    conversations                 [{"from": ..., "value": ...}, ...], as in ShareGPT
+    instruction, input, output    as in Alpaca; `input` may be missing
+
+`system` and `tools` may stand beside each. If a row has several layouts, the first that is not null counts.
+"""
+
+from collections.abc import Sequence
+
+from peers.data.chat.conversation import Conversation, Form, Turn
+from peers.data.chat.tally import Cause
+from peers.data.chat.turns import are_turns, as_list, by_lower_name, is_null, tools_in, turns_in
+from peers.data.formats.fields import Row, names_of, value_at
+from swarm.errors import DataError
+
+MESSAGES = "messages"
+_LISTS = (MESSAGES, "conversations", "conversation")
+_PAIRS = (("prompt", "completion"), ("prompt", "response"))
+_INSTRUCTED = (("instruction", "output"), ("instruction", "response"))
+_LAYOUTS = (_PAIRS[0], *((key,) for key in _LISTS), *_INSTRUCTED, _PAIRS[1])
+_INPUTS = ("input", "context")
+COLUMNS = frozenset({*(key for keys in _LAYOUTS for key in keys), *_INPUTS, "system", "history", "tools"})
+"""All fields that a layout reads."""
+NEEDS = "a conversation has the fields messages, or conversations, or prompt and completion, or instruction and output"
+_Marked = list[tuple[Turn, bool]]
+"""Turns, and whether the model learns each."""
+
+
+def has_layout(row: Row, field: str = "") -> bool:
+    """Whether a row has the fields of a layout, or turns under `field`."""
+    fields = by_lower_name(row)
+    return are_turns(_named(row, field)) or any(set(keys) <= fields.keys() for keys in _LAYOUTS)
+
+
+def conversation_of(row: Row, where: str, field: str = "") -> Conversation | Cause:
+    """The conversation in a row, or the cause to skip the row.
+
+    Args:
+        where: the row's place, for messages.
+        field: the field with the turns, if it has a name of its own.
+
+    Raises:
+        DataError: the row has no layout, or a field or a turn is malformed.
+    """
+    fields = by_lower_name(row)
+    named = _named(row, field)
+    if are_turns(named):
+        return _made(turns_in(named, field, where), "turns", fields, where)
+    layouts = [keys for keys in _LAYOUTS if set(keys) <= fields.keys()]
+    if not layouts and not _is_empty(named):
+        raise DataError(f"{where}: {NEEDS}, and this row has {names_of(row)}: rename its fields")
+    keys = next((keys for keys in layouts if not any(_is_empty(fields[key]) for key in keys)), None)
+    if keys is None:
+        is_asked = any(not _is_empty(fields[keys[0]]) for keys in layouts)
+        return Cause.NO_ANSWER if is_asked else Cause.EMPTY
+    if keys in _PAIRS:
+        return _completed(fields, keys[1], where)
+    turns = _instructed(fields, keys[1], where) if keys in _INSTRUCTED else turns_in(fields[keys[0]], keys[0], where)
+    return _made(turns, "turns", fields, where)
+
+
+def _named(row: Row, field: str) -> object:
+    return row[field] if field in row else value_at(row, field)
+
+
+def _is_empty(value: object) -> bool:
+    return is_null(value) or value in ("", "[]", [])
+
+
+def _completed(fields: Row, key: str, where: str) -> Conversation | Cause:
+    """Two texts are joined as they are, as TRL does. With `response` or a system prompt, they are turns."""
+    prompt, completion = fields["prompt"], fields[key]
+    asked = turns_in(prompt, "prompt", where) if _is_list(prompt) else [_said("user", fields, "prompt", where)]
+    is_listed = isinstance(completion, list) or (_is_list(prompt) and _is_list(completion))
+    answered = turns_in(completion, key, where) if is_listed else [_said("assistant", fields, key, where)]
+    turns = [*((turn, False) for turn, _ in asked), *answered]
+    if _is_list(prompt) or is_listed:
+        return _made(turns, "completion" if len(answered) == 1 else "turns", fields, where)
+    if key == "completion" and _is_empty(fields.get("system")):
+        return Conversation(tuple(turn for turn, _ in turns), (1,), "plain", where=where)
+    return _made(turns, "turns", fields, where)
+
+
+def _is_list(value: object) -> bool:
+    return isinstance(value, list) or are_turns(value)
+
+
+def _instructed(fields: Row, key: str, where: str) -> _Marked:
+    """Alpaca's layout. The input follows the instruction behind an empty line."""
+    given = [_text(fields, name, where) for name in ("instruction", *_INPUTS) if not _is_empty(fields.get(name))]
+    asked = {"role": "user", "content": "\n\n".join(text for text in given if text.strip())}
+    return [*_history(fields.get("history"), where), (asked, False), _said("assistant", fields, key, where)]
+
+
+def _history(value: object, where: str) -> _Marked:
+    """Earlier pairs of a question and its answer, which some files in Alpaca's layout have."""
+    turns: _Marked = []
+    for pair in [] if _is_empty(value) else as_list(value) or [None]:
+        match pair:
+            case [str() as asked, str() as answered]:
+                turns.append(({"role": "user", "content": asked}, False))
+                turns.append(({"role": "assistant", "content": answered}, bool(answered.strip())))
+            case _:
+                raise DataError(f"{where}: 'history' is no list of pairs of a question and its answer")
+    return turns
+
+
+def _said(role: str, fields: Row, key: str, where: str) -> tuple[Turn, bool]:
+    text = _text(fields, key, where)
+    return {"role": role, "content": text}, role == "assistant" and bool(text.strip())
+
+
+def _text(fields: Row, key: str, where: str) -> str:
+    value = fields[key]
+    if not isinstance(value, str):
+        raise DataError(f"{where}: {key!r} takes text, and holds a value of another type")
+    return value
+
+
+def _made(marked: Sequence[tuple[Turn, bool]], form: Form, fields: Row, where: str) -> Conversation | Cause:
+    """The conversation up to its last answer: later turns teach nothing."""
+    if not _is_empty(fields.get("system")) and all(turn["role"] != "system" for turn, _ in marked):
+        marked = [_said("system", fields, "system", where), *marked]
+    answers = tuple(number for number, (_, is_learnt) in enumerate(marked) if is_learnt)
+    if not answers:
+        return Cause.NO_ANSWER
+    turns = tuple(turn for turn, _ in marked[: answers[-1] + 1])
+    return Conversation(turns, answers, form, tools_in(fields.get("tools"), where), where)

@@ -1,0 +1,79 @@
+"""Finds the chat template and the named special tokens in a tokenizer's folder, as `transformers` does."""
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, cast
+
+from swarm.errors import ModelError
+
+TEMPLATE_NAME = "chat_template.jinja"
+MOST_TEMPLATE_CHARACTERS = 2**18
+_MOST_FILE_BYTES = 2**26
+"""A tokenizer's settings list its added tokens, of which there may be many thousands."""
+
+
+@dataclass(frozen=True)
+class Source:
+    """What a tokenizer's files say about conversations."""
+
+    template: str
+    """Jinja; empty if the model has no chat template."""
+    named_tokens: Mapping[str, str]
+    """The template's variables such as `eos_token`."""
+    tool_template: str = ""
+    """The template for conversations with tools, if the model has one of its own for them."""
+
+
+def read_source(folder: Path) -> Source:
+    """Raises ModelError if a file is unreadable or too large."""
+    settings = _object(folder / "tokenizer_config.json")
+    named: dict[str, str] = {}
+    for key, token in (*_object(folder / "special_tokens_map.json").items(), *settings.items()):
+        content: object = cast(dict[str, object], token).get("content") if isinstance(token, dict) else token
+        if key.endswith("_token") and isinstance(content, str):
+            named[key] = content
+    found: object = (
+        text_of(folder / TEMPLATE_NAME)
+        or settings.get("chat_template")
+        or _object(folder / "chat_template.json").get("chat_template")
+    )
+    by_name = _by_name(found, folder)
+    if any(len(text) > MOST_TEMPLATE_CHARACTERS for text in by_name.values()):
+        raise ModelError(f"the chat template in {folder} is longer than {MOST_TEMPLATE_CHARACTERS:,} characters")
+    return Source(by_name.get("default", ""), named, by_name.get("tool_use", ""))
+
+
+def text_of(path: Path) -> str:
+    """A file's text; empty if there is no such file. Raises ModelError."""
+    try:
+        if path.stat().st_size > _MOST_FILE_BYTES:
+            raise ModelError(f"{path} is larger than {_MOST_FILE_BYTES:,} bytes, which no tokenizer's settings are")
+        return path.read_text(encoding="utf-8-sig")
+    except FileNotFoundError:
+        return ""
+    except (OSError, UnicodeDecodeError) as error:
+        raise ModelError(f"{path} cannot be read: {error}") from None
+
+
+def _by_name(found: object, folder: Path) -> dict[str, str]:
+    """A model has one template, or a list of named ones."""
+    if not found or isinstance(found, str):
+        return {"default": found} if isinstance(found, str) else {}
+    by_name: dict[str, str] = {}
+    for each in cast(list[object], found) if isinstance(found, list) else [found]:
+        match each:
+            case {"name": str() as name, "template": str() as text}:
+                by_name[name] = text
+            case _:
+                raise ModelError(f"the chat_template in {folder} is neither a text nor a list of named templates")
+    return by_name
+
+
+def _object(path: Path) -> dict[str, Any]:
+    try:
+        found: object = json.loads(text_of(path) or "{}")
+    except (ValueError, RecursionError) as error:
+        raise ModelError(f"{path} cannot be read: {error}") from None
+    return cast(dict[str, Any], found) if isinstance(found, dict) else {}

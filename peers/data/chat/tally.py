@@ -1,0 +1,66 @@
+"""Counts the conversations that are skipped or cut, by cause."""
+
+import threading
+from collections import Counter
+from collections.abc import Mapping
+from enum import StrEnum
+
+from swarm.printable import printable
+
+
+class Cause(StrEnum):
+    """Why a conversation is not learnt as it stands in its row."""
+
+    EMPTY = "empty"
+    NO_ANSWER = "no_answer"
+    NO_TOOLS = "no_tools"
+    REFUSED = "refused"
+    TOO_LONG = "too_long"
+    CUT_BEHIND = "cut_behind"
+    CUT_INSIDE = "cut_inside"
+
+
+_KEPT = (Cause.CUT_BEHIND, Cause.CUT_INSIDE)
+_SAID = {
+    Cause.EMPTY: "rows skipped, since their conversation or prompt is null or empty",
+    Cause.NO_ANSWER: "conversations skipped, since they have no answer",
+    Cause.NO_TOOLS: "conversations skipped, since the model's chat template knows no tool calls",
+    Cause.REFUSED: "conversations skipped, since the model's chat template refuses their turns",
+    Cause.TOO_LONG: "conversations skipped, since their prompt alone fills the context",
+    Cause.CUT_BEHIND: "conversations longer than the context, cut behind the last whole answer that fits",
+    Cause.CUT_INSIDE: "conversations longer than the context, cut inside their first answer",
+}
+
+
+class Tally:
+    """Counts by cause, and the first place of each. Several threads may add to it."""
+
+    def __init__(self, counts: Mapping[str, int] | None = None) -> None:
+        """`counts` are stored ones; causes that this release lacks are left out."""
+        stored = counts or {}
+        self.counts = Counter({cause: stored[cause] for cause in Cause if stored.get(cause)})
+        self._first: dict[Cause, str] = {}
+        self._lock = threading.Lock()
+
+    def add(self, cause: Cause, where: str = "") -> None:
+        with self._lock:
+            self.counts[cause] += 1
+            self._first.setdefault(cause, where)
+
+    @property
+    def skipped(self) -> int:
+        return sum(count for cause, count in self.counts.items() if cause not in _KEPT)
+
+    @property
+    def nameless_lines(self) -> list[str]:
+        """A sentence for each cause. It names no file, so a trainer's warnings may hold it."""
+        return [self._line(cause) for cause in Cause if self.counts[cause]]
+
+    @property
+    def lines(self) -> list[str]:
+        """The same with the first place of each cause, safe for a terminal."""
+        firsts = {cause: f" (first: {where})" for cause, where in self._first.items() if where}
+        return [printable(self._line(cause) + firsts.get(cause, "")) for cause in Cause if self.counts[cause]]
+
+    def _line(self, cause: Cause) -> str:
+        return f"{_SAID[cause]}: {self.counts[cause]:,}"

@@ -1,0 +1,187 @@
+"""Turns conversations into a model's tokens, and says which of them are targets.
+
+A conversation that is longer than the context is cut behind its last whole answer that fits. If none fits, it is cut
+inside the first. If no token of an answer remains, it is skipped.
+"""
+
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+from peers.data.byte_tokens import CHAT_TEMPLATE, END, byte_tokenizer, byte_vocabulary
+from peers.data.chat.answers import Answers
+from peers.data.chat.controls import Controls, Piece, escaped, pattern_of
+from peers.data.chat.conversation import Conversation, Tokens, Turn
+from peers.data.chat.rendering import RefusedError, Renderer
+from peers.data.chat.source import Source, read_source
+from peers.data.chat.tally import Cause, Tally
+from peers.data.shards.vocabulary import read_vocabulary
+from peers.data.tokens import Words
+from swarm.errors import ModelError
+
+REMEDY = (
+    "write the rows as prompt and completion, which need no template as two texts, or found the run from a model "
+    "with a chat template"
+)
+_CHARACTERS_A_TOKEN = 64
+"""More than any text has on average. What lies beyond so many for each token of the context is not encoded."""
+
+
+@dataclass(frozen=True)
+class _Compiled:
+    answers: Answers
+    not_in_answers: re.Pattern[str]
+    """Tokens that no text may become."""
+    not_in_prompts: re.Pattern[str]
+    """Also the template's other tokens, such as those around a tool's result."""
+
+
+class ChatTemplate:
+    """A model's tokenizer with its chat template, if it has one."""
+
+    def __init__(self, folder: Path | None) -> None:
+        """Reads a tokenizer's folder; None where tokens are bytes. Raises ModelError."""
+        self._source = Source(CHAT_TEMPLATE, {"eos_token": END}) if folder is None else read_source(folder)
+        self._words, self._end = _bytes() if folder is None else read_vocabulary(folder)
+        self._controls = Controls(self._words, self._source.named_tokens.values())
+        self._special = pattern_of(self._controls.special)
+        self._bos = [] if self._words.bos is None else [self._words.bos]
+
+    @classmethod
+    def of_bytes(cls) -> "ChatTemplate":
+        return cls(None)
+
+    @property
+    def has_template(self) -> bool:
+        return bool(self._source.template)
+
+    def encode(self, conversation: Conversation, longest: int, tally: Tally | None = None) -> Tokens | None:
+        """At most `longest` tokens; None if the conversation is skipped. Several threads may call this at once.
+
+        Args:
+            tally: gets the conversation if it is skipped or cut.
+
+        Raises:
+            ModelError: the conversation needs a chat template, and the model has none that can be used.
+        """
+        where = conversation.where
+        tokens, cause = None, Cause.NO_TOOLS
+        try:
+            if not self._lacks_tools(conversation):
+                tokens, cause = _fitted(*self._encoded(conversation, longest * _CHARACTERS_A_TOKEN), longest)
+        except RefusedError as error:
+            cause, where = Cause.REFUSED, f"{where}: {error}"
+        if cause is not None and tally is not None:
+            tally.add(cause, where)
+        return tokens
+
+    def prompt(self, turns: Sequence[Turn]) -> list[int]:
+        """The tokens of some turns, and of the beginning of an answer. Raises ModelError."""
+        compiled = self._usual
+        try:
+            text = compiled.answers.renderer.render(_escaped(turns, compiled), asks=True).text
+        except RefusedError as error:
+            raise ModelError(f"the chat template refuses the prompt: {str(error)!r}") from None
+        return self._controls.encode([(text, 0)])[0]
+
+    def end_of_turn(self) -> int | None:
+        """The token that ends an answer, if the template has one. Raises ModelError."""
+        return self._words.tokenizer.token_to_id(self._usual.answers.end_token)
+
+    @cached_property
+    def _usual(self) -> _Compiled:
+        if not self.has_template:
+            raise ModelError(f"the model has no chat template, which conversations need: {REMEDY}")
+        return self._compiled(self._source.template)
+
+    @cached_property
+    def _with_tools(self) -> _Compiled:
+        return self._compiled(self._source.tool_template) if self._source.tool_template else self._usual
+
+    def _compiled(self, template: str) -> _Compiled:
+        controls = self._controls
+        answers = Answers(Renderer(template, self._source.named_tokens), pattern_of(controls.added))
+        of_turns = controls.special | answers.turn_tokens
+        of_template = {token for token in controls.added if token in template}
+        return _Compiled(answers, pattern_of(of_turns), pattern_of(of_turns | of_template))
+
+    def _for(self, conversation: Conversation) -> _Compiled:
+        return self._with_tools if conversation.tools else self._usual
+
+    def _lacks_tools(self, conversation: Conversation) -> bool:
+        """Whether the template would drop the conversation's tool calls."""
+        has_calls = any("tool_calls" in turn for turn in conversation.turns)
+        return has_calls and "tool_calls" not in self._for(conversation).answers.renderer.source
+
+    def _encoded(self, conversation: Conversation, most_characters: int) -> tuple[list[int], list[int], bool]:
+        """The tokens, each one's answer, and whether they are the whole conversation."""
+        if conversation.form == "plain":
+            return self._plain(conversation, most_characters)
+        compiled = self._for(conversation)
+        turns, tools = _escaped(conversation.turns, compiled), escaped(conversation.tools, compiled.not_in_prompts)
+        if conversation.form == "completion" and len(turns) > 1:
+            prompt = compiled.answers.renderer.render(turns[:-1], tools, asks=True).text
+            answer = compiled.answers.last_answer(turns, tools)
+            return self._completed(prompt, answer.text, answer.start, most_characters)
+        pieces, is_whole = _within(compiled.answers.pieces(turns, conversation.answers, tools), most_characters)
+        return *self._controls.encode(pieces), is_whole
+
+    def _plain(self, conversation: Conversation, most_characters: int) -> tuple[list[int], list[int], bool]:
+        """Two texts, between the tokens that begin and end a text. Such tokens that the row spells count once."""
+        first, last = (self._words.tokenizer.id_to_token(token) or "" for token in ((self._bos or [0])[0], self._end))
+        prompt, completion = (turn["content"] for turn in conversation.turns)
+        prompt = escaped(prompt.removeprefix(first) if self._bos else prompt, self._special)
+        whole = prompt + escaped(completion.removesuffix(last), self._special)
+        ids, answers, is_whole = self._completed(prompt, whole, len(prompt), most_characters)
+        return [*self._bos, *ids, self._end], [*[0] * len(self._bos), *answers, int(is_whole)], is_whole
+
+    def _completed(self, prompt: str, whole: str, start: int, most: int) -> tuple[list[int], list[int], bool]:
+        """As in TRL, a completion is all behind the tokens that the prompt alone begins with."""
+        pieces, is_whole = _within([(whole[:start], 0), (whole[start:], 1)], most)
+        ids, answers = self._controls.encode(pieces)
+        if 1 in answers and prompt.startswith(whole[:start]):
+            alone, _ = self._controls.encode([(prompt[:most], 0)])
+            same = next((at for at, pair in enumerate(zip(ids, alone, strict=False)) if pair[0] != pair[1]), len(alone))
+            answers = [int(at >= same) for at in range(len(ids))]
+        return ids, answers, is_whole
+
+
+def _bytes() -> tuple[Words, int]:
+    tokenizer = byte_tokenizer()
+    tokenizer.encode_special_tokens = True
+    return Words(tokenizer), byte_vocabulary()[END]
+
+
+def _escaped(turns: Sequence[Turn], compiled: _Compiled) -> list[Turn]:
+    return [
+        escaped(dict(turn), compiled.not_in_answers if turn["role"] == "assistant" else compiled.not_in_prompts)
+        for turn in turns
+    ]
+
+
+def _within(pieces: Iterable[Piece], most_characters: int) -> tuple[list[Piece], bool]:
+    """The first characters of the pieces, and whether those are all."""
+    kept: list[Piece] = []
+    for text, answer in pieces:
+        if text:
+            kept.append((text[:most_characters], answer))
+        most_characters -= len(text)
+        if most_characters < 0:
+            return kept, False
+    return kept, True
+
+
+def _fitted(ids: list[int], answers: list[int], is_whole: bool, longest: int) -> tuple[Tokens | None, Cause | None]:
+    """The tokens that fit the context, and what happened to the others."""
+    ends = {answer: at + 1 for at, answer in enumerate(answers) if answer and at}
+    whole_ends = [end for end in ends.values() if end <= longest and (is_whole or end < len(ids))]
+    if is_whole and len(whole_ends) == len(ends):
+        kept, cause = longest, None if ends else Cause.NO_ANSWER
+    elif whole_ends:
+        kept, cause = max(whole_ends), Cause.CUT_BEHIND
+    else:
+        kept, cause = longest, Cause.CUT_INSIDE if any(answers[1:longest]) else Cause.TOO_LONG
+    is_target = [at > 0 and answer > 0 for at, answer in enumerate(answers[:kept])]
+    return Tokens(ids[:kept], is_target) if any(is_target) else None, cause
