@@ -39,7 +39,9 @@ def export(
     source: Annotated[str, typer.Argument(help="A peer's state folder (the peer may be running), or an invite.")],
     out: Annotated[Path, typer.Option(metavar="DIR", help="Folder to make; must not exist yet.")],
     round_number: Round = None,
-    form: Annotated[str, typer.Option("--format", help="hf for transformers, or gguf for llama.cpp.")] = "hf",
+    form: Annotated[
+        str, typer.Option("--format", help="hf for transformers, gguf for llama.cpp, or peft for an adapter alone.")
+    ] = "hf",
     dtype: Annotated[str, typer.Option(help="original (that of the adopted model), or float32.")] = "original",
     identity: MemberKey = None,
     as_json: JsonFlag = False,
@@ -47,8 +49,9 @@ def export(
     """Take the model home: weights, tokenizer, licence and a model card, verified from the charter on.
 
     The run goes on meanwhile. With an invite this machine only downloads; it does not train.
+    In an adapter run, hf and gguf have the adapter merged into the frozen weights.
     """
-    arguments.one_of(form, ["hf", "gguf"], "--format")
+    arguments.one_of(form, ["hf", "gguf", "peft"], "--format")
     arguments.one_of(dtype, ["original", "float32"], "--dtype")
     arguments.new_file(out)
 

@@ -2,11 +2,12 @@
 
 import shlex
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 
 from peers.export.write import Export
 from peers.lineage.base import verify_base
-from peers.lineage.weights import is_base
+from peers.lineage.weights import holds_base
 from peers.machine.scratch import hidden_beside
 from swarm.errors import StateError, TapestryError
 from swarm.state.shared_base import set_aside
@@ -17,6 +18,8 @@ FINAL = "final-model"
 def export_final(state: Path, say: Callable[[str], None]) -> Path:
     """Verifies the newest base of a state folder, and writes it as `tapestry export` does. Returns the folder.
 
+    An adapter is written alone, as with `--format peft`.
+
     Raises:
         StateError: it cannot be written; the message has the line that tries again.
     """
@@ -25,7 +28,9 @@ def export_final(state: Path, say: Callable[[str], None]) -> Path:
         with wanted.disk_errors(), hidden_beside(wanted.out, "tapestry export") as scratch:
             say("verifying the run's records and the model, from the charter on")
             verified = verify_base(state, None)
-            if not (wanted.out.exists() and is_base(wanted.out, verified.base_N)):
+            if verified.run.charter.model.is_adapter:  # a node may lack the frozen weights, or the room for a merge
+                wanted = replace(wanted, form="peft")
+            if not (wanted.out.exists() and holds_base(wanted.out, verified.run, verified.base_N, state)):
                 wanted.check(verified.run)
                 set_aside(wanted.out)
                 wanted.write(verified, scratch, say)

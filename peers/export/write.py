@@ -1,4 +1,4 @@
-"""Writes a verified Shared Base as a folder for transformers or llama.cpp, whole or not at all."""
+"""Writes a verified Shared Base as a folder for transformers, peft or llama.cpp, whole or not at all."""
 
 import errno
 import os
@@ -9,7 +9,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from peers.lineage.base import Verified, write_loadable
+from peers.lineage.base import Verified, put_byte_tokenizer, write_loadable
+from peers.lineage.weights import write_model
 from peers.models.card import CHARTER_COPY, model_card
 from peers.models.files import CARD_NAME, put_licences
 from peers.terminal.figures import in_bytes
@@ -29,17 +30,21 @@ class Export:
 
     out: Path
     form: str
-    """`hf` or `gguf`."""
+    """`hf`, `gguf` or `peft`."""
     dtype: str
     """`original` or `float32`."""
 
     def dtype_of(self, run: Run) -> Dtype:
-        return run.charter.model.dtype if self.dtype == "original" else "float32"
+        return run.charter.model.dtype if self.dtype == "original" and self.form != "peft" else "float32"
 
     def check(self, run: Run) -> None:
         """Raises ModelError if the run's model has no such form, and StateError if its weights cannot fit the disk."""
         model = run.charter.model
-        needed_bytes = model.parameters * (4 if self.dtype_of(run) == "float32" else 2)
+        if self.form == "peft" and not model.is_adapter:
+            raise ModelError("this run trains all weights, so it has no adapter: leave --format out")
+        is_merged = model.is_adapter and self.form != "peft"
+        parameters = model.adapter.frozen_parameters if is_merged else model.parameters
+        needed_bytes = parameters * (4 if self.dtype_of(run) == "float32" else 2)
         if self.form == "gguf":
             from peers.export.gguf_file import require_convertible
 
@@ -55,8 +60,13 @@ class Export:
         """Makes the folder in `scratch`, which is on the same disk, and then gives it its name."""
         run, folder = verified.run, scratch / "hf"
         say(f"writing the model of round {verified.mark.round}")
-        write_loadable(verified, folder, self.dtype_of(run))
-        (folder / CARD_NAME).write_text(model_card(run, verified.mark, self.dtype_of(run)), encoding="utf-8")
+        if self.form == "peft":
+            write_model(run, verified.base_N, verified.state, folder)
+            put_byte_tokenizer(run, folder)
+        else:
+            write_loadable(verified, folder, self.dtype_of(run), say)
+        card = model_card(run, verified.mark, self.dtype_of(run), is_adapter=self.form == "peft")
+        (folder / CARD_NAME).write_text(card, encoding="utf-8")
         shutil.copyfile(verified.state / CHARTER_NAME, folder / CHARTER_COPY)
         if self.form == "gguf":
             say("converting the model to GGUF")

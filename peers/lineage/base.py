@@ -4,7 +4,8 @@ A build never begins with an unverified base. A state folder proves its base by 
 weights alone proves nothing: it is accepted only inside a state folder that proves exactly the same base.
 """
 
-from collections.abc import Mapping, Sequence
+import json
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,7 +15,8 @@ import numpy as np
 from peers.data.digests import refuse_pickles, weights_digest
 from peers.lineage.history import CHARTER_NAME, Step, last_record, read_run, walk
 from peers.lineage.replay import restore
-from peers.lineage.weights import is_base, write_model
+from peers.lineage.weights import holds_base, write_model
+from peers.models.files import files_of, frozen_of
 from swarm.charter.manifest import Dtype
 from swarm.errors import LineageError, ModelError, StateError, UsageError
 from swarm.state.chain import Mark
@@ -63,7 +65,7 @@ def verify_base(source: Path, round_number: int | None) -> Verified:
     run = read_run(state, None)
     steps, base_N = proven_base(run, state, round_number)
     mark = steps[-1].after if steps else Mark.genesis(run)
-    if is_export and not is_base(source, base_N):
+    if is_export and not holds_base(source, run, base_N, state):
         raise ModelError(
             f"the weights in {source} are not the Shared Base of round {mark.round}: build on {state} instead"
         )
@@ -113,14 +115,29 @@ def write_base(verified: Verified, folder: Path) -> str:
     return weights_digest(folder)
 
 
-def write_loadable(verified: Verified, folder: Path, dtype: Dtype) -> None:
-    """As `write_model`, and with a tokenizer also where tokens are bytes."""
+def write_loadable(
+    verified: Verified, folder: Path, dtype: Dtype, say: Callable[[str], None] = lambda text: None
+) -> None:
+    """As `write_model`, but an adapter is merged into its frozen weights, and bytes get a tokenizer too."""
+    model, state = verified.run.charter.model, verified.state
+    if model.is_adapter:
+        from peers.models.merge import save_merged
+
+        say("checking the frozen weights")
+        save_merged(model, verified.base_N, frozen_of(state, model), files_of(state, model), folder, dtype, say)
+    else:
+        write_model(verified.run, verified.base_N, state, folder, dtype)
+    put_byte_tokenizer(verified.run, folder)
+
+
+def put_byte_tokenizer(run: Run, folder: Path) -> None:
+    """Gives a model folder a tokenizer if the run's tokens are bytes."""
     from peers.models.byte_tokenizer import write_tokenizer
 
-    charter = verified.run.charter
-    write_model(verified.run, verified.base_N, verified.state, folder, dtype)
-    if charter.model.config_json and not charter.model.tokenizer_digest:
-        write_tokenizer(folder, longest_of(folder) or charter.training.sequence_length)
+    model = run.charter.model
+    if model.config_json and not model.tokenizer_digest:
+        longest = longest_in(json.loads(model.config_json)) if model.is_adapter else longest_of(folder)
+        write_tokenizer(folder, longest or run.charter.training.sequence_length)
 
 
 def longest_of(folder: Path) -> int | None:

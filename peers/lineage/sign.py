@@ -21,7 +21,7 @@ from peers.lineage.replay import replay
 from peers.lineage.sources import data_of, privacy_of
 from peers.lineage.statement import STATE_DIGEST, Lineage, Measure, Parent, Statement
 from peers.lineage.subjects import STATEMENT_NAME, subjects_of
-from peers.lineage.weights import has_buffers, is_base, write_model
+from peers.lineage.weights import has_buffers, holds_base, write_model
 from peers.models.card import Place
 from swarm.errors import LineageError
 from swarm.identity.key import Identity
@@ -137,7 +137,7 @@ def write_statement(folder: Path, lineage: Lineage, identity: Identity) -> Signe
 
 def _is_written(run: Run, base_N: np.ndarray, state: Path, folder: Path) -> bool:
     """Whether a model folder holds this base, with the run's tokenizer and buffers."""
-    if not (folder.is_dir() and is_base(folder, base_N)):
+    if not (folder.is_dir() and holds_base(folder, run, base_N, state)):
         return False
     return has_tokenizer(folder, run.charter.model.tokenizer_digest) and has_buffers(folder, run, state)
 

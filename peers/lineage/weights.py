@@ -1,7 +1,7 @@
 """Compares a model folder's weights with a base bit for bit, and writes a base as a model folder. Safetensors only.
 
 If the charter names a `transformers` config, `transformers` can load the folder. In library use a base is one
-safetensors file with one tensor.
+safetensors file with one tensor. The base of an adapter run is a folder for peft, or is merged into the frozen weights.
 """
 
 from collections.abc import Mapping
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from safetensors import SafetensorError
 
-from peers.models.files import files_of, put_files
+from peers.models.files import ADAPTER_CONFIG_NAME, files_of, frozen_of, put_files
 from swarm.charter.manifest import Dtype
 from swarm.errors import LineageError, ModelError
 from swarm.state.disk import replace_file
@@ -22,6 +22,30 @@ if TYPE_CHECKING:
     import torch
 
 BASE_NAME = "base.safetensors"
+
+
+def holds_base(folder: Path, run: Run, base_N: np.ndarray, state: Path) -> bool:
+    """Whether a folder's weights are this base of a run: as they are, or as an adapter's merge.
+
+    Raises:
+        LineageError: a file is not safetensors.
+        ModelError: the folder is a merge, and neither the state folder nor the hub's cache has the frozen weights.
+    """
+    model = run.charter.model
+    if not model.is_adapter:
+        return is_base(folder, base_N)
+    if is_merged(folder, run):
+        from peers.models.merge import is_merge_of
+
+        return is_merge_of(folder, model, base_N, frozen_of(state, model))
+    from peers.models.adapter_folder import is_adapter_of
+
+    return is_adapter_of(folder, model, base_N)
+
+
+def is_merged(folder: Path, run: Run) -> bool:
+    """Whether a model folder of an adapter run has whole weights, and not the adapter alone."""
+    return run.charter.model.is_adapter and not (folder / ADAPTER_CONFIG_NAME).exists()
 
 
 def is_base(folder: Path, base_N: np.ndarray) -> bool:
@@ -50,7 +74,7 @@ def is_base(folder: Path, base_N: np.ndarray) -> bool:
 def has_buffers(folder: Path, run: Run, state: Path) -> bool:
     """Whether a model folder has the buffers that the run adopted. Raises ModelError if the state folder lacks them."""
     model = run.charter.model
-    if not model.files_digest:
+    if not model.files_digest or model.is_adapter:  # frozen weights have their own buffers
         return True
     from peers.models.weights import adopted_buffers, buffers_of, load_model
 
@@ -61,6 +85,8 @@ def has_buffers(folder: Path, run: Run, state: Path) -> bool:
 
 def write_model(run: Run, base_N: np.ndarray, state: Path, folder: Path, dtype: Dtype = "float32") -> None:
     """Writes a base as a new model folder, with the tokenizer and all other files of the run's model.
+
+    An adapter is written alone, in float32.
 
     Args:
         base_N: float32 [N].
@@ -73,6 +99,11 @@ def write_model(run: Run, base_N: np.ndarray, state: Path, folder: Path, dtype: 
     model = run.charter.model
     files = files_of(state, model)
     folder.mkdir()
+    if model.is_adapter:
+        from peers.models.adapter_folder import save_adapter
+
+        save_adapter(model, base_N, files, folder)
+        return
     if model.config_json:
         from peers.models.weights import save_model
 

@@ -47,21 +47,26 @@ def origin_matter(origin: str) -> list[str]:
     return [f"base_model: {json.dumps(repository)}"] if repository else []
 
 
-def origin_line(origin: str, licence: str) -> str:
-    """The list item that names an adopted model and its licence."""
+def origin_line(origin: str, licence: str, frozen: str = "") -> str:
+    """The list item that names an adopted model and its licence; `frozen` is the digest of frozen weights."""
     terms = f"whose licence is {as_code(licence)}" if licence else "which names no licence"
+    if frozen:
+        return f"- The run adapts the frozen model {as_code(origin)}, {terms}. Its digest is {as_code(frozen)}."
     return f"- The run continues the model {as_code(origin)}, {terms}."
 
 
-def model_card(run: Run, mark: Mark, dtype: str) -> str:
-    """Markdown with the front matter that the hub reads."""
+def model_card(run: Run, mark: Mark, dtype: str, *, is_adapter: bool = False) -> str:
+    """Markdown with the front matter that the hub reads. `is_adapter`: the folder has an adapter alone."""
     charter = run.under(mark.rules).charter
     model, corpora = charter.model, charter.data.corpora
     licence = model.licence.lower() if _HUB_LICENCE.fullmatch(model.licence.lower()) else "other"
+    # For the hub, a merge is made of several whole models.
+    library, relation = ("peft", "adapter") if is_adapter else ("transformers", "finetune")
     lines = [
         "---",
-        *(["library_name: transformers", "pipeline_tag: text-generation"] if model.config_json else []),
+        *([f"library_name: {library}", "pipeline_tag: text-generation"] if model.config_json else []),
         *origin_matter(model.origin),
+        *([f"base_model_relation: {relation}"] if model.is_adapter and hub_repository(model.origin) else []),
         *([f"license: {json.dumps(licence)}"] if model.licence else []),
         "tags:",
         "- tapestry",
@@ -73,8 +78,9 @@ def model_card(run: Run, mark: Mark, dtype: str) -> str:
         "",
         f"# {as_code(charter.run.name)}, round {mark.round}",
         "",
-        f"The Shared Base of a peer-to-peer training run with Tapestry: {model.parameters:,} parameters in {dtype}.",
+        f"The Shared Base of a peer-to-peer training run with Tapestry: {_content(model, dtype, is_adapter)}.",
         "",
+        *(_use(model) if is_adapter else []),
         "## Where it comes from",
         "",
         _beginning(model),
@@ -110,9 +116,32 @@ def read_place(folder: Path) -> Place | None:
     return place if place.round >= 0 else None
 
 
+def _content(model: Model, dtype: str, is_adapter: bool) -> str:
+    if not model.is_adapter:
+        return f"{model.parameters:,} parameters in {dtype}"
+    adapter = f"a LoRA adapter of rank {model.adapter.rank} with {model.parameters:,} parameters"
+    if is_adapter:
+        return f"{adapter} in {dtype}"
+    return f"{adapter}, merged into {model.adapter.frozen_parameters:,} frozen parameters and written in {dtype}"
+
+
+def _use(model: Model) -> list[str]:
+    """The section that says how to load an adapter."""
+    if hub_repository(model.origin):
+        where = "peft takes the frozen model from the Hugging Face hub."
+        loading = ["from peft import AutoPeftModelForCausalLM", "from transformers import AutoTokenizer", ""]
+        loading += ['model = AutoPeftModelForCausalLM.from_pretrained("FOLDER")']
+    else:
+        where = "FROZEN is a folder with the frozen model, such as `frozen` in a peer's state folder."
+        loading = ["from peft import PeftModel", "from transformers import AutoModelForCausalLM, AutoTokenizer", ""]
+        loading += ['model = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained("FROZEN"), "FOLDER")']
+    code = ["```python", *loading, 'tokenizer = AutoTokenizer.from_pretrained("FOLDER")', "```"]
+    return ["## Use", "", f"FOLDER is this folder. {where}", "", *code, ""]
+
+
 def _beginning(model: Model) -> str:
     if model.origin:
-        return origin_line(model.origin, model.licence)
+        return origin_line(model.origin, model.licence, model.adapter.frozen_digest)
     if model.checkpoint_digest:
         return f"- The run continues a checkpoint with the digest {as_code(model.checkpoint_digest)}."
     return f"- The run began with {'random weights' if model.config_json else 'weights that its members brought'}."

@@ -27,6 +27,7 @@ BUFFERS_NAME = "buffers.safetensors"
 FLOAT32_NAME = "float32.json"
 """Names of the tensors that a 16-bit checkpoint holds in float32."""
 CARD_NAME, ORIGINAL_CARD_NAME = "README.md", "ORIGINAL_README.md"
+ADAPTER_NAME, ADAPTER_CONFIG_NAME = "adapter_model.safetensors", "adapter_config.json"
 
 _LOOK_EVERY_S = 0.5
 _SETTINGS = (GENERATION_NAME, "chat_template.json", "preprocessor_config.json", "processor_config.json")

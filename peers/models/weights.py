@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 from safetensors import SafetensorError
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 from transformers import AutoModelForCausalLM, GenerationConfig
 from transformers.utils import logging as transformers_logging
@@ -134,11 +134,23 @@ def save_model(model: Model, base_N: np.ndarray, files: Path | None, folder: Pat
     saved, original = json.loads((folder / CONFIG_NAME).read_bytes()), json.loads(model.config_json)
     # An adopted config stays in its authors' spelling, which older readers know.
     is_kept = bool(model.checkpoint_digest) and original["model_type"] == saved["model_type"]
-    config = {"architectures": saved["architectures"]} | original if is_kept else saved
-    config = _for_all_readers(config | {"dtype": dtype}, dtype)
-    (folder / CONFIG_NAME).write_text(json.dumps(config, indent=2, sort_keys=True) + "\n")
+    write_config({"architectures": saved["architectures"]} | original if is_kept else saved, folder, dtype)
     if files is not None:
         put_files(files, folder)
+
+
+def write_config(config: dict[str, Any], folder: Path, dtype: Dtype) -> None:
+    """Writes the config of a model folder whose weights have this dtype. Raises OSError."""
+    config = _for_all_readers(config | {"dtype": dtype}, dtype)
+    (folder / CONFIG_NAME).write_text(json.dumps(config, indent=2, sort_keys=True) + "\n")
+
+
+def save_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:
+    """Writes one safetensors file. Raises OSError."""
+    try:
+        save_file(dict(tensors), path, {"format": "pt"})
+    except SafetensorError as error:
+        raise OSError(None, first_line(error), str(path)) from None
 
 
 def _cast(model: nn.Module, dtype: torch.dtype, kept: Collection[str]) -> None:

@@ -84,6 +84,7 @@ def train(config: TrainerConfig) -> None:
     from peers.data.gather import beginnings
     from peers.data.shards.mixture import Mixture
     from peers.machine import needs
+    from peers.models.adapter_folder import save_adapter
     from peers.models.files import await_files, await_frozen
     from peers.models.frozen import adapted
     from peers.models.packing import PackedText, packed_among
@@ -179,7 +180,8 @@ def train(config: TrainerConfig) -> None:
         base_N = train_on_records(run, config.dp, config.inner_state)
     if ranks.is_first and not charter.model.is_adapter:
         with told(Path(config.export)):
-            save_model(charter.model, base_N, model_files, Path(config.export))
+            save = save_adapter if charter.model.is_adapter else save_model
+            save(charter.model, base_N, model_files, Path(config.export))
 
 
 def _begin(config: TrainerConfig) -> "tuple[TrainerEnd | None, Begun, Ranks]":

@@ -1,6 +1,7 @@
 """A small chat model in bfloat16, and the state folder of a run that has adopted it."""
 
 import json
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -10,9 +11,11 @@ from safetensors.numpy import save_file
 from tokenizers import Tokenizer, processors
 from transformers import AutoModelForCausalLM
 
-from peers.models.checkpoint import adopt
+from peers.models.checkpoint import Checkpoint, adopt
+from peers.models.hub import weight_names
+from peers.models.lora import Lora
 from swarm.charter.manifest import Model
-from swarm.corpora import model_files
+from swarm.corpora import frozen, model_files
 from tests.simulation import make_charter
 from tests.unit.peers.build.ground import ROUNDS, play
 from tests.unit.peers.leaving.test_bundle import tapestry
@@ -37,11 +40,8 @@ def make_chat_model(folder: Path) -> Path:
     return folder
 
 
-def make_adopted(state: Path, checkpoint: Path) -> Path:
-    """Also writes charter.state0.safetensors beside the state folder."""
-    charter = make_charter(3)
-    found = adopt(checkpoint, charter.outer, charter.reduce)
-    model = Model(
+def model_of(found: Checkpoint) -> Model:
+    return Model(
         config_json=found.config_json,
         parameters=found.state.parameters,
         schema_digest=found.state.schema_digest,
@@ -52,8 +52,20 @@ def make_adopted(state: Path, checkpoint: Path) -> Path:
         licence=found.licence,
         dtype=found.dtype,
         files_digest=model_files.digest_over(found.files),
+        adapter=found.adapter,
     )
+
+
+def make_adopted(state: Path, checkpoint: Path, lora: Lora | None = None) -> Path:
+    """Also writes charter.state0.safetensors beside the state folder."""
+    charter = make_charter(3)
+    found = adopt(checkpoint, charter.outer, charter.reduce, lora)
+    model = model_of(found)
     state.mkdir()
+    if lora is not None:
+        (state / frozen.FOLDER_NAME).mkdir()
+        for name in ("config.json", *weight_names(checkpoint)):
+            shutil.copyfile(checkpoint / name, state / frozen.FOLDER_NAME / name)
     zero = state.with_name("charter.state0.safetensors")
     save_file({"base": found.state.base, **model_files.as_tensors(found.files)}, zero)
     model_files.unpack(zero, model.files_digest, state)

@@ -1,0 +1,88 @@
+"""Writes an adapter run's base as a folder that peft loads, and compares such a folder with a base.
+
+Neither needs the frozen weights: names and shapes follow from the charter.
+"""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from safetensors import SafetensorError
+from safetensors.torch import load_file
+from torch import Tensor, nn
+
+from peers.models.adapter import add_adapter
+from peers.models.card import hub_repository
+from peers.models.files import ADAPTER_CONFIG_NAME, ADAPTER_NAME, put_files
+from peers.models.model import build, load_vector, vector_parameters
+from peers.models.weights import save_tensors, weightless
+from swarm.charter.manifest import Model
+from swarm.errors import ModelError
+from swarm.vector.flatten import named_parameters, schema, schema_digest
+
+_PREFIX = "base_model.model."
+"""A `PeftModel` holds the model under this name."""
+_STATED = ("peft_type", "r", "lora_alpha", "lora_dropout", "bias")
+"""Stated even if they have peft's defaults, for readers that have no defaults."""
+_WHEREABOUTS = ("base_model_name_or_path", "revision")
+
+
+def hollow(model: Model) -> Any:
+    """A run's model without an adapter, whose weights are zeros that take no memory."""
+    with weightless():
+        made: Any = build(model.config_json)
+    for each in named_parameters(made).values():
+        torch.utils.swap_tensors(each, nn.Parameter(torch.zeros(()).expand(each.shape)))
+    return made
+
+
+def put_adapter(made: Any, model: Model, base_N: np.ndarray) -> Any:
+    """Adds the run's adapter with the factors of a base to a hollow model, and returns that. Raises ModelError."""
+    add_adapter(made, model.adapter)
+    if schema_digest(schema(vector_parameters(made).items())) != model.schema_digest:
+        raise ModelError(
+            "peft and transformers give the adapter other layers than the charter has: install the founder's versions"
+        )
+    load_vector(made, base_N)
+    return made
+
+
+def save_adapter(model: Model, base_N: np.ndarray, files: Path | None, folder: Path) -> None:
+    """Writes the factors in float32, with all of the model's files. Raises OSError or ModelError."""
+    config, factors = _in_peft_terms(model, base_N)
+    folder.mkdir(parents=True, exist_ok=True)
+    save_tensors(factors, folder / ADAPTER_NAME)
+    repository = hub_repository(model.origin)
+    whereabouts = (repository, model.origin.partition("@")[2]) if repository else (model.origin, None)
+    config |= zip(_WHEREABOUTS, whereabouts, strict=True)
+    (folder / ADAPTER_CONFIG_NAME).write_text(json.dumps(config, indent=2, sort_keys=True) + "\n")
+    if files is not None:
+        put_files(files, folder)
+
+
+def is_adapter_of(folder: Path, model: Model, base_N: np.ndarray) -> bool:
+    """Whether a folder has the factors of a base bit for bit, with the run's rank, scale and layers."""
+    config, factors = _in_peft_terms(model, base_N)
+    try:
+        stated = dict(json.loads((folder / ADAPTER_CONFIG_NAME).read_bytes()))
+        stored = load_file(folder / ADAPTER_NAME)
+    except (OSError, ValueError, TypeError, RecursionError, SafetensorError):
+        return False
+    if {key: value for key, value in stated.items() if key not in _WHEREABOUTS} != config:
+        return False
+    return stored.keys() == factors.keys() and all(
+        each.dtype == torch.float32 and each.equal(factors[name]) for name, each in stored.items()
+    )
+
+
+def _in_peft_terms(model: Model, base_N: np.ndarray) -> tuple[dict[str, Any], dict[str, Tensor]]:
+    """Config and tensors as peft saves them. Unused settings are left out, since older readers refuse them."""
+    from peft import LoraConfig, get_peft_model_state_dict
+
+    made = put_adapter(hollow(model), model, base_N)
+    usual, settings = LoraConfig().to_dict(), made.peft_config["default"].to_dict() | {"inference_mode": True}
+    config = {key: value for key, value in settings.items() if key in _STATED or (value and value != usual[key])}
+    factors = get_peft_model_state_dict(made, save_embedding_layers=False)
+    return json.loads(json.dumps(config, default=sorted)), {_PREFIX + name: each for name, each in factors.items()}
