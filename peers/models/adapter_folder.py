@@ -20,7 +20,7 @@ from peers.models.model import build, load_vector, vector_parameters
 from peers.models.weights import save_tensors, weightless
 from swarm.charter.manifest import Model
 from swarm.errors import ModelError
-from swarm.vector.flatten import named_parameters, schema, schema_digest
+from swarm.vector.flatten import gather, named_parameters, schema, schema_digest
 
 _PREFIX = "base_model.model."
 """A `PeftModel` holds the model under this name."""
@@ -62,19 +62,37 @@ def save_adapter(model: Model, base_N: np.ndarray, files: Path | None, folder: P
         put_files(files, folder)
 
 
-def is_adapter_of(folder: Path, model: Model, base_N: np.ndarray) -> bool:
-    """Whether a folder has the factors of a base bit for bit, with the run's rank, scale and layers."""
+def read_adapter(folder: Path, model: Model) -> np.ndarray | None:
+    """A folder's factors as a base, float32 [N]; None unless it has the run's rank, scale and layers."""
+    base_N = np.zeros(model.parameters, np.float32)
     config, factors = _in_peft_terms(model, base_N)
     try:
-        stated = dict(json.loads((folder / ADAPTER_CONFIG_NAME).read_bytes()))
         stored = load_file(folder / ADAPTER_NAME)
-    except (OSError, ValueError, TypeError, RecursionError, SafetensorError):
-        return False
-    if {key: value for key, value in stated.items() if key not in _WHEREABOUTS} != config:
-        return False
-    return stored.keys() == factors.keys() and all(
-        each.dtype == torch.float32 and each.equal(factors[name]) for name, each in stored.items()
-    )
+    except (OSError, SafetensorError):
+        return None
+    stated = {key: value for key, value in _config_in(folder).items() if key not in _WHEREABOUTS}
+    if stated != config or schema(stored.items()) != schema(factors.items()):
+        return None
+    gather(stored, base_N)
+    return base_N
+
+
+def is_adapter_of(folder: Path, model: Model, base_N: np.ndarray) -> bool:
+    """Whether a folder has exactly the factors of a base, with the run's rank, scale and layers."""
+    found_N = read_adapter(folder, model)
+    return found_N is not None and np.array_equal(found_N, base_N)
+
+
+def frozen_named_in(folder: Path) -> str:
+    """The frozen model as a folder's config names it. peft's users put a folder of their own there."""
+    return str(_config_in(folder).get(_WHEREABOUTS[0]) or "")
+
+
+def _config_in(folder: Path) -> dict[str, Any]:
+    try:
+        return dict(json.loads((folder / ADAPTER_CONFIG_NAME).read_bytes()))
+    except (OSError, ValueError, TypeError, RecursionError):
+        return {}
 
 
 def _in_peft_terms(model: Model, base_N: np.ndarray) -> tuple[dict[str, Any], dict[str, Tensor]]:

@@ -28,6 +28,8 @@ from tests.unit.peers.models.architectures import CONFIGS, make_model
 
 _IN_CI = ("gpt2", "gpt_neox", "deepseek_v3")
 """Transposed and tied layers; renamed ones; fused experts with an adapter, and buffers in float32."""
+_OTHERS = sorted(CONFIGS.keys() - {*_IN_CI, "mamba2"})
+"""peft adapts no Mamba."""
 
 
 def _trained(frozen: Path) -> tuple[Model, np.ndarray]:
@@ -43,7 +45,9 @@ def _off(model: Any, wanted_LV: torch.Tensor) -> float:
     return float((logits_of(model.eval()).float() - wanted_LV).norm() / wanted_LV.norm())
 
 
-@pytest.mark.parametrize("name", lab_after(len(_IN_CI), dict.fromkeys((*_IN_CI, *CONFIGS))))
+@pytest.mark.filterwarnings("ignore:The following (rank|alpha)_pattern keys")  # peft's own, for fused experts
+@pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")  # peft asks for it
+@pytest.mark.parametrize("name", lab_after(len(_IN_CI), (*_IN_CI, *_OTHERS)))
 def test_merged_and_peft_compute_what_the_trainer_does(name: str, tmp_path: Path) -> None:
     frozen = make_model(name, tmp_path / "frozen")
     model, base_N = _trained(frozen)
@@ -56,8 +60,9 @@ def test_merged_and_peft_compute_what_the_trainer_does(name: str, tmp_path: Path
     save_merged(model, base_N, frozen, frozen, tmp_path / "wide", "float32")
     save_merged(model, base_N, frozen, frozen, tmp_path / "narrow", "bfloat16")
 
-    assert _off(load_model(frozen), wanted_LV) > 0.05
-    assert _off(trainers, wanted_LV) < 0.02
+    effect = _off(load_model(frozen), wanted_LV)
+    assert effect > 0.05
+    assert _off(trainers, wanted_LV) < effect / 10  # it computes in 16 bits
     assert _off(PeftModel.from_pretrained(load_model(frozen), tmp_path / "peft"), wanted_LV) < 1e-5
     assert _off(load_model(tmp_path / "wide"), wanted_LV) < 1e-5
     original, wide, narrow = (_stored(tmp_path / each) for each in ("frozen", "wide", "narrow"))
