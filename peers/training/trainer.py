@@ -178,7 +178,7 @@ def train(config: TrainerConfig) -> None:
         from peers.training.private_run import train_on_records
 
         base_N = train_on_records(run, config.dp, config.inner_state)
-    if ranks.is_first and not charter.model.is_adapter:
+    if ranks.is_first:
         with told(Path(config.export)):
             save = save_adapter if charter.model.is_adapter else save_model
             save(charter.model, base_N, model_files, Path(config.export))
