@@ -16,6 +16,10 @@ Choice = str
 Precision = Literal["fp32", "bf16", "fp16"]
 Split = Literal["auto", "whole", "parts"]
 """With several devices: all of the model for each, or a part."""
+Form = Literal["bf16", "nf4"]
+"""How a device holds the frozen weights of an adapter run. "bf16" also stands for a float16 checkpoint's own bits."""
+Frozen = Literal["auto", "bf16", "nf4"]
+"""A form, or the one that fits."""
 PREFERRED: tuple[Precision, ...] = ("bf16", "fp16", "fp32")
 """bf16 has float32's range and needs no loss scaling, fp16 does; float32 works everywhere."""
 
@@ -40,6 +44,11 @@ class Device:
         if self.kind == "cpu":
             return "fp32"
         return next(precision for precision in PREFERRED if precision in self.precisions)
+
+    @property
+    def frozen_precision(self) -> Precision:
+        """The same in an adapter run. Never fp16: weights that were trained in bf16 may overflow it."""
+        return "bf16" if self.precision == "bf16" else "fp32"
 
 
 def together(cards: Sequence[Device]) -> Device:

@@ -7,9 +7,9 @@ that node and trainer hold at their peak. `python -m tests.lab.large` compares t
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from peers.machine import step_memory
-from peers.machine.accelerator import Split, devices_for
-from peers.machine.step_memory import FLOAT_BYTES, shape_of
+from peers.machine import adapter_memory, step_memory
+from peers.machine.accelerator import Form, Frozen, Precision, Split, devices_for
+from peers.machine.step_memory import FLOAT_BYTES, HALF_BYTES, shape_of
 from swarm.charter.manifest import (
     BLOCK_ELEMENTS,
     AdamW,
@@ -38,6 +38,8 @@ _LOGS_BYTES = 32 * 10**6
 
 _CPU_TOKENS = 4096
 """Larger micro-batches make a CPU no faster."""
+_CPU_ADAPTER_TOKENS = 1024
+"""The same in an adapter run, whose models are larger."""
 _NODE_BYTES = 190 * 10**6
 """The command, the node and the daemon, without any vector."""
 _TRAINER_BYTES = 310 * 10**6
@@ -98,6 +100,21 @@ class Choices:
     """The precision of AdamW's states in the built-in trainer."""
     checkpoints: int = 2
     """States kept on the disk."""
+    frozen: Frozen = "auto"
+    """The form of an adapter run's frozen weights."""
+    frozen_precision: Precision = "bf16"
+    """Of the accelerator's passes in such a run."""
+    memory_bytes: int = 0
+    """The machine's free memory, which decides where a CPU trains an adapter; 0 if unknown."""
+
+
+@dataclass(frozen=True)
+class Holding:
+    """How a trainer holds an adapter run's model."""
+
+    form: Form
+    computes_twice: bool
+    """Whether it counts on activation checkpointing. An accelerator finds out by itself if it can do without."""
 
 
 def needs_of(charter: Charter, choices: Choices = Choices()) -> Needs:
@@ -119,9 +136,8 @@ def needs_of(charter: Charter, choices: Choices = Choices()) -> Needs:
     replayed = saves.checkpoint_rounds(charter, state * parameters, result * parameters / fragments) + 2
     results = max(KEPT_RESULTS, choices.has_trainer * replayed / fragments)
     disk = states * state + results * result + _KEPT_BYTES + FLOAT_BYTES + inner
-    trainer_bytes, accelerator_bytes = _trainer(charter, choices)
+    trainer_bytes, accelerator_bytes = _trainer(charter, choices) if choices.has_trainer else (0, 0)
     if not choices.has_trainer:
-        trainer_bytes = accelerator_bytes = 0
         disk -= inner  # a bootstrap node has state 0 in place of the exported model
     round_bytes = _round_bytes(charter)
     rule = charter.deadlines
@@ -137,14 +153,30 @@ def needs_of(charter: Charter, choices: Choices = Choices()) -> Needs:
     )
 
 
-def cpu_micro_batch(training: Training) -> int:
+def cpu_micro_batch(training: Training, *, is_adapter: bool = False) -> int:
     """Sequences that a CPU computes at once. The kernel kills a process that takes too much, so there is no retry."""
-    return min(training.batch_size, max(1, _CPU_TOKENS // training.sequence_length))
+    tokens = _CPU_ADAPTER_TOKENS if is_adapter else _CPU_TOKENS
+    return min(training.batch_size, max(1, tokens // training.sequence_length))
+
+
+def holding_of(charter: Charter, choices: Choices) -> Holding:
+    """The best way to hold an adapter run's model that fits, or else the smallest."""
+    forms: tuple[Form, ...] = ("bf16", "nf4") if choices.frozen == "auto" else (choices.frozen,)
+    ways = [Holding(form, twice) for form in forms for twice in ((True,) if choices.on_accelerator else (False, True))]
+
+    def fits(way: Holding) -> bool:
+        host_bytes, accelerator_bytes = _adapter_trainer(charter, choices, way)
+        if choices.on_accelerator:
+            return accelerator_bytes <= _USABLE * choices.device_bytes
+        beside_bytes = needs_of(charter, replace(choices, has_trainer=False)).memory_bytes
+        return beside_bytes + host_bytes <= _USABLE * choices.memory_bytes
+
+    return next(filter(fits, ways), ways[-1])
 
 
 def is_cut(charter: Charter, choices: Choices) -> bool:
     """Whether each rank gets a part of the model (FSDP). By default it does if the whole does not fit one device."""
-    if _ranks(charter, choices) == 1:
+    if _ranks(charter, choices) == 1 or charter.model.is_adapter:
         return False
     if choices.split != "auto":
         return choices.split == "parts"
@@ -163,13 +195,12 @@ def _ranks(charter: Charter, choices: Choices) -> int:
 
 def _trainer(charter: Charter, choices: Choices) -> tuple[int, int]:
     """The trainer's bytes of the machine's memory, and of each accelerator's."""
+    if charter.model.is_adapter and not choices.own_trainer:
+        return _adapter_trainer(charter, choices, holding_of(charter, choices))
     parameters, training, shape = charter.model.parameters, charter.training, shape_of(charter.model)
     ranks, is_sharded = _ranks(charter, choices), is_cut(charter, choices)
     share = 1 / ranks if is_sharded else 1
-    # A trainer that scores a candidate base keeps its own weights in the machine's memory meanwhile.
-    aside = FLOAT_BYTES if isinstance(charter.quality, QualityVotes) else 0
-    if not training.waits:
-        aside += FLOAT_BYTES / training.fragments  # the weights of the last update
+    aside = _aside_bytes(charter)
     held = FLOAT_BYTES if choices.own_trainer else 2 * FLOAT_BYTES + inner_state_bytes(charter, choices)
     if not choices.on_accelerator:
         tokens = 0 if choices.own_trainer else training.sequence_length * cpu_micro_batch(training)
@@ -193,6 +224,32 @@ def _trainer(charter: Charter, choices: Choices) -> tuple[int, int]:
     if not choices.own_trainer and training.recipe.optimizer == "muon":
         passing = max(passing, step_memory.muon_bytes(shape.width * shape.inner_width, shape.layers * shape.of_layer))
     return host, DRIVER_BYTES + round(share * held * parameters) + passing
+
+
+def _adapter_trainer(charter: Charter, choices: Choices, holding: Holding) -> tuple[int, int]:
+    """The same in an adapter run. Each rank has the whole model."""
+    parameters, training, shape = charter.model.parameters, charter.training, shape_of(charter.model)
+    ranks = _ranks(charter, choices)
+    held = adapter_memory.frozen_bytes(shape, holding.form)
+    held += round((2 * FLOAT_BYTES + inner_state_bytes(charter, choices)) * parameters)
+    host = _TRAINER_BYTES + round(_aside_bytes(charter) * parameters)
+    rows = 1 if holding.computes_twice else cpu_micro_batch(training, is_adapter=True)
+    product_bytes = HALF_BYTES if choices.on_accelerator and choices.frozen_precision != "fp32" else FLOAT_BYTES
+    tokens = rows * training.sequence_length
+    held += adapter_memory.passes_bytes(shape, tokens, product_bytes, computes_twice=holding.computes_twice)
+    if not choices.on_accelerator:
+        return ranks * (host + held), 0
+    # Experts are stacked in the machine's memory, since checkpoints have them one by one.
+    return ranks * (host + _ACCELERATOR_HOST_BYTES + HALF_BYTES * shape.of_experts), DRIVER_BYTES + held
+
+
+def _aside_bytes(charter: Charter) -> float:
+    """Bytes a parameter of the copies that a trainer keeps in the machine's memory."""
+    # A trainer that scores a candidate base keeps its own weights meanwhile.
+    aside = FLOAT_BYTES if isinstance(charter.quality, QualityVotes) else 0
+    if not charter.training.waits:
+        aside += FLOAT_BYTES / charter.training.fragments  # the weights of the last update
+    return aside
 
 
 def round_traffic(
@@ -261,6 +318,8 @@ def inner_state_bytes(charter: Charter, choices: Choices) -> float:
         return adamw  # as many for the sum of gradients, and the gradient that is being added
     is_muon = charter.training.recipe.optimizer == "muon"
     of_layers = FLOAT_BYTES if is_muon else 2 if choices.inner_state == "8bit" else adamw
+    if charter.model.is_adapter:
+        return of_layers
     # Embeddings always have AdamW's 32-bit states. With Muon the head has them too, unless states are 8-bit.
     shape = shape_of(charter.model)
     wide = shape.outside_layers if choices.inner_state == "full" else min(shape.of_embedding, shape.parameters)

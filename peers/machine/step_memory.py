@@ -11,7 +11,7 @@ from swarm.charter.manifest import Model
 from swarm.charter.model_config import text_config
 
 FLOAT_BYTES = 4
-_HALF_BYTES = 2
+HALF_BYTES = 2
 """Of bf16 and fp16, in which accelerators compute."""
 _KEPT_WIDTHS, _KEPT_INNER_WIDTHS, _KEPT_LOGITS = 10, 4, 3
 """Floats kept for each token: per layer, for its width and its inner layer's width; at the end, for each word."""
@@ -27,6 +27,9 @@ _NAMES = {
     "inner_width": ("intermediate_size", "n_inner", "ffn_dim", "d_ff"),
     "layers": ("num_hidden_layers", "n_layer", "n_layers", "num_layers"),
     "words": ("vocab_size",),
+    "experts": ("num_local_experts", "num_experts", "n_routed_experts"),
+    "expert_width": ("moe_intermediate_size", "intermediate_size"),
+    "dense_layers": ("first_k_dense_replace",),
 }
 """Their names in configs of transformers."""
 
@@ -40,6 +43,10 @@ class Shape:
     inner_width: int = 0
     layers: int = 0
     words: int = 0
+    experts: int = 0
+    """Of each layer of a mixture, but for its first `dense_layers`."""
+    expert_width: int = 0
+    dense_layers: int = 0
     is_tied: bool = True
     """Whether the head is the embedding."""
 
@@ -52,6 +59,12 @@ class Shape:
     def outside_layers(self) -> int:
         """The parameters of embedding and head."""
         return min(self.parameters, self.of_embedding * (1 if self.is_tied else 2))
+
+    @property
+    def of_experts(self) -> int:
+        """The parameters of all experts, each with three matrices."""
+        stacked = 3 * self.width * self.expert_width * self.experts * max(0, self.layers - self.dense_layers)
+        return min(stacked, self.parameters - self.outside_layers)
 
     @property
     def of_layer(self) -> int:
@@ -76,9 +89,9 @@ def shape_of(model: Model) -> Shape:
         for ours, names in _NAMES.items()
     }
     if not found["width"] or not found["layers"]:
-        return Shape()
+        return Shape(parameters=model.adapter.frozen_parameters)
     found["inner_width"] = found["inner_width"] or 4 * found["width"]
-    return Shape(parameters=model.parameters, is_tied=fields.get("tie_word_embeddings") is not False, **found)
+    return Shape(parameters=model.all_parameters, is_tied=fields.get("tie_word_embeddings") is not False, **found)
 
 
 def on_cpu_bytes(shape: Shape, tokens: int) -> int:
@@ -95,20 +108,20 @@ def least_whole_bytes(shape: Shape, length: int) -> int:
     of_head = FLOAT_BYTES * shape.of_embedding
     # A tied head's gradient waits for the embedding's through the whole backward pass. Their sum is a third tensor.
     waiting, at_end = (of_head, 3 * of_head) if shape.is_tied else (0, of_head)
-    in_layer = _HALF_BYTES * (length * shape.kept_by_layer + 2 * shape.of_layer)
-    return max(inputs + of_head + _piece_bytes(shape, length), inputs + waiting + in_layer, at_end)
+    in_layer = HALF_BYTES * (length * shape.kept_by_layer + 2 * shape.of_layer)
+    return max(inputs + of_head + piece_bytes(shape, length), inputs + waiting + in_layer, at_end)
 
 
 def least_sharded_bytes(shape: Shape, length: int, ranks: int) -> int:
     """The same for one rank under FSDP. It gathers weights in half precision, and scatters float32 gradients."""
-    inputs = _HALF_BYTES * length * shape.layers * shape.width
-    gathered = 2 * _HALF_BYTES  # a weight and its gradient
+    inputs = HALF_BYTES * length * shape.layers * shape.width
+    gathered = 2 * HALF_BYTES  # a weight and its gradient
     # Beside a layer lie the next one, and the last one's float32 gradient on its way to the other ranks.
-    in_layer = _HALF_BYTES * length * shape.kept_by_layer + (gathered + _HALF_BYTES + FLOAT_BYTES) * shape.of_layer
-    in_passes = inputs + gathered * shape.of_embedding + max(in_layer, _piece_bytes(shape, length))
+    in_layer = HALF_BYTES * length * shape.kept_by_layer + (gathered + HALF_BYTES + FLOAT_BYTES) * shape.of_layer
+    in_passes = inputs + gathered * shape.of_embedding + max(in_layer, piece_bytes(shape, length))
     # The embedding's gradient is scattered last, beside a head of its own.
     scattered = FLOAT_BYTES + FLOAT_BYTES / ranks
-    at_end = (gathered + scattered + _HALF_BYTES * (not shape.is_tied)) * shape.of_embedding
+    at_end = (gathered + scattered + HALF_BYTES * (not shape.is_tied)) * shape.of_embedding
     return round(max(in_passes, at_end))
 
 
@@ -117,5 +130,5 @@ def muon_bytes(largest: int, total: int) -> int:
     return FLOAT_BYTES * _MUON_COPIES * max(largest, min(total, MUON_STACK_ELEMENTS))
 
 
-def _piece_bytes(shape: Shape, length: int) -> int:
+def piece_bytes(shape: Shape, length: int) -> int:
     return 2 * FLOAT_BYTES * length * min(shape.words, _PIECE_WORDS)

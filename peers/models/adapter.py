@@ -12,6 +12,7 @@ import torch
 from torch import nn
 from transformers.pytorch_utils import Conv1D
 
+from peers.models.nf4 import import_bitsandbytes
 from swarm.charter.manifest import Adapter
 from swarm.errors import ModelError
 from swarm.printable import printable
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
 _ALL = "all-linear"
 """peft's word for every linear layer but the head."""
-_ROUTERS = ("gate", "router")
+ROUTERS = ("gate", "router")
 """Names of the layers that choose experts. Small changes there send tokens elsewhere."""
 
 
@@ -42,7 +43,7 @@ def targets_in(model: Any, typed: Sequence[str] = ()) -> tuple[str, ...]:
         choice = ", ".join(sorted(known.values()))
         raise ModelError(f"this model has no linear layer {named}{guess}: give --lora-targets some of {choice}")
     if not wanted or len(wanted) < len(set(map(str.casefold, typed))):
-        wanted |= {folded: name for folded, name in known.items() if name not in _ROUTERS and not name.isdecimal()}
+        wanted |= {folded: name for folded, name in known.items() if name not in ROUTERS and not name.isdecimal()}
     if not wanted:
         raise ModelError("this model has no linear layers to adapt: leave --lora out")
     return tuple(sorted(known[folded] for folded in wanted))
@@ -50,6 +51,7 @@ def targets_in(model: Any, typed: Sequence[str] = ()) -> tuple[str, ...]:
 
 def lora_config(adapter: Adapter, *, is_transposed: bool = False) -> "LoraConfig":
     """The charter's adapter in peft's words. `is_transposed`: the layers are GPT-2's `Conv1D`."""
+    import_bitsandbytes()
     from peft import LoraConfig  # takes a second, which other runs save
 
     return LoraConfig(
@@ -67,6 +69,7 @@ def add_adapter(model: Any, adapter: Adapter, seed: int = 0) -> None:
     Raises:
         ModelError: the model has none of the adapter's layers.
     """
+    import_bitsandbytes()
     from peft import inject_adapter_in_model
 
     model.requires_grad_(requires_grad=False)

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from peers.models.head import Logits
-from peers.models.torch_modes import product_dtype
+from peers.models.torch_modes import wide_product_dtype
 
 WORDS_AT_ONCE = 4096
 """Words of one piece. It holds two float32 values for each word and token: 32 KiB a token."""
@@ -28,7 +28,7 @@ IGNORED = -100
 
 def cross_entropy_in_pieces(hidden_TD: Tensor, head: nn.Linear, logits: Logits, targets_T: Tensor) -> Tensor:
     """The mean loss [] of the targets, in nats; 0 if all are `IGNORED`."""
-    hidden_TD = hidden_TD.to(product_dtype(head.weight))
+    hidden_TD = hidden_TD.to(wide_product_dtype(hidden_TD))
     losses: Any = _opaque_losses if torch.compiler.is_compiling() else _Eager.apply
     losses_T, _ = losses(hidden_TD, head.weight, head.bias, targets_T, logits.scale, logits.cap)
     counts_T = targets_T != IGNORED
@@ -61,9 +61,14 @@ def _gradients(
     of_losses_T: Tensor,
     scale: float,
     cap: float,
+    trained_words: int,
 ) -> tuple[Tensor, Tensor, Tensor]:
-    """The gradients of hidden states, weight and bias. Without a bias the last is arbitrary."""
-    of_hidden_TD, of_weight_VD, of_bias_V = _empty_gradients(hidden_TD, weight_VD)
+    """The gradients of hidden states, weight and bias. Without a bias the last is arbitrary.
+
+    Args:
+        trained_words: rows of the weight's gradient: V, or 0 for a frozen head.
+    """
+    of_hidden_TD, of_weight_VD, of_bias_V = _empty_gradients(hidden_TD, weight_VD, trained_words)
     of_hidden_TD.zero_()
     factor_T1 = scale * of_losses_T[:, None]
     for words in _pieces(weight_VD):
@@ -79,7 +84,8 @@ def _gradients(
             of_bias_V[words] = piece_Tv.sum(0)
         piece_Tv = piece_Tv.to(hidden_TD.dtype)
         of_hidden_TD += piece_Tv @ weight_vD
-        of_weight_VD[words] = piece_Tv.T @ hidden_TD
+        if trained_words:
+            of_weight_VD[words] = piece_Tv.T @ hidden_TD
         del piece_Tv
     return of_hidden_TD, of_weight_VD, of_bias_V
 
@@ -107,9 +113,10 @@ def _empty_losses(hidden_TD: Tensor, *_: Any) -> tuple[Tensor, Tensor]:
     return losses_T, torch.empty_like(losses_T)
 
 
-def _empty_gradients(hidden_TD: Tensor, weight_VD: Tensor, *_: Any) -> tuple[Tensor, Tensor, Tensor]:
+def _empty_gradients(hidden_TD: Tensor, weight_VD: Tensor, *others: Any) -> tuple[Tensor, Tensor, Tensor]:
     of_hidden_TD = hidden_TD.new_empty(hidden_TD.shape, dtype=torch.float32)
-    return of_hidden_TD, weight_VD.new_empty(weight_VD.shape), weight_VD.new_empty(len(weight_VD))
+    trained_words = others[-1]
+    return of_hidden_TD, weight_VD.new_empty(trained_words, weight_VD.shape[1]), weight_VD.new_empty(len(weight_VD))
 
 
 def _keep(ctx: Any, inputs: tuple[Any, ...], output: tuple[Tensor, Tensor]) -> None:
@@ -118,8 +125,9 @@ def _keep(ctx: Any, inputs: tuple[Any, ...], output: tuple[Tensor, Tensor]) -> N
 
 
 def _backward(gradients: Callable[..., Any], ctx: Any, of_losses_T: Tensor, _: Tensor) -> tuple[Tensor | None, ...]:
-    of_hidden_TD, of_weight_VD, of_bias_V = gradients(*ctx.saved_tensors, of_losses_T, ctx.scale, ctx.cap)
-    return of_hidden_TD, of_weight_VD, of_bias_V if ctx.needs_input_grad[2] else None, None, None, None
+    saved, needed = ctx.saved_tensors, ctx.needs_input_grad[:3]
+    made = gradients(*saved, of_losses_T, ctx.scale, ctx.cap, len(saved[1]) if needed[1] else 0)
+    return *(each if is_needed else None for each, is_needed in zip(made, needed, strict=True)), None, None, None
 
 
 class _Eager(torch.autograd.Function):

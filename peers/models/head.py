@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from peers.models.frozen_layers import FrozenLinear
 from peers.models.torch_modes import outside_of_modes
 
 _TINY, _HUGE = 2.0**-20, 2.0**60
@@ -75,7 +76,7 @@ class Bypass:
 
     def _instead_of_head(self, hidden_BLD: Tensor) -> Tensor:
         if self._finish is None:
-            return nn.Linear.forward(self._head, hidden_BLD)
+            return type(self._head).forward(self._head, hidden_BLD)
         self._hidden_BLD = hidden_BLD
         return hidden_BLD.new_empty(*hidden_BLD.shape[:-1], 0)
 
@@ -88,7 +89,7 @@ class Bypass:
 def _logits_of(model: Any) -> Logits | None:
     """None if the model does anything else to its head's products."""
     head = getattr(model, "get_output_embeddings", lambda: None)()
-    if type(head) is not nn.Linear:
+    if type(head) not in (nn.Linear, FrozenLinear):
         return None
     try:
         return outside_of_modes(lambda: _measure(model, head))

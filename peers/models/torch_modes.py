@@ -18,6 +18,11 @@ def product_dtype(operand: Tensor) -> torch.dtype:
     return torch.get_autocast_dtype(kind) if is_cast else operand.dtype
 
 
+def wide_product_dtype(operand: Tensor) -> torch.dtype:
+    """Autocast's type, or else float32, also for an operand that is stored in 16 bits."""
+    return product_dtype(operand.new_empty(0, dtype=torch.float32))
+
+
 def outside_of_modes(compute: Callable[[], Result]) -> Result:
     """Computes with real tensors and plain autograd, whatever the caller has switched on: modes belong to a thread."""
     with ThreadPoolExecutor(1) as thread:

@@ -4,7 +4,8 @@
 """
 
 import json
-from collections.abc import Collection, Generator, Mapping
+from collections import Counter
+from collections.abc import Callable, Collection, Generator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -14,30 +15,56 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
-from transformers import AutoModelForCausalLM, GenerationConfig
+from transformers import AutoConfig, AutoModelForCausalLM, GenerationConfig
 from transformers.utils import logging as transformers_logging
 
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, GENERATION_NAME, put_files
-from peers.models.hub import CONFIG_NAME
+from peers.models.hub import CONFIG_NAME, weight_names
+from peers.models.mapped import mapped_tensors
 from peers.models.model import build, first_line
 from swarm.charter.manifest import Dtype, Model
 from swarm.errors import ModelError
 from swarm.vector.flatten import check_length, gather, named_parameters, places
 
 
-def load_model(folder: Path, dtype: torch.dtype = torch.float32) -> Any:
-    """The model with the folder's weights; in float32 they are exact. Raises ModelError."""
-    transformers_logging.set_verbosity_error()
-    transformers_logging.disable_progress_bar()
-    try:
-        loaded: Any = AutoModelForCausalLM.from_pretrained(
+def load_model(folder: Path) -> Any:
+    """The model with exactly the folder's weights, in float32. Raises ModelError."""
+
+    def load() -> Any:
+        return AutoModelForCausalLM.from_pretrained(
             folder,
             local_files_only=True,
             use_safetensors=True,
             trust_remote_code=False,
-            dtype=dtype,
+            dtype=torch.float32,
             output_loading_info=True,
         )
+
+    return _checked(folder, load)
+
+
+def load_mapped(folder: Path) -> Any:
+    """The model whose weights are the pages of the folder's files, in the type of most of them. Raises ModelError."""
+    tensors = {key: each for name in weight_names(folder) for key, each in mapped_tensors(folder / name).items()}
+    elements = Counter[torch.dtype]()
+    for each in tensors.values():
+        elements[each.dtype] += each.numel() * each.is_floating_point()
+
+    def load() -> Any:
+        config = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
+        with torch.device("meta"):  # only to learn the class, and its part of the config
+            empty: Any = AutoModelForCausalLM.from_config(config, trust_remote_code=False)
+        dtype = elements.most_common(1)[0][0]
+        return empty.from_pretrained(None, config=empty.config, state_dict=tensors, dtype=dtype, output_loading_info=True)
+
+    return _checked(folder, load)
+
+
+def _checked(folder: Path, load: Callable[[], Any]) -> Any:
+    transformers_logging.set_verbosity_error()
+    transformers_logging.disable_progress_bar()
+    try:
+        loaded = load()
     except SafetensorError as error:
         raise ModelError(f"the weights in {folder} are damaged ({error}): delete them, and get them again") from None
     except Exception as error:  # noqa: BLE001 - transformers has no base class for its refusals

@@ -26,7 +26,7 @@ from swarm.sovereignty.policy import POLICY_NAME
 
 _OF_TRAINERS = (
     *("data", "policy", "seed", "data_disk", "sink"),
-    *("trainer", "device", "devices", "split", "inner_state", "threads", "sandbox"),
+    *("trainer", "device", "devices", "split", "inner_state", "frozen", "threads", "sandbox"),
 )
 
 
@@ -73,6 +73,7 @@ def _check_together(typed: Options) -> list[str]:
         "--seed": typed.seed != Options.seed,
         "--split": typed.split != Options.split,
         "--inner-state": typed.inner_state != Options.inner_state,
+        "--frozen": typed.frozen != Options.frozen,
         "--threads": typed.threads != Options.threads and typed.devices in (None, 1),
     }
     idle = [f"{option} has no effect with --trainer" for option, is_set in built_in.items() if is_set and typed.trainer]

@@ -84,6 +84,7 @@ def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[T
     if is_private and ranks > 1:
         sandbox = replace(sandbox, fewer=f"differential privacy trains on one device, not on {ranks}")
     ranks = sandbox.ranks
+    room = room_here(options.folder, device)
     training = Training(
         given=Given(trained=()),
         data=options.data and options.data.absolute(),
@@ -93,6 +94,8 @@ def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[T
         devices=ranks,
         split=options.split,
         inner_state=options.inner_state,
+        frozen=options.frozen,
+        memory_bytes=room.memory_bytes or device.memory_bytes,
         adopted=adopted,
         command=command,
         sandbox=sandbox,
@@ -106,8 +109,10 @@ def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[T
         own_trainer=bool(command),
         inner_state=options.inner_state,
         checkpoints=options.checkpoints,
+        frozen=options.frozen,
+        frozen_precision=device.frozen_precision,
+        memory_bytes=training.memory_bytes,
     )
-    room = room_here(options.folder, device)
     return training, device, Planned(room=room, choices=choices, upload_bps=options.upload_bps, anyway=options.anyway)
 
 

@@ -79,6 +79,9 @@ class Options:
         Literal["auto", "whole", "parts"], _trainer("whole: a replica on each rank; parts: FSDP; auto: FSDP if needed.")
     ] = "auto"
     inner_state: Annotated[Literal["full", "8bit"], _trainer("Precision of the inner AdamW's state.")] = "full"
+    frozen: Annotated[
+        Literal["auto", "bf16", "nf4"], _trainer("The frozen weights of an adapter run; auto: bf16 if that fits.")
+    ] = "auto"
     threads: Annotated[int, _trainer("CPU threads of the trainer.", min=1)] = 1
     trainer: Annotated[str | None, _trainer("Command of your own script that calls swarm.join(); sandboxed.")] = None
     sandbox: Annotated[str | None, _trainer(SANDBOX_HELP, metavar="LEVEL")] = None

@@ -21,7 +21,7 @@ import msgspec
 from peers.data.handover import Given, ReadSoFar, clear, hand_over
 from peers.data.tokenizer import keep_tokenizer
 from peers.lineage.subjects import STATEMENT_NAME
-from peers.machine.accelerator import Choice, Split
+from peers.machine.accelerator import Choice, Frozen, Split
 from peers.machine.sandbox_level import HIGHEST, Chosen
 from peers.running.frozen_search import Search
 from peers.terminal.figures import in_bytes
@@ -87,6 +87,10 @@ class Training:
     """Whether each device has the whole model or a part."""
     inner_state: Literal["full", "8bit"] = "full"
     """The precision of AdamW's states in the built-in trainer."""
+    frozen: Frozen = "auto"
+    """The form of an adapter run's frozen weights."""
+    memory_bytes: int = 0
+    """The machine's free memory before the peer's processes started."""
     adopted: Path | None = None
     """The checkpoint folder that the run began from. The trainer and the state folder need its tokenizer."""
     required: str = NONE
@@ -289,6 +293,8 @@ class Peer:
             device=self._training.device,
             inner_state=self._training.inner_state,
             split=self._training.split,
+            frozen=self._training.frozen,
+            memory_bytes=self._training.memory_bytes,
             dp=self._training.dp,
             scratch=str(scratch.path.absolute()),
             export=str(scratch.path.absolute() / EXPORT),

@@ -56,7 +56,7 @@ class Accumulator:
             ranks: the ranks that share every batch evenly.
         """
         self._model: Any = model
-        self._parameters = None if is_sharded(model) else list(model.parameters())
+        self._parameters = None if is_sharded(model) else [each for each in model.parameters() if each.requires_grad]
         """Saves a walk through all modules in every step. FSDP swaps a model's parameters."""
         self._loss = loss
         self._device = device
@@ -138,6 +138,10 @@ class Accumulator:
             self._total /= self.ranks.count
         return failed
 
+    def search_anew(self, reason: str) -> None:
+        """Begins again from the whole batch, since there is more memory. The next batch reports the reason."""
+        self.setting, self._untold = self._largest, reason
+
     def tell(self, reason: str) -> None:
         """Reports the micro-batch, with a reason."""
         self._on_change(self.micro_batch, reason)
@@ -181,8 +185,8 @@ class Accumulator:
         if self.setting == self._largest:
             return
         if self.ranks.any(is_so=process_s() - self._grown_s > GROWS_EVERY_S and self._shortage.has_eased()):
-            self.setting, self._grown_s = self._largest, process_s()
-            self._untold = "other programs have given memory back"
+            self._grown_s = process_s()
+            self.search_anew("other programs have given memory back")
             keep_within_free(self._device)
 
 

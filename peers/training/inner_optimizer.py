@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from peers.machine.accelerator import PREFERRED
 from peers.machine.device import DTYPES, Device, probe
+from peers.models.nf4 import import_bitsandbytes
 from peers.training.muon import Muon
 from swarm.charter.manifest import Recipe, Training
 from swarm.diloco.ranks import ALONE, Ranks
@@ -44,11 +45,11 @@ def inner_optimizer(
     """
     recipe, lr = training.recipe, training.inner_lr
     if recipe == Recipe() and states == "full":
-        return torch.optim.AdamW(model.parameters(), lr=lr, weight_decay=training.inner_weight_decay)
+        return torch.optim.AdamW(trained(model), lr=lr, weight_decay=training.inner_weight_decay)
     matrices = _hidden_matrices(model, training) if recipe.optimizer == "muon" else []
     embeddings = _embeddings(model) if states == "8bit" else []
     apart = set(map(id, matrices + embeddings))
-    groups = _groups((each for each in model.parameters() if id(each) not in apart), training)
+    groups = _groups((each for each in trained(model) if id(each) not in apart), training)
     betas = (recipe.beta1, recipe.beta2)
     parts: list[torch.optim.Optimizer] = []
     if matrices:
@@ -62,6 +63,12 @@ def inner_optimizer(
         # The same optimizer, so that it also goes on with the 8-bit states that a release stored for them.
         parts.append(_adamw_of_8_bits(_groups(embeddings, training), lr=lr, betas=betas, least=sys.maxsize))
     return parts[0] if len(parts) == 1 else SideBySide(parts)
+
+
+def trained(model: nn.Module) -> list[Tensor]:
+    """The optimizer's parameters, in the model's order: the adapter's if the model has one, and else all."""
+    is_adapted = hasattr(model, "peft_config")
+    return [each for each in model.parameters() if each.requires_grad or not is_adapted]
 
 
 class SideBySide(torch.optim.Optimizer):
@@ -126,6 +133,7 @@ def _adamw_of_8_bits(
     tried = nn.Parameter(torch.zeros(_LEAST_OF_8_BITS, device=device))
     tried.grad = torch.ones_like(tried)
     try:
+        import_bitsandbytes()
         from bitsandbytes.optim.adamw import AdamW8bit
 
         AdamW8bit([tried], lr=lr).step()  # bitsandbytes chooses its kernels in the first step
@@ -150,7 +158,7 @@ def _has_fused(device: torch.device) -> bool:
 
 def _embeddings(model: nn.Module) -> list[Tensor]:
     tables = {id(module.weight) for module in model.modules() if isinstance(module, nn.Embedding)}
-    return [each for each in model.parameters() if id(each) in tables]
+    return [each for each in trained(model) if id(each) in tables]
 
 
 def _hidden_matrices(model: nn.Module, training: Training) -> list[Tensor]:
@@ -161,6 +169,7 @@ def _hidden_matrices(model: nn.Module, training: Training) -> list[Tensor]:
         words = {table.num_embeddings for table in outside}
         heads = [each for each in model.modules() if isinstance(each, nn.Linear) and each.out_features in words][-1:]
     apart = {id(parameter) for module in (*outside, *heads) if module is not None for parameter in module.parameters()}
+    apart |= set(map(id, model.parameters())) - set(map(id, trained(model)))
     inside = {name: each for name, each in model.named_parameters() if id(each) not in apart and each.numel()}
     if not training.round_seconds:  # as in the releases, whose stored states must fit
         return [each for each in inside.values() if each.ndim == 2]

@@ -13,11 +13,12 @@ Shapes: B sequences of L tokens each, plus the token to predict.
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 from torch import Tensor
 
 from peers.machine.accelerator import Device, Precision
+from peers.machine.device import NoMemoryError
 from peers.machine.device_memory import keep_within_free
 from peers.machine.needs import cpu_micro_batch
 from peers.models.loss import Loss, loss_for
@@ -27,6 +28,7 @@ from peers.models.weights import weightless
 from peers.training.accumulation import Accumulator, computes_activations_twice
 from peers.training.attempts import require, require_room
 from peers.training.compiling import Compiling
+from peers.training.frozen_weights import FrozenWeights
 from peers.training.inner_optimizer import States, inner_optimizer
 from peers.training.sharding import shard
 from peers.training.updating import Updater
@@ -35,6 +37,7 @@ from swarm.diloco.ranks import ALONE, Ranks
 
 _PROBES_BYTES = 2**17
 """For the trial steps by which `inner_optimizer` chooses its kernels: all ranks must choose alike."""
+T = TypeVar("T")
 
 
 def model_for(config_json: str, *, is_cut: bool = False) -> Any:
@@ -57,6 +60,8 @@ class StepOptions:
     """The token that ends a document, if attention stays inside documents."""
     bos: int | None = None
     """The token that begins every sequence, if any."""
+    frozen: FrozenWeights | None = None
+    """Of an adapter run."""
 
 
 class InnerStep:
@@ -79,7 +84,8 @@ class InnerStep:
             NoMemoryError: the model does not fit. The same model may be given again.
             DeviceError: 8-bit states do not work on this device.
         """
-        ranks, precision = options.ranks, options.precision or device.precision
+        ranks, frozen = options.ranks, options.frozen
+        precision = options.precision or (device.precision if frozen is None else device.frozen_precision)
         self.model, self.training, self.device, self.options = model, training, device, options
         self.rows = training.batch_size // ranks.count
         """This rank's sequences of each batch."""
@@ -88,16 +94,21 @@ class InnerStep:
             shard(model, device.kind, precision, ranks) if options.is_cut else model.to(device.kind)
 
         keep_within_free(device)
-        require("the model", place, device, ranks)
+        if frozen is None:
+            require("the model", place, device, ranks)
+        else:
+            frozen.place()
         require_room("the model", _PROBES_BYTES, device, ranks)
         model.train()
-        if options.is_cut:  # each micro-batch gathers the whole model, so few large ones are faster
+        is_short = frozen is not None and frozen.computes_twice and device.kind == "cpu"
+        if options.is_cut or is_short:  # under FSDP each micro-batch gathers the model, so few large ones are faster
             computes_activations_twice(model)
         self.inner = inner_optimizer(model, training, options.inner_state, device, ranks)
         loss = self._loss(router=training.router_loss)
         self.loss_of_text = self._loss(router=False) if training.router_loss else loss
         """Without a router's term."""
-        most = min(self.rows, cpu_micro_batch(training)) if device.kind == "cpu" else self.rows
+        on_cpu = 1 if is_short else cpu_micro_batch(training, is_adapter=frozen is not None)
+        most = min(self.rows, on_cpu) if device.kind == "cpu" else self.rows
         self.accumulator = Accumulator(model, loss, device, most, on_change, precision, ranks)
         self.updater = Updater(model, self.inner, training, device, self.accumulator.scaler, ranks)
         self.compiling = Compiling(self.accumulator, loss, model, device, (self.rows, training.sequence_length + 1))
@@ -108,8 +119,8 @@ class InnerStep:
         Raises:
             NoMemoryError: no way to make the step fits at present. It may be called again.
         """
-        self.updater.make_states()
-        while not self.updater.step(loss := self.accumulator.backward(tokens_BL)):
+        self.make_states()
+        while not self.updater.step(loss := self._or_in_nf4(lambda: self.accumulator.backward(tokens_BL))):
             pass  # fp16 overflowed, and the scale is smaller now
         return loss
 
@@ -117,13 +128,34 @@ class InnerStep:
         """Compiles the passes if that makes them faster, and returns the outcome in words. Raises NoMemoryError."""
         if self.options.is_cut:
             return "steps are not compiled, since each rank has a part of the model"
-        self.updater.make_states()
-        return self.compiling.attempt()
+        self.make_states()
+        return self._or_in_nf4(self.compiling.attempt)
+
+    def make_states(self) -> None:
+        """Allocates the optimizer's states if it has none. Raises NoMemoryError."""
+        self._or_in_nf4(self.updater.make_states)
+
+    def _or_in_nf4(self, work: Callable[[], T]) -> T:
+        """Does some work. If memory runs out, frozen weights that may do so go to NF4, and the work is repeated."""
+        if (frozen := self.options.frozen) is None:
+            return work()
+        frozen.place()  # an earlier change to NF4 may be half done
+        try:
+            return work()
+        except NoMemoryError:
+            if not frozen.step_down():
+                raise
+        frozen.place()
+        self.accumulator.compiled = None
+        self.accumulator.search_anew("the search for a micro-batch begins again")
+        return work()
 
     def _loss(self, *, router: bool) -> Loss:
         options, tokens = self.options, self.rows * self.training.sequence_length
         # A model is cut because memory is short, so none of it is spent on whole logits.
-        loss = loss_for(self.model, tokens, 0 if options.is_cut else self.device.memory_bytes, router=router)
+        # Beside frozen weights it is short too.
+        is_short = options.is_cut or options.frozen is not None
+        loss = loss_for(self.model, tokens, 0 if is_short else self.device.memory_bytes, router=router)
         if options.boundary is not None:
             loss = within_documents(self.model, loss, options.boundary, options.bos)
         return loss if options.bos is None else after_bos(loss, options.bos)

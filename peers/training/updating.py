@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from peers.machine.accelerator import Device
 from peers.machine.device import NoMemoryError
 from peers.training.attempts import attempt, clean_up, require_room
+from peers.training.inner_optimizer import trained
 from peers.training.muon import scratch_bytes
 from peers.training.sharding import is_sharded, local, whole
 from swarm.charter.manifest import Training
@@ -55,7 +56,7 @@ class Updater:
         if self._inner.state or not self._moves_weights:
             return
         what = "the optimizer's state"
-        self._require_room_for_muon(what, 2 * sum(local(each).nbytes for each in self._model.parameters()))
+        self._require_room_for_muon(what, 2 * sum(local(each).nbytes for each in trained(self._model)))
         if (failed := attempt(self._step_in_place, self._ranks)) is not None:
             self._inner.state.clear()
             clean_up(self._model)
@@ -131,7 +132,7 @@ class Updater:
     def _make_replicas_equal(self) -> None:
         if is_sharded(self._model):
             return
-        for parameter in self._model.parameters():
+        for parameter in trained(self._model):
             state = self._inner.state.get(parameter, {})
             self._ranks.copy([parameter.detach(), *(each for each in state.values() if isinstance(each, Tensor))])
             state.update({key: self._ranks.agree(each) for key, each in state.items() if isinstance(each, int)})

@@ -1,0 +1,129 @@
+"""Layers whose frozen weights are stored in 16 bits or NF4, and that compute in float32 or in autocast's type.
+
+A layer converts its weights for each product, in the forward and again in the backward pass. Autograd keeps only the
+stored weights. Between the layers everything is as in a float32 model.
+
+Shapes: a matrix has O rows of I weights.
+"""
+
+import copy
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.utils.checkpoint import checkpoint
+from transformers.pytorch_utils import Conv1D
+
+from peers.machine.adapter_memory import CONVERTED_AT_ONCE
+from peers.models.nf4 import dequantised
+from peers.models.torch_modes import wide_product_dtype
+
+
+class FrozenLinear(nn.Linear):
+    """In NF4, `weight` holds the codes [O, I / 2]."""
+
+    scales: Tensor | None
+
+    def forward(self, input: Tensor) -> Tensor:  # noqa: A002 - torch's name
+        return _affine(self, input, is_transposed=True)
+
+
+class FrozenConv1D(Conv1D):
+    """GPT-2's linear layer, whose matrix has a row for each input."""
+
+    scales: Tensor | None
+
+    def forward(self, x: Tensor) -> Tensor:
+        return _affine(self, x, is_transposed=False)
+
+
+def convert_by_layer(model: nn.Module) -> None:
+    """Gives a model's layers the passes above. Their names and weights stay."""
+    for module in model.modules():
+        if type(module) in (nn.Linear, Conv1D):
+            module.__class__ = FrozenLinear if type(module) is nn.Linear else FrozenConv1D
+            module.register_buffer("scales", None, persistent=False)
+        elif isinstance(module, nn.Embedding):
+            module.register_forward_hook(_in_float32)
+        elif has_large_weights(module):
+            module.forward = partial(_converted_twice, module)
+
+
+def has_large_weights(module: nn.Module) -> bool:
+    """Whether a module's own matrices stay in 16 bits or less. Norms, biases and routers are tiny, and are float32."""
+    is_stack = "Expert" in type(module).__name__ and any(each.ndim > 1 for each in module.parameters(recurse=False))
+    return is_stack or isinstance(module, nn.Linear | Conv1D | nn.Embedding)
+
+
+def _in_float32(_module: nn.Module, _inputs: object, output: Tensor) -> Tensor:
+    return output.float()
+
+
+def _converted_twice(module: Any, inputs: Tensor, *others: Any, **named: Any) -> Any:
+    """The pass of any other layer, such as stacked experts. The backward pass repeats it, with the conversion."""
+    dtype = wide_product_dtype(inputs)
+
+    def compute(inputs: Tensor, *others: Any) -> Any:
+        twin = copy.copy(module)
+        twin._parameters = {name: each if each is None else each.to(dtype) for name, each in module._parameters.items()}
+        return type(module).forward(twin, inputs, *others, **named)
+
+    if all(each.dtype == dtype for each in module.parameters(recurse=False) if each.ndim > 1):
+        return compute(inputs, *others)
+    return checkpoint(compute, inputs, *others, use_reentrant=False)
+
+
+def _affine(layer: Any, inputs: Tensor, *, is_transposed: bool) -> Tensor:
+    product: Any = _opaque_product if torch.compiler.is_compiling() else _Eager.apply
+    outputs = product(inputs.to(wide_product_dtype(inputs)), layer.weight, layer.scales, is_transposed)
+    return outputs if layer.bias is None else outputs + layer.bias.to(outputs.dtype)
+
+
+def _product(inputs: Tensor, stored: Tensor, scales: Tensor | None, is_transposed: bool) -> Tensor:  # noqa: FBT001
+    """The inputs times a stored matrix, or times its transpose, in the inputs' type."""
+    dtype = inputs.dtype
+    if scales is not None:
+        weight_OI = dequantised(stored, scales, dtype).view(len(stored), -1)
+    elif stored.dtype == dtype or stored.numel() <= CONVERTED_AT_ONCE:
+        weight_OI = stored.to(dtype)
+    else:  # a large vocabulary's head would take gigabytes
+        rows = max(1, CONVERTED_AT_ONCE // stored.shape[1])
+        if is_transposed:
+            return torch.cat([functional.linear(inputs, piece.to(dtype)) for piece in stored.split(rows)], -1)
+        total = inputs.new_zeros(*inputs.shape[:-1], stored.shape[1], dtype=torch.float32)
+        for part, piece in zip(inputs.split(rows, -1), stored.split(rows), strict=True):
+            total += part @ piece.to(dtype)
+        return total.to(dtype)
+    return inputs @ (weight_OI.T if is_transposed else weight_OI)
+
+
+def _empty_product(inputs: Tensor, stored: Tensor, scales: Tensor | None, is_transposed: bool) -> Tensor:  # noqa: FBT001
+    columns = stored.shape[1] * (1 if scales is None else 2)
+    return inputs.new_empty(*inputs.shape[:-1], len(stored) if is_transposed else columns)
+
+
+def _keep(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:  # noqa: ARG001 - torch names it
+    _, stored, scales, ctx.is_transposed = inputs
+    ctx.save_for_backward(stored, scales)
+
+
+def _backward(product: Callable[..., Tensor], ctx: Any, of_outputs: Tensor) -> tuple[Tensor | None, ...]:
+    return product(of_outputs, *ctx.saved_tensors, not ctx.is_transposed), None, None, None
+
+
+class _Eager(torch.autograd.Function):
+    """Runs on fake tensors operation by operation, so that a memory tracker sees the converted weights."""
+
+    generate_vmap_rule = True
+    forward: Any = staticmethod(_product)
+    setup_context: Any = staticmethod(_keep)
+    backward: Any = staticmethod(partial(_backward, _product))
+
+
+# The compiler gets an opaque operator. Otherwise it would keep the converted weights for the backward pass.
+_opaque_product = torch.library.custom_op("tapestry::frozen_product", _product, mutates_args=())
+_opaque_product.register_fake(_empty_product)
+_opaque_product.register_autograd(partial(_backward, _opaque_product), setup_context=_keep)

@@ -1,0 +1,58 @@
+"""Keeps the frozen weights of an adapter run on the trainer's device: in 16 bits if they fit, and else in NF4."""
+
+from typing import Any
+
+import torch
+
+from peers.machine.accelerator import Device, Form
+from peers.machine.device import NoMemoryError, release_memory
+from peers.machine.needs import Holding
+from peers.models.frozen import place
+from peers.training.attempts import require
+from swarm.diloco.ranks import ALONE, Ranks
+
+
+class FrozenWeights:
+    """All ranks make the same calls."""
+
+    def __init__(
+        self, model: Any, holding: Holding, device: Device, ranks: Ranks = ALONE, *, is_auto: bool = False
+    ) -> None:
+        """
+        Args:
+            model: from `peers.models.frozen.mapped`.
+            is_auto: whether the form was predicted, and not typed. Only then may it change.
+        """
+        self.form: Form = holding.form
+        self.computes_twice = holding.computes_twice
+        self._model = model
+        self._device = device
+        self._ranks = ranks
+        self._is_auto = is_auto
+        self._is_placed = False
+
+    @property
+    def in_words(self) -> str:
+        """For the screen."""
+        own = "fp16" if self._model.get_input_embeddings().weight.dtype == torch.float16 else "bf16"
+        if self.form == "bf16":
+            return f"frozen weights in {own}"
+        return "frozen weights in NF4" + (f", since {own} does not fit" if self._is_auto else "")
+
+    def place(self) -> None:
+        """Puts the model on the device, unless it is there. Raises NoMemoryError; it may be called again."""
+        while not self._is_placed:
+            try:
+                require("the model", lambda: place(self._model, self._device.kind, self.form), self._device, self._ranks)
+                self._is_placed = True
+            except NoMemoryError:
+                if not self.step_down():
+                    raise
+            release_memory()
+
+    def step_down(self) -> bool:
+        """Makes NF4 the form of the next `place`. False if it is already, or if the user has chosen."""
+        if self.form == "nf4" or not self._is_auto:
+            return False
+        self.form, self._is_placed = "nf4", False
+        return True

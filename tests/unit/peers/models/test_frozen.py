@@ -1,0 +1,142 @@
+"""Frozen weights in 16 bits or NF4 give the gradients of plain peft in float32, and are never kept in float32."""
+
+import copy
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+
+from peers.machine.accelerator import Form
+from peers.models import frozen, frozen_layers
+from peers.models.adapter import add_adapter, targets_in
+from peers.models.frozen import adapted, load_frozen, place
+from peers.models.loss import loss_for
+from peers.models.nf4 import dequantised
+from peers.models.trial import try_step
+from peers.models.weights import load_model
+from peers.training.accumulation import computes_activations_twice
+from swarm.charter.manifest import Adapter
+from swarm.errors import ModelError
+from swarm.vector.flatten import trained_parameters
+from tests.long import LAB
+from tests.unit.peers.models.architectures import CONFIGS, make_model
+from tests.unit.peers.models.checkpoints import make_checkpoint
+
+TOKENS_BL = torch.randint(256, (2, 13), generator=torch.Generator().manual_seed(0))
+_IN_CI = ("llama", "gpt2", "mixtral")
+
+
+def adapter_for(folder: Path) -> Adapter:
+    return Adapter(rank=4, alpha=8, targets=targets_in(load_frozen(folder)))
+
+
+def gradients_of(model: Any, memory_bytes: int = 2**40) -> tuple[torch.Tensor, torch.Tensor]:
+    """The loss and all gradients, with the same adapter in every model."""
+    torch.manual_seed(0)
+    for each in trained_parameters(model).values():
+        each.data, each.grad = 0.05 * torch.randn(each.shape), None
+    loss = loss_for(model.train(), TOKENS_BL.numel(), memory_bytes)(model, TOKENS_BL)
+    loss.backward()
+    return loss.detach(), torch.cat([each.grad.flatten() for each in model.parameters() if each.grad is not None])
+
+
+def in_float32(folder: Path, adapter: Adapter, like: Any) -> Any:
+    """Plain transformers and peft, with the values that NF4 has left of the weights."""
+    model = load_model(folder)
+    add_adapter(model, adapter)
+    for name, layer in like.named_modules():
+        if getattr(layer, "scales", None) is not None:
+            weight = model.get_submodule(name).weight
+            rounded = dequantised(layer.weight, layer.scales, torch.float32).view_as(weight)
+            assert 0 < (rounded - weight).norm() < 0.12 * weight.norm()
+            weight.data = rounded
+    return model
+
+
+@pytest.mark.parametrize("form", ["bf16", "nf4"])
+@pytest.mark.parametrize("name", [each if each in _IN_CI else pytest.param(each, marks=LAB) for each in CONFIGS])
+def test_loss_and_gradients_are_those_of_peft_in_float32(name: str, form: Form, tmp_path: Path) -> None:
+    adapter = adapter_for(make_model(name, tmp_path))
+    model = adapted(tmp_path, adapter, form)
+    assert any(each.dtype == torch.uint8 for each in model.parameters()) == (form == "nf4")
+    wanted_loss, wanted_N = gradients_of(in_float32(tmp_path, adapter, model))
+    # Gemma scales its embeddings in their own type, and Mamba rounds to the head's.
+    share = 0.03 if name.startswith(("gemma", "mamba")) else 1e-4
+    with torch.no_grad():
+        model.eval()(input_ids=TOKENS_BL)  # as for the held-out loss
+    for memory_bytes in (2**40, 1):
+        loss, gradients_N = gradients_of(model, memory_bytes)
+        assert abs(loss - wanted_loss) < share * wanted_loss
+        assert (gradients_N - wanted_N).norm() < share * wanted_N.norm()
+        assert computes_activations_twice(model)
+    with torch.autocast("cpu", torch.bfloat16):
+        loss = loss_for(model, TOKENS_BL.numel(), 1)(model, TOKENS_BL)
+    loss.backward()
+    assert abs(loss - wanted_loss) < 0.02 * wanted_loss
+    try_step(adapted(tmp_path, adapter, form).eval(), 8)
+
+
+@pytest.mark.parametrize("form", ["bf16", "nf4"])
+@pytest.mark.parametrize("name", ["llama", "mixtral"])
+def test_autograd_keeps_no_converted_weights(name: str, form: Form, tmp_path: Path) -> None:
+    adapter = adapter_for(make_model(name, tmp_path))
+    shapes = {each.shape for key, each in load_model(tmp_path).named_parameters() if "proj" in key or "embed" in key}
+    model, kept = adapted(tmp_path, adapter, form), list[torch.Tensor]()
+    with torch.autograd.graph.saved_tensors_hooks(lambda each: kept.append(each) or each, lambda each: each):
+        loss_for(model, 1, 1)(model, TOKENS_BL[:1, :8])
+    sizes = {shape.numel() for shape in shapes}
+    assert any(each.dtype == torch.bfloat16 for each in kept)
+    assert not [each.shape for each in kept if each.dtype == torch.float32 and each.numel() in sizes]
+
+
+@pytest.mark.parametrize(
+    ("stored", "held"), [(torch.float32, torch.bfloat16), (torch.float16, torch.float16), (torch.bfloat16,) * 2]
+)
+def test_matrices_have_16_bits_whatever_the_files_have(
+    stored: torch.dtype, held: torch.dtype, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(frozen, "MOVED_AT_ONCE", 192)
+    for path in make_checkpoint(tmp_path).glob("*.safetensors"):
+        save_file({key: each.to(stored) for key, each in load_file(path).items()}, path, {"format": "pt"})
+    model, wanted = load_frozen(tmp_path), load_model(tmp_path).state_dict()
+    place(model, "cpu", "bf16")
+    assert model.lm_head.weight is model.model.embed_tokens.weight
+    for key, each in model.named_parameters():
+        assert each.dtype == (held if each.ndim > 1 else torch.float32)
+        assert each.equal(wanted[key].to(each.dtype))
+
+
+def test_pieces_change_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    adapter = adapter_for(make_model("llama", tmp_path))
+    wanted = gradients_of(adapted(tmp_path, adapter, "nf4"))
+    monkeypatch.setattr(frozen, "MOVED_AT_ONCE", 192)
+    monkeypatch.setattr(frozen_layers, "CONVERTED_AT_ONCE", 1000)
+    torch.testing.assert_close(gradients_of(copy.deepcopy(adapted(tmp_path, adapter, "nf4"))), wanted)
+
+
+def test_a_compiled_pass_has_the_same_gradients_and_keeps_no_converted_weights(tmp_path: Path) -> None:
+    layer = adapted(tmp_path, adapter_for(make_model("llama", tmp_path)), "nf4").model.layers[0].mlp.up_proj.base_layer
+    inputs, kept = torch.randn(5, 32, requires_grad=True), list[int]()
+    with torch.autograd.graph.saved_tensors_hooks(lambda each: kept.append(each.numel()) or each, lambda each: each):
+        outputs = torch.compile(layer, backend="aot_eager", fullgraph=True)(inputs)
+    assert max(kept) < 32 * 48
+    torch.testing.assert_close(*(torch.autograd.grad(each.square().sum(), inputs) for each in (outputs, layer(inputs))))
+
+
+def test_a_cut_file_is_named(tmp_path: Path) -> None:
+    path = make_model("llama", tmp_path) / "model.safetensors"
+    path.write_bytes(path.read_bytes()[:-10])
+    with pytest.raises(ModelError, match=r"model\.safetensors is damaged"):
+        load_frozen(tmp_path)
+
+
+@LAB
+def test_bitsandbytes_says_nothing_and_fetches_no_kernel(tmp_path: Path) -> None:
+    (tmp_path / "kernels.py").write_text("print('the fetcher of kernels was imported')")
+    code = "from peers.models.nf4 import *; quantised(torch.ones(64))"
+    done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert done.stdout + done.stderr == ""
