@@ -36,6 +36,8 @@ def targets_in(model: Any, typed: Sequence[str] = ()) -> tuple[str, ...]:
     head = model.get_output_embeddings()
     layers = {name: each for name, each in model.get_decoder().named_modules() if isinstance(each, nn.Linear | Conv1D)}
     known = {(last := name.rpartition(".")[2]).casefold(): last for name, each in layers.items() if each is not head}
+    for name in _not_for_peft(model):
+        known.pop(name, None)
     wanted = {name.casefold(): name for name in typed if name.casefold() != _ALL}
     if unknown := [name for folded, name in wanted.items() if folded not in known]:
         near = difflib.get_close_matches(unknown[0], known.values(), 1)
@@ -47,6 +49,14 @@ def targets_in(model: Any, typed: Sequence[str] = ()) -> tuple[str, ...]:
     if not wanted:
         raise ModelError("this model has no linear layers to adapt: leave --lora out")
     return tuple(sorted(known[folded] for folded in wanted))
+
+
+def _not_for_peft(model: Any) -> tuple[str, ...]:
+    """Names of linear layers that peft refuses in this model, or takes for those of its stacked experts."""
+    if model.config.model_type in ("falcon_h1", "mamba", "mamba2", "falcon_mamba", "nemotron_h"):
+        return ("out_proj",)  # Mamba's kernels read that weight without its layer
+    has_stacks = any(name.endswith("experts.gate_up_proj") for name, _ in model.named_parameters())
+    return ("gate_proj", "up_proj", "down_proj") if has_stacks else ()
 
 
 def lora_config(adapter: Adapter, *, is_transposed: bool = False) -> "LoraConfig":

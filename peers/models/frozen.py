@@ -120,7 +120,9 @@ def _quantisable(model: Any) -> list[Any]:
         if len(owners) == 1 and tensor.ndim == 2 and tensor.numel() % NF4_BLOCK == 0 and tensor.shape[1] % 2 == 0
     ]
     return [
-        each for each in found if isinstance(each, FrozenLinear | FrozenConv1D) and each.scales is None and each not in spared
+        each
+        for each in found
+        if isinstance(each, FrozenLinear | FrozenConv1D) and each.scales is None and each not in spared
     ]
 
 

@@ -27,7 +27,7 @@ class FrozenLinear(nn.Linear):
 
     scales: Tensor | None
 
-    def forward(self, input: Tensor) -> Tensor:  # noqa: A002 - torch's name
+    def forward(self, input: Tensor) -> Tensor:
         return _affine(self, input, is_transposed=True)
 
 
@@ -82,7 +82,7 @@ def _affine(layer: Any, inputs: Tensor, *, is_transposed: bool) -> Tensor:
     return outputs if layer.bias is None else outputs + layer.bias.to(outputs.dtype)
 
 
-def _product(inputs: Tensor, stored: Tensor, scales: Tensor | None, is_transposed: bool) -> Tensor:  # noqa: FBT001
+def _product(inputs: Tensor, stored: Tensor, scales: Tensor | None, is_transposed: bool) -> Tensor:
     """The inputs times a stored matrix, or times its transpose, in the inputs' type."""
     dtype = inputs.dtype
     if scales is not None:
@@ -100,12 +100,12 @@ def _product(inputs: Tensor, stored: Tensor, scales: Tensor | None, is_transpose
     return inputs @ (weight_OI.T if is_transposed else weight_OI)
 
 
-def _empty_product(inputs: Tensor, stored: Tensor, scales: Tensor | None, is_transposed: bool) -> Tensor:  # noqa: FBT001
+def _empty_product(inputs: Tensor, stored: Tensor, scales: Tensor | None, is_transposed: bool) -> Tensor:
     columns = stored.shape[1] * (1 if scales is None else 2)
     return inputs.new_empty(*inputs.shape[:-1], len(stored) if is_transposed else columns)
 
 
-def _keep(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:  # noqa: ARG001 - torch names it
+def _keep(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:
     _, stored, scales, ctx.is_transposed = inputs
     ctx.save_for_backward(stored, scales)
 

@@ -38,7 +38,9 @@ def mapped_tensors(path: Path) -> dict[str, Tensor]:
                 if dtype is None or begin == end or (first + begin) % dtype.itemsize:
                     tensors[name] = checked.get_tensor(name)
                 else:
-                    flat = torch.frombuffer(data, dtype=dtype, count=(end - begin) // dtype.itemsize, offset=first + begin)
+                    flat = torch.frombuffer(
+                        data, dtype=dtype, count=(end - begin) // dtype.itemsize, offset=first + begin
+                    )
                     tensors[name] = flat.view(header[name]["shape"])
     except (SafetensorError, OSError) as error:
         raise ModelError(f"{path} is damaged ({error}): delete it, and get it again") from None

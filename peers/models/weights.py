@@ -20,7 +20,7 @@ from transformers.utils import logging as transformers_logging
 
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, GENERATION_NAME, put_files
 from peers.models.hub import CONFIG_NAME, weight_names
-from peers.models.mapped import mapped_tensors
+from peers.models.mapped import forget_pages, mapped_tensors
 from peers.models.model import build, first_line
 from swarm.charter.manifest import Dtype, Model
 from swarm.errors import ModelError
@@ -55,9 +55,14 @@ def load_mapped(folder: Path) -> Any:
         with torch.device("meta"):  # only to learn the class, and its part of the config
             empty: Any = AutoModelForCausalLM.from_config(config, trust_remote_code=False)
         dtype = elements.most_common(1)[0][0]
-        return empty.from_pretrained(None, config=empty.config, state_dict=tensors, dtype=dtype, output_loading_info=True)
+        return empty.from_pretrained(
+            None, config=empty.config, state_dict=tensors, dtype=dtype, output_loading_info=True
+        )
 
-    return _checked(folder, load)
+    model = _checked(folder, load)
+    for each in tensors.values():
+        forget_pages(each)  # transformers has read those that it fuses
+    return model
 
 
 def _checked(folder: Path, load: Callable[[], Any]) -> Any:

@@ -43,7 +43,9 @@ class FrozenWeights:
         """Puts the model on the device, unless it is there. Raises NoMemoryError; it may be called again."""
         while not self._is_placed:
             try:
-                require("the model", lambda: place(self._model, self._device.kind, self.form), self._device, self._ranks)
+                require(
+                    "the model", lambda: place(self._model, self._device.kind, self.form), self._device, self._ranks
+                )
                 self._is_placed = True
             except NoMemoryError:
                 if not self.step_down():

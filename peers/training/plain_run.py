@@ -107,17 +107,20 @@ def _step(run: Run, packed: PackedText, inner_state: States) -> InnerStep:
         inner_state=inner_state,
         boundary=packed.boundary if packed.tokenizer_digest else None,
         bos=run.reading.bos,
+        frozen=run.frozen,
     )
 
     def on_change(micro_batch: int, reason: str) -> None:
-        run.tell_set_up(run.device.precision, micro_batch, reason + shares)
+        run.tell_set_up(
+            run.device.precision if run.frozen is None else run.device.frozen_precision, micro_batch, reason + shares
+        )
 
     return run.when_it_fits(lambda: InnerStep(run.model, training, run.device, options, on_change))
 
 
 def _kept(run: Run, step: InnerStep) -> Kept:
     """Loads the inner optimizer's state of an earlier trainer, into memory that is allocated first."""
-    run.when_it_fits(step.updater.make_states)
+    run.when_it_fits(step.make_states)
     mark = made_with(run.charter, [file.path for file in run.given.trained], step.options.inner_state)
     size_bytes = inner_state_bytes(run.charter, Choices(inner_state=step.options.inner_state))
     pause_s = saves.pause_s(run.charter, size_bytes * run.charter.model.parameters)

@@ -10,6 +10,7 @@ from peers.data.shards.mixture import Mixture
 from peers.machine.accelerator import Device
 from peers.models.packing import PackedText
 from peers.models.reading import Reading
+from peers.training.frozen_weights import FrozenWeights
 from peers.training.waiting import Waiting
 from swarm import events
 from swarm.charter.manifest import Charter, Training
@@ -34,6 +35,8 @@ class Run:
     reading: Reading
     model: Any
     """Not yet on its device."""
+    frozen: FrozenWeights | None = None
+    """In an adapter run: puts the model on its device."""
     device: Device
     end: TrainerEnd
     shared: SharedVectors
@@ -58,7 +61,7 @@ class Run:
             precision=precision,
             micro_batch=micro_batch,
             batch=self.charter.training.batch_size,
-            reason=reason,
+            reason=reason if self.frozen is None else f"{self.frozen.in_words}; {reason}",
         )
         self.end.send(SetUp(event))
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Literal, cast
 
 import msgspec
 
-from peers.machine.accelerator import Choice, Split
+from peers.machine.accelerator import Choice, Frozen, Split
 from peers.training.launcher import NODE_GONE
 from swarm.clock import process_began_s, process_s
 from swarm.errors import DeviceError, NetworkError, TapestryError
@@ -53,6 +53,10 @@ class TrainerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The precision of AdamW's states."""
     split: Split = "auto"
     """With several ranks: each has the whole model, or a part of it."""
+    frozen: Frozen = "auto"
+    """The form of an adapter run's frozen weights."""
+    memory_bytes: int = 0
+    """The machine's free memory before the peer started, which the sandbox hides; 0 for all of it."""
     dp: DpRules | None = None
     """The rules of differential privacy, if the policy demands it."""
     scratch: str = ""
@@ -86,11 +90,12 @@ def train(config: TrainerConfig) -> None:
     from peers.machine import needs
     from peers.models.adapter_folder import save_adapter
     from peers.models.files import await_files, await_frozen
-    from peers.models.frozen import adapted
+    from peers.models.frozen import mapped
     from peers.models.packing import PackedText, packed_among
     from peers.models.reading import read_as
     from peers.models.scoring import MAX_SCORED_BYTES
     from peers.models.weights import adopted_buffers, save_model
+    from peers.training.frozen_weights import FrozenWeights
     from peers.training.held_out import for_votes
     from peers.training.plain_run import told_path, train_on_tokens
     from peers.training.run import Run
@@ -116,6 +121,9 @@ def train(config: TrainerConfig) -> None:
         split=config.split,
         device_bytes=free_bytes or device.memory_bytes,
         inner_state=config.inner_state,
+        frozen=config.frozen,
+        frozen_precision=device.frozen_precision,
+        memory_bytes=config.memory_bytes or device.memory_bytes,
     )
     is_cut = needs.is_cut(charter, choices)
     if is_cut and config.inner_state == "8bit":
@@ -124,10 +132,13 @@ def train(config: TrainerConfig) -> None:
         end.send(Busy("the trainer waits for the frozen weights"))
         frozen = told_path(ranks, lambda: await_frozen(cast("TrainerEnd", node), Path(config.state), charter.model))
         end.send(Busy("the trainer loads the frozen weights"))
-        model = adapted(frozen, charter.model.adapter)
+        model = mapped(frozen, charter.model.adapter)
+        weights = FrozenWeights(
+            model, needs.holding_of(charter, choices), device, ranks, is_auto=config.frozen == "auto"
+        )
     else:
         end.send(Busy("the trainer builds the model"))
-        model = model_for(charter.model.config_json, is_cut=is_cut)
+        model, weights = model_for(charter.model.config_json, is_cut=is_cut), None
     gc.freeze()
     gc.enable()
     packed = packed_among(given.trained)
@@ -164,6 +175,7 @@ def train(config: TrainerConfig) -> None:
         provided=provided,
         reading=reading,
         model=model,
+        frozen=weights,
         device=device,
         end=end,
         shared=SharedVectors(config.shared_fd, charter.model.parameters),

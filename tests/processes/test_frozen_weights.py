@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from peers.models.files import frozen_of
+from peers.running.supervisor import OUTPUT
 from swarm import events
 from swarm.charter import files
 from tests.long import LONG
@@ -43,8 +44,10 @@ def start(tmp_path: Path) -> Iterator[Start]:
 
 @LONG
 def test_a_peer_gets_the_weights_from_the_bootstrap_node_and_trains(start: Start, tmp_path: Path) -> None:
-    peer = start()
+    peer = start(of_peer=("--frozen", "nf4"))
     assert peer.end() == 0 and peer.round == 2, peer.stderr
+    assert peer.happened(events.TrainerSetUp)[0].reason.startswith("frozen weights in NF4;")
+    assert "kernels" not in peer.stderr + "".join(each.read_text() for each in peer.state.rglob(OUTPUT))
     assert peer.happened(events.UpdateReady)[0].steps > 0
     model = files.read(peer.state / "charter.toml").charter.model
     for state in (peer.state, tmp_path / "b"):

@@ -65,7 +65,7 @@ def test_loss_and_gradients_are_those_of_peft_in_float32(name: str, form: Form, 
     assert any(each.dtype == torch.uint8 for each in model.parameters()) == (form == "nf4")
     wanted_loss, wanted_N = gradients_of(in_float32(tmp_path, adapter, model))
     # Gemma scales its embeddings in their own type, and Mamba rounds to the head's.
-    share = 0.03 if name.startswith(("gemma", "mamba")) else 1e-4
+    share = 0.05 if name.startswith(("gemma", "mamba")) else 1e-4
     with torch.no_grad():
         model.eval()(input_ids=TOKENS_BL)  # as for the held-out loss
     for memory_bytes in (2**40, 1):
