@@ -16,7 +16,7 @@ from pathlib import Path
 
 from swarm import events
 from swarm.charter.manifest import Adapter
-from swarm.clock import monotonic_s
+from swarm.clock import process_s
 from swarm.corpora import contents, model_files
 from swarm.corpora.fetching import FileFetch, Report
 from swarm.corpora.folder import CorpusFolder
@@ -124,7 +124,7 @@ class Progress:
         self._next_s = -math.inf
 
     def __call__(self, done_bytes: int) -> None:
-        if monotonic_s() >= self._next_s:
-            self._next_s = monotonic_s() + _TELL_EVERY_S
+        if process_s() >= self._next_s:
+            self._next_s = process_s() + _TELL_EVERY_S
             text = f"the frozen weights {self._doing}: {done_bytes / 1e6:,.0f} of {self._total_bytes / 1e6:,.0f} MB"
             self._sink(events.Note(text=text, holds_up="files"))
