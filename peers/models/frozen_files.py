@@ -15,6 +15,8 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError
 from swarm.state.disk import told
 
+_FICLONE = 0x40049409
+"""`fcntl` has this name from Python 3.12 on."""
 Count = Callable[[int], None]
 """Gets the number of bytes of each piece that was read."""
 
@@ -96,7 +98,7 @@ def _share(source: Path, folder: CorpusFolder, number: int) -> None:
     """Makes a reflink, or else a hard link, or else a copy."""
     target, part = folder.path / folder.files[number].name, folder.part(number)
     with suppress(OSError), source.open("rb") as old, part.open("wb") as new:
-        fcntl.ioctl(new, fcntl.FICLONE, old.fileno())
+        fcntl.ioctl(new, _FICLONE, old.fileno())
         part.rename(target)
         return
     part.unlink(missing_ok=True)
