@@ -58,9 +58,9 @@ def draft(
     out: options.Out,
     name: options.Name,
     region: options.Region,
-    founder: options.Founder,
     genesis: options.Genesis,
     member: options.Member = None,
+    founder: options.Founder = None,
     config: options.Config = None,
     adopt: options.Adopt = None,
     corpus: options.Corpus = None,
@@ -124,7 +124,9 @@ def draft(
     """Write an unsigned charter and, beside it, the state that the run begins from."""
     state_file = arguments.new_file(arguments.new_file(out).with_name(f"{out.stem}.state0.safetensors"))
     members = tuple(_member(text) for text in member or [])
-    founders = tuple(arguments.peer_id(text, "--founder") for text in founder)
+    founders = tuple(arguments.peer_id(text, "--founder") for text in founder or [each.key for each in members])
+    if not founders:
+        raise UsageError("somebody must sign the charter: give --member or --founder")
     electors = [arguments.elector(text, "--genesis") for text in genesis]
     if cap_percent is None:
         cap_percent = 100 if len(members) + (open_ or mixed) < MIN_MEMBERS_FOR_A_CAP else 50
@@ -231,7 +233,7 @@ def new(*typed: Any, json: bool = False, **named: Any) -> None:
     charter, pacing = paced(stated(charter), made.wish)
     charter = write(replace(made, charter=charter), start)
     note_places(made.out, start.places(charter))
-    notes = "".join(f"note: {text}\n" for text in quorum_warnings(charter))
+    notes = "".join(f"note: {text}\n" for text in (*quorum_warnings(charter), *_small_regions(charter)))
     founders, training = charter.founders, charter.training
     size = f"{charter.model.parameters:,} parameters"
     if charter.model.is_adapter:
@@ -284,6 +286,18 @@ def write(made: Draft, start: "Start") -> manifest.Charter:
         made.state_file.unlink()  # useless alone, and it would block the next attempt
         raise
     return charter
+
+
+def _small_regions(charter: manifest.Charter) -> list[str]:
+    """A note if the members are too few to fill every region, unless they have peers in several."""
+    least, regions, rule = charter.reduce.least_members, len(charter.regions), charter.aggregation
+    is_masked = isinstance(rule, manifest.SecureSum) and rule.across_regions
+    if is_masked or 1 in (least, regions) or len(charter.members) + charter.admits_volunteers >= least * regions:
+        return []
+    return [
+        f"updates leave a region only if {least} members have peers in it. If they have not, name all countries in one "
+        "--region, or add --aggregation secure_sum --mask-across-regions"
+    ]
 
 
 def _shared(folders: Sequence[Path], licences: Sequence[str]) -> tuple[manifest.Corpus, ...]:

@@ -78,7 +78,7 @@ Region = Annotated[
     typer.Option(metavar="NAME=COUNTRY,...", help="A region and its countries, by name or code. Repeat for each."),
 ]
 Founder = Annotated[
-    list[str], typer.Option(metavar="KEYID", help="Key id of a founder, who signs the charter. Repeat for each.")
+    list[str] | None, typer.Option(metavar="KEYID", help="A key that signs the charter; the members' if left out.")
 ]
 Genesis = Annotated[
     list[str], typer.Option(metavar="MEMBER=PEERID", help="A peer that votes in round 1. Repeat for each.")

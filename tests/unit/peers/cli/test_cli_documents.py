@@ -282,6 +282,21 @@ def test_a_refused_charter_names_the_options_that_were_typed(tmp_path: Path, mor
     assert [option for option in named if f"({option})" in cause] == named, cause
 
 
+def test_members_are_the_founders_and_hear_of_regions_that_they_cannot_fill(tmp_path: Path) -> None:
+    (tmp_path / "model.json").write_text(json.dumps(TINY_MODEL))
+    words = ["--name", "x", "--config", tmp_path / "model.json", "--genesis", samples.PEERS[0].peer_id]
+    words += ["--region", "de=DE"]
+    assert "--member or --founder" in _tapestry("charter", "new", tmp_path / "none.toml", *words, code=2)[1]
+    keys = tuple(each.peer_id for each in samples.FOUNDERS)
+    words += [f"--member=m{number}={key}" for number, key in enumerate(keys)]
+    remedy = "--aggregation secure_sum --mask-across-regions"
+    cases = {"one": "", "two": "--region fr=FR", "masked": f"--region fr=FR {remedy}"}
+    for name, more in cases.items():
+        said = _tapestry("charter", "new", tmp_path / f"{name}.toml", *words, *more.split())[0]
+        assert (remedy in said) == (name == "two")
+    assert files.read(tmp_path / "one.toml").charter.founders.keys == keys
+
+
 def test_every_key_that_an_option_sets_is_one_of_the_charter_and_the_other_way_round() -> None:
     charter = msgspec.to_builtins(samples.charter())
     more = {"outer": "momentum", "aggregation": "initial_rms across_regions", "quality": "tolerance_percent silence"}
