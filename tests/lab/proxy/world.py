@@ -4,7 +4,7 @@ import json
 import signal
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
@@ -33,18 +33,39 @@ def topology(hosts: int) -> Topology:
     return Topology(hosts=tuple(each), round_trip_s=0.02)
 
 
-class World:
-    """The network, the proxy, and every peer that was started. `stack` ends them."""
+class Network:
+    """The hosts and the proxy, which is the only way out for the `walled` ones. `stack` ends them."""
 
-    def __init__(self, folder: Path, stack: ExitStack, hosts: int) -> None:
-        self.lab = stack.enter_context(lab.started(topology(hosts)))
-        self.folder, self._stack = folder, stack
-        self.peers: list[Peer] = []
-        for host in {CAMPUS, SECOND_CAMPUS} & set(range(hosts)):
+    def __init__(self, folder: Path, stack: ExitStack, hosts: Topology, walled: Iterable[int]) -> None:
+        self.lab = stack.enter_context(lab.started(hosts))
+        for host in walled:
             self._wall_in(host)
         self.squid = Squid(folder / "squid", self.on(PROXY), f"{host_outer(SERVER)} {NAME}\n")
         stack.callback(self.squid.stop)
         self.squid.start()
+
+    def on(self, host: int, *before: str) -> tuple[str, ...]:
+        """The words that run a command on a host. `before` are variables, or a command that runs it."""
+        return (sys.executable, "-m", inside.__name__, str(self.lab.namespace_of(host)), "env", *before)
+
+    def _wall_in(self, host: int) -> None:
+        """All packets but those for the proxy vanish, as at a firewall. Questions to the DNS do too."""
+        nobody = host_network(host)[99]
+        lines = (
+            f"route add {host_outer(PROXY)} via {host_gateway(host)}",
+            f"neighbour add {nobody} lladdr 02:00:00:00:00:99 dev eth0",
+            f"route replace default via {nobody}",
+        )
+        subprocess.run((*self.on(host), "ip", "-batch", "-"), input="\n".join(lines), text=True, check=True)
+
+
+class World(Network):
+    """A run on that network, and every peer that was started."""
+
+    def __init__(self, folder: Path, stack: ExitStack, hosts: int) -> None:
+        super().__init__(folder, stack, topology(hosts), {CAMPUS, SECOND_CAMPUS} & set(range(hosts)))
+        self.folder, self._stack = folder, stack
+        self.peers: list[Peer] = []
         self.data = write_data(folder / "data", "ada")
         done("corpus", "pack", self.data, "--out", folder / "packed")
         (folder / "model.json").write_text(json.dumps(_MODEL))
@@ -63,10 +84,6 @@ class World:
         """An invite with one other address of the server."""
         address = f"{place}/p2p/{self.server.id}"
         return done("invite", "--charter", self.charter, "--address", address)["invite"]
-
-    def on(self, host: int, *before: str) -> tuple[str, ...]:
-        """The words that run a command on a host. `before` are variables, or a command that runs it."""
-        return (sys.executable, "-m", inside.__name__, str(self.lab.namespace_of(host)), "env", *before)
 
     def start(self, on: Sequence[str], name: str, command: str, *words: object) -> Peer:
         peer = Peer(self.folder / name, *words, command=(*on, *COMMAND), by=command)
@@ -102,16 +119,6 @@ class World:
 
         wait_for(f"rounds with {', '.join(peer.state.name for peer in peers)}", lambda: len(found()) >= rounds)
         return found()
-
-    def _wall_in(self, host: int) -> None:
-        """All packets but those for the proxy vanish, as at a firewall. Questions to the DNS do too."""
-        nobody = host_network(host)[99]
-        lines = (
-            f"route add {host_outer(PROXY)} via {host_gateway(host)}",
-            f"neighbour add {nobody} lladdr 02:00:00:00:00:99 dev eth0",
-            f"route replace default via {nobody}",
-        )
-        subprocess.run((*self.on(host), "ip", "-batch", "-"), input="\n".join(lines), text=True, check=True)
 
 
 def sent_bytes(peer: Peer, kind: str, to: Peer) -> int:
