@@ -3,8 +3,10 @@
 The card leaves out the names of data sets that are not open, so that publishing the model does not reveal its sources.
 """
 
+from collections.abc import Sequence
+
 from peers.build.limits import retention
-from peers.build.record import BuildRecord, Stage, trained
+from peers.build.record import BuildRecord, Stage, TaskScore, trained
 from peers.models.card import origin_line, origin_matter
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
@@ -70,6 +72,7 @@ def model_card(record: BuildRecord, name: str) -> str:
         f"What it has kept of the Shared Base: in languages it was not trained on it needs at most {kept:.3f} times "
         "the base's bits.",
         "",
+        *_task_lines(last.tasks),
         f"Memorisation: {len(last.canaries)} random secrets stood in the training data; the highest exposure is "
         f"{max(score.exposure_bits for score in last.canaries):.1f} bits (1.4 is chance on average). "
         "Those secrets are random digits and mean nothing.",
@@ -90,6 +93,20 @@ def _stage_line(stage: Stage) -> str:
     return (
         f"- Stage {stage.n}, {_WORDS[stage.name]}: {how}, {stage.settings.steps} steps, isolation "
         f"`{stage.isolation}`, weights `{stage.result}`."
+    )
+
+
+def _task_lines(scores: Sequence[TaskScore]) -> list[str]:
+    rows = [
+        f"| {each.name.replace('|', '/') if each.is_open else '(not named)'} "
+        f"| {each.metric.replace('|', '/')}, {'higher' if each.higher_is_better else 'lower'} is better "
+        f"| {each.examples} | {each.base:.3f} "
+        f"| {each.after:.3f}{'' if each.stderr is None else f' ± {each.stderr:.3f}'} |"
+        for each in scores
+    ]
+    head = ["| task | metric | examples | Shared Base | this model |", "| --- | --- | --- | --- | --- |"]
+    return (
+        ["The member's tasks, by lm-evaluation-harness; ± is one standard error.", "", *head, *rows, ""] if rows else []
     )
 
 

@@ -1,4 +1,4 @@
-"""Scores models on held-out text and on canaries. Runs inside the sandboxed worker; `limits.py` judges the scores.
+"""Scores models on held-out text, canaries and tasks. Runs inside the sandboxed worker; `limits.py` judges the scores.
 
 A result that is not finite is left out, so the gate finds it missing.
 """
@@ -7,7 +7,7 @@ import math
 import random
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from peers.build.jobs import Scoring
 from peers.build.record import CanaryScore, Evaluation, LanguageScore
@@ -17,6 +17,9 @@ from peers.models.scoring import MAX_SCORED_BYTES
 from peers.privacy.extraction import causal_score, measure
 from swarm.errors import DataError
 
+if TYPE_CHECKING:
+    from peers.build.tasks import GateTasks
+
 HeldOut = Mapping[str, Sequence[Path]]
 """Files of plain text by language."""
 _SEED = 0
@@ -24,15 +27,23 @@ _SEED = 0
 
 
 def evaluate(
-    load: Callable[[str], Any], base: str, before: str, after: str, held_out: HeldOut, scoring: Scoring
+    load: Callable[[str], Any],
+    base: str,
+    before: str,
+    after: str,
+    held_out: HeldOut,
+    scoring: Scoring,
+    tasks: "GateTasks | None" = None,
 ) -> Evaluation:
-    """Scores three model folders in every language, and the last one on canaries. One model is in memory at a time."""
+    """Scores three model folders on text and tasks, and the last one on canaries. One is in memory at a time."""
     known: dict[str, Mapping[str, float]] = {}
     canaries: tuple[CanaryScore, ...] = ()
     for folder in dict.fromkeys((base, before, after)):
         model = load(folder)
         reading = reading_of(Path(folder), model.config)
         known[folder] = language_scores(model, reading, held_out, scoring.window)
+        if tasks is not None:
+            tasks.score(folder, model)
         if folder == after:
             canaries = canary_scores(model, reading, scoring)
     languages = tuple(
@@ -47,7 +58,7 @@ def evaluate(
         for language, paths in held_out.items()
         if all(language in scores for scores in known.values())
     )
-    return Evaluation(languages=languages, canaries=canaries)
+    return Evaluation(languages=languages, canaries=canaries, tasks=tasks.scores(base, before, after) if tasks else ())
 
 
 def language_scores(model: Any, reading: Reading, held_out: HeldOut, window: int) -> dict[str, float]:

@@ -8,7 +8,7 @@ from typing import Literal
 
 import msgspec
 
-from peers.build.record import Evaluation, Method, Settings, StageName
+from peers.build.record import Evaluation, Method, Settings, StageName, TaskLimits
 from peers.machine.accelerator import Kind, Precision
 from peers.privacy.extraction import Canary
 from swarm.sovereignty.policy import Quoting
@@ -32,8 +32,20 @@ class DataFile(msgspec.Struct, frozen=True, kw_only=True):
     quoting: Quoting = "auto"
 
 
+class GateTask(msgspec.Struct, frozen=True, kw_only=True):
+    """A task that the policy allows."""
+
+    limits: TaskLimits
+    name: str
+    described_in: tuple[str, ...]
+    splits: dict[str, tuple[str, ...]]
+    """These three as in `peers.harness.task_files.OwnTask`."""
+    encoding: str
+    is_open: bool
+
+
 class Scoring(msgspec.Struct, frozen=True, kw_only=True):
-    """The text and canaries that models are scored on."""
+    """The text, canaries and tasks that models are scored on."""
 
     held_out: dict[str, tuple[DataFile, ...]]
     """By language."""
@@ -45,6 +57,7 @@ class Scoring(msgspec.Struct, frozen=True, kw_only=True):
     """Of every stage so far."""
     alternatives: int
     """Secrets that each canary is ranked among."""
+    tasks: tuple[GateTask, ...] = ()
 
 
 class TrainStage(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -117,6 +130,12 @@ class Doing(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
     """The readers' sentences on the data, such as the number of rows without text."""
 
 
+class Answered(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
+    """The progress of a task, or a remark on its examples."""
+
+    text: str
+
+
 class Stopped(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
     """The worker ended on request, with a checkpoint of this step."""
 
@@ -128,4 +147,4 @@ class Done(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
     final_loss: float | None = None
 
 
-FromWorker = Confined | Step | Doing | Stopped | Done
+FromWorker = Confined | Step | Doing | Answered | Stopped | Done

@@ -6,7 +6,7 @@ A missing result blocks like a bad one. Missing held-out text is reported before
 import math
 from collections.abc import Collection, Sequence
 
-from peers.build.record import Evaluation, LanguageScore, Limits
+from peers.build.record import Evaluation, LanguageScore, Limits, TaskLimits, TaskScore
 
 
 def missing(own: Collection[str], held_out: Collection[str], before: Collection[str]) -> tuple[str, ...]:
@@ -46,6 +46,7 @@ def judge(evaluation: Evaluation, languages: Collection[str], canaries: int, lim
         *(f"no result in {language!r}" for language in sorted({*languages} - scored)),
         *(_forgotten(score, limits) for score in evaluation.languages if not _is_kept(score, limits)),
         *_memorised([each.exposure_bits for each in evaluation.canaries], canaries, limits),
+        *(reason for n, task in enumerate(limits.tasks, 1) for reason in _failed(n, task, evaluation.tasks)),
     )
 
 
@@ -63,6 +64,25 @@ def _forgotten(score: LanguageScore, limits: Limits) -> str:
         f"{score.language}: {score.after:.3f} bits per byte, the Shared Base {score.base:.3f}; "
         f"at most {limits.retention_factor:g} times that is allowed (retention_factor)"
     )
+
+
+def _failed(n: int, task: TaskLimits, scores: Sequence[TaskScore]) -> list[str]:
+    score = next((each for each in scores if each.n == n and math.isfinite(each.after - each.base)), None)
+    if score is None:
+        return [f"no result on the task {task.task}"]
+    said = f"{score.name}: {score.metric} is {score.after:.4g}"
+    # Rounded, since 0.8 - 0.7 exceeds 0.1 in floating point.
+    worsening = round(score.base - score.after if score.higher_is_better else score.after - score.base, 9)
+    found: list[str] = []
+    if task.at_least is not None and score.after < task.at_least:
+        found.append(f"{said}; at least {task.at_least:g} is needed (at_least)")
+    if task.at_most is not None and score.after > task.at_most:
+        found.append(f"{said}; at most {task.at_most:g} is allowed (at_most)")
+    if task.max_worsening is not None and worsening > task.max_worsening:
+        found.append(
+            f"{said}, the Shared Base {score.base:.4g}; it may be worse by {task.max_worsening:g} (max_worsening)"
+        )
+    return found
 
 
 def _memorised(exposures: Sequence[float], canaries: int, limits: Limits) -> list[str]:

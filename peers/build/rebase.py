@@ -67,7 +67,7 @@ def evaluate_build(
     with alone(build):
         record, _ = _finished(build)
         ground = read_ground(Path(record.data_folder), Path(record.policy))
-        scoring = scoring_of(build, record, ground)
+        scoring = scoring_of(build, record, ground, record.accepted[-1].limits.tasks)
         base, model, work = build / BASE_FOLDER, build / MODEL_FOLDER, build / WORK_FOLDER / "evaluate"
         out = work_folder(work)
         kind = (device or cpu()).kind
@@ -112,7 +112,7 @@ def rebase(
         _require_adapters(build, record)
         ground = read_ground(Path(record.data_folder), Path(record.policy))
         require_allowed(build, ground, (), record, "rebase")
-        scoring = scoring_of(build, record, ground)
+        scoring = scoring_of(build, record, ground, record.accepted[-1].limits.tasks)
         verified = verify_base(source, round_number)
         _require_newer(build, record, source, verified)
         make_folder(out, ground.folder)

@@ -9,6 +9,7 @@ method = "lora"                 # lora | full
 steps = 200                     # ... and the other settings of peers.build.record.Settings
 
 [gate]                          # peers.build.record.Limits
+[[gate.tasks]]                  # peers.build.record.TaskLimits
 [canaries]                      # peers.build.record.Canaries
 """
 
@@ -19,7 +20,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from peers.build.record import Canaries, Limits, Method, Settings, StageName
+from peers.build.record import Canaries, Limits, Method, Settings, StageName, TaskLimits
 from swarm.errors import DataError, UsageError
 from swarm.state.disk import read_file
 from swarm.toml_lines import explained
@@ -28,9 +29,12 @@ from swarm.written import NotTextError, as_text
 MAX_RECIPE_BYTES = 262_144
 _AT_LEAST_ONE = (
     *("steps", "batch_size", "checkpoint_steps", "lora_rank", "lora_alpha", "count", "insertions", "alternatives"),
+    "limit",
     *("learning_rate", "beta", "retention_factor", "max_exposure_bits"),
 )
 """Keys that must be above zero. The last four need not be whole numbers."""
+_SIGNED = ("at_least", "at_most", "max_worsening")
+"""Metrics can be negative, and a negative worsening demands a gain."""
 _MIN_SEQUENCE = 64
 """Shorter sequences hold no canary in any form. `training.py` checks the exact length with the tokenizer."""
 
@@ -86,9 +90,9 @@ def read_recipe(path: Path) -> tuple[Asked, ...]:
         raise DataError(f"recipe {path} is not TOML: {error}") from None
     if not file.stage:
         raise DataError(f"recipe {path} has no [[stage]]")
+    gate = msgspec.structs.replace(file.gate, tasks=tuple(_beside(path, task) for task in file.gate.tasks))
     stages = tuple(
-        Asked(table.stage, table.data, table.method, _settings_of(table), file.canaries, file.gate)
-        for table in file.stage
+        Asked(table.stage, table.data, table.method, _settings_of(table), file.canaries, gate) for table in file.stage
     )
     for asked in stages:
         check_asked(asked, f"recipe {path}")
@@ -97,10 +101,12 @@ def read_recipe(path: Path) -> tuple[Asked, ...]:
 
 def check_asked(asked: Asked, origin: str) -> None:
     """Raises DataError for a number that makes no sense."""
-    for part in (asked.settings, asked.canaries, asked.limits):
+    for part in (asked.settings, asked.canaries, asked.limits, *asked.limits.tasks):
         values: dict[str, Any] = msgspec.to_builtins(part)
         for key, value in values.items():
-            if not math.isfinite(value) or value < 0 or (key in _AT_LEAST_ONE and value == 0):
+            if not isinstance(value, int | float):
+                continue
+            if not math.isfinite(value) or (value < 0 and key not in _SIGNED) or (key in _AT_LEAST_ONE and value == 0):
                 raise DataError(f"{origin}: {key} is {value}, expected a number above 0")
     if asked.settings.sequence_length < _MIN_SEQUENCE:
         raise DataError(f"{origin}: sequence_length is {asked.settings.sequence_length}, at least {_MIN_SEQUENCE}")
@@ -115,6 +121,17 @@ def check_asked(asked: Asked, origin: str) -> None:
         )
     if not asked.data:
         raise DataError(f"{origin}: the stage {asked.name} names no data set of the policy")
+
+
+def _beside(recipe: Path, task: TaskLimits) -> TaskLimits:
+    """The task with an absolute path, so that `build evaluate` finds it from any folder."""
+    path = (recipe.parent / Path(task.task).expanduser()).resolve()
+    if not path.is_file():
+        raise DataError(
+            f"recipe {recipe}: the task {path} is no file. Give a YAML file or a file of questions, from the recipe's "
+            "folder on: the gate has no network, so the harness's own tasks are out of its reach"
+        )
+    return msgspec.structs.replace(task, task=str(path))
 
 
 def _settings_of(table: _StageTable) -> Settings:

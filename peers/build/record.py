@@ -111,9 +111,45 @@ class CanaryScore(_Part, frozen=True, kw_only=True):
     """log2(alternatives + 1) - log2(rank): 1.4 on average where nothing was memorised."""
 
 
+class TaskScore(_Part, frozen=True, kw_only=True):
+    """The result of one task of the gate."""
+
+    n: int
+    """The task's place in `Limits.tasks`, from 1."""
+    name: str
+    is_open: bool
+    """Whether all of its data is labelled open."""
+    metric: str
+    higher_is_better: bool
+    base: float
+    before: float
+    after: float
+    stderr: float | None
+    """The standard error of `after`."""
+    examples: int
+
+
 class Evaluation(_Part, frozen=True, kw_only=True):
     languages: tuple[LanguageScore, ...]
     canaries: tuple[CanaryScore, ...]
+    tasks: tuple[TaskScore, ...] = ()
+
+
+class TaskLimits(_Part, frozen=True, kw_only=True):
+    """A task of the gate: the way it is asked, and the limits of one metric."""
+
+    task: str
+    """A YAML file of lm-evaluation-harness, or a file of questions. On record, the path is absolute."""
+    metric: str = ""
+    """Empty: the task's first."""
+    at_least: float | None = None
+    at_most: float | None = None
+    max_worsening: float | None = None
+    """The most by which the metric may be worse than the Shared Base's."""
+    limit: int | None = None
+    """The most examples that are asked."""
+    num_fewshot: int | None = None
+    chat: bool = False
 
 
 class Limits(_Part, frozen=True, kw_only=True):
@@ -122,6 +158,7 @@ class Limits(_Part, frozen=True, kw_only=True):
     retention_factor: float = 1.25
     """Limit in languages that the build does not train on: so many times the Shared Base's bits per byte."""
     max_exposure_bits: float = 9.0
+    tasks: tuple[TaskLimits, ...] = ()
 
 
 class Stage(_Part, frozen=True, kw_only=True):

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import msgspec
 
-from peers.build.jobs import STOP, Confined, Doing, Done, FromWorker, Job, Step, Stopped
+from peers.build.jobs import STOP, Answered, Confined, Doing, Done, FromWorker, Job, Step, Stopped
 from peers.machine.sandbox_level import HIGHEST, Chosen
 from peers.training.launcher import Launch
 from swarm.clock import process_s
@@ -161,7 +161,7 @@ def follow(ours: socket.socket, show: Callable[[FromWorker], None]) -> list[Conf
                         told.append(message)
                     case Doing():
                         is_training = message.what == "training"
-                    case Step():
+                    case Step() | Answered():
                         pass
                 show(message)
             if select.select([ours], [], [], _LOOK_S)[0]:

@@ -5,7 +5,7 @@ A stage names data sets of the policy. Four rules are checked in this order. The
 stages must meet the same rules, by the policy as it is now. The first broken rule gives the refusal's reason code.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -109,6 +109,10 @@ def _broken_rule(dataset: Dataset, said: str, ground: Ground, record: BuildRecor
     if Use.SOVEREIGN_BUILD not in dataset.uses:
         uses = ", ".join(dataset.uses)
         return Reason.PURPOSE_MISMATCH, f"{said} may be used for {uses}, not for {Use.SOVEREIGN_BUILD}"
+    return _not_here(dataset, said, ground, record)
+
+
+def _not_here(dataset: Dataset, said: str, ground: Ground, record: BuildRecord) -> tuple[Reason, str] | None:
     if dataset.privacy is Privacy.ENCLAVE:
         return Reason.PRIVACY_MISSING, f"{said} may be used in an attested enclave only; there is none here"
     if not _may_be_here(dataset, ground, record):
@@ -142,19 +146,30 @@ def data_file(file: LabelledFile) -> DataFile:
     return DataFile(path=str(file.path.absolute()), field=of.field, encoding=of.encoding, quoting=of.quoting)
 
 
-def held_out_files(ground: Ground, names: Sequence[str], record: BuildRecord) -> dict[str, tuple[DataFile, ...]]:
+def held_out_files(
+    ground: Ground, names: Sequence[str], record: BuildRecord, of_tasks: Collection[Path] = ()
+) -> dict[str, tuple[DataFile, ...]]:
     """Text to score the build on, by language: evaluation data sets that no stage trains on, this one included.
 
-    Data sets that may not be read here are left out. The gate then finds their languages missing.
+    Data sets that may not be read here are left out. The gate then finds their languages missing. The files in
+    `of_tasks` hold questions, and are left out too.
     """
-    trained = {used.name for stage in record.accepted for used in stage.data} | set(names)
     found: dict[str, list[DataFile]] = {}
     for file in ground.labelled:
-        dataset = file.dataset
-        is_meant = Use.EVALUATION in dataset.uses and dataset.name not in trained
-        if is_meant and dataset.privacy is not Privacy.ENCLAVE and _may_be_here(dataset, ground, record):
-            found.setdefault(dataset.language, []).append(data_file(file))
+        if not_held_out(file.dataset, ground, names, record) is None and file.path.resolve() not in of_tasks:
+            found.setdefault(file.dataset.language, []).append(data_file(file))
     return {language: tuple(files) for language, files in sorted(found.items())}
+
+
+def not_held_out(
+    dataset: Dataset, ground: Ground, names: Sequence[str], record: BuildRecord
+) -> tuple[Reason, str] | None:
+    """The first rule that keeps the gate from scoring on a data set, before a stage trains on those in `names`."""
+    if Use.EVALUATION not in dataset.uses:
+        return Reason.PURPOSE_MISMATCH, f'{dataset.name} is not for evaluation: add "{Use.EVALUATION}" to its `uses`'
+    if dataset.name in {*names, *(name for _, name in _trained_on(record))}:
+        return Reason.PURPOSE_MISMATCH, f"a stage trains on {dataset.name}: give held-out data a data set of its own"
+    return _not_here(dataset, dataset.name, ground, record)
 
 
 def own_languages(ground: Ground, names: Sequence[str], record: BuildRecord) -> frozenset[str]:

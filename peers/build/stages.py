@@ -119,7 +119,7 @@ def _train(
     if longest is not None and asked.settings.sequence_length > longest:
         raise DataError(f"sequence_length is {asked.settings.sequence_length}, and the model takes {longest} tokens")
     parent = _parent(build, record)
-    scoring = scoring_of(build, record, ground, asked.data)
+    scoring = scoring_of(build, record, ground, asked.limits.tasks, asked.data)
     n = len(record.accepted) + 1
     folder = f"{n}-{asked.name}"
     work = build / WORK_FOLDER / folder

@@ -3,11 +3,13 @@
 from collections.abc import Mapping, Sequence
 
 from rich.console import Console
+from rich.markup import escape
 from rich.table import Table
 
-from peers.build.jobs import Confined, Doing, FromWorker, Step
+from peers.build.jobs import Answered, Confined, Doing, FromWorker, Step
 from peers.build.limits import retention
-from peers.build.record import BuildRecord, Evaluation, LanguageScore, Stage, trained
+from peers.build.record import BuildRecord, Evaluation, LanguageScore, Stage, TaskScore, trained
+from swarm.printable import printable
 
 
 def score_table(scores: Sequence[LanguageScore], columns: Mapping[str, str]) -> Table:
@@ -31,6 +33,28 @@ def score_table(scores: Sequence[LanguageScore], columns: Mapping[str, str]) -> 
     return table
 
 
+def task_table(scores: Sequence[TaskScore], columns: Mapping[str, str]) -> Table:
+    """The results of the gate's tasks, with the standard error of the last model. `columns`: as for `score_table`."""
+    table = Table("task", "metric")
+    for heading in ("examples", *columns.values(), "standard error"):
+        table.add_column(heading, justify="right")
+    for score in scores:
+        table.add_row(
+            escape(printable(score.name)),
+            escape(printable(score.metric)) + (" ↑" if score.higher_is_better else " ↓"),
+            f"{score.examples:,}",
+            *(f"{getattr(score, field):.3f}" for field in columns),
+            "" if score.stderr is None else f"{score.stderr:.3f}",
+        )
+    return table
+
+
+def print_scores(console: Console, evaluation: Evaluation, columns: Mapping[str, str]) -> None:
+    console.print(score_table(evaluation.languages, columns))
+    if evaluation.tasks:
+        console.print(task_table(evaluation.tasks, columns))
+
+
 def stage_line(stage: Stage) -> str:
     names = ", ".join(used.name for used in stage.data)
     return (
@@ -40,13 +64,13 @@ def stage_line(stage: Stage) -> str:
 
 
 def gauges(evaluation: Evaluation) -> str:
-    """The gate's other figures in words: other languages, and canaries."""
+    """The gate's other figures in words: other languages, canaries and tasks."""
     kept = retention(evaluation)
     worst = max((score.exposure_bits for score in evaluation.canaries), default=None)
     return (
         f"other languages {'not scored' if kept is None else f'at most {kept:.3f} times the Shared Base'}; "
         f"{'no canary scored' if worst is None else f'highest canary exposure {worst:.1f} bits'}"
-    )
+    ) + "".join(printable(f"; {score.name} {score.metric} {score.after:.3f}") for score in evaluation.tasks)
 
 
 def record_lines(record: BuildRecord) -> list[str]:
@@ -81,6 +105,8 @@ class Progress:
                     self._say(f"{message.left_out} examples left out: their prompts leave no room in a sequence")
                 for remark in message.remarks:
                     self._say(remark)
+            case Answered():
+                self._say(printable(message.text))
             case Step():
                 self._step(message)
             case _:

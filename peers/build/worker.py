@@ -45,6 +45,7 @@ from swarm.sovereignty.policy import Quoting
 from swarm.state.disk import read_file, replace_file, sync_folder
 
 if TYPE_CHECKING:
+    from peers.build.tasks import GateTasks
     from swarm.diloco.ranks import Ranks
 
 OFFLINE = ("HF_HUB_OFFLINE", "HF_DATASETS_OFFLINE", "TRANSFORMERS_OFFLINE", "HF_HUB_DISABLE_TELEMETRY")
@@ -116,6 +117,7 @@ def run(job: Job, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable
     tell(Doing(what="loading"))
     _import_for(job)
     out = Path(job.out)
+    tasks = _tasks(job, tell)
     match job:
         case TrainStage():
             done = _kept(job)
@@ -140,8 +142,17 @@ def run(job: Job, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable
             _save(model, _tokenizer(job.base), Path(after))
             put_licences(Path(job.base), Path(after))
     tell(Doing(what="scoring"))
-    evaluation = evaluate(partial(load, device=job.device), job.base, before, after, _held_out(job), job.scoring)
+    evaluation = evaluate(partial(load, device=job.device), job.base, before, after, _held_out(job), job.scoring, tasks)
     return Done(evaluation=evaluation, final_loss=final_loss)
+
+
+def _tasks(job: Job, tell: Callable[[FromWorker], None]) -> "GateTasks | None":
+    """Loads the gate's tasks. A broken one must not cost the training of a stage."""
+    if not job.scoring.tasks:
+        return None
+    with importing():
+        from peers.build.tasks import GateTasks
+    return GateTasks(job.scoring.tasks, Path(job.base), Path(job.out), tell)
 
 
 def _train(

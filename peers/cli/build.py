@@ -4,6 +4,7 @@ import os
 import signal
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NoReturn
@@ -143,8 +144,10 @@ def _single(name: "StageName", summary: str) -> Callable[..., None]:
         sandbox: Sandbox = None,
         as_json: JsonFlag = False,
     ) -> None:
+        import msgspec
+
         from peers.build.recipe import Asked, check_asked
-        from peers.build.record import Canaries, Limits, Settings
+        from peers.build.record import Canaries, Limits, Settings, read_record
 
         settings = Settings(
             steps=steps,
@@ -157,6 +160,8 @@ def _single(name: "StageName", summary: str) -> Callable[..., None]:
         asked = Asked(name, tuple(data), method, settings, Canaries(), limits)
         with said_with_options(_OPTIONS):
             check_asked(asked, "the command line")
+        if earlier := read_record(build).accepted:  # no option names tasks, and the gate must not lose them
+            asked = replace(asked, limits=msgspec.structs.replace(limits, tasks=earlier[-1].limits.tasks))
         chosen = _choose(build, device, devices, sandbox)
         show(*_stages(build, [asked], as_json=as_json, in_order=False, chosen=chosen), as_json=as_json)
 
@@ -242,7 +247,7 @@ def _stages(
     from peers.build.record import read_record
     from peers.build.sandboxed import BuildError
     from peers.build.stages import run_stage
-    from peers.build.table import record_lines, score_table, stage_line
+    from peers.build.table import print_scores, record_lines, stage_line
 
     console = Console(stderr=True)
     record = read_record(build)
@@ -261,7 +266,7 @@ def _stages(
             continue
         console.print(stage_line(end.stage), highlight=False, soft_wrap=True)
         columns = {"base": "Shared Base", "before": "before", "after": "after"}
-        console.print(score_table(end.stage.evaluation.languages, columns))
+        print_scores(console, end.stage.evaluation, columns)
         if end.stage.reasons:
             if as_json:
                 show(_document(record) | accounted(), "", as_json=True)
@@ -282,11 +287,11 @@ def _show_judged(judged: "Judged", title: str, columns: dict[str, str], *, as_js
     from rich.console import Console
 
     from peers.build.sandboxed import BuildError
-    from peers.build.table import gauges, score_table
+    from peers.build.table import gauges, print_scores
 
     console = Console(stderr=as_json)
     console.print(f"{title}: held-out bits per byte, lower is better", highlight=False)
-    console.print(score_table(judged.evaluation.languages, columns))
+    print_scores(console, judged.evaluation, columns)
     document = {
         **_document(judged.record),
         **_accounted(judged.record),

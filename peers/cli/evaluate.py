@@ -1,9 +1,10 @@
-"""`tapestry eval`: measures a model's loss on held-out text, beside that of its run's round 0."""
+"""`tapestry eval`: scores a model on held-out text and on tasks, beside its run's round 0."""
 
-from dataclasses import asdict
+from collections.abc import Callable, Sequence
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -16,13 +17,55 @@ if TYPE_CHECKING:
     from peers.export.eval_loss import HeldOut, Score
     from peers.export.opened import Opened
     from peers.export.source import Fetcher
+    from peers.harness.loading import Loaded
+    from peers.harness.scoring import Asking, Result
 
 _CONTEXT = 1024
+_TASKS = "Tasks"
+
+
+@dataclass(frozen=True)
+class _Scores:
+    """One model's scores."""
+
+    text: "Score | None"
+    tasks: "list[Result]"
 
 
 def evaluate(
     model: SourceOrModel,
-    text: Annotated[Path, typer.Option(metavar="DIR", help="Folder or file of text that the run has not trained on.")],
+    text: Annotated[
+        Path | None, typer.Option(metavar="DIR", help="Folder or file of text that the run has not trained on.")
+    ] = None,
+    tasks: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="LIST",
+            help="Tasks of lm-evaluation-harness, with commas: its names, or your YAML files, questions or folders.",
+            rich_help_panel=_TASKS,
+        ),
+    ] = None,
+    limit: Annotated[
+        int | None,
+        typer.Option(min=1, metavar="N", help="Ask only so many examples of a task.", rich_help_panel=_TASKS),
+    ] = None,
+    num_fewshot: Annotated[
+        int | None,
+        typer.Option(
+            min=0, metavar="N", help="Solved examples before a question; else as the task says.", rich_help_panel=_TASKS
+        ),
+    ] = None,
+    chat: Annotated[
+        bool, typer.Option("--chat", help="Ask through the model's chat template.", rich_help_panel=_TASKS)
+    ] = False,
+    allow_code: Annotated[
+        bool,
+        typer.Option(
+            "--allow-code",
+            help="Unsafe: run a task's own Python, metrics from the hub, and code that the model writes.",
+            rich_help_panel=_TASKS,
+        ),
+    ] = False,
     max_tokens: Annotated[int, typer.Option(min=1, metavar="N", help="Score at most so many tokens.")] = 32_768,
     sequence_length: Annotated[
         int | None,
@@ -40,72 +83,139 @@ def evaluate(
     identity: MemberKey = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Measure the loss on held-out text, beside that of round 0. Lower is better. The text stays on this machine."""
+    """Score a model on held-out text or on tasks, beside round 0. Your text stays on this machine."""
+    from peers.export.eval_tasks import beside, find_tasks, load_tasks, task_table
     from peers.export.eval_text import find_text
     from swarm.charter.countries import code_of
 
     warn = Warnings()
+    if text is None and not tasks:
+        raise UsageError("nothing to score on: give --text with held-out text, --tasks, or both")
+    if not tasks and (limit or num_fewshot is not None or chat or allow_code):
+        raise UsageError(
+            "--limit, --num-fewshot, --chat and --allow-code are for tasks: give --tasks, or leave them out"
+        )
     if jurisdiction is not None:
         code_of(jurisdiction, "--jurisdiction")  # refused also if no policy asks for it
-    files, accounting = find_text(text, field, jurisdiction, warn)
+    files, accounting = ([], None) if text is None else find_text(text, field, jurisdiction, warn)
+    wanted = find_tasks(tasks, jurisdiction, warn) if tasks else None
     with ended_by_signals(), Doing() as doing, TemporaryDirectory(prefix="tapestry-eval-") as scratch:
         from peers.export.eval_loss import held_out
         from peers.export.opened import open_model
         from peers.export.source import Fetcher
         from peers.models.byte_tokenizer import reading_of
 
+        # Tasks come first: a wrong one must not cost the download of a model.
+        loaded = [] if wanted is None else load_tasks(wanted, Path(scratch), doing.say, allows_code=allow_code)
         fetcher = Fetcher(scratch=Path(scratch), identity=identity, say=doing.say, warn=warn)
         opened = open_model(model, round_number, fetcher)
-        context = _context(opened, sequence_length)
-        held = held_out(files, reading_of(opened.tokenizer, opened.model.config).words, context, max_tokens)
-        accounting.say()
-        now, first = _scores(opened, held, round0, fetcher)
-    change = None if first is None or not first.loss else 100 * (now.loss / first.loss - 1)
-    document = {
-        "run_id": None if opened.run is None else opened.run.id,
-        "round": opened.round,
-        **asdict(now),
-        "round0": None if first is None else asdict(first),
-        "change_percent": change,
-        "tokens": held.tokens,
-        "bytes": held.bytes,
-        "files": held.files,
-        "sequence_length": context,
-        "max_tokens": max_tokens,
-        "truncated": held.is_cut,
-        **accounting.document,
-        "warnings": [*warn.given, *accounting.document["warnings"]],
-    }
-    extent = f"the limit is --max-tokens {max_tokens}" if held.is_cut else "that is all of the text"
-    lines = [
-        f"{held.tokens:,} tokens from {held.files:,} of {len(files):,} files, in windows of {context:,}; {extent}",
-        f"{'':<12} {'nats a token':>12} {'bits per byte':>14}",
-        *([] if first is None or first is now else [_row("round 0", first)]),
-        _row(_name(opened), now) + ("" if change is None or first is now else f"   {change:+.2f} %"),
-    ]
+        context, held, asking = _context(opened, sequence_length, _CONTEXT), None, None
+        if accounting is not None:
+            held = held_out(files, reading_of(opened.tokenizer, opened.model.config).words, context, max_tokens)
+            accounting.say()
+        if loaded:
+            from peers.harness.scoring import Asking
+
+            longest = _context(opened, sequence_length, opened.longest or _CONTEXT)
+            asking = Asking(limit=limit, fewshot=num_fewshot, chat=chat, context=longest)
+        now, first = _scores(opened, _scorer(opened, held, loaded, asking, doing, warn), round0, fetcher)
+    document: dict[str, Any] = {"run_id": None if opened.run is None else opened.run.id, "round": opened.round}
+    lines: list[str] = []
+    if held is not None and accounting is not None:
+        of_text, rows = _of_text(opened, now, first)
+        document |= {
+            **of_text,
+            "tokens": held.tokens,
+            "bytes": held.bytes,
+            "files": held.files,
+            "sequence_length": context,
+            "max_tokens": max_tokens,
+            "truncated": held.is_cut,
+            **accounting.document,
+        }
+        extent = f"the limit is --max-tokens {max_tokens}" if held.is_cut else "that is all of the text"
+        lines += [
+            f"{held.tokens:,} tokens from {held.files:,} of {len(files):,} files, in windows of {context:,}; {extent}",
+            *rows,
+        ]
+    if loaded:
+        results = beside(now.tasks, None if first is None else first.tasks)
+        document |= {"tasks": results, "limit": limit, "chat": chat}
+        lines += [
+            *([""] if lines else []),
+            f"tasks {'with' if chat else 'without'} a chat template; ± is one standard error, ↑ means higher is better",
+            *task_table(results, _name(opened), has_round0=first is not None and first is not now),
+        ]
+    document["warnings"] = [*warn.given, *document.get("warnings", ())]
     show(document, "\n".join(lines), as_json=as_json)
 
 
-def _context(opened: "Opened", typed: int | None) -> int:
+def _of_text(opened: "Opened", now: _Scores, first: _Scores | None) -> tuple[dict[str, Any], list[str]]:
+    """The losses for `--json`, and as a table."""
+    loss, zero = now.text, None if first is None else first.text
+    assert loss is not None, "the text was scored"
+    change = None if zero is None or not zero.loss else 100 * (loss.loss / zero.loss - 1)
+    return {**asdict(loss), "round0": None if zero is None else asdict(zero), "change_percent": change}, [
+        f"{'':<12} {'nats a token':>12} {'bits per byte':>14}",
+        *([] if zero is None or first is now else [_row("round 0", zero)]),
+        _row(_name(opened), loss) + ("" if change is None or first is now else f"   {change:+.2f} %"),
+    ]
+
+
+def _context(opened: "Opened", typed: int | None, most: int) -> int:
     longest = opened.longest
     if typed is not None:
         if longest is not None and typed > longest:
             raise UsageError(f"--sequence-length: give at most {longest}, the model's context")
         return typed
-    usual = min(_CONTEXT, longest or _CONTEXT)
+    usual = min(most, longest or most)
     if opened.run is None or opened.run.charter.model.checkpoint_digest:
         return usual
     return max(2, min(usual, opened.run.charter.training.sequence_length))  # a new model has seen no longer text
 
 
-def _scores(opened: "Opened", held: "HeldOut", round0: str | None, fetcher: "Fetcher") -> "tuple[Score, Score | None]":
-    """The scores of the model and of round 0. The model holds the weights of round 0 afterwards."""
+def _scorer(
+    opened: "Opened",
+    held: "HeldOut | None",
+    loaded: "Sequence[Loaded]",
+    asking: "Asking | None",
+    doing: Doing,
+    warn: Warnings,
+) -> Callable[[str], _Scores]:
+    """A function that scores the weights in the model, under a name for its progress."""
     from peers.export.eval_loss import score
+    from peers.export.sampling import tokenizer_of
+
+    tokenizer = tokenizer_of(opened) if loaded else None
+    if asking is not None and asking.chat and not getattr(tokenizer, "chat_template", None):
+        raise UsageError("the model has no chat template: leave --chat out")
+
+    def scored(name: str) -> _Scores:
+        def say(text: str) -> None:
+            doing.say(f"{name}: {text}")
+
+        results: list[Result] = []
+        if asking is not None:
+            from peers.harness.scoring import score_tasks
+
+            results, remarks = score_tasks(opened.model, tokenizer, loaded, asking, say)
+            for remark in (each for each in remarks if each not in warn.given):
+                warn(remark)
+        if held is None:
+            return _Scores(None, results)
+        return _Scores(
+            score(opened.model, held, lambda done: say(f"{done:,} of {held.tokens:,} tokens scored")), results
+        )
+
+    return scored
+
+
+def _scores(
+    opened: "Opened", scored: Callable[[str], _Scores], round0: str | None, fetcher: "Fetcher"
+) -> tuple[_Scores, _Scores | None]:
+    """The scores of the model and of round 0. The model holds the weights of round 0 afterwards."""
     from peers.export.round_zero import find_round_zero, given_round_zero
     from peers.models.model import load_vector
-
-    def scored(name: str) -> "Score":
-        return score(opened.model, held, lambda done: fetcher.say(f"{name}: {done:,} of {held.tokens:,} tokens scored"))
 
     if opened.round == 0 and opened.source is not None:
         only = scored("round 0")

@@ -19,6 +19,7 @@ class Doing:
         self._quiet_s = quiet_s
         self._every_s = every_s
         self._now = ""
+        self._stream = sys.stderr  # the work may redirect it, to silence a library
         self._over = threading.Event()
         self._thread = threading.Thread(target=self._keep_saying, daemon=True)
 
@@ -40,7 +41,7 @@ class Doing:
             pause_s = self._every_s
             if (now := self._now) not in (said, ""):
                 said = now
-                print(said, file=sys.stderr, flush=True)
+                print(said, file=self._stream, flush=True)
 
 
 @contextmanager

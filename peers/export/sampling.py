@@ -43,7 +43,7 @@ def write_text(opened: Opened, prompt: str, sampling: Sampling) -> Sample:
         ModelError: tokenizer, chat template or generation settings cannot be used.
     """
     model: Any = opened.model
-    tokenizer = _tokenizer(opened)
+    tokenizer = tokenizer_of(opened)
     # The template of byte tokens is for builds: a Shared Base has never seen it.
     chat = tokenizer.chat_template not in (None, "", CHAT_TEMPLATE) if sampling.chat is None else sampling.chat
     ids: list[int] = _as_chat(tokenizer, prompt) if chat else tokenizer.encode(prompt)
@@ -78,7 +78,8 @@ def write_text(opened: Opened, prompt: str, sampling: Sampling) -> Sample:
     return Sample(text=text, chat=chat, greedy=not settings["do_sample"], prompt_tokens=ids, tokens=tokens)
 
 
-def _tokenizer(opened: Opened) -> Any:
+def tokenizer_of(opened: Opened) -> Any:
+    """The model's tokenizer, as transformers has it. Raises ModelError."""
     try:
         return AutoTokenizer.from_pretrained(opened.tokenizer, config=opened.model.config, trust_remote_code=False)
     except Exception as error:  # noqa: BLE001

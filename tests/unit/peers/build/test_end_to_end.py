@@ -31,7 +31,9 @@ learning_rate = 0.01
 @LONG
 def test_a_recipe_becomes_a_model_that_transformers_loads(state: Path, member: Member, tmp_path: Path) -> None:
     build, recipe = tmp_path / "acme-1", tmp_path / "recipe.toml"
-    recipe.write_text(RECIPE)
+    question = {"question": "der", "choices": ["Fluss", "rivière"], "answer": 0}
+    member.add_rows("exam", "exam.jsonl", [question], uses=["evaluation"])
+    recipe.write_text(f'{RECIPE}[[gate.tasks]]\ntask = "data/exam.jsonl"\nat_least = 1.0\n')
     tapestry("new", build, "--base", state, "--data", member.folder, "--member", "acme", "--jurisdiction", "DE")
     shown = json.loads(tapestry("run", build, "--recipe", recipe, "--json"))
     (stage,) = shown["stages"]
@@ -39,6 +41,9 @@ def test_a_recipe_becomes_a_model_that_transformers_loads(state: Path, member: M
     assert stage["isolation"] != NONE
     assert {score["language"] for score in stage["evaluation"]["languages"]} == {"de", "fr"}
     assert len(stage["evaluation"]["canaries"]) == 2
+    assert [(each["name"], each["metric"], each["after"]) for each in stage["evaluation"]["tasks"]] == [
+        ("exam", "acc", 1)
+    ]
 
     folder = build / "model"
     model, tokenizer = AutoModelForCausalLM.from_pretrained(folder), AutoTokenizer.from_pretrained(folder)
@@ -48,7 +53,7 @@ def test_a_recipe_becomes_a_model_that_transformers_loads(state: Path, member: M
         written = model.generate(**prompt, max_new_tokens=8, do_sample=False)
     assert written.shape[1] > prompt["input_ids"].shape[1] and isinstance(tokenizer.decode(written[0]), str)
     card = (folder / "README.md").read_text()
-    assert "# acme-1" in card and OWN not in card and shown["base"]["run_id"] in card
+    assert "# acme-1" in card and OWN not in card and shown["base"]["run_id"] in card and "| exam | acc" in card
 
     record = read_record(build)
     assert record.result is not None and weights_digest(folder) == record.result.digest

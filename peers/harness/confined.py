@@ -1,0 +1,109 @@
+"""Keeps the harness from printing a task's data, and from running code that the user has not allowed.
+
+The harness has no settings for either, so this module changes some of its globals for the time of a call.
+"""
+
+import logging
+import os
+import sys
+import traceback
+import warnings
+from collections import Counter
+from collections.abc import Generator
+from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
+from pathlib import Path
+from unittest.mock import patch
+
+import datasets.config
+import lm_eval.utils
+from jinja2 import StrictUndefined, TemplateError
+from jinja2.sandbox import SandboxedEnvironment
+
+from peers.models.model import first_line
+from swarm.errors import DataError, TapestryError
+
+_METRICS_OF_THE_HUB = "evaluate"
+"""This library downloads a metric's Python from the hub, and runs it."""
+_REMARKS = {
+    "Combined length of context": "prompts are longer than the context, and lose their beginnings",
+    "Label index was not in within range": "examples have an answer that is none of their choices, and count as wrong",
+}
+"""By their first words, the harness's warnings that bear on a score. Its own words may quote the data."""
+
+
+class CodeError(DataError):
+    """A task would run code that the user has not allowed."""
+
+
+class _Counting(logging.Handler):
+    def __init__(self) -> None:
+        super().__init__()
+        self.counts: Counter[str] = Counter()
+
+    def emit(self, record: logging.LogRecord) -> None:
+        self.counts.update(ours for theirs, ours in _REMARKS.items() if str(record.msg).startswith(theirs))
+
+
+@contextmanager
+def confined(task: str, *, allows_code: bool, is_private: bool) -> Generator[Counter[str]]:
+    """Runs a call of the harness. Yields a count of remarks on the examples.
+
+    Args:
+        task: for messages.
+        is_private: whether errors must not quote the data.
+
+    Raises:
+        DataError: the call has failed.
+    """
+    counting = _Counting()
+    with ExitStack() as stack:
+        nowhere = stack.enter_context(Path(os.devnull).open("w", encoding="utf-8", errors="replace"))
+        stack.enter_context(redirect_stdout(nowhere))
+        stack.enter_context(redirect_stderr(nowhere))
+        stack.enter_context(warnings.catch_warnings(action="ignore"))
+        for name in ("lm_eval", "datasets", "huggingface_hub"):
+            stack.enter_context(patch.multiple(logging.getLogger(name), handlers=[counting], propagate=False))
+        stack.enter_context(patch.dict(os.environ, DISABLE_MULTIPROC="1"))  # forks a model for standard errors
+        stack.enter_context(
+            patch.object(datasets.config, "HF_UPDATE_DOWNLOAD_COUNTS", new=False)
+        )  # also of local files
+        if not allows_code:
+            stack.enter_context(patch.object(lm_eval.utils, "env", _sandboxed_templates()))
+            stack.enter_context(_without_module(_METRICS_OF_THE_HUB))
+        try:
+            yield counting.counts
+        except (TapestryError, MemoryError):
+            raise
+        except Exception as error:  # noqa: BLE001 - a task's file can make the harness raise anything
+            raise _failure(task, error, is_private=is_private) from None
+
+
+def _sandboxed_templates() -> SandboxedEnvironment:
+    """The harness's own Jinja lets a template reach all of Python."""
+    templates = SandboxedEnvironment(undefined=StrictUndefined, keep_trailing_newline=True)
+    templates.filters.update(lm_eval.utils.env.filters)
+    return templates
+
+
+@contextmanager
+def _without_module(name: str) -> Generator[None]:
+    before = sys.modules.get(name)
+    sys.modules[name] = None  # pyright: ignore[reportArgumentType]
+    try:
+        yield
+    finally:
+        del sys.modules[name]
+        if before is not None:
+            sys.modules[name] = before
+
+
+def _failure(task: str, error: Exception, *, is_private: bool) -> DataError:
+    if isinstance(error, ModuleNotFoundError):
+        if error.name == _METRICS_OF_THE_HUB:
+            return CodeError(f"{task} takes the code of a metric from the hub")
+        return DataError(f"{task} needs another package: {first_line(error)}")
+    frames = [each for each in traceback.extract_tb(error.__traceback__) if "lm_eval" in Path(each.filename).parts]
+    place = f" in {frames[-1].name}" if frames else ""
+    is_harmless = not is_private or isinstance(error, TemplateError | TypeError | OSError)
+    cause = f"{type(error).__name__}{place}{f': {first_line(error)}' if is_harmless else ''}"
+    return DataError(f"the harness fails on {task} ({cause}): check the task's keys against its data")

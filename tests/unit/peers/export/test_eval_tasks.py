@@ -1,0 +1,197 @@
+"""`tapestry eval --tasks`: the scores of plain transformers, private data, a task's code, and a hub out of reach."""
+
+import json
+import socket
+import sys
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from huggingface_hub import constants
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from peers.models import hub
+from tests.long import LAB, LONG
+from tests.unit.peers.build.ground import Member
+from tests.unit.peers.export.ground import ORIGIN, told
+from tests.unit.peers.leaving.test_bundle import tapestry
+
+pytestmark = LONG  # the harness takes seconds to import
+SECRET = "the ministry's secret"
+WORDS = ("river", "stone", "old thread", "loom", "the river holds", "weaves")
+ROWS = [
+    {"question": f"{SECRET} {n}", "choices": [WORDS[n], WORDS[n - 1], WORDS[n - 2]], "answer": n % 3} for n in range(6)
+]
+YAML = """task: quiz
+dataset_path: json
+dataset_kwargs: {data_files: {test: "exam.*l"}}
+test_split: test
+output_type: multiple_choice
+doc_to_text: "{{question}}"
+doc_to_choice: choices
+doc_to_target: answer
+"""
+
+
+def write_rows(path: Path, rows: list[Any]) -> Path:
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return path
+
+
+@pytest.fixture
+def exam(tmp_path: Path) -> Path:
+    (tmp_path / "tasks").mkdir()
+    return write_rows(tmp_path / "tasks" / "exam.jsonl", ROWS)
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """An empty cache of data sets, and a hub that refuses connections."""
+    import datasets.config
+
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        for module, name in ((constants, "ENDPOINT"), (datasets.config, "HF_ENDPOINT")):
+            monkeypatch.setattr(module, name, f"http://127.0.0.1:{closed.getsockname()[1]}")
+        monkeypatch.setattr(datasets.config, "HF_DATASETS_CACHE", tmp_path / "cache")
+        yield tmp_path / "cache"
+
+
+def described(exam: Path, more: str = "") -> Path:
+    path = exam.with_name("quiz.yaml")
+    path.write_text(YAML + more)
+    return path
+
+
+def plain_losses(folder: Path, prompt: str = "{} ") -> list[list[float]]:
+    """For each question, the nats of each choice."""
+    tokenizer: Any = AutoTokenizer.from_pretrained(folder)
+    model: Any = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
+
+    def nats(question: str, choice: str) -> float:
+        asked, ids = len(tokenizer.encode(question.rstrip())), torch.tensor(tokenizer.encode(question + choice))
+        logits = model(ids[None]).logits[0]
+        return torch.nn.functional.cross_entropy(logits[asked - 1 : -1], ids[asked:], reduction="sum").item()
+
+    return [[nats(prompt.format(row["question"]), choice) for choice in row["choices"]] for row in ROWS]
+
+
+def test_questions_and_yaml_get_the_scores_of_plain_transformers(
+    exported: Path, checkpoint: Path, exam: Path, cache: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(hub, "cached", {ORIGIN: checkpoint}.get)
+    monkeypatch.setattr(socket.socket, "connect", lambda *_: pytest.fail("a local task has used the network"))
+    likelihood = "output_type: loglikelihood\ndoc_to_choice: null\ndoc_to_target: ' {{choices[0]}}'\n"
+    found = told("eval", exported, "--tasks", f"{exam}, {described(exam, likelihood)}")
+    by_name = {(each["task"], each["metric"]): each for each in found["tasks"]}
+    accuracy, perplexity = by_name["exam", "acc"], by_name["quiz", "perplexity"]
+    for folder, right, first in (
+        (exported, accuracy, perplexity),
+        (checkpoint, accuracy["round0"], perplexity["round0"]),
+    ):
+        losses = torch.tensor(plain_losses(folder))
+        hits = (losses.argmin(dim=1) == torch.tensor([row["answer"] for row in ROWS])).float()
+        assert (right["value"], right["stderr"]) == pytest.approx((hits.mean().item(), hits.std().item() / 6**0.5))
+        assert first["value"] == pytest.approx(losses[:, 0].mean().exp().item(), rel=1e-3)
+    assert perplexity["value"] != perplexity["round0"]["value"] and not perplexity["higher_is_better"]
+    assert not cache.exists() and sorted(path.name for path in exam.parent.iterdir()) == ["exam.jsonl", "quiz.yaml"]
+
+
+def test_options_reach_the_harness_and_the_table(of_bytes: Path, exported: Path, exam: Path) -> None:
+    words = ("eval", of_bytes, "--tasks", exam.parent, "--limit", 4, "--num-fewshot")
+    found = told(*words, 5, "--text", exam, "--field", "question")
+    assert [(each["examples"], each["fewshot"]) for each in found["tasks"]] == [(4, 5)] * 2 and found["loss"] > 0
+    assert found["warnings"] == ["exam: 12 prompts are longer than the context, and lose their beginnings"]
+    assert "5 examples to show" in tapestry(*words, 6, code=1)
+    heading, first = tapestry(*words, 0).splitlines()[1:3]
+    assert heading.split()[-5:] == ["round", "0", "round", "2", "change"] and first.count("±") == 2
+    writing = "output_type: generate_until\ngeneration_kwargs: {max_gen_toks: 3}\n"
+    (written,) = told("eval", of_bytes, "--tasks", described(exam, writing), "--chat", "--limit", 2)["tasks"]
+    assert (written["metric"], written["examples"]) == ("exact_match", 2)
+    assert "--tasks" in tapestry("eval", of_bytes, code=2) and "--tasks" in tapestry(
+        *words[:2], "--text", exam, "--chat", code=2
+    )
+
+
+def test_no_code_runs_unasked(of_bytes: Path, exam: Path) -> None:
+    ran = exam.with_name("ran")
+    exam.with_name("own.py").write_text(f"open({str(ran)!r}, 'w').close()\ndef text(row): return row['question']\n")
+    exam.with_name("_common").write_text("description: !function own.text\n")
+    words = ("eval", of_bytes, "--limit", 1, "--tasks")
+    for more in (
+        "include: _common\n",
+        "unsafe_code: true\n",
+        "metric_list: [{metric: rouge, aggregation: mean, higher_is_better: true}]\n",
+    ):
+        assert "give --allow-code" in tapestry(*words, described(exam, more), code=2)
+    assert "SecurityError" in tapestry(*words, described(exam, "doc_to_text: '{{question.__class__}}'\n"), code=1)
+    assert not ran.exists()
+    assert told(*words, described(exam, "doc_to_text: !function own.text\n"), "--allow-code")["tasks"] and ran.exists()
+
+
+def test_bad_tasks_are_named_without_their_text(of_bytes: Path, exam: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refusal(task: object, code: int = 1) -> str:
+        said = tapestry("eval", of_bytes, "--tasks", task, code=code)
+        assert SECRET not in said
+        return " ".join(said.split())
+
+    assert "'topic' is undefined" in refusal(described(exam, "doc_to_text: '{{topic}}'\n"))
+    assert "must be among test" in refusal(described(exam, "test_split: dev\n"))
+    assert "in doc_to_choice" in refusal(described(exam, "doc_to_choice: '{{question}}'\n"))
+    assert "line 9" in refusal(described(exam, f"\t{SECRET}"))
+    assert "includes more than" in refusal(described(exam, "include: quiz.yaml\n"))
+    assert "neither beside it" in refusal(described(exam, "dataset_kwargs: {data_files: gone.jsonl}\n"))
+    assert "holds no task" in refusal(described(exam, "group: all\n"), 2)
+    assert "does not exist" in refusal("gone.yaml", 2)
+    for change, field in (({"answer": 3}, "answer"), ({"choices": [SECRET]}, "choices"), ({"question": 1}, "question")):
+        said = refusal(write_rows(exam, [{**ROWS[0], "answer": "C"}, {**ROWS[1], "answer": "stone"}, ROWS[2] | change]))
+        assert "line 3" in said and f'"{field}"' in said
+    exam.write_text(f"{json.dumps(ROWS[0])}\n{SECRET}\n")
+    assert "line 2" in refusal(described(exam))
+    monkeypatch.setitem(sys.modules, "lm_eval", None)
+    assert 'pip install "tapestry-swarm[tasks]"' in refusal(exam, 2)
+
+
+def test_a_policy_decides_on_the_data_of_a_task(of_bytes: Path, tmp_path: Path) -> None:
+    member = Member(tmp_path / "data")
+    task = described(member.add_rows("exam", "exam.jsonl", ROWS, label="sovereign"))
+    words = ("eval", of_bytes, "--limit", 1, "--tasks", task)
+    assert "[purpose_mismatch]" in tapestry(*words, code=1)
+    member.change("exam", uses=["evaluation"])
+    assert "give --jurisdiction DE" in tapestry(*words, code=1)
+    assert told(*words, "--jurisdiction", "DE")["tasks"]
+
+
+@pytest.mark.parametrize("folder", ["arc", pytest.param("", marks=LAB)])
+def test_the_harness_s_names_are_known_and_need_the_hub(
+    of_bytes: Path, folder: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import lm_eval.tasks
+
+    from peers.harness import loading
+
+    part = Path(lm_eval.tasks.__file__).with_name(folder) if folder else None  # the whole list takes ten seconds
+    monkeypatch.setattr(
+        loading, "TaskManager", partial(loading.TaskManager, include_path=part, include_defaults=not part)
+    )
+    assert "did you mean arc_easy" in tapestry("eval", of_bytes, "--tasks", "ARC-easy", code=2)
+    assert "The hub is out of reach" in " ".join(tapestry("eval", of_bytes, "--tasks", "arc_easy", code=1).split())
+
+
+def test_a_named_group_is_scored_with_its_tasks(of_bytes: Path, exam: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    from peers.harness import loading
+
+    described(exam, f"dataset_kwargs: {{data_files: {{test: {exam}}}}}\n")
+    exam.with_name("all.yaml").write_text("group: all\ntask: [quiz]\naggregate_metric_list: [{metric: acc}]\n")
+    listed = partial(loading.TaskManager, include_path=exam.parent, include_defaults=False)
+    monkeypatch.setattr(loading, "TaskManager", listed)
+    group, task, _ = told("eval", of_bytes, "--tasks", "al*")["tasks"]
+    assert group == {
+        **task,
+        "task": "all",
+        "stderr": pytest.approx(task["stderr"]),
+        "round0": pytest.approx(task["round0"]),
+    }
