@@ -12,13 +12,16 @@ The index is little-endian:
     D x int64      document indices
 
 Here each document is one sequence, so D is S + 1.
+
+A shard of conversations has tokens of a type that Megatron lacks: uint32, whose top bit marks a token that is no target
+(peers.data.masks). Programs that know no masks therefore refuse it, and do not train on prompts.
 """
 
 import os
 import struct
 from contextlib import suppress
 from pathlib import Path
-from typing import Literal
+from typing import Final, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -26,8 +29,10 @@ from numpy.typing import NDArray
 from swarm.errors import DataError
 from swarm.sovereignty.formats import TOKENS_SUFFIX
 
-TokenType = Literal["uint8", "uint16", "int32"]
-_CODES: dict[TokenType, int] = {"uint8": 1, "uint16": 8, "int32": 4}
+TokenType = Literal["uint8", "uint16", "int32", "uint32"]
+CONVERSATIONS: Final = "uint32"
+"""The type of tokens in a shard of conversations."""
+_CODES: dict[TokenType, int] = {"uint8": 1, "uint16": 8, "int32": 4, CONVERSATIONS: 32}
 INDEX_SUFFIX = ".tokens.idx"
 _MAGIC = b"MMIDIDX\x00\x00"
 _HEADER = struct.Struct("<9sQBQQ")
@@ -123,8 +128,12 @@ class Shard:
         except OSError as error:
             raise DataError(f"{error.filename or index} cannot be read: {error.strerror}") from None
 
+    @property
+    def has_conversations(self) -> bool:
+        return self.tokens_T.dtype == CONVERSATIONS
 
-def _opened(index: Path, data: Path) -> tuple[NDArray[np.uint8 | np.uint16 | np.int32], NDArray[np.int64]]:
+
+def _opened(index: Path, data: Path) -> tuple[NDArray[np.integer], NDArray[np.int64]]:
     """The tokens, and the places where the documents end."""
     index_bytes, data_bytes = index.stat().st_size, data.stat().st_size
     with index.open("rb") as file:

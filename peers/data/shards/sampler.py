@@ -6,6 +6,8 @@ sequences drawn before.
 
 The last sequences of each long shard are held out: no peer trains on them.
 
+Shards of conversations are not in that row. Their sequences (conversations.py) are shuffled together with the others.
+
 Shapes: S shards; B sequences of L tokens each plus the one to predict; H sequences are held out.
 """
 
@@ -18,6 +20,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from peers.data.shards.conversations import Conversations
 from peers.data.shards.layout import Shard, files_of
 from peers.data.shards.order import places
 from peers.data.text import Piece, open_piece
@@ -29,6 +32,10 @@ _HELD_OUT_SHARE = 100
 """One sequence in so many is held out."""
 _OPEN_FILES = 256
 """Most open files. A corpus may have more shards than a process may open files."""
+
+
+class TooShortError(DataError):
+    """Some shards give no sequence to train on."""
 
 
 class PackedSampler:
@@ -46,11 +53,12 @@ class PackedSampler:
             drawn: sequences that were drawn before.
 
         Raises:
-            DataError: a shard is missing or torn, or all have too few tokens.
+            DataError: a shard is missing or torn.
+            TooShortError: all shards have too few tokens, and no conversation fits.
         """
         self.drawn = drawn
         """Sequences so far. The next sampler gets this number."""
-        opened = [(path, Shard(path).tokens_T) for path in shards]
+        opened = [(path, shard.tokens_T) for path in shards if not (shard := Shard(path)).has_conversations]
         sizes_S = np.array([len(tokens_T) for _, tokens_T in opened], np.int64)
         self._held_S = held_out(sizes_S, sequence_length)
         """Held-out tokens at the end of each shard."""
@@ -64,13 +72,21 @@ class PackedSampler:
         self._batch_size = batch_size
         self._length = sequence_length
         self._seed = seed
-        tokens = int(self._ends_S[-1]) if shards else 0
-        if tokens <= sequence_length:
-            raise DataError(
-                f"all text together has {tokens:,} tokens; a training sequence needs {sequence_length + 1:,}"
-            )
-        self._count = max(1, tokens // sequence_length - 1)
-        self._first_cuts = min(sequence_length, tokens - self._count * sequence_length)
+        plain = {path for path, _ in opened}
+        others = [path for path in shards if path not in plain]
+        self._conversations = Conversations(others, sequence_length, seed, self._piece_of)
+        self.sentences = self._conversations.sentences
+        """What is cut or left out."""
+        tokens = int(self._ends_S[-1]) if opened else 0
+        self._of_text = max(1, tokens // sequence_length - 1) if tokens > sequence_length else 0
+        """An epoch's sequences of plain text."""
+        if not self._of_text and (opened or not others):
+            text = "the text beside the conversations is left out: it" if others else "all text together"
+            self.sentences.append(f"{text} has {tokens:,} tokens; a training sequence needs {sequence_length + 1:,}")
+        self._count = self._of_text + len(self._conversations.trained)
+        if not self._count:
+            raise TooShortError("; ".join(self.sentences))
+        self._first_cuts = max(1, min(sequence_length, tokens - self._of_text * sequence_length))
         """Number of places where an epoch's first sequence may begin."""
 
     @property
@@ -83,7 +99,7 @@ class PackedSampler:
         while True:
             numbers_B = np.arange(self.drawn, self.drawn + self._batch_size)
             self.drawn += self._batch_size
-            yield np.stack([self._sequence(start) for start in self._starts(numbers_B)])
+            yield np.stack([self._sequence(*place) for place in self._places(numbers_B).tolist()])
 
     def held_out(self) -> NDArray[np.int64]:
         """[H, L+1] tokens that are in no batch; H is 0 if there is little text. Raises DataError."""
@@ -92,22 +108,28 @@ class PackedSampler:
             for (path, size, kind), held in zip(self._shards, self._held_S.tolist(), strict=True)
             for at in range(size, size + held - 1, self._length)
         ]
-        chosen = places[:: max(1, len(places) // HELD_OUT_SEQUENCES)][:HELD_OUT_SEQUENCES]
-        rows = [self._read(path, kind, at, self._length + 1) for path, kind, at in chosen]
+        held, count = self._conversations.held_out, len(places) + len(self._conversations.held_out)
+        chosen = range(0, count, max(1, count // HELD_OUT_SEQUENCES))[:HELD_OUT_SEQUENCES]
+        rows = [self._read(*places[n], self._length + 1) if n < len(places) else held[n - len(places)] for n in chosen]
         return np.stack(rows) if rows else np.empty((0, self._length + 1), np.int64)
 
-    def _starts(self, numbers_B: NDArray[np.int64]) -> NDArray[np.int64]:
-        """The places where the sequences with these numbers begin. A batch may reach into the next epoch."""
+    def _places(self, numbers_B: NDArray[np.int64]) -> NDArray[np.int64]:
+        """[B, 2]: each sequence's place before shuffling, and its epoch's first cut. A batch may span two epochs."""
         epochs_B, within_B = np.divmod(numbers_B, self._count)
-        starts_B = np.empty_like(numbers_B)
+        places_B2 = np.empty((len(numbers_B), 2), np.int64)
         for epoch in np.unique(epochs_B):
             key = int.from_bytes(sha256(f"{self._seed} {epoch}".encode()).digest()[:8])
             is_of_it_B = epochs_B == epoch
-            order = places(within_B[is_of_it_B], self._count, key)
-            starts_B[is_of_it_B] = key % self._first_cuts + order * self._length
-        return starts_B
+            places_B2[is_of_it_B, 0] = places(within_B[is_of_it_B], self._count, key)
+            places_B2[is_of_it_B, 1] = key % self._first_cuts
+        return places_B2
 
-    def _sequence(self, start: int) -> NDArray[np.int64]:
+    def _sequence(self, place: int, first_cut: int) -> NDArray[np.int64]:
+        if place < self._of_text:
+            return self._text_from(first_cut + place * self._length)
+        return self._conversations.trained[place - self._of_text]
+
+    def _text_from(self, start: int) -> NDArray[np.int64]:
         """L+1 tokens from a place on. A sequence may go over the end of a shard."""
         sequence_L = np.empty(self._length + 1, np.int64)
         filled = 0
