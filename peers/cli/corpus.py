@@ -69,6 +69,8 @@ def pack_corpus(
 
     Takes what `tapestry data show` lists as trained on. Every shard keeps the label of its text.
 
+    Conversations need --tokenizer, whose chat template they are written in.
+
     If the folder has no policy, a few questions in the terminal make one.
 
     After an interruption, the same command goes on.
@@ -99,6 +101,7 @@ def pack_corpus(
         "origin": source.origin,
         "resumed_tokens": packed.resumed_tokens,
         "separators": packed.tally.separators,
+        "skipped_or_cut": packed.tally.conversations,
         "lost_share": packed.tally.lost_share,
         "unknown_tokens": packed.tally.unknown_tokens,
     }
@@ -138,6 +141,8 @@ def _show(folder: Path, corpus: "Corpus", *, as_json: bool, more: dict[str, Any]
         }
         for place, source in enumerate(corpus.sources)
     ]
+    targets = sum(shard.targets for shard in corpus.shards)
+    chat = f"{counted(corpus.conversations, 'conversation')} among them, with {counted(targets, 'token')} of answers"
     document: dict[str, Any] = {
         "folder": str(folder),
         "name": corpus.name,
@@ -146,6 +151,8 @@ def _show(folder: Path, corpus: "Corpus", *, as_json: bool, more: dict[str, Any]
         "vocabulary": corpus.vocabulary,
         "tokens": corpus.tokens,
         "documents": corpus.documents,
+        "conversations": corpus.conversations,
+        "targets": targets,
         "shards": len(corpus.shards),
         "sources": by_source,
         **(more or {}),
@@ -154,6 +161,7 @@ def _show(folder: Path, corpus: "Corpus", *, as_json: bool, more: dict[str, Any]
         f"corpus {corpus.name} in {folder}",
         f"{corpus.tokens:,} tokens of {corpus.vocabulary:,} kinds",
         f"{counted(corpus.documents, 'document')} in {counted(len(corpus.shards), 'shard')}",
+        *([chat] if targets else []),
         *(
             f"  {each['name']}: {each['label']}, {each['licence']}, {each['language']}, {each['tokens']:,} tokens"
             for each in by_source

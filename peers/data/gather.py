@@ -12,7 +12,7 @@ from array import array
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, TypeVar
 
 import msgspec
 import numpy as np
@@ -33,6 +33,7 @@ _MOST_IN_PLACE = 256
 _CHUNK_BYTES = 2**20
 _MOST_SCORED = 256
 """Limit on held-out files used for scores; a larger number is thinned out evenly."""
+T = TypeVar("T")
 
 
 class DataFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -113,12 +114,19 @@ def parts_of(
     Raises:
         DataError: the file or a row of it cannot be read.
     """
+    return read_from(file, lambda source: parts_in(source, file, remarks), progress)
+
+
+def read_from(
+    file: DataFile, read: Callable[[BinaryIO], Iterator[T]], progress: Callable[[int], None] | None
+) -> Iterator[T]:
+    """Opens a file, and yields what `read` finds in it. `progress` is as in `parts_of`. Raises DataError."""
     form = format_of(file.name)
     try:
         descriptor = os.open(file.path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             with open(descriptor, "rb", closefd=False) as source:  # closefd: a reader may close the file
-                parts = parts_in(source, file, remarks)
+                parts = read(source)
                 if progress is None:
                     yield from parts
                 else:
@@ -142,8 +150,8 @@ def _goes_forward(form: Format | None) -> bool:
 
 
 def _told_of(
-    parts: Iterator[tuple[bytes, bool]], descriptor: int, progress: Callable[[int], None], *, goes_forward: bool
-) -> Iterator[tuple[bytes, bool]]:
+    parts: Iterator[T], descriptor: int, progress: Callable[[int], None], *, goes_forward: bool
+) -> Iterator[T]:
     """The same parts, with reports on how far the file was read."""
     told = 0
     for part in parts:

@@ -29,9 +29,10 @@ class PackedText:
         self.boundary = corpus.boundary
         self.digest = corpus.digest
 
-    def begins_with(self, token: int | None) -> bool:
-        """Whether this is the first token of the text. Raises DataError."""
-        return Shard(min(self.shards)).tokens_T[:1].tolist() == [token]
+    def begins_with(self, token: int | None) -> bool | None:
+        """Whether this is the first token of the plain text; None if there are only conversations. Raises DataError."""
+        first = next((shard for shard in map(Shard, sorted(self.shards)) if not shard.has_conversations), None)
+        return None if first is None else first.tokens_T[:1].tolist() == [token]
 
 
 def packed_among(files: Sequence[DataFile]) -> PackedText | None:

@@ -4,7 +4,7 @@ import math
 import os
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import numpy as np
@@ -39,6 +39,7 @@ def train_on_tokens(run: Run, packed_folder: Path, seed: int, inner_state: State
         sampler = PackedSampler(packed.shards, training.batch_size, training.sequence_length, seed, place.before())
     else:
         place = sampler = run.provided
+    warn_once = cache(run.warn)
     step = _step(run, packed, inner_state)
     kept = _kept(run, step)
     shared = ranks.tell(lambda: b"" if run.provided is None else run.provided.shared_held_out().tobytes())
@@ -56,6 +57,8 @@ def train_on_tokens(run: Run, packed_folder: Path, seed: int, inner_state: State
         def at_base() -> None:
             if feed is not None:
                 place.keep(feed.taken)
+            for sentence in sampler.sentences:  # the run's shards are opened one by one, in the feed's thread
+                warn_once(sentence)
             if not run.is_cut and ranks.agree(step.compiling.is_due):
                 with suppress(NoMemoryError):  # the next step waits for memory
                     step.accumulator.tell(_compile(run, step))
@@ -89,9 +92,10 @@ def _pack(run: Run, folder: Path) -> PackedText:
         read_bytes += count
         so_far.tell(read_bytes)
 
-    return PackedText(
-        told_path(run.ranks, lambda: packed_text(run.given, folder, run.reading.encoding, tokenizer, tell, run.warn))
-    )
+    def pack() -> Path:
+        return packed_text(run.given, folder, run.reading.encoding, tokenizer, tell, run.warn, run.reading.folder)
+
+    return PackedText(told_path(run.ranks, pack))
 
 
 def _step(run: Run, packed: PackedText, inner_state: States) -> InnerStep:

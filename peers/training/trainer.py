@@ -163,7 +163,8 @@ def train(config: TrainerConfig) -> None:
         folder = shutil.copytree(folder, mkdtemp(), dirs_exist_ok=True)
     end.send(Busy("the trainer sets the model up"))
     reading = read_as(charter.model, model.config, folder, bos=charter.training.bos)
-    if provided is None and packed and reading.words and packed.begins_with(reading.words.bos) != charter.training.bos:
+    has_bos = packed.begins_with(reading.words.bos) if provided is None and packed and reading.words else None
+    if has_bos not in (None, charter.training.bos):
         packed = None  # packed with BOS for a run without it, or the other way round
     model_files = Path(folder) if folder else None
     model.load_state_dict(adopted_buffers(charter.model, model_files), strict=False)

@@ -329,6 +329,8 @@ class Corpus(_Part, frozen=True, kw_only=True):
     """The licences of the corpus's data sets, as their policy wrote them."""
     share: float = 0.0
     """The corpus's weight in every peer's sequences. 0 for all corpora: their shards are dealt as one set."""
+    conversations: int = 0
+    """Its documents that are conversations. The field keeps out releases that cannot read their shards."""
 
 
 class Data(_Part, frozen=True, kw_only=True):

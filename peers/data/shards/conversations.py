@@ -1,8 +1,8 @@
 """Puts the conversations of some shards into sequences: each whole, and with little padding.
 
 Shards hold conversations of any length, since a corpus is packed before a run's context is known. One that is longer
-than a sequence is cut behind its last target that fits. The others are placed by first-fit decreasing, from their
-lengths alone. Only an index stays in memory: 16 bytes a conversation, and 8 a sequence.
+than a sequence is cut here, by the rule of peers.data.chat. All are placed by first-fit decreasing, from their lengths
+alone. Only an index stays in memory: 16 bytes a conversation, and 8 a sequence.
 
 Every twentieth conversation of a shard is held out, whatever the peer and the context.
 
@@ -16,6 +16,7 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
+from peers.data.chat import Cause, Tally
 from peers.data.masks import is_target, sequence_of
 from peers.data.shards.layout import CONVERSATIONS, Shard, files_of
 from peers.data.shards.order import places
@@ -45,8 +46,8 @@ class Conversations:
         self._files = [files_of(path)[0] for path in shards]
         self._firsts = [0]
         """The place of each shard's first token among the tokens of all."""
-        self.count = self.cut = self.skipped = 0
-        """All conversations; those that are cut; those whose first target lies beyond a sequence."""
+        self.count = 0
+        self._long = Tally()
         trained, held = [np.empty((0, 2), np.int64)], [np.empty((0, 2), np.int64)]
         for path in shards:
             spans_D2 = self._spans(Shard(path))
@@ -59,13 +60,8 @@ class Conversations:
     @property
     def sentences(self) -> list[str]:
         """What the context does to long conversations."""
-        fates = {"are cut at its end": self.cut, "are skipped, since no answer begins within it": self.skipped}
-        return [
-            f"{count:,} of {self.count:,} conversations are longer than the run's context of {self._length:,} tokens, "
-            f"and {fate}: shorten them, or found a run with a larger --sequence-length"
-            for fate, count in fates.items()
-            if count
-        ]
+        remedy = f"the run's sequence length is {self._length:,} tokens: shorten them, or found a run with a larger one"
+        return [f"{line} of {self.count:,}; {remedy}" for line in self._long.nameless_lines]
 
     def _spans(self, shard: Shard) -> NDArray[np.int64]:
         """[D, 2]: where each conversation begins, and how many of its tokens are used. Counts the long ones."""
@@ -74,10 +70,8 @@ class Conversations:
         self._firsts.append(self._firsts[-1] + len(shard.tokens_T))
         self.count += len(sizes_D)
         for long in np.flatnonzero(sizes_D > self._length + 1):
-            targets = np.flatnonzero(is_target(self._read(int(starts_D[long]), self._length + 1)))
-            sizes_D[long] = targets[-1] + 1 if len(targets) else 0
-            self.cut += bool(len(targets))
-            self.skipped += not len(targets)
+            sizes_D[long], cause = _cut(is_target(self._read(int(starts_D[long]), self._length + 2)))
+            self._long.add(cause)
         return np.stack([starts_D, sizes_D], 1)
 
     def _read(self, start: int, count: int) -> NDArray[np.uint32]:
@@ -147,6 +141,13 @@ def _fillings(counts: list[int], room: int) -> Iterator[tuple[dict[int, int], in
             if not counts[size]:
                 del sizes[bisect_right(sizes, size) - 1]
         yield filling, repeats
+
+
+def _cut(is_target_T: NDArray[np.bool_]) -> tuple[int, Cause]:
+    """The tokens that are kept of a conversation, from one token more than a sequence holds."""
+    if len(ends := np.flatnonzero(is_target_T[:-1] & ~is_target_T[1:])):
+        return int(ends[-1]) + 1, Cause.CUT_BEHIND
+    return (len(is_target_T) - 1, Cause.CUT_INSIDE) if is_target_T[-2] else (0, Cause.TOO_LONG)
 
 
 def _held_out(count: int) -> NDArray[np.bool_]:

@@ -26,6 +26,7 @@ from typing import Final, Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from peers.data.masks import is_target
 from swarm.errors import DataError
 from swarm.sovereignty.formats import TOKENS_SUFFIX
 
@@ -131,6 +132,10 @@ class Shard:
     @property
     def has_conversations(self) -> bool:
         return self.tokens_T.dtype == CONVERSATIONS
+
+    def count_targets(self) -> int:
+        """Reads the shard, and counts the tokens of answers; 0 for plain text."""
+        return int(np.count_nonzero(is_target(self.tokens_T))) if self.has_conversations else 0
 
 
 def _opened(index: Path, data: Path) -> tuple[NDArray[np.integer], NDArray[np.int64]]:

@@ -1,7 +1,7 @@
 """A corpus's manifest: its shards with their digests, the data sets they came from, and the tokenizer.
 
 A corpus is a folder with `corpus.json`, `tokenizer/`, `policy.toml`, and two files for each shard. A shard holds text
-of one data set, so every token's label, language and licence are known.
+of one data set, so every token's label, language and licence are known. It holds plain text or conversations.
 """
 
 from pathlib import Path
@@ -39,6 +39,8 @@ class ShardEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     documents: int
     digest: str
     """Hex BLAKE3 over the tokens' file, then the index."""
+    targets: int = 0
+    """In a shard of conversations, the tokens of their answers; 0 for plain text."""
 
 
 class Corpus(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -51,6 +53,7 @@ class Corpus(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     boundary: int
     """The token after every document."""
     tokens_are: TokenType
+    """In shards of plain text."""
     tokenizer: str
     """Hex digest of the tokenizer's files, as charters name it."""
     sources: tuple[Source, ...]
@@ -63,6 +66,11 @@ class Corpus(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     @property
     def documents(self) -> int:
         return sum(shard.documents for shard in self.shards)
+
+    @property
+    def conversations(self) -> int:
+        """The documents that are conversations."""
+        return sum(shard.documents for shard in self.shards if shard.targets)
 
     @property
     def digest(self) -> str:

@@ -1,7 +1,10 @@
 """How far packing has come: enough to go on from there, and to tell what became of the text."""
 
+from collections import Counter
+
 import msgspec
 
+from peers.data import chat
 from peers.data.shards.layout import TokenType
 from peers.data.shards.manifest import ShardEntry
 from peers.data.shards.pieces import END
@@ -16,6 +19,18 @@ class Tally(msgspec.Struct, frozen=True, kw_only=True):
     unknown_tokens: int = 0
     separators: int = 0
     idle_ends: int = 0
+    conversations: dict[str, int] = msgspec.field(default_factory=dict[str, int])
+    """Those that were skipped or cut, by `peers.data.chat.Cause`."""
+
+    def __add__(self, other: "Tally") -> "Tally":
+        return Tally(
+            text_bytes=self.text_bytes + other.text_bytes,
+            lost_bytes=self.lost_bytes + other.lost_bytes,
+            unknown_tokens=self.unknown_tokens + other.unknown_tokens,
+            separators=self.separators + other.separators,
+            idle_ends=self.idle_ends + other.idle_ends,
+            conversations=dict(Counter(self.conversations) + Counter(other.conversations)),
+        )
 
     @property
     def lost_share(self) -> float:
@@ -23,7 +38,7 @@ class Tally(msgspec.Struct, frozen=True, kw_only=True):
 
     def sentences(self, separator: str) -> list[str]:
         """The ways in which the tokens differ from the text."""
-        said: list[str] = []
+        said = [f"{line} (`tapestry data show` says where)" for line in chat.Tally(self.conversations).nameless_lines]
         if self.separators:
             said.append(
                 f"{separator} occurs {counted(self.separators, 'time')} in plain text files, and ends a document "
@@ -57,6 +72,7 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
     source: int = 0
     """Data set of the open shard, like `ShardEntry.source`."""
     tokens_are: TokenType = "uint16"
+    """In the open shard."""
     open_tokens: int = 0
     open_documents: int = 0
     """Documents that have ended in the open shard."""

@@ -30,6 +30,11 @@ class Mixture:
         self._text_in = cache(partial(ProvidedText, training=training, seed=seed))
         self._shares = self._offered_shares()
 
+    @property
+    def sentences(self) -> list[str]:
+        """What is cut or left out, as far as shards were drawn from."""
+        return [sentence for text in self._shares for sentence in text.sentences]
+
     def _offered_shares(self) -> dict[ProvidedText, float]:
         return {self._text_in(folder): share for folder, share in desk.mixture(self._scratch).items()}
 

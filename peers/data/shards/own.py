@@ -12,11 +12,12 @@ from pathlib import Path
 import blake3
 
 from peers.data.handover import Given
+from peers.data.shards.chat_files import on_disk
 from peers.data.shards.encoding import Encoding
 from peers.data.shards.layout import Shard
 from peers.data.shards.manifest import MANIFEST_NAME, Corpus, read_manifest
 from peers.data.shards.mark import Mark
-from peers.data.shards.pieces import TextFile, Told
+from peers.data.shards.pieces import Told
 from peers.data.shards.writing import Packing, by_dataset, write_papers, write_shards
 from peers.machine.scratch import empty, hidden_beside
 from peers.terminal.figures import in_bytes
@@ -59,7 +60,13 @@ def places_of(state: Path) -> tuple[Path, Path]:
 
 
 def packed_text(
-    given: Given, place: Path, encoding: Encoding, tokenizer: str, progress: Told, warn: Callable[[str], None]
+    given: Given,
+    place: Path,
+    encoding: Encoding,
+    tokenizer: str,
+    progress: Told,
+    warn: Callable[[str], None],
+    tokenizer_folder: Path | None = None,
 ) -> Path:
     """The folder with the packed text of some files. Packs the text if the folder is missing or outdated.
 
@@ -67,9 +74,11 @@ def packed_text(
         tokenizer: digest of the tokenizer's files; empty if tokens are bytes.
         progress: called with the number of bytes read.
         warn: called after packing, with a sentence for each way in which the tokens differ from the text.
+        tokenizer_folder: has the chat template for conversations; None if tokens are bytes.
 
     Raises:
         DataError: a file cannot be read, there is no text, or the disk refuses.
+        ModelError: conversations need a chat template, and the tokenizer has none.
     """
     folder = place / _FOLDER_NAME
     name = _name_of(given, tokenizer if encoding.bos is None else f"{tokenizer} {encoding.bos}")
@@ -78,7 +87,9 @@ def packed_text(
     try:
         empty(place)
         with hidden_beside(folder, "tapestry peer") as scratch:
-            packing = Packing(by_dataset([TextFile.on_disk(file) for file in given.trained]), encoding)
+            packing = Packing(
+                by_dataset([on_disk(file) for file in given.trained]), encoding, tokenizer=tokenizer_folder
+            )
             end = write_shards(scratch, packing, Mark(), progress)
             write_papers(scratch, packing, end, given.rules, name=name, tokenizer=tokenizer)
             for path in scratch.iterdir():

@@ -11,6 +11,7 @@ import msgspec
 from peers.data.choice import Choice
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile
+from peers.data.shards.chat_files import ChatFile, on_disk
 from peers.data.shards.encoding import InWords
 from peers.data.shards.journal import Journal, journal_beside, known_by
 from peers.data.shards.manifest import TOKENIZER_FOLDER, Corpus
@@ -64,19 +65,24 @@ def files_of_choice(choice: Choice) -> list[TextFile]:
     """The files of a data folder that a peer would train on. Raises UsageError if they are shards."""
     if any(format_of(file.path.name) == Format(Kind.TOKENS) for file in choice.trained):
         raise UsageError("the folder is packed already: give the one with the text")
-    return [TextFile.on_disk(DataFile.of(file)) for file in choice.trained]
+    return [on_disk(DataFile.of(file)) for file in choice.trained]
 
 
 def pack(files: Sequence[TextFile], rules: Policy, out: Path, order: Order, watcher: Watcher) -> Packed:
     """Writes a corpus to `out`, which must not exist yet. The text stays under its policy `rules`.
 
     Raises:
-        UsageError: there is no tokenizer in the given folder.
+        UsageError: there is no tokenizer in the given folder, or none is given for conversations.
         ModelError: the given tokenizer cannot be used.
         DataError: a file cannot be read, there is no text, or the disk refuses.
         StateError: another process writes the same corpus.
     """
     files = by_dataset(files)
+    if order.tokenizer is None and (chat := next((text for text in files if isinstance(text, ChatFile)), None)):
+        raise UsageError(
+            f"{chat.file.name} holds conversations, and a new tokenizer has no chat template: give --tokenizer MODEL, "
+            "the model that the run adopts"
+        )
     # A new tokenizer depends on all files.
     tokens = tokenizer_digest_of(order.tokenizer) if order.tokenizer else [order.vocabulary, *map(known_by, files)]
     with journal_beside(out, files, (tokens, order.most_tokens)) as journal:
@@ -96,8 +102,8 @@ def pack(files: Sequence[TextFile], rules: Policy, out: Path, order: Order, watc
 
 def _pack(files: Sequence[TextFile], rules: Policy, journal: Journal, order: Order, watcher: Watcher) -> Packed:
     mark = _first_mark(files, journal, order, watcher)
-    words, boundary = read_vocabulary(journal.corpus / TOKENIZER_FOLDER)
-    packing = Packing(files, InWords(words, boundary, words.bos), order.most_tokens)
+    words, boundary = read_vocabulary(tokenizer := journal.corpus / TOKENIZER_FOLDER)
+    packing = Packing(files, InWords(words, boundary, words.bos), order.most_tokens, tokenizer=tokenizer)
     meter = _Meter(packing, mark, watcher, journal.keep)
     limit = f"up to {order.most_tokens:,} tokens of " if order.most_tokens else ""
     watcher.say(f"packing {limit}{in_bytes(meter.total_bytes)}, with a vocabulary of {words.size:,}")
@@ -105,7 +111,7 @@ def _pack(files: Sequence[TextFile], rules: Policy, journal: Journal, order: Ord
     end = write_shards(journal.corpus, packing, mark, meter.read, meter.reached)
     if not end.shards:
         journal.discard()
-    digest = tokenizer_digest_of(journal.corpus / TOKENIZER_FOLDER)
+    digest = tokenizer_digest_of(tokenizer)
     corpus = write_papers(journal.corpus, packing, end, rules, name=order.name, tokenizer=digest)
     notes = end.tally.sentences(packing.encoding.separator)
     if end.file < len(files):

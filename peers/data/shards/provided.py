@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from peers.data.shards.layout import Shard
 from peers.data.shards.place import Place
-from peers.data.shards.sampler import PackedSampler
+from peers.data.shards.sampler import PackedSampler, TooShortError
 from peers.data.shards.text import shard_path
 from swarm.charter.manifest import Training
 from swarm.corpora import desk
@@ -40,6 +40,8 @@ class ProvidedText:
     """The shards that the node offers in the scratch folder, as an endless stream of batches."""
 
     def __init__(self, scratch: Path, training: Training, seed: int) -> None:
+        self.sentences: list[str] = []
+        """What is cut or left out, of the first shards in which anything is."""
         self._scratch = scratch
         self._training = training
         self._seed = seed
@@ -79,10 +81,12 @@ class ProvidedText:
                 raise NoShardError(NO_TEXT)
             try:
                 paths = [shard_path(Path(turn.path)) for turn in turns]
-                if sum(len(Shard(path).tokens_T) for path in paths) > 2 * self._training.sequence_length:
+                if self._may_do(paths):
                     yield from self._pass(turns, paths, is_again=is_again)
                     short = 0
                     continue
+            except TooShortError:
+                pass  # no conversation of these shards fits
             except DataError:
                 if set(turns) <= set(desk.offered(self._scratch).turns):
                     raise
@@ -105,9 +109,15 @@ class ProvidedText:
 
     def _held_out_of(self, paths: Sequence[Path]) -> NDArray[np.int64]:
         training = self._training
-        if sum(len(Shard(path).tokens_T) for path in paths) <= training.sequence_length:
+        try:
+            return PackedSampler(paths, training.batch_size, training.sequence_length, self._seed).held_out()
+        except TooShortError:
             return np.empty((0, training.sequence_length + 1), np.int64)
-        return PackedSampler(paths, training.batch_size, training.sequence_length, self._seed).held_out()
+
+    def _may_do(self, paths: Sequence[Path]) -> bool:
+        """Whether shards have conversations, or text for more than two sequences."""
+        found = [(len(shard.tokens_T), shard.has_conversations) for shard in map(Shard, paths)]
+        return any(has for _, has in found) or sum(size for size, _ in found) > 2 * self._training.sequence_length
 
     def keep(self, sequences: int) -> None:
         """Notes the place for a restart. The restart skips batches that were read ahead."""
@@ -130,6 +140,7 @@ class ProvidedText:
         self._place = None if is_again else Place(self._scratch, training, seed, named)
         drawn = 0 if self._place is None else self._place.before()
         self._sampler = PackedSampler(paths, training.batch_size, training.sequence_length, seed, drawn)
+        self.sentences = self.sentences or [f"in shards of the run's text: {each}" for each in self._sampler.sentences]
         for count, batch_BL in enumerate(self._sampler.batches(), 1):
             yield batch_BL
             if self._sampler.epoch or (is_again and count % _LOOK_EVERY_BATCHES == 0 and self._coming()):

@@ -54,6 +54,7 @@ def as_shared(
         bytes=contents.bytes,
         tokens=corpus.tokens,
         licences=tuple(sorted({source.licence for source in corpus.sources})),
+        conversations=corpus.conversations,
     )
 
 

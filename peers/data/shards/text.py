@@ -8,6 +8,7 @@ import numpy as np
 from peers.data.shards.layout import Shard
 from peers.data.shards.manifest import TOKENIZER_FOLDER, read_manifest
 from peers.data.tokens import read_tokenizer
+from swarm.errors import DataError
 from swarm.sovereignty.formats import TOKENS_SUFFIX
 
 
@@ -20,6 +21,11 @@ def shard_documents(tokens: Path) -> Iterator[str]:
     """The documents of the shard with this tokens' file. Raises UsageError, ModelError or DataError."""
     corpus, words = read_manifest(tokens.parent), read_tokenizer(tokens.parent / TOKENIZER_FOLDER)
     shard = Shard(shard_path(tokens))
+    if shard.has_conversations:  # as text, their prompts would be trained on
+        raise DataError(
+            f"{tokens} holds packed conversations, which serve only to train runs with the corpus's tokenizer, "
+            "without differential privacy and without other files: give the folder that the corpus was packed from"
+        )
     begin, bos = 0, words.bos
     # Older corpora have the separators of plain text as boundary tokens inside a document.
     for end in np.union1d(shard.ends_D, np.flatnonzero(shard.tokens_T == corpus.boundary) + 1).tolist():

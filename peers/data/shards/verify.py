@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from pathlib import Path
 
+from peers.data.masks import ids_of
 from peers.data.shards.layout import Shard
 from peers.data.shards.manifest import TOKENIZER_FOLDER, Corpus, ShardEntry, read_manifest, shard_digest
 from peers.data.tokenizer import tokenizer_digest_of
@@ -36,7 +37,12 @@ def _check(folder: Path, corpus: Corpus, entry: ShardEntry) -> None:
         raise DataError(f"{error.filename} cannot be read: {error.strerror}") from None
     if digest != entry.digest:
         raise DataError(f"{folder / entry.name} was changed after it was packed: take it from its source again")
-    if (len(shard.tokens_T), len(shard.ends_D)) != (entry.tokens, entry.documents):
+    if (len(shard.tokens_T), len(shard.ends_D), shard.count_targets()) != (
+        entry.tokens,
+        entry.documents,
+        entry.targets,
+    ):
         raise DataError(f"{folder / entry.name} has not the tokens and documents that the manifest says")
-    if entry.tokens and not 0 <= int(shard.tokens_T.min()) <= int(shard.tokens_T.max()) < corpus.vocabulary:
+    ids_T = ids_of(shard.tokens_T) if shard.has_conversations else shard.tokens_T
+    if entry.tokens and not 0 <= int(ids_T.min()) <= int(ids_T.max()) < corpus.vocabulary:
         raise DataError(f"{folder / entry.name} holds tokens that the tokenizer does not know")

@@ -2,7 +2,7 @@
 
 One thread reads and writes, while the tokenizer encodes two batches on all cores. Batches are written in the order of
 the text, so the shards are the same for any number of cores. Every shard holds text of one data set, so that every
-token's label is known.
+token's label is known. Conversations have shards of their own, and each is one piece.
 
 Shapes: T tokens of P pieces.
 """
@@ -12,18 +12,21 @@ from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field
+from functools import cached_property
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import numpy as np
 import tomli_w
 from numpy.typing import NDArray
 
+from peers.data import chat
 from peers.data.formats.remarks import Remarks
-from peers.data.shards.encoding import Encoded, Encoding
-from peers.data.shards.layout import ShardWriter
+from peers.data.shards.chat_files import ChatFile, Row, encode_rows
+from peers.data.shards.encoding import Encoding
+from peers.data.shards.layout import CONVERSATIONS, Shard, ShardWriter, TokenType
 from peers.data.shards.manifest import MANIFEST_NAME, Corpus, ShardEntry, Source, encoded, shard_digest
 from peers.data.shards.mark import Mark, Tally
 from peers.data.shards.pieces import Piece, TextFile, Told, pieces_of
@@ -53,6 +56,12 @@ class Packing:
     most_tokens: int | None = None
     remarks: Remarks = field(default_factory=Remarks)
     """Gets the rows that are skipped."""
+    tokenizer: Path | None = None
+    """The folder of the encoding's tokenizer, for its chat template; None where tokens are bytes."""
+
+    @cached_property
+    def template(self) -> chat.ChatTemplate:
+        return chat.ChatTemplate(self.tokenizer)
 
     @property
     def datasets(self) -> list[str]:
@@ -61,19 +70,31 @@ class Packing:
 
 @dataclass(frozen=True)
 class _Batch:
-    """Pieces of one data set."""
+    """Pieces of one data set: all of plain text, or all rows of conversations."""
 
-    pieces: list[Piece]
+    pieces: list[Piece | Row]
     source: int
+    kind: TokenType
     files_P: list[int]
     """Place of each piece's file."""
     read: int
     """Pieces of the last file, in this batch and before."""
 
 
+@dataclass(frozen=True)
+class _Framed:
+    """The tokens of a batch, as a shard holds them."""
+
+    tokens_T: NDArray[np.integer]
+    ends_P: NDArray[np.int64]
+    closes_P: NDArray[np.bool_]
+    """Whether a document ends with the piece."""
+    tally: Tally
+
+
 def by_dataset(files: Sequence[TextFile]) -> list[TextFile]:
     """The files in the order in which they are packed."""
-    return sorted(files, key=lambda text: text.file.dataset)
+    return sorted(files, key=lambda text: (text.file.dataset, isinstance(text, ChatFile)))
 
 
 def write_shards(
@@ -87,24 +108,28 @@ def write_shards(
 
     Raises:
         DataError: a file cannot be read.
+        ModelError: conversations need a chat template, and the tokenizer has none.
         OSError: the disk refuses.
     """
     tally, last_file = mark.tally, len(packing.files)
     left = None if packing.most_tokens is None else packing.most_tokens - mark.tokens
     with (
-        closing(_Shards(folder, packing.encoding, mark)) as shards,
-        closing(_encoded(_batches(packing, mark, progress), packing.encoding)) as batches,
+        closing(_Shards(folder, mark)) as shards,
+        closing(_encoded(_batches(packing, mark, progress), packing)) as batches,
     ):
         for batch, found in batches:
-            tokens_T, ends_P, closes_P = _framed(batch.pieces, found, packing.encoding)
-            tally = _tallied(tally, batch.pieces, found)
+            tokens_T, ends_P, closes_P = found.tokens_T, found.ends_P, found.closes_P
+            tally += found.tally
             if left is not None and len(tokens_T) >= left:
                 last = int(np.searchsorted(ends_P, left))
-                tokens_T[left - 1], ends_P[last], closes_P[last] = packing.encoding.boundary, left, True
-                shards.add(batch.source, tokens_T, ends_P[: last + 1], closes_P[: last + 1])
+                if batch.kind != CONVERSATIONS:
+                    tokens_T[left - 1], ends_P[last], closes_P[last] = packing.encoding.boundary, left, True
+                elif ends_P[last] > left:  # no part of a conversation is kept
+                    ends_P[last] = ends_P[last - 1] if last else 0
+                shards.add(batch, tokens_T, ends_P[: last + 1], closes_P[: last + 1])
                 last_file = batch.files_P[last]
                 break
-            shards.add(batch.source, tokens_T, ends_P, closes_P)
+            shards.add(batch, tokens_T, ends_P, closes_P)
             left = None if left is None else left - len(tokens_T)
             if reached is not None:
                 reached(shards.synced(batch.files_P[-1], batch.read, tally))
@@ -125,7 +150,7 @@ def write_papers(folder: Path, packing: Packing, end: Mark, rules: Policy, *, na
         DataError: there is no text.
     """
     if not end.shards:
-        raise DataError("there is no text to pack")
+        raise DataError("; ".join(("there is no text to pack", *chat.Tally(end.tally.conversations).nameless_lines)))
     datasets = {dataset.name: dataset for dataset in rules.datasets}
     sources = [datasets[each] for each in packing.datasets[: end.shards[-1].source + 1]]
     corpus = Corpus(
@@ -153,35 +178,46 @@ def _batches(packing: Packing, mark: Mark, progress: Told) -> Iterator[_Batch]:
     most_bytes = min(_BATCH_BYTES, max(2**12, (packing.most_tokens or 2 * _BATCH_BYTES) // 2))
     sources = {name: source for source, name in enumerate(packing.datasets)}
     separator = packing.encoding.separator
-    pieces: list[Piece] = []
+    pieces: list[Piece | Row] = []
     files_P: list[int] = []
     size = source = read = 0
+    kind: TokenType = packing.encoding.kind
     for place, text in enumerate(packing.files[mark.file :], mark.file):
-        if pieces and sources[text.file.dataset] != source:
-            yield _Batch(pieces, source, files_P, read)
+        next_kind = CONVERSATIONS if isinstance(text, ChatFile) else packing.encoding.kind
+        if pieces and (sources[text.file.dataset], next_kind) != (source, kind):
+            yield _Batch(pieces, source, kind, files_P, read)
             pieces, files_P, size = [], [], 0
-        source, packed = sources[text.file.dataset], mark.pieces if place == mark.file else 0
-        rest = islice(pieces_of(text, separator, progress, packing.remarks), packed, None)
-        for read, piece in enumerate(rest, packed + 1):
+        source, kind, packed = sources[text.file.dataset], next_kind, mark.pieces if place == mark.file else 0
+        if isinstance(text, ChatFile):
+            whole = text.rows(progress, packing.remarks)
+        else:
+            whole = pieces_of(text, separator, progress, packing.remarks)
+        for read, piece in enumerate(islice(whole, packed, None), packed + 1):
             pieces.append(piece)
             files_P.append(place)
-            size += len(piece.text) + _BYTES_A_PIECE
+            size += _bytes_of(piece) + _BYTES_A_PIECE
             if size >= most_bytes:
-                yield _Batch(pieces, source, files_P, read)
+                yield _Batch(pieces, source, kind, files_P, read)
                 pieces, files_P, size = [], [], 0
     if pieces:
-        yield _Batch(pieces, source, files_P, read)
+        yield _Batch(pieces, source, kind, files_P, read)
 
 
-def _encoded(batches: Iterator[_Batch], encoding: Encoding) -> Generator[tuple[_Batch, Encoded]]:
+def _bytes_of(piece: Piece | Row) -> int:
+    if isinstance(piece, Piece):
+        return len(piece.text)
+    return piece.text_bytes if isinstance(piece, chat.Conversation) else 0
+
+
+def _encoded(batches: Iterator[_Batch], packing: Packing) -> Generator[tuple[_Batch, _Framed]]:
     """Each batch with its tokens, in order. A fault in a file is raised after the batches before it."""
-    waiting: deque[tuple[_Batch, Future[Encoded]]] = deque()
+    waiting: deque[tuple[_Batch, Future[_Framed]]] = deque()
     fault: DataError | None = None
     pool = ThreadPoolExecutor(_AT_ONCE)
     try:
         try:
             for batch in batches:
-                waiting.append((batch, pool.submit(encoding.encode, batch.pieces)))
+                waiting.append((batch, pool.submit(_framed, batch, packing)))
                 if len(waiting) > _AT_ONCE:
                     first, found = waiting.popleft()
                     yield first, found.result()
@@ -195,10 +231,18 @@ def _encoded(batches: Iterator[_Batch], encoding: Encoding) -> Generator[tuple[_
         pool.shutdown(cancel_futures=True)
 
 
-def _framed(
-    pieces: Sequence[Piece], found: Encoded, encoding: Encoding
-) -> tuple[NDArray[np.int32], NDArray[np.int64], NDArray[np.bool_]]:
-    """The tokens with BOS and boundary around documents, the end of each piece, and whether a document ends there."""
+def _framed(batch: _Batch, packing: Packing) -> _Framed:
+    if batch.kind != CONVERSATIONS:
+        return _framed_text(cast("list[Piece]", batch.pieces), packing.encoding)
+    fates = chat.Tally()
+    tokens_T, ends_P = encode_rows(packing.template, cast("list[Row]", batch.pieces), fates)
+    tally = Tally(conversations={cause.value: count for cause, count in fates.counts.items()})
+    return _Framed(tokens_T, ends_P, np.ones(len(ends_P), np.bool_), tally)
+
+
+def _framed_text(pieces: Sequence[Piece], encoding: Encoding) -> _Framed:
+    """With BOS and boundary around documents."""
+    found = encoding.encode(pieces)
     opens_P = np.array([piece.begins for piece in pieces]) & (encoding.bos is not None)
     closes_P = np.array([piece.ends for piece in pieces])
     lengths_P = found.lengths_P + opens_P + closes_P
@@ -207,36 +251,33 @@ def _framed(
     tokens_T, is_text_T = np.empty(ends_P[-1], np.int32), np.ones(ends_P[-1], np.bool_)
     is_text_T[firsts] = is_text_T[lasts] = False
     tokens_T[is_text_T], tokens_T[firsts], tokens_T[lasts] = found.tokens_T, encoding.bos or 0, encoding.boundary
-    return tokens_T, ends_P, closes_P
-
-
-def _tallied(tally: Tally, pieces: Sequence[Piece], found: Encoded) -> Tally:
-    return Tally(
-        text_bytes=tally.text_bytes + sum(len(piece.text) for piece in pieces),
-        lost_bytes=tally.lost_bytes + found.lost_bytes,
-        unknown_tokens=tally.unknown_tokens + found.unknown_tokens,
-        separators=tally.separators + sum(piece.separators for piece in pieces),
-        idle_ends=tally.idle_ends + sum(piece.idle_ends for piece in pieces),
+    tally = Tally(
+        text_bytes=sum(len(piece.text) for piece in pieces),
+        lost_bytes=found.lost_bytes,
+        unknown_tokens=found.unknown_tokens,
+        separators=sum(piece.separators for piece in pieces),
+        idle_ends=sum(piece.idle_ends for piece in pieces),
     )
+    return _Framed(tokens_T, ends_P, closes_P, tally)
 
 
 class _Shards:
     """Fills one shard after another. All methods raise OSError."""
 
-    def __init__(self, folder: Path, encoding: Encoding, mark: Mark) -> None:
+    def __init__(self, folder: Path, mark: Mark) -> None:
         self._folder = folder
-        self._encoding = encoding
+        self._kind: TokenType = mark.tokens_are
         self._finished = list(mark.shards)
         self._source = mark.source
         self._writer = self._opened(mark.open_tokens, mark.open_documents) if mark.open_tokens else None
 
     def add(
-        self, source: int, tokens_T: NDArray[np.int32], ends_P: NDArray[np.int64], closes_P: NDArray[np.bool_]
+        self, batch: _Batch, tokens_T: NDArray[np.integer], ends_P: NDArray[np.int64], closes_P: NDArray[np.bool_]
     ) -> None:
         """A shard ends with the piece that fills it. The rest of an open document counts as another one."""
-        if source != self._source:
+        if (batch.source, batch.kind) != (self._source, self._kind):
             self.finish()
-            self._source = source
+            self._source, self._kind = batch.source, batch.kind
         first = start = 0
         while start < ends_P[-1]:
             writer = self._writer = self._writer or self._opened(0, 0)
@@ -253,10 +294,15 @@ class _Shards:
             return
         writer.close()
         name = _next_name(self._finished, self._source)
-        digest = shard_digest(self._folder, name)
-        self._finished.append(
-            ShardEntry(name=name, source=self._source, tokens=writer.tokens, documents=writer.documents, digest=digest)
+        entry = ShardEntry(
+            name=name,
+            source=self._source,
+            tokens=writer.tokens,
+            documents=writer.documents,
+            digest=shard_digest(self._folder, name),
+            targets=Shard(self._folder / name).count_targets() if self._kind == CONVERSATIONS else 0,
         )
+        self._finished.append(entry)
         self._writer = None
 
     def synced(self, file: int, pieces: int, tally: Tally) -> Mark:
@@ -268,7 +314,7 @@ class _Shards:
             pieces=pieces,
             shards=tuple(self._finished),
             source=self._source,
-            tokens_are=self._encoding.kind,
+            tokens_are=self._kind,
             open_tokens=writer.tokens if writer else 0,
             open_documents=writer.documents if writer else 0,
             tally=tally,
@@ -280,7 +326,7 @@ class _Shards:
 
     def _opened(self, tokens: int, documents: int) -> ShardWriter:
         path = self._folder / _next_name(self._finished, self._source)
-        return ShardWriter(path, self._encoding.kind, tokens, documents)
+        return ShardWriter(path, self._kind, tokens, documents)
 
 
 def _next_name(finished: Sequence[ShardEntry], source: int) -> str:

@@ -1,0 +1,94 @@
+"""Reads files of conversations for packing, and turns their rows into tokens with masks.
+
+Shapes: T tokens of P rows.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import BinaryIO
+
+import numpy as np
+from numpy.typing import NDArray
+
+from peers.data.chat import Cause, ChatTemplate, Conversation, Tally, conversations, holds_conversations
+from peers.data.formats.remarks import Remarks
+from peers.data.gather import DataFile, read_from
+from peers.data.masks import masked
+from peers.data.shards.layout import CONVERSATIONS
+from peers.data.shards.pieces import TextFile, Told
+from swarm.sovereignty.formats import format_of
+
+MOST_TOKENS = 2**20
+"""Of one packed conversation. A run cuts it again, at its own context."""
+Row = Conversation | Cause
+"""A row's conversation, or the reason why it has none."""
+
+
+@dataclass(frozen=True)
+class ChatFile(TextFile):
+    """A data file of conversations."""
+
+    rows: Callable[[Told, Remarks | None], Iterator[Row]]
+    """Reads the file from its beginning, in place of `parts`."""
+
+
+def on_disk(file: DataFile) -> TextFile:
+    """A file of text, or a `ChatFile`. Raises DataError if the file is gone."""
+    text = TextFile.on_disk(file)
+    if not has_conversations(file):
+        return text
+    return ChatFile(file, text.size_bytes, text.stamp, text.parts, partial(rows_of, file))
+
+
+def has_conversations(file: DataFile) -> bool:
+    """False also for a file that cannot be read: reading it as text names the cause."""
+    if (form := format_of(file.name)) is None or not form.has_rows:
+        return False
+    try:
+        with Path(file.name).open("rb") as source:
+            return has_conversations_in(source, file)
+    except OSError:
+        return False
+
+
+def has_conversations_in(source: BinaryIO, file: DataFile) -> bool:
+    return holds_conversations(source, file.name, field=file.field, encoding=file.encoding, quoting=file.quoting)
+
+
+def rows_of(file: DataFile, progress: Told | None = None, remarks: Remarks | None = None) -> Iterator[Row]:
+    """The rows of a file on this machine. Raises DataError."""
+    return read_from(file, lambda source: rows_in(source, file, remarks), progress)
+
+
+def rows_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Iterator[Row]:
+    """The rows of an open file. Skipped ones stay in their places, so that resumed packing counts each once."""
+    skipped = Tally()
+    for conversation in conversations(
+        source,
+        file.name,
+        field=file.field,
+        encoding=file.encoding,
+        quoting=file.quoting,
+        tally=skipped,
+        remarks=remarks,
+    ):
+        yield from skipped.counts.elements()
+        skipped.counts.clear()
+        yield conversation
+    yield from skipped.counts.elements()
+
+
+def encode_rows(
+    template: ChatTemplate, rows: Sequence[Row], tally: Tally
+) -> tuple[NDArray[np.uint32], NDArray[np.int64]]:
+    """The tokens [T], and where each row ends [P]. A skipped row has no tokens. Raises ModelError."""
+    found = [np.empty(0, CONVERSATIONS)] * len(rows)
+    for place, row in enumerate(rows):
+        if isinstance(row, Cause):
+            tally.add(row)
+        elif (tokens := template.encode(row, MOST_TOKENS, tally)) is not None:
+            end = np.flatnonzero(tokens.is_target)[-1] + 1  # what follows the last target teaches nothing
+            found[place] = masked(tokens.ids[:end], tokens.is_target[:end])
+    return np.concatenate(found), np.cumsum([len(each) for each in found], dtype=np.int64)

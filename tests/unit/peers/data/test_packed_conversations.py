@@ -1,0 +1,193 @@
+"""Conversations in shards and batches: whole, once an epoch, with masks on their prompts, and beside plain text."""
+
+import json
+from collections import Counter
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+import pytest
+from numpy.typing import NDArray
+from typer.testing import CliRunner
+
+from peers.cli.app import app
+from peers.data.masks import begins, ids_of, is_target
+from peers.data.shards import journal, writing
+from peers.data.shards.conversations import first_fit_decreasing
+from peers.data.shards.manifest import read_manifest
+from peers.data.shards.provided import ProvidedText
+from peers.data.shards.sampler import PackedSampler
+from peers.data.shards.sharing import as_shared
+from peers.data.shards.text import shard_documents
+from peers.data.tokens import read_tokenizer
+from swarm import growing
+from swarm.charter.manifest import Training
+from swarm.corpora import desk
+from swarm.errors import DataError
+from tests.unit.peers.data.packing import contents, pack, run
+from tests.unit.peers.models.chat import chat_tokenizer
+
+COUNT, LENGTH = 200, 96
+OPEN = ("--licence", "CC0-1.0")
+
+
+def turns(*texts: str) -> dict[str, Any]:
+    return {"messages": [{"role": ("user", "assistant")[at % 2], "content": text} for at, text in enumerate(texts)]}
+
+
+def write(path: Path, rows: list[dict[str, Any]]) -> Path:
+    path.parent.mkdir(exist_ok=True)
+    path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+    return path.parent
+
+
+def numbered(count: int) -> list[dict[str, Any]]:
+    return [turns(f"{number}" + "?" * (number % 30), f"{number}" + "!" * (number % 7)) for number in range(count)]
+
+
+def shards_of(corpus: Path) -> list[Path]:
+    return [corpus / shard.name for shard in read_manifest(corpus).shards]
+
+
+def answers(tokens_BL: NDArray[np.int64], corpus: Path) -> list[str]:
+    """The targets of each conversation in some sequences."""
+    decode = read_tokenizer(corpus / "tokenizer").tokenizer.decode
+    marked_T = tokens_BL[begins(tokens_BL)[:, 0]].ravel()
+    targets = [ids_of(each[is_target(each)]).tolist() for each in np.split(marked_T, np.flatnonzero(begins(marked_T)))]
+    return [decode(each, skip_special_tokens=False) for each in targets if each]
+
+
+def epoch_of(sampler: PackedSampler) -> NDArray[np.int64]:
+    """For batches of one sequence."""
+    rows, batches, epoch = [], sampler.batches(), sampler.epoch
+    while sampler.epoch == epoch:
+        rows.append(next(batches)[0])
+    return np.stack(rows)
+
+
+@pytest.fixture(scope="module")
+def tokenizer(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return chat_tokenizer(tmp_path_factory.mktemp("tokenizer"))
+
+
+@pytest.fixture(scope="module")
+def corpus(tmp_path_factory: pytest.TempPathFactory, tokenizer: Path) -> Path:
+    """Of two files of conversations, with plain text between them."""
+    data, rows = tmp_path_factory.mktemp("data"), numbered(COUNT)
+    write(data / "a.jsonl", [*rows[:50], turns("no answer")])
+    write(data / "b.jsonl", [{"text": "~" * 49}] * 20)
+    write(data / "c.jsonl", rows[50:])
+    out = tmp_path_factory.mktemp("packed") / "corpus"
+    said = pack(data, out, "--tokenizer", tokenizer, *OPEN)
+    assert said["skipped_or_cut"] == {"no_answer": 1} and "have no answer: 1" in said["said"]
+    return out
+
+
+def test_each_conversation_is_whole_and_comes_once_an_epoch_or_is_held_out(corpus: Path) -> None:
+    sampler, other = (PackedSampler(shards_of(corpus), 1, LENGTH, seed) for seed in (1, 2))
+    first, second, others = (epoch_of(each) for each in (sampler, sampler, other))
+    held = answers(sampler.held_out(), corpus)
+    assert len(held) == COUNT // 20 and held == answers(other.held_out(), corpus)
+    wanted = Counter(row["messages"][1]["content"] + "<|im_end|>" for row in numbered(COUNT))
+    orders = [answers(each, corpus) for each in (first, second, others)]
+    assert all(Counter(order + held) == wanted for order in orders) and len(set(map(tuple, orders))) == 3
+    text_bL = first[~begins(first)[:, 0]]
+    assert len(text_bL) == 1000 // LENGTH - 1 and np.array_equal(text_bL, ids_of(text_bL))
+    assert not sampler.sentences
+
+
+def test_a_restart_goes_on_at_its_place(corpus: Path) -> None:
+    whole = list(islice(PackedSampler(shards_of(corpus), 7, LENGTH, seed=1).batches(), 30))
+    again = islice(PackedSampler(shards_of(corpus), 7, LENGTH, seed=1, drawn=35).batches(), 25)
+    assert np.array_equal(whole[5:], list(again))
+
+
+@pytest.mark.parametrize("room", [300, 1025])
+def test_sequences_are_filled_with_little_padding(room: int) -> None:
+    sizes_C = np.random.default_rng(0).lognormal(4.3, 0.7, 20_000).astype(np.int64).clip(2, room)
+    order_C, ends_R = first_fit_decreasing(sizes_C, room)
+    filled_R = np.diff(np.cumsum(sizes_C[order_C])[ends_R - 1], prepend=0)
+    assert sorted(order_C) == list(range(len(sizes_C))) and filled_R.max() <= room
+    assert filled_R.mean() > 0.99 * room
+
+
+def test_long_conversations_are_cut_or_skipped_at_the_runs_context(tmp_path: Path, tokenizer: Path) -> None:
+    rows = [turns("?", "1", "?", "2" * 50), turns("?", "3" * 50), turns("?" * 50, "4"), turns("?", "5")]
+    pack(write(tmp_path / "data/a.jsonl", rows), out := tmp_path / "out", "--tokenizer", tokenizer, *OPEN)
+    sampler = PackedSampler(shards_of(out), 1, 40, seed=1)
+    first, cut, last = sorted(answers(epoch_of(sampler), out))
+    assert (first, set(cut), last) == ("1<|im_end|>", {"3"}, "5<|im_end|>")
+    assert len(sampler.sentences) == 3 and all(": 1 of 4; " in each and "shorten" in each for each in sampler.sentences)
+    assert len(answers(epoch_of(PackedSampler(shards_of(out), 1, 200, seed=1)), out)) == 4
+    with pytest.raises(DataError, match=r"prompt alone fills the context.*: 4 of 4; .* is 3 tokens"):
+        PackedSampler(shards_of(out), 1, 3, seed=1)
+
+
+def test_show_and_verify_count_conversations(corpus: Path) -> None:
+    words = read_tokenizer(corpus / "tokenizer")
+    targets = sum(len(words.encode(row["messages"][1]["content"])) + 1 for row in numbered(COUNT))
+    for command in ("show", "verify"):
+        said = json.loads(CliRunner().invoke(app, ["corpus", command, str(corpus), "--json"]).stdout)
+        assert (said["documents"], said["conversations"], said["targets"]) == (COUNT + 20, COUNT, targets)
+        assert said["shards"] == 2
+
+
+def test_nothing_takes_packed_conversations_for_plain_text(corpus: Path) -> None:
+    entry = as_shared(corpus, ())
+    assert growing.needed(entry) == "0.9" and growing.needed(msgspec.structs.replace(entry, conversations=0)) != "0.9"
+    assert (corpus / "corpus.json").read_text().count('"targets"') == 1, "older releases refuse unknown fields"
+    with pytest.raises(DataError, match="holds packed conversations"):
+        next(shard_documents(corpus / "shard-0-000001.tokens.bin"))
+
+
+def test_a_run_provides_conversations_with_shared_held_out_ones(corpus: Path, tmp_path: Path) -> None:
+    path = str(corpus / "shard-0-000001.tokens.bin")
+    desk.offer(tmp_path, desk.Offered(turns=(desk.Turn(epoch=0, shard=("c", 1), path=path),), at_once=1, held_out=path))
+    text = ProvidedText(tmp_path, Training(batch_size=4, sequence_length=44), seed=1)
+    held = answers(text.shared_held_out(), corpus)
+    drawn = answers(np.concatenate(list(islice(text.batches(), 60))), corpus)
+    assert len(held) >= 5 and len(set(drawn)) > 100 and not {each for each in held if "<" in each} & set(drawn)
+    assert text.sentences and all("of 200" in each for each in text.sentences)
+
+
+def test_a_limit_of_tokens_keeps_whole_conversations(tmp_path: Path, tokenizer: Path) -> None:
+    data = write(tmp_path / "data/a.jsonl", [turns("?", "!")] * 10)
+    each = pack(data, tmp_path / "all", "--tokenizer", tokenizer, *OPEN)["tokens"] // 10
+    for limit in (3 * each, 4 * each - 1):
+        said = pack(data, tmp_path / str(limit), "--tokenizer", tokenizer, "--tokens", limit, *OPEN)
+        assert (said["tokens"], said["conversations"]) == (3 * each, 3)
+
+
+def test_interrupted_packing_gives_the_same_corpus_and_counts(
+    tmp_path: Path, tokenizer: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data = write(tmp_path / "data/a.jsonl", [row for each in numbered(30) for row in (each, turns("no answer"))])
+    monkeypatch.setattr(writing, "_BATCH_BYTES", 400)
+    monkeypatch.setattr(writing, "SHARD_TOKENS", 500)
+    words, keep = ("--tokenizer", tokenizer, "--name", "same", *OPEN), journal.Journal.keep
+    pack(data, tmp_path / "whole", *words)
+
+    def stop(self: journal.Journal, mark: Any) -> None:
+        keep(self, mark)
+        if mark.pieces > 30:
+            raise DataError("interrupted")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(journal.Journal, "keep", stop)
+        assert run(data, tmp_path / "resumed", *words).exit_code
+    said = pack(data, tmp_path / "resumed", *words)
+    assert said["resumed_tokens"] and said["skipped_or_cut"] == {"no_answer": 30}
+    assert contents(tmp_path / "resumed") == contents(tmp_path / "whole")
+
+
+def test_conversations_that_cannot_be_packed_are_refused_with_a_remedy(tmp_path: Path, tokenizer: Path) -> None:
+    def refusal(rows: list[dict[str, Any]], *words: object) -> str:
+        result = run(write(tmp_path / "data/a.jsonl", rows), tmp_path / "out", *OPEN, *words)
+        assert result.exit_code and not (tmp_path / "out").exists()
+        return f"{result.output} {result.exception}"
+
+    assert "give --tokenizer MODEL" in refusal(numbered(1))
+    assert "no chat template" in refusal(numbered(1), "--tokenizer", chat_tokenizer(tmp_path / "bare", template=""))
+    assert "have no answer: 2" in refusal([turns("?")] * 2, "--tokenizer", tokenizer)
