@@ -17,14 +17,13 @@ from peers.data.accounting import Accounting
 from peers.data.formats.fields import FieldError
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, parts_in
-from peers.data.shards.chat_files import ChatFile, Row, has_conversations_in, rows_in
+from peers.data.shards.chat_files import ConversationsError, Row, has_conversations_in, rows_in
 from peers.data.shards.pieces import Parts, TextFile, Told
 from peers.founding import hub_choice
 from peers.founding.hub_file import HubDataset, HubFile
 from peers.models.hub import MAIN, is_commit
 from peers.models.hub_download import ANSWER_S
 from swarm.errors import DataError, UsageError
-from swarm.sovereignty.formats import format_of
 from swarm.sovereignty.left_out import causes
 from swarm.sovereignty.policy import Dataset
 
@@ -48,31 +47,28 @@ class HubText:
     def files(self, labels: Dataset) -> list[TextFile]:
         """The files, to be read with the settings of these labels."""
         found: list[TextFile] = []
-        is_chat = False
         for entry in self.entries:
             path = os.fsencode(f"hf://datasets/{self.dataset.repo}/{entry.path}")
             file = DataFile(
                 path=path, field=labels.field, encoding=labels.encoding, dataset=labels.name, quoting=labels.quoting
             )
-            if not found:  # the files of a data set have one layout
-                has_rows = (form := format_of(file.name)) is not None and form.has_rows
-                remote = HubFile(self.dataset, entry.path, entry.size, lambda _: None)
-                is_chat = has_rows and has_conversations_in(io.BufferedReader(remote), file)
-            known = file, entry.size, entry.blob_id, partial(self._parts, entry, file)
-            found.append(ChatFile(*known, partial(self._rows, entry, file)) if is_chat else TextFile(*known))
+            found.append(TextFile(file, entry.size, entry.blob_id, partial(self._parts, entry, file)))
         return found
-
-    def _rows(self, entry: RepoFile, file: DataFile, progress: Told, remarks: Remarks | None) -> Iterator[Row]:
-        remote = HubFile(self.dataset, entry.path, entry.size, progress)
-        yield from rows_in(io.BufferedReader(remote), file, remarks)
-        progress(remote.untold_bytes)
 
     def _parts(self, entry: RepoFile, file: DataFile, progress: Told, remarks: Remarks | None) -> Parts:
         remote = HubFile(self.dataset, entry.path, entry.size, progress)
         try:
             yield from parts_in(io.BufferedReader(remote), file, remarks)
         except FieldError as error:
+            # Looking only now saves plain text a second download of its first rows.
+            if has_conversations_in(io.BufferedReader(HubFile(self.dataset, entry.path, entry.size, progress)), file):
+                raise ConversationsError(file.name, partial(self._rows, entry, file)) from None
             raise DataError(f"{error.lack}: name the one with the text, as in --field {error.likely}") from None
+        progress(remote.untold_bytes)
+
+    def _rows(self, entry: RepoFile, file: DataFile, progress: Told, remarks: Remarks | None) -> Iterator[Row]:
+        remote = HubFile(self.dataset, entry.path, entry.size, progress)
+        yield from rows_in(io.BufferedReader(remote), file, remarks)
         progress(remote.untold_bytes)
 
 

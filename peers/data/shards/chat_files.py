@@ -17,21 +17,46 @@ from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, read_from
 from peers.data.masks import masked
 from peers.data.shards.layout import CONVERSATIONS
-from peers.data.shards.pieces import TextFile, Told
+from peers.data.shards.pieces import Piece, TextFile, Told, pieces_of
+from swarm.errors import UsageError
 from swarm.sovereignty.formats import format_of
 
 MOST_TOKENS = 2**20
 """Of one packed conversation. A run cuts it again, at its own context."""
 Row = Conversation | Cause
 """A row's conversation, or the reason why it has none."""
+Rows = Callable[[Told, Remarks | None], Iterator[Row]]
+"""Reads a file from its beginning."""
 
 
 @dataclass(frozen=True)
 class ChatFile(TextFile):
     """A data file of conversations."""
 
-    rows: Callable[[Told, Remarks | None], Iterator[Row]]
-    """Reads the file from its beginning, in place of `parts`."""
+    rows: Rows
+
+
+class ConversationsError(UsageError):
+    """A file that is read as text holds conversations. That ends the command only if a tokenizer is to be trained."""
+
+    def __init__(self, name: str, rows: Rows) -> None:
+        super().__init__(
+            f"{name} holds conversations, and a new tokenizer has no chat template: give --tokenizer MODEL, the model "
+            "that the run adopts"
+        )
+        self.rows = rows
+
+
+def pieces_or_rows(text: TextFile, separator: str, progress: Told, remarks: Remarks) -> Iterator[Piece | Row]:
+    """`pieces_of` a file of text, or the rows of a file of conversations. Raises DataError."""
+    try:
+        yield from (
+            text.rows(progress, remarks)
+            if isinstance(text, ChatFile)
+            else pieces_of(text, separator, progress, remarks)
+        )
+    except ConversationsError as found:  # a file of the hub tells its kind only when it is read
+        yield from found.rows(progress, remarks)
 
 
 def on_disk(file: DataFile) -> TextFile:

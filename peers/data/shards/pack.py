@@ -11,7 +11,7 @@ import msgspec
 from peers.data.choice import Choice
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile
-from peers.data.shards.chat_files import ChatFile, on_disk
+from peers.data.shards.chat_files import ChatFile, ConversationsError, on_disk
 from peers.data.shards.encoding import InWords
 from peers.data.shards.journal import Journal, journal_beside, known_by
 from peers.data.shards.manifest import TOKENIZER_FOLDER, Corpus
@@ -79,10 +79,7 @@ def pack(files: Sequence[TextFile], rules: Policy, out: Path, order: Order, watc
     """
     files = by_dataset(files)
     if order.tokenizer is None and (chat := next((text for text in files if isinstance(text, ChatFile)), None)):
-        raise UsageError(
-            f"{chat.file.name} holds conversations, and a new tokenizer has no chat template: give --tokenizer MODEL, "
-            "the model that the run adopts"
-        )
+        raise ConversationsError(chat.file.name, chat.rows)
     # A new tokenizer depends on all files.
     tokens = tokenizer_digest_of(order.tokenizer) if order.tokenizer else [order.vocabulary, *map(known_by, files)]
     with journal_beside(out, files, (tokens, order.most_tokens)) as journal:

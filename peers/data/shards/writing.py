@@ -24,12 +24,12 @@ from numpy.typing import NDArray
 
 from peers.data import chat
 from peers.data.formats.remarks import Remarks
-from peers.data.shards.chat_files import ChatFile, Row, encode_rows
+from peers.data.shards.chat_files import ChatFile, Row, encode_rows, pieces_or_rows
 from peers.data.shards.encoding import Encoding
 from peers.data.shards.layout import CONVERSATIONS, Shard, ShardWriter, TokenType
 from peers.data.shards.manifest import MANIFEST_NAME, Corpus, ShardEntry, Source, encoded, shard_digest
 from peers.data.shards.mark import Mark, Tally
-from peers.data.shards.pieces import Piece, TextFile, Told, pieces_of
+from peers.data.shards.pieces import Piece, TextFile, Told
 from swarm import growing
 from swarm.errors import DataError
 from swarm.sovereignty.formats import TOKENS_SUFFIX
@@ -183,16 +183,14 @@ def _batches(packing: Packing, mark: Mark, progress: Told) -> Iterator[_Batch]:
     size = source = read = 0
     kind: TokenType = packing.encoding.kind
     for place, text in enumerate(packing.files[mark.file :], mark.file):
-        next_kind = CONVERSATIONS if isinstance(text, ChatFile) else packing.encoding.kind
-        if pieces and (sources[text.file.dataset], next_kind) != (source, kind):
-            yield _Batch(pieces, source, kind, files_P, read)
-            pieces, files_P, size = [], [], 0
-        source, kind, packed = sources[text.file.dataset], next_kind, mark.pieces if place == mark.file else 0
-        if isinstance(text, ChatFile):
-            whole = text.rows(progress, packing.remarks)
-        else:
-            whole = pieces_of(text, separator, progress, packing.remarks)
-        for read, piece in enumerate(islice(whole, packed, None), packed + 1):
+        packed = mark.pieces if place == mark.file else 0
+        rest = islice(pieces_or_rows(text, separator, progress, packing.remarks), packed, None)
+        for number, piece in enumerate(rest, packed + 1):
+            belongs = sources[text.file.dataset], packing.encoding.kind if isinstance(piece, Piece) else CONVERSATIONS
+            if pieces and belongs != (source, kind):
+                yield _Batch(pieces, source, kind, files_P, read)
+                pieces, files_P, size = [], [], 0
+            (source, kind), read = belongs, number
             pieces.append(piece)
             files_P.append(place)
             size += _bytes_of(piece) + _BYTES_A_PIECE

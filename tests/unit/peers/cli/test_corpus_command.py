@@ -75,6 +75,7 @@ def test_text_comes_back_document_by_document(folder: Path, tmp_path: Path, monk
         "origin",
         "resumed_tokens",
         "separators",
+        "skipped_or_cut",
         "lost_share",
         "unknown_tokens",
     ):

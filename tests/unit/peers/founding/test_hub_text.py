@@ -12,6 +12,7 @@ from huggingface_hub import constants
 from peers.data.shards import writing
 from peers.founding import hub_file
 from tests.unit.peers.data.packing import contents, given_tokenizer, pack, rows, run, texts
+from tests.unit.peers.models.chat import chat_tokenizer
 from tests.unit.peers.models.stand_in_hub import COMMIT, DATASET, Hub, stand_in_hub
 
 AT = f"hf://datasets/{DATASET}"
@@ -90,6 +91,13 @@ def test_only_the_beginning_is_downloaded(ending: str, hub: Hub, tmp_path: Path)
     said = pack(AT, tmp_path / "out", "--tokenizer", given_tokenizer("bytes", tmp_path), "--tokens", "5k")
     assert said["tokens"] == 5000 and texts(tmp_path / "out")[:4] == found[:4]
     assert set(hub.downloaded) == {f"data/0.{ending}"} and hub.sent_bytes < len(data) / 2
+
+
+def test_conversations_are_packed_in_a_given_tokenizers_template(hub: Hub, tmp_path: Path) -> None:
+    hub.files = {f"{number}.jsonl": b'{"instruction": "Count.", "output": "one"}\n' * 3 for number in range(2)}
+    assert "give --tokenizer MODEL" in run(AT, tmp_path / "out").stderr
+    said = pack(AT, tmp_path / "out", "--tokenizer", chat_tokenizer(tmp_path / "tokenizer"))
+    assert (said["conversations"], said["shards"]) == (6, 1)
 
 
 def test_a_broken_stream_goes_on(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
