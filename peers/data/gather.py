@@ -84,19 +84,19 @@ def gather(
     ends = np.cumsum([piece.size_bytes for piece in pieces], dtype=np.int64)
     document_ends, file_ends = array("q", ends.tobytes()), array("q", ends.tobytes())
     end = file_ends[-1] if file_ends else 0
-    with _told(scratch):
+    with keeping_copy(scratch):
         copy = tempfile.TemporaryFile(dir=scratch)  # noqa: SIM115
     with copy:
         for file in copied:
             for part, ends_document in parts_of(file, remarks=remarks):
-                with _told(scratch):
+                with keeping_copy(scratch):
                     copy.write(part)
                 end += len(part)
                 progress(end)
                 if ends_document:
                     document_ends.append(end)
             file_ends.append(end)
-        with _told(scratch):
+        with keeping_copy(scratch):
             copy.flush()
             pieces.append(Piece(os.dup(copy.fileno()), "the trainer's copy of its data"))
     return Text(pieces, np.frombuffer(document_ends, np.int64), np.frombuffer(file_ends, np.int64))
@@ -220,7 +220,8 @@ def _in_place(file: DataFile) -> Piece | None:
 
 
 @contextmanager
-def _told(scratch: Path | None) -> Generator[None]:
+def keeping_copy(scratch: Path | None) -> Generator[None]:
+    """Words the errors of writing a copy of the data. Raises DataError."""
     try:
         yield
     except OSError as error:

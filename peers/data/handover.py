@@ -1,10 +1,11 @@
-"""Passes the list of data files from the supervisor to the trainer, and the trainer's reading progress back.
+"""Passes the list of data files from the supervisor to the trainer, and the trainer's progress and remarks back.
 
-Both are files in the trainer's own folder: a command line has limited length, and the trainer's socket leads to the
+All are files in the trainer's own folder: a command line has limited length, and the trainer's socket leads to the
 node.
 """
 
 import os
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,10 +14,13 @@ import msgspec
 from peers.data.gather import DataFile
 from swarm.clock import process_s
 from swarm.errors import DataError, StateError
+from swarm.printable import printable
 from swarm.sovereignty.policy import OPEN_ONLY, Policy
 
 _NAME = "data.json"
 _READ_NAME = "read"
+_REMARKS_NAME = "remarks"
+_MOST_REMARK_BYTES = 4096
 _OWNER_ONLY = 0o600
 _SAID_EVERY_S = 10.0
 
@@ -58,9 +62,28 @@ def take_over(path: Path) -> Given:
 
 def clear(scratch: Path) -> None:
     """Removes the files of a trainer that ended before it had read its data."""
-    for name in (_NAME, _READ_NAME):
+    for name in (_NAME, _READ_NAME, _REMARKS_NAME):
         with suppress(OSError):  # the next start replaces it
             (scratch / name).unlink()
+
+
+def tell_owner(scratch: Path, lines: Sequence[str]) -> None:
+    """Leaves remarks on private records for the owner's screen. A warning would stay in the node's events."""
+    with suppress(OSError):  # a full disk ends the training itself, with its cause
+        draft = scratch / f"{_REMARKS_NAME}.new"
+        draft.write_text("\n".join(lines), "utf-8")
+        draft.replace(scratch / _REMARKS_NAME)
+
+
+def remarks_for_owner(scratch: Path) -> list[str]:
+    """The lines of `tell_owner`, once."""
+    try:
+        with (scratch / _REMARKS_NAME).open("rb") as file:
+            told = file.read(_MOST_REMARK_BYTES)
+        (scratch / _REMARKS_NAME).unlink()
+    except OSError:
+        return []
+    return [printable(line) for line in told.decode(errors="replace").splitlines()]
 
 
 class ReadSoFar:

@@ -62,6 +62,23 @@ def loss_for(model: Any, tokens: int, memory_bytes: int, *, router: bool = True)
     return routed_loss_in_pieces if plain is routed_loss else causal_loss_in_pieces
 
 
+def loss_of_one(model: Any) -> Loss:
+    """The loss function for single sequences of any length, without a router's term. Only targets get logits."""
+    if not has_plain_head(model):
+        return causal_loss
+    bypass = Bypass.of(model)
+
+    def at_targets(model: Any, tokens_BL: Tensor) -> Tensor:
+        def finish(_: Any, hidden_BLD: Tensor, head: nn.Linear, logits: Logits) -> Tensor:
+            targets_T = _targets(tokens_BL)
+            counts_T = targets_T != IGNORED
+            return cross_entropy_in_pieces(hidden_BLD.flatten(0, 1)[counts_T], head, logits, targets_T[counts_T])
+
+        return bypass.call(model, _inputs(tokens_BL, None), finish)
+
+    return at_targets
+
+
 def _cross_entropy(logits_BLV: Tensor, tokens_BL: Tensor) -> Tensor:
     logits_TV = logits_BLV.flatten(0, 1).float()
     nats = functional.cross_entropy(logits_TV, _targets(tokens_BL), ignore_index=IGNORED, reduction="sum")

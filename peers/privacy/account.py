@@ -15,7 +15,8 @@ import msgspec
 
 from peers.privacy.accounting import Charge
 from swarm import growing
-from swarm.errors import StateError
+from swarm.errors import PolicyError, StateError
+from swarm.sovereignty.policy import Unit
 from swarm.state.disk import read_file, remove_half_written, replace_file, told
 
 ACCOUNT = "privacy-account.json"
@@ -25,6 +26,8 @@ ACCOUNT = "privacy-account.json"
 class _AccountFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     version: Literal[1] = 1
     charges: tuple[Charge, ...]
+    unit_of_text: str = ""
+    """The unit in which steps have drawn text; empty if none has, or if a release has not noted it."""
 
 
 def read_charges(path: Path) -> tuple[Charge, ...]:
@@ -33,9 +36,13 @@ def read_charges(path: Path) -> tuple[Charge, ...]:
     Raises:
         StateError: the file cannot be read, or is damaged.
     """
+    return _read(path).charges
+
+
+def _read(path: Path) -> _AccountFile:
     data = read_file(path)
     if data is None:
-        return ()
+        return _AccountFile(charges=())
     try:
         kept = msgspec.json.decode(data, type=_AccountFile)
     except msgspec.DecodeError:
@@ -44,7 +51,7 @@ def read_charges(path: Path) -> tuple[Charge, ...]:
         ) from None
     if not all(charge.steps > 0 for charge in kept.charges):
         raise StateError(f"the privacy account {path} holds a charge of no steps: somebody has changed it")
-    return kept.charges
+    return kept
 
 
 class Account:
@@ -59,7 +66,19 @@ class Account:
         self._path = path
         with told(path):
             remove_half_written(path.parent)
-        self.charges = read_charges(path)
+        kept = _read(path)
+        self.charges, self._unit_of_text = kept.charges, kept.unit_of_text
+
+    def count_in(self, unit: Unit) -> None:
+        """Names the unit of the next steps. Raises PolicyError if earlier steps have cut text in another way."""
+        if unit == "conversation":  # a row is one record in every unit that takes it
+            return
+        if self._unit_of_text not in ("", unit):
+            raise PolicyError(
+                f"the privacy spent so far holds for a {self._unit_of_text}, and says nothing about a {unit}: write "
+                f'unit = "{self._unit_of_text}" in the policy\'s [dp] table again'
+            )
+        self._unit_of_text = unit
 
     @property
     def steps(self) -> int:
@@ -74,5 +93,5 @@ class Account:
     def charge(self, noise_multiplier: float, sample_rate: float) -> None:
         """Charges one step and writes it to the disk. Raises StateError; the caller must not make the step then."""
         charges = self.with_step(noise_multiplier, sample_rate)
-        replace_file(self._path, [growing.to_json(_AccountFile(charges=charges))])
+        replace_file(self._path, [growing.to_json(_AccountFile(charges=charges, unit_of_text=self._unit_of_text))])
         self.charges = charges

@@ -1,66 +1,120 @@
-"""The records of a data folder, and true Poisson sampling over them.
+"""The records of a text, and true Poisson sampling over records.
 
-The guarantee hides whether a record was in the data. The policy names one of two units:
+The guarantee hides whether a record was in the data. The policy names the unit:
 
-    sequence   consecutive pieces of a file, cut so that every byte is in exactly one
-    document   a file of plain text, or the text of one row; each draw gives one piece with a random start
+    sequence       consecutive pieces of a file, cut so that every byte is in exactly one
+    document       a file of plain text, or one row; each draw gives one piece with a random start
+    conversation   one row with a conversation (`reading.py`)
+
+Records are cut by bytes, and a tokenizer sees one piece at a time. Cuts by tokens would let one changed word move all
+later records of its file.
 
 In every step each record is in the batch with probability `sample_rate`, independently of the others. So batches differ
 in size, and one may be empty. The rate is the charter's batch over the number of records, rounded down to two
 significant binary digits. So the rate, and with it epsilon, does not reveal the exact count. It also stays the same
 when one record comes or goes, unless the count crosses a step of the rounding.
 
-Shapes: pieces are rows of L+1 bytes; shorter pieces are filled up with PADDING, which no loss counts.
+Shapes: R records; a draw of one has T tokens, at most L+1.
 """
 
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Literal, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
+from peers.data.shards.encoding import InWords
+from peers.data.shards.pieces import Piece
 from peers.data.text import Text
 from peers.privacy.keystream import Keystream
-from swarm.errors import DataError
 
-Unit = Literal["sequence", "document"]
-PADDING = -100
-"""Targets that torch's cross-entropy ignores."""
+Tokens = NDArray[np.int64]
+"""With the bits of `peers.data.masks`."""
+BYTES_A_TOKEN = 4
+"""With a tokenizer, a piece has so many bytes for each token of a sequence. English text then about fills it."""
 _SHORTEST_BYTES = 2
 """One byte to predict, and one to predict it from."""
 
 
+class Records(Protocol):
+    def __len__(self) -> int: ...
+
+    def tokens(self, number: int, random: int) -> Tokens:
+        """One draw of a record. It depends on that record and on the uniform 64-bit number, and on nothing else."""
+        ...
+
+
 @dataclass(frozen=True)
-class Records:
-    """Where each record lies in the text: first byte and length, int64 [R] each."""
+class TextRecords:
+    """Where each record lies in a text: first byte and length, int64 [R] each."""
 
     text: Text
     start_R: NDArray[np.int64]
     length_R: NDArray[np.int64]
+    most_tokens: int
+    words: InWords | None
+    """None where tokens are bytes."""
 
     def __len__(self) -> int:
         return len(self.start_R)
 
+    def tokens(self, number: int, random: int) -> Tokens:
+        length, most_bytes = int(self.length_R[number]), _piece_bytes(self.most_tokens, self.words)
+        size = min(length, most_bytes)
+        random, skipped = divmod(random, length - size + 1)
+        piece = self.text.read(int(self.start_R[number]) + skipped, size)
+        if self.words is None:
+            return np.frombuffer(piece, np.uint8).astype(np.int64)
+        ends = skipped + size == length != most_bytes  # a full sequence is seldom the last of its document
+        whole = (piece.removesuffix(b"\n") if ends else piece).decode("utf-8", "ignore").encode()
+        ids = self.words.encode([Piece(whole, begins=not skipped, ends=ends)]).tokens_T.tolist()
+        ids += [self.words.boundary] if ends else []
+        first = [] if self.words.bos is None else [self.words.bos]
+        room = self.most_tokens - len(first)
+        start = random % (max(0, len(ids) - room) + 1)
+        return np.array(first + ids[start : start + room], np.int64)
 
-def find_records(texts: Text | Sequence[Path], unit: Unit, sequence_length: int) -> Records:
+
+def find_records(
+    texts: Text | Sequence[Path],
+    unit: Literal["sequence", "document"],
+    sequence_length: int,
+    words: InWords | None = None,
+) -> TextRecords:
     """The records in texts. The texts are not read into memory. Each of several files is one document.
 
     Raises:
-        DataError: a file cannot be read, or there is no record at all.
+        DataError: a file cannot be read.
     """
     text = texts if isinstance(texts, Text) else Text.of_files(texts)
     if unit == "document":
         end_R = text.document_ends_D
         start_R = np.concatenate(([0], end_R[:-1])) if len(end_R) else end_R
     else:
-        start_R, end_R = _sequences(text.file_ends_F, sequence_length + 1)
+        # Sequences of bytes run across rows, as in the releases.
+        ends = text.file_ends_F if words is None else text.document_ends_D
+        start_R, end_R = _sequences(ends, _piece_bytes(sequence_length + 1, words))
     is_long_enough = end_R - start_R >= _SHORTEST_BYTES
     start_R, end_R = start_R[is_long_enough], end_R[is_long_enough]
-    if not len(start_R):
-        raise DataError("no text to train on: every file is empty")
-    return Records(text, start_R, end_R - start_R)
+    return TextRecords(text, start_R, end_R - start_R, sequence_length + 1, words)
+
+
+@dataclass(frozen=True)
+class Both:
+    """Two kinds of records as one."""
+
+    first: Records
+    second: Records
+
+    def __len__(self) -> int:
+        return len(self.first) + len(self.second)
+
+    def tokens(self, number: int, random: int) -> Tokens:
+        if number < len(self.first):
+            return self.first.tokens(number, random)
+        return self.second.tokens(number - len(self.first), random)
 
 
 def sample_rate(records: int, expected_batch: int) -> float:
@@ -77,26 +131,16 @@ def rounded_down(count: int) -> int:
 class PoissonSampler:
     """Draws batches from records."""
 
-    def __init__(self, records: Records, rate: float, sequence_length: int, stream: Keystream) -> None:
+    def __init__(self, records: Records, rate: float, stream: Keystream) -> None:
         assert 0 < rate <= 1, rate
         self._records = records
         self._rate = rate
-        self._row_bytes = sequence_length + 1
         self._stream = stream
 
-    def draw(self) -> NDArray[np.int64]:
-        """One step's batch: the pieces of B records, int64 [B, L+1]; B is random and may be 0."""
-        chosen_B = self._chosen()
-        batch_BL = np.full((len(chosen_B), self._row_bytes), PADDING, np.int64)
-        where_B = self._stream.words(len(chosen_B))
-        records = self._records
-        for row_L, number, random in zip(batch_BL, chosen_B, where_B, strict=True):
-            length = int(records.length_R[number])
-            spare = max(0, length - self._row_bytes)
-            start = int(records.start_R[number]) + int(random) % (spare + 1)
-            piece = np.frombuffer(records.text.read(start, min(length, self._row_bytes)), np.uint8)
-            row_L[: len(piece)] = piece
-        return batch_BL
+    def draw(self) -> list[Tokens]:
+        """One step's batch: the tokens of a random number of records, which may be 0."""
+        chosen = self._chosen().tolist()
+        return list(map(self._records.tokens, chosen, self._stream.words(len(chosen)).tolist()))
 
     def _chosen(self) -> NDArray[np.intp]:
         """Numbers of the records in the batch, from one draw for each record."""
@@ -106,12 +150,14 @@ class PoissonSampler:
         return np.flatnonzero(words_R < np.uint64(int(self._rate * 2.0**64)))
 
 
-def _sequences(file_ends_F: NDArray[np.int64], row_bytes: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    starts: list[NDArray[np.int64]] = [np.empty(0, np.int64)]
-    ends = list(starts)
-    begin = 0
-    for end in map(int, file_ends_F):
-        starts.append(np.arange(begin, end, row_bytes, dtype=np.int64))
-        ends.append(np.minimum(starts[-1] + row_bytes, end))
-        begin = end
-    return np.concatenate(starts), np.concatenate(ends)
+def _piece_bytes(tokens: int, words: InWords | None) -> int:
+    return tokens if words is None else BYTES_A_TOKEN * tokens
+
+
+def _sequences(ends_F: NDArray[np.int64], row_bytes: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Start and end of each piece, if F texts with these ends are cut."""
+    sizes_F = np.diff(ends_F, prepend=0)
+    counts_F = -(-sizes_F // row_bytes)
+    place_R = np.arange(counts_F.sum()) - np.repeat(counts_F.cumsum() - counts_F, counts_F)
+    start_R = np.repeat(ends_F - sizes_F, counts_F) + place_R * row_bytes
+    return start_R, np.minimum(start_R + row_bytes, np.repeat(ends_F, counts_F))

@@ -18,7 +18,7 @@ from typing import Literal
 
 import msgspec
 
-from peers.data.handover import Given, ReadSoFar, clear, hand_over
+from peers.data.handover import Given, ReadSoFar, clear, hand_over, remarks_for_owner
 from peers.data.tokenizer import keep_tokenizer
 from peers.lineage.subjects import STATEMENT_NAME
 from peers.machine.accelerator import Choice, Frozen, Split
@@ -227,6 +227,9 @@ class Peer:
             if read is not None and (count := read.hear()) is not None:
                 note = events.Note(text=f"the trainer has packed {in_bytes(count)} of text so far", holds_up="trainer")
                 self._on_event(events.Stamped(at=unix_s(), event=note))
+            if self._scratch is not None and self._training.dp is not None:
+                for line in remarks_for_owner(self._scratch.path):
+                    self._on_event(events.Stamped(at=unix_s(), event=events.Note(text=line)))
             for note in () if self._search is None else self._search.news():
                 self._on_event(events.Stamped(at=unix_s(), event=note))
             if self._output_fd is not None:

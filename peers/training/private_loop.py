@@ -4,125 +4,160 @@
     afterwards:                         no more steps; the peer only follows the rounds
 
 No loss is computed, and reports of a step contain only the charter's numbers, which are the same for every step. The
-duration of a step does depend on the number of drawn records: that is not hidden.
+duration of a step does depend on the drawn records: that is not hidden.
 
-Parts of the charter's recipe that work on a whole gradient are off, since most of a private gradient is noise. The
-inner optimizer's state is not kept for a restart.
+The charter's optimizer sees only noisy gradients, so AdamW and Muon have the same guarantee. Its state is not kept for
+a restart. Whole gradients are not clipped, since most of their norm is noise.
 
-A pass that does not fit into memory is repeated in halves, on the same records. No report tells of that, since it
-depends on their number.
+A made-up record of full length shows whether a pass fits into memory, so that no real one decides that. If other
+programs take memory later, the step is repeated on the same records, with activations computed twice. No report tells
+of that.
 """
 
-from collections.abc import Sequence
-from pathlib import Path
+from bisect import bisect_left
+from collections.abc import Callable
+from typing import Any
 
 import msgspec
 import numpy as np
-from numpy.typing import NDArray
-from torch import nn
+import torch
 
-from peers.data.text import Text
 from peers.machine.accelerator import Device, cpu
-from peers.machine.device import NoMemoryError, is_out_of_memory, release_memory
+from peers.machine.device import NoMemoryError
 from peers.machine.device_memory import Shortage, keep_within_free
+from peers.models.loss import loss_of_one
 from peers.privacy.account import Account
-from peers.privacy.accounting import accountant_name, epsilon_of, require_opacus
+from peers.privacy.accounting import Charge, accountant_name, epsilon_of, require_opacus
 from peers.privacy.gradients import PerSample, noisy_mean
 from peers.privacy.keystream import Keystream
-from peers.privacy.records import PoissonSampler, find_records, sample_rate
-from peers.training.attempts import attempt
+from peers.privacy.records import PoissonSampler, Records, sample_rate
+from peers.training.accumulation import computes_activations_twice
+from peers.training.attempts import attempt, clean_up
 from peers.training.learning_rate import set_rate
 from peers.training.updating import Updater
 from peers.training.waiting import Waiting
 from swarm.charter.manifest import Training
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import ALONE
-from swarm.errors import DeviceError, PolicyError
-from swarm.sovereignty.privacy import Budget, Receipt, Spent
+from swarm.errors import DataError, PolicyError
+from swarm.sovereignty.privacy import MAX_STEPS, Budget, Receipt, Spent
 
 
-def private_recipe(training: Training) -> tuple[Training, str]:
-    """The charter's inner steps as far as they work on private gradients, and the missing parts in words."""
+def private_recipe(training: Training, batch_size: int = 0) -> tuple[Training, str]:
+    """The charter's inner steps as far as they work on private gradients, and the missing parts in words.
+
+    Args:
+        batch_size: the policy's records a step; 0 for the charter's.
+    """
     recipe = training.recipe
     off: list[str] = []
     if recipe.max_grad_norm:
         off.append("clipping of whole gradients (each record's is clipped)")
-    if recipe.optimizer == "muon":
-        off.append("Muon (AdamW takes its place)")
-    recipe = msgspec.structs.replace(recipe, max_grad_norm=0.0, optimizer="adamw")
+    if training.router_loss:
+        off.append("the routers' load balancing")
+    recipe = msgspec.structs.replace(recipe, max_grad_norm=0.0)
     told = f", without {' and '.join(off)}" if off else ""
-    return msgspec.structs.replace(training, recipe=recipe), f"under differential privacy{told}"
+    training = msgspec.structs.replace(training, recipe=recipe, batch_size=batch_size or training.batch_size)
+    return training, f"under differential privacy{told}"
 
 
 class PrivateSteps:
-    """One run's private steps on one model."""
+    """One run's private steps on one model, which is on its device."""
 
     def __init__(
         self,
-        model: nn.Module,
-        texts: Text | Sequence[Path],
+        model: Any,
+        records: Records,
         training: Training,
         budget: Budget,
         account: Account,
         device: Device | None = None,
+        *,
+        in_bf16: bool = False,
     ) -> None:
         """
+        Args:
+            in_bf16: whether passes take bf16. None takes fp16, whose loss scale would follow the records.
+
         Raises:
-            ModelError: Opacus cannot handle the model; the message names the module.
             DataError: there is nothing to train on.
-            PolicyError: delta is not below one over the number of records.
+            PolicyError: delta is not below one over the number of records, or the account is in another unit.
         """
         require_opacus()
-        self._training = training
-        self._budget = budget
-        self._account = account
-        self._accountant = accountant_name()
-        self._stream = Keystream()
-        records = find_records(texts, budget.unit, training.sequence_length)
+        if not len(records):
+            raise DataError("no text to train on: every file is empty")
         if budget.delta * len(records) >= 1:
             raise PolicyError(
                 f"the charter's delta ({budget.delta:g}) is not below 1 over the number of {budget.unit}s here: a "
                 "guarantee with it would allow to publish one of them"
             )
+        account.count_in(budget.unit)
+        self._model = model
+        self._training = training
+        self._budget = budget
+        self._account = account
+        self._accountant = accountant_name()
+        self._stream = Keystream()
         self._rate = sample_rate(len(records), training.batch_size)
-        self._sampler = PoissonSampler(records, self._rate, training.sequence_length, self._stream)
-        self._per_sample = PerSample(model)
+        self.drawn = self._rate * len(records)
+        """Records in a step, on average. It tells their number, so it is private."""
+        self._sampler = PoissonSampler(records, self._rate, self._stream)
         self._device = device or cpu()
-        self._most = self._per_sample.at_once
+        autocast = torch.autocast(self._device.kind, torch.bfloat16, enabled=in_bf16, cache_enabled=False)
+        self._per_sample = PerSample(model, autocast(loss_of_one(model)))
         self._shortage = Shortage(self._device)
-        self._has_failed = False
+        self._fits = False
+        """Whether the last pass has fitted into memory."""
 
     @property
-    def at_once(self) -> int:
-        """Sequences in memory at once."""
-        return min(self._training.batch_size, self._per_sample.at_once)
+    def computes_twice(self) -> bool:
+        """Whether activations are computed twice instead of kept."""
+        return getattr(self._model, "is_activation_checkpointing", False)
 
     @property
     def can_afford_one(self) -> bool:
         """Whether one more step stays within the budget."""
-        charges = self._account.with_step(self._budget.noise_multiplier, self._rate)
+        return self._affords(1)
+
+    @property
+    def steps_left(self) -> int:
+        """The steps that the budget still allows; at most `MAX_STEPS`."""
+        return bisect_left(range(1, MAX_STEPS + 1), True, key=lambda steps: not self._affords(steps))
+
+    def _affords(self, steps: int) -> bool:
+        charges = (*self._account.charges, Charge(self._budget.noise_multiplier, self._rate, steps))
         return epsilon_of(charges, self._budget.delta) <= self._budget.epsilon
+
+    def rehearse(self) -> None:
+        """Tries the longest possible record, with made-up tokens. That costs none of the budget.
+
+        Raises:
+            NoMemoryError: it does not fit.
+            ModelError: the model keeps something of a record besides its gradient.
+        """
+        longest_T = np.zeros(self._training.sequence_length + 1, np.int64)
+        self._fit(self._per_sample.require_no_memory_of_records)
+        self._fit(lambda: self._per_sample.clipped_sum([longest_T], self._budget.max_grad_norm))
 
     def gradient(self) -> None:
         """Makes the next private gradient and stores it in the model's parameters. The step is charged first.
 
         Raises:
-            NoMemoryError: not even one record fits. The step stays charged.
+            NoMemoryError: not even one record fits. A step that was charged stays charged.
         """
         if self._shortage.has_eased():
-            self._per_sample.at_once = self._most
             self._shortage.note()
             keep_within_free(self._device)
-        if self._has_failed:  # tries with made-up text cost none of the budget
-            self._noisy_gradient(np.zeros((1, self._training.sequence_length + 1), np.int64))
+        self._model.zero_grad(set_to_none=True)
+        if not self._fits:
+            self.rehearse()
         self._account.charge(self._budget.noise_multiplier, self._rate)
-        self._noisy_gradient(self._sampler.draw())
+        batch = self._sampler.draw()
 
-    def _noisy_gradient(self, batch_BL: NDArray[np.int64]) -> None:
         def compute() -> None:
             gradient_N = noisy_mean(
                 self._per_sample,
-                batch_BL,
+                batch,
                 max_norm=self._budget.max_grad_norm,
                 noise_multiplier=self._budget.noise_multiplier,
                 expected_batch=self._training.batch_size,
@@ -130,15 +165,17 @@ class PrivateSteps:
             )
             self._per_sample.set_gradient(gradient_N)
 
-        while attempt(compute, ALONE, _is_short_of_memory):
-            self._per_sample.forget_failed_pass()
-            release_memory()
+        self._fit(compute)
+
+    def _fit(self, work: Callable[[], object]) -> None:
+        self._fits = False
+        while attempt(work, ALONE):
+            clean_up(self._model)
             self._shortage.note()
-            self._has_failed = self._per_sample.at_once == 1
-            if self._has_failed:  # without torch's words, whose sizes tell of the drawn records
+            if self.computes_twice or not computes_activations_twice(self._model):
+                # without torch's words, whose sizes tell of the drawn records
                 raise NoMemoryError("a private step", self._device, "even with one record at a time")
-            self._per_sample.at_once = (self.at_once + 1) // 2
-        self._has_failed = False
+        self._fits = True
 
     def receipt(self, update_steps: int) -> Receipt:
         """The account's present figures, for an update of so many steps."""
@@ -154,19 +191,18 @@ class PrivateSteps:
         )
         return Receipt(spent, update_steps)
 
-    def release(self) -> None:
-        """Removes Opacus's hooks from the model."""
-        self._per_sample.release()
-
-
-def _is_short_of_memory(error: Exception) -> bool:
-    return isinstance(error, DeviceError) or is_out_of_memory(error)  # `PerSample` words its own error
-
 
 def train_privately(
     optimizer: SwarmOptimizer, steps: PrivateSteps, updater: Updater, waiting: Waiting, training: Training
 ) -> None:
-    """Trains until the node stops. Once the budget is spent, the peer only follows the rounds. Raises NoMemoryError."""
+    """Trains until the node stops. Once the budget is spent, the peer only follows the rounds.
+
+    Args:
+        training: the charter's. Every step reports its batch as tokens, whatever was drawn.
+
+    Raises:
+        NoMemoryError: a step does not fit, and no other program holds the memory.
+    """
 
     def make_step() -> bool:
         if not steps.can_afford_one:

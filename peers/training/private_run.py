@@ -1,53 +1,77 @@
-"""Sets up training under differential privacy, on one device and in float32."""
+"""Sets up training under differential privacy, on one device."""
 
-from peers.data.formats.remarks import Remarks
-from peers.data.gather import gather
-from peers.data.handover import ReadSoFar
+from peers.data.handover import ReadSoFar, tell_owner
+from peers.data.shards.encoding import InWords
+from peers.machine.device import NoMemoryError
+from peers.machine.device_memory import keep_within_free
 from peers.privacy.account import ACCOUNT, Account
-from peers.training.attempts import require, require_room
+from peers.privacy.reading import RecordReader
+from peers.training.accumulation import computes_activations_twice
+from peers.training.attempts import require
 from peers.training.inner_optimizer import States, inner_optimizer
 from peers.training.private_loop import PrivateSteps, private_recipe, train_privately
 from peers.training.run import Run
 from peers.training.state_files import forget
 from peers.training.updating import Updater
 from peers.training.waiting import Waiting
-from swarm.errors import PolicyError
+from swarm.node.messages import Busy
 from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.privacy import budget_of
-from swarm.sovereignty.reasons import Reason
 from swarm.vector.grid import Vector
-
-_CHECKED_COPIES = 4
-"""Gradients of the whole model that the first check of per-sample gradients holds at once."""
 
 
 def train_on_records(run: Run, rules: DpRules, inner_state: States) -> Vector:
-    """Trains until the node stops, and returns the Shared Base. Raises PolicyError for tokens other than bytes."""
-    if run.reading.words is not None:
-        raise PolicyError(
-            "this data is trained on under differential privacy, whose records are of bytes: not in a run with a "
-            "checkpoint's own tokens",
-            Reason.PRIVACY_MISSING,
-        )
-    model, device, ranks = run.model, run.device, run.ranks
-    remarks = Remarks()
-    text = gather(run.given.trained, run.scratch, ReadSoFar(run.scratch).tell, remarks)
-    for line in remarks.nameless_lines:
-        run.warn(line)
+    """Trains until the node stops, and returns the Shared Base. Raises PolicyError if the unit does not fit."""
+    model, frozen, device, ranks = run.model, run.frozen, run.device, run.ranks
+    run.end.send(Busy("the trainer reads your records"))
+    reader = _reader(run)
+    records = reader.read(run.given.trained, rules.unit)
     forget(run.scratch)  # states of plain training may hold records that are private now
-    training, told = private_recipe(run.charter.training)
+    training, told = private_recipe(run.charter.training, rules.batch_size)
+    precision = "fp32" if frozen is None else device.frozen_precision
 
     def place() -> None:
-        require("the model", lambda: model.to(device.kind), device, ranks)
-        require_room("a private step", _CHECKED_COPIES * 4 * run.charter.model.parameters, device, ranks)
+        require("the model", lambda: model.to(device.kind), device, ranks) if frozen is None else frozen.place()
 
+    def rehearse() -> None:
+        place()
+        try:
+            updater.make_states()
+            steps.rehearse()
+        except NoMemoryError:
+            # Only made-up tokens may decide the form: it changes the gradients of all records.
+            if frozen is None or not frozen.step_down():
+                raise
+        else:
+            return
+        rehearse()
+
+    keep_within_free(device)
     run.when_it_fits(place)
+    if frozen is not None and frozen.computes_twice:
+        computes_activations_twice(model)
     inner = inner_optimizer(model.train(), training, inner_state)
-    budget = budget_of(rules, run.charter.privacy.delta)
-    steps = PrivateSteps(model, text, training, budget, Account(run.scratch / ACCOUNT), device)
-    run.tell_set_up("fp32", steps.at_once, told)
-    optimizer = run.join(inner, training)
     updater = Updater(model, inner, training, device)
-    train_privately(optimizer, steps, updater, Waiting(device, ranks, run.warn_of_wait), training)
-    steps.release()
+    budget, account = budget_of(rules, run.charter.privacy.delta), Account(run.scratch / ACCOUNT)
+    steps = PrivateSteps(model, records, training, budget, account, device, in_bf16=precision == "bf16")
+    plan = (
+        f"differential privacy: a step draws about {steps.drawn:,.0f} of {len(records):,} "
+        f"{rules.unit}s, and epsilon {rules.epsilon:g} allows {steps.steps_left:,} more steps"
+    )
+    tell_owner(run.scratch, [*reader.remarks.nameless_lines, *reader.tally.nameless_lines, plan])
+    run.when_it_fits(rehearse)
+    run.tell_set_up(precision, 1, told + (", and activations are computed twice" if steps.computes_twice else ""))
+    optimizer = run.join(inner, run.charter.training)
+    train_privately(optimizer, steps, updater, Waiting(device, ranks, run.warn_of_wait), run.charter.training)
     return optimizer.base_N
+
+
+def _reader(run: Run) -> RecordReader:
+    encoding = run.reading.encoding
+    return RecordReader(
+        sequence_length=run.charter.training.sequence_length,
+        tokenizer=run.reading.folder,
+        words=encoding if isinstance(encoding, InWords) else None,
+        scratch=run.scratch,
+        progress=ReadSoFar(run.scratch).tell,
+    )

@@ -59,7 +59,7 @@ class PrivacySpent(Event, frozen=True, kw_only=True):
 
     round: int
     unit: str
-    """"sequence" or "document": the kind of record that is protected."""
+    """"sequence", "document" or "conversation": the kind of record that is protected."""
     epsilon: float
     delta: float
     budget: float

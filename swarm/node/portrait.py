@@ -71,7 +71,7 @@ class Portrait:
             epsilon=value_of(mine, "epsilon", float, None),
             delta=value_of(mine, "delta", float, 0.0),
             fault=self._fault,
-            too_slow_s=self._too_slow_s,
+            too_slow_s=self._too_slow_s if may_tell_loss else None,  # a step's seconds follow its records
             rounds=tuple(self._rounds(may_tell_loss=may_tell_loss)),
             links=tuple(wire.SentTo(PeerId(link.peer), link.region, link.bytes) for link in links),
         )

@@ -4,14 +4,17 @@ import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
-from swarm import events
+from swarm import events, growing
 from swarm.charter.manifest import Charter
+from swarm.errors import PolicyError
 from swarm.identity.peer_id import PeerId
 from swarm.node.messages import UpdateMade
 from swarm.node.spending import Private, Spending
 from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.privacy import Budget, budget_of
 from swarm.state.stated import newest_spending
+
+_READS_CONVERSATION = "0.9"
 
 
 class PrivateTraining:
@@ -29,7 +32,17 @@ class PrivateTraining:
         return budget_of(self._rules, charter.privacy.delta)
 
     def of_trainer(self, charter: Charter) -> Private:
-        """Settings with which the link withholds figures. Raises StateError if the spent privacy cannot be read."""
+        """Settings with which the link withholds figures.
+
+        Raises:
+            StateError: the spent privacy cannot be read.
+            PolicyError: other peers of this run may be too old to read the policy's unit in a join.
+        """
+        if self._rules.unit == "conversation" and growing.is_newer(_READS_CONVERSATION, charter.needs or growing.FIRST):
+            raise PolicyError(
+                'this run admits releases that do not know unit = "conversation": write unit = "document" in '
+                "the policy's [dp] table, which protects each row in the same way"
+            )
         step_tokens = charter.training.batch_size * charter.training.sequence_length
         self._spending = Spending(self._state, self._say)
         return Private(self._spending, step_tokens)

@@ -13,7 +13,7 @@ import re
 import unicodedata
 from collections.abc import Sequence
 from pathlib import Path, PurePosixPath
-from typing import Literal, get_args, get_type_hints
+from typing import Literal, get_args
 
 import msgspec
 import rfc8785
@@ -34,6 +34,7 @@ MAX_POLICY_BYTES = 1_048_576
 MAX_DATASETS = 128
 MAX_TEXT_CHARACTERS = 200
 MAX_SERVICES = 16
+MAX_DP_BATCH = 65_536
 _ADDRESS = re.compile(r"https?://[A-Za-z0-9.:\[\]-]+")
 _INVISIBLE = frozenset(("Cc", "Cs", "Zl", "Zp"))
 """Unicode categories of controls, halves of characters and separators of lines."""
@@ -45,6 +46,7 @@ _ODD_SPACE = re.compile(
 """A string or a comment, which stays as it is; or else a space that web pages and word processors put into text."""
 
 Quoting = Literal["auto", "csv", "none"]
+Unit = Literal["sequence", "document", "conversation"]
 
 
 class Dataset(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -79,8 +81,10 @@ class DpRules(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """Standard deviation of the noise on a sum of clipped gradients, in units of `max_grad_norm`."""
     max_grad_norm: float
     """L2 norm that the gradient of one unit is clipped to."""
-    unit: Literal["sequence", "document"] = "sequence"
+    unit: Unit = "sequence"
     """One record: the unit whose presence the guarantee hides."""
+    batch_size: int = 0
+    """Records that a step draws on average; 0: as many as the charter's batch has sequences."""
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -123,7 +127,7 @@ _WORDS: dict[str, Sequence[str]] = {
     "uses": tuple(Use),
     "privacy": tuple(Privacy),
     "quoting": get_args(Quoting),
-    "unit": get_args(get_type_hints(DpRules)["unit"]),
+    "unit": get_args(Unit),
 }
 """Permitted values of keys that take one of a few words."""
 
@@ -234,6 +238,8 @@ def _check(policy: Policy, path: Path) -> None:
             value = getattr(policy.dp, key)
             if not (math.isfinite(value) and value > 0):
                 raise PolicyError(f"{path}: dp.{key} is {value}, expected a number above 0")
+        if not 0 <= policy.dp.batch_size <= MAX_DP_BATCH:
+            raise PolicyError(f"{path}: dp.batch_size is {policy.dp.batch_size}, expected 0 to {MAX_DP_BATCH:,}")
     if len(policy.figures_to) > MAX_SERVICES:
         raise PolicyError(f"{path}: figures_to names {len(policy.figures_to)} addresses, at most {MAX_SERVICES}")
     for address in policy.figures_to:

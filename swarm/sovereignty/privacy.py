@@ -6,16 +6,14 @@ figures.
 """
 
 import math
-from typing import Literal
 
 import msgspec
 
-from swarm.sovereignty.policy import DpRules
+from swarm.sovereignty.policy import DpRules, Unit
 from swarm.sovereignty.reasons import Reason
 
 MAX_ACCOUNTANT_CHARACTERS = 64
 MAX_STEPS = 2**48
-Unit = Literal["sequence", "document"]
 
 
 class Spent(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

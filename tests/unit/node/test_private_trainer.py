@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from swarm import events
-from swarm.errors import ProtocolError, StateError
+from swarm.errors import PolicyError, ProtocolError, StateError
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.node.link import NodeEnd
@@ -143,6 +143,14 @@ def test_an_update_without_a_good_receipt_reaches_nobody(tmp_path: Path) -> None
     ]
     assert all((update.tokens, update.tokens_per_s) == (3 * STEP_TOKENS, 0.0) for update, _ in found)
     assert all(isinstance(message, UpdateMade) and message.loss is None for message in heard)
+
+
+def test_a_unit_that_released_peers_cannot_read_is_refused_under_their_charters(tmp_path: Path) -> None:
+    rules = DpRules(epsilon=1.0, noise_multiplier=1.0, max_grad_norm=1.0, unit="conversation")
+    training = PrivateTraining(rules, tmp_path, lambda _: None)
+    assert training.of_trainer(msgspec.structs.replace(small_charter(), needs="0.9"))
+    with pytest.raises(PolicyError, match='write unit = "document"'):
+        training.of_trainer(msgspec.structs.replace(small_charter(), needs="0.8"))
 
 
 def test_spending_is_published_and_its_end_is_said_once(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from peers.build.jobs import Done, TrainStage
 from peers.build.worker import load, run
 from peers.data.tokens import bits_per_byte_of_tokens, read_tokenizer
-from peers.models.loss import loss_for
+from peers.models.loss import loss_for, loss_of_one
 from peers.models.model import build
 from peers.models.packing import within_documents
 from peers.privacy.gradients import PerSample
@@ -29,12 +29,15 @@ def figures(job: TrainStage, kind: str) -> dict[str, Any]:
         done = run(msgspec.structs.replace(job, device=kind, out=str(out)), lambda _: None, lambda: False)
     assert stepped_on == {kind}
     assert isinstance(done, Done)
+    private = load(job.base, kind)
     return {
         "build": done.final_loss,
         "bytes": done.evaluation.languages[0].after,
         "canary": done.evaluation.canaries[0].rank,
         "tokens": bits_per_byte_of_tokens(load(job.base, kind), read_tokenizer(Path(job.base)), 0, b"a river", 4),
-        "private": float(np.abs(PerSample(load(job.base, kind)).clipped_sum(np.arange(18).reshape(2, 9), 0.1)).sum()),
+        "private": float(
+            np.abs(PerSample(private, loss_of_one(private)).clipped_sum(np.arange(18).reshape(2, 9), 0.1)).sum()
+        ),
         "packed": packed_step(kind),
     }
 

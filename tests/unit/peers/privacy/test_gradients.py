@@ -1,4 +1,4 @@
-"""Per-sample gradients, clipping and noise, against gradients taken one sample at a time; models that are refused."""
+"""Per-sample gradients, clipping and noise, against those of `transformers`' own loss; private steps."""
 
 import json
 from pathlib import Path
@@ -8,15 +8,22 @@ import pytest
 import torch
 from torch import nn
 
+from peers.data.masks import NO_TARGET, ids_of, is_target
+from peers.machine.accelerator import Form
+from peers.models.frozen import adapted
+from peers.models.loss import causal_loss, loss_of_one
 from peers.models.model import build
 from peers.privacy.account import ACCOUNT, Account
-from peers.privacy.gradients import PerSample, backward, noisy_mean, sum_of_losses
+from peers.privacy.gradients import PerSample, noisy_mean
 from peers.privacy.keystream import Keystream
-from peers.privacy.records import PADDING
+from peers.privacy.records import find_records
+from peers.training.accumulation import computes_activations_twice
 from peers.training.private_loop import PrivateSteps, private_recipe
-from swarm.charter.manifest import Recipe, Training
+from swarm.charter.manifest import Adapter, Recipe, Training
 from swarm.errors import DataError, ModelError, PolicyError
 from swarm.sovereignty.privacy import Budget
+from swarm.vector.flatten import trained_parameters
+from tests.unit.peers.models.architectures import make_model
 from tests.unit.peers.privacy.fixed import fixed_entropy
 
 LLAMA = {
@@ -31,6 +38,7 @@ LLAMA = {
     "tie_word_embeddings": True,
 }
 MOE = LLAMA | {"model_type": "mixtral", "num_local_experts": 2, "tie_word_embeddings": False}
+GPT2 = {"model_type": "gpt2", "vocab_size": 256, "n_embd": 16, "n_layer": 1, "n_head": 2, "n_positions": 32}
 TRAINING = Training(batch_size=8, sequence_length=16)
 
 
@@ -46,32 +54,31 @@ def model() -> nn.Module:
 
 
 @pytest.fixture
-def per_sample(model: nn.Module):
-    made = PerSample(model)
-    yield made
-    made.release()
+def per_sample(model: nn.Module) -> PerSample:
+    return PerSample(model, loss_of_one(model))
 
 
 def batch(rows: int, length: int = 12) -> np.ndarray:
     return np.random.default_rng(rows).integers(256, size=(rows, length + 1))
 
 
-def alone(per_sample: PerSample, model: nn.Module, row_L: np.ndarray) -> torch.Tensor:
-    """One sample's gradient by plain autograd, flat."""
+def alone(model: nn.Module, row_L: np.ndarray) -> torch.Tensor:
+    """One sample's gradient by the model's own loss, flat."""
     model.zero_grad(set_to_none=True)
-    per_sample.see_samples(False)
-    backward(model, torch.from_numpy(row_L[None]))
-    per_sample.see_samples(True)
+    tokens_1L = torch.from_numpy(row_L[None])
+    model(ids_of(tokens_1L), labels=tokens_1L.masked_fill(~is_target(tokens_1L), -100)).loss.backward()
     return torch.cat([parameter.grad.flatten() for parameter in model.parameters() if parameter.grad is not None])
 
 
-def test_the_clipped_sum_is_that_of_samples_clipped_one_by_one(per_sample: PerSample, model: nn.Module) -> None:
-    batch_BL = batch(7)
-    batch_BL[3, 5:] = PADDING
-    each = [alone(per_sample, model, row_L) for row_L in batch_BL]
+@pytest.mark.parametrize("config", [LLAMA, MOE, GPT2], ids=["llama", "experts", "gpt2"])
+def test_the_clipped_sum_is_that_of_samples_clipped_one_by_one(config: dict[str, object]) -> None:
+    model = model_of(config).eval()  # without dropout
+    rows = list(batch(7))
+    rows[3], rows[4][:6] = rows[3][:5], rows[4][:6] | NO_TARGET
+    each = [alone(model, row_L) for row_L in rows]
     norm = float(np.median([gradient.norm() for gradient in each]))  # some are clipped, some are not
     expected = sum(gradient * min(1.0, norm / float(gradient.norm())) for gradient in each)
-    found = per_sample.clipped_sum(batch_BL, norm)
+    found = PerSample(model, loss_of_one(model)).clipped_sum([*rows, rows[0][:1]], norm)
     np.testing.assert_allclose(found, expected.numpy(), rtol=2e-3, atol=2e-5)
 
 
@@ -87,32 +94,20 @@ def test_no_single_sample_moves_the_sum_by_more_than_the_bound(per_sample: PerSa
 
 def test_the_bound_holds_for_millions_of_equal_values(per_sample: PerSample, monkeypatch: pytest.MonkeyPatch) -> None:
     """The sum of so many squares needs more than float32."""
-    monkeypatch.setattr(per_sample, "of_each", lambda _: [torch.full((1, 2**23 + 5), 0.3)])
+    monkeypatch.setattr(per_sample, "of_one", lambda _: torch.full((2**23 + 5,), 0.3))
     monkeypatch.setattr(per_sample, "elements", 2**23 + 5)
     assert 0.9999 < np.linalg.norm(per_sample.clipped_sum(batch(1), 1.0).astype(np.float64)) <= 1.0
 
 
-def test_a_batch_in_pieces_gives_the_same_sum(per_sample: PerSample, monkeypatch: pytest.MonkeyPatch) -> None:
-    whole = per_sample.clipped_sum(batch(7), 0.5)
-    assert per_sample.at_once > 7
-    monkeypatch.setattr(per_sample, "at_once", 2)
-    np.testing.assert_allclose(per_sample.clipped_sum(batch(7), 0.5), whole, rtol=1e-3, atol=1e-5)
-
-
+@pytest.mark.parametrize("value", [float("nan"), float("inf"), 1e30])
 def test_a_sample_whose_gradient_is_not_finite_counts_as_zero(
-    per_sample: PerSample, monkeypatch: pytest.MonkeyPatch
+    per_sample: PerSample, monkeypatch: pytest.MonkeyPatch, value: float
 ) -> None:
     good = per_sample.clipped_sum(batch(3)[:2], 0.5)
-    real = per_sample.of_each
-
-    def spoilt(batch_BL: np.ndarray) -> list[torch.Tensor]:
-        gradients = real(batch_BL)
-        gradients[0][2] = float("nan")
-        gradients[1][2] = float("inf")
-        return gradients
-
-    monkeypatch.setattr(per_sample, "of_each", spoilt)
-    np.testing.assert_allclose(per_sample.clipped_sum(batch(3), 0.5), good, rtol=1e-3, atol=1e-6)
+    gradients = list(map(per_sample.of_one, batch(3)))
+    gradients[2][7] = value
+    monkeypatch.setattr(per_sample, "of_one", lambda _: gradients.pop(0))
+    np.testing.assert_array_equal(per_sample.clipped_sum(batch(3), 0.5), good)
 
 
 def test_noise_is_on_every_step_and_on_empty_batches_too(per_sample: PerSample) -> None:
@@ -124,31 +119,8 @@ def test_noise_is_on_every_step_and_on_empty_batches_too(per_sample: PerSample) 
     np.testing.assert_allclose(4 * (full - empty), per_sample.clipped_sum(batch(6), 0.5), atol=1e-5)
 
 
-def test_the_model_is_given_back_as_it_was() -> None:
-    made = model_of(LLAMA)
-    PerSample(made).release()
-    sum_of_losses(made, torch.from_numpy(batch(2))).backward()
-    assert not any(hasattr(parameter, "grad_sample") for parameter in made.parameters())
-
-
-@pytest.mark.parametrize(
-    ("config", "module"),
-    [
-        (MOE, "mlp"),
-        (
-            {"model_type": "gpt2", "vocab_size": 256, "n_embd": 16, "n_layer": 1, "n_head": 2, "n_positions": 32},
-            r"transformer\.wpe",
-        ),
-    ],
-    ids=["experts mix samples", "positions without a batch"],
-)
-def test_a_model_that_opacus_cannot_handle_is_refused_with_its_module(config: dict[str, object], module: str) -> None:
-    with pytest.raises(ModelError, match=f"Opacus cannot handle its module .*{module}"):
-        PerSample(model_of(config))
-
-
 class Normed(nn.Module):
-    """A model with a module that mixes the samples of a batch."""
+    """A model with a norm of choice."""
 
     def __init__(self, norm: nn.Module) -> None:
         super().__init__()
@@ -156,32 +128,24 @@ class Normed(nn.Module):
         self.norm = norm
         self.head = nn.Linear(4, 256)
 
-    def forward(self, input_ids: torch.Tensor) -> object:
+    def forward(self, input_ids: torch.Tensor, **_: object) -> object:
         hidden_BLD = self.embed(input_ids)
         mixed_BLD = self.norm(hidden_BLD.transpose(1, 2)).transpose(1, 2)
         return type("Output", (), {"logits": self.head(mixed_BLD)})
 
 
-class Mixing(nn.Module):
-    """A module that Opacus accepts: it has no buffers, and yet every sample's output depends on the others."""
-
-    def forward(self, hidden: torch.Tensor) -> torch.Tensor:
-        return hidden - hidden.mean(dim=0, keepdim=True)
-
-
-def test_batch_norm_and_samples_that_mix_unseen_are_refused() -> None:
-    with pytest.raises(ModelError, match=r"norm.*BatchNorm"):
-        PerSample(Normed(nn.BatchNorm1d(4)))
-    with pytest.raises(ModelError, match="per-sample gradients are wrong"):
-        PerSample(Normed(Mixing()))
-    PerSample(Normed(nn.Identity()))
+def test_a_model_that_keeps_statistics_of_records_is_refused() -> None:
+    with pytest.raises(ModelError, match=r"no noise protects its buffer norm\.running_mean"):
+        PerSample(Normed(nn.BatchNorm1d(4)), causal_loss).require_no_memory_of_records()
+    PerSample(Normed(nn.Identity()), causal_loss).require_no_memory_of_records()
 
 
 def steps_on(folder: Path, model: nn.Module, text: bytes, **changes: object) -> PrivateSteps:
     (folder / "a.txt").write_bytes(text)
     wanted: dict[str, object] = {"epsilon": 8.0, "delta": 1e-6, "noise_multiplier": 1.0, "max_grad_norm": 1.0}
     budget = Budget(unit="sequence", **(wanted | changes))  # pyright: ignore[reportArgumentType]
-    return PrivateSteps(model, [folder / "a.txt"], TRAINING, budget, Account(folder / ACCOUNT))
+    records = find_records([folder / "a.txt"], "sequence", TRAINING.sequence_length)
+    return PrivateSteps(model, records, TRAINING, budget, Account(folder / ACCOUNT))
 
 
 def test_training_learns_under_privacy_and_stops_within_the_budget(tmp_path: Path) -> None:
@@ -191,14 +155,14 @@ def test_training_learns_under_privacy_and_stops_within_the_budget(tmp_path: Pat
     optimizer = torch.optim.AdamW(model.parameters(), lr=2e-2)
     probe = torch.from_numpy(np.frombuffer(text[:17], np.uint8).astype(np.int64)[None])
     with torch.no_grad():
-        before = float(sum_of_losses(model, probe))
+        before = float(causal_loss(model, probe))
     made = 0
     while steps.can_afford_one and made < 120:
         steps.gradient()
         optimizer.step()
         made += 1
     with torch.no_grad():
-        after = float(sum_of_losses(model, probe))
+        after = float(causal_loss(model, probe))
     assert before > 5.4 and after < 4.2, (before, after)
     spent = steps.receipt(made).spent
     assert spent.steps == made and 0 < spent.epsilon <= 8.0
@@ -207,6 +171,7 @@ def test_training_learns_under_privacy_and_stops_within_the_budget(tmp_path: Pat
 def test_the_step_that_would_pass_the_budget_is_not_made(tmp_path: Path, model: nn.Module) -> None:
     text = bytes(range(256)) * 4  # 61 sequences
     steps = steps_on(tmp_path, model, text)
+    assert steps.steps_left == 24
     made = 0
     while steps.can_afford_one:
         steps.gradient()
@@ -214,10 +179,8 @@ def test_the_step_that_would_pass_the_budget_is_not_made(tmp_path: Path, model: 
     assert made == 24
     receipt = steps.receipt(0)
     assert receipt.update_steps == 0 and 7.5 < receipt.spent.epsilon <= 8.0
-    steps.release()
     again = steps_on(tmp_path, model, text)  # a restart: the account is as it was
     assert not again.can_afford_one and again.receipt(0).spent == receipt.spent
-    again.release()
 
 
 def test_a_step_that_fails_after_its_charge_stays_charged(
@@ -233,19 +196,50 @@ def test_a_step_that_fails_after_its_charge_stays_charged(
     with pytest.raises(RuntimeError, match="killed"):
         steps.gradient()
     assert Account(tmp_path / ACCOUNT).steps == 1
-    steps.release()
+
+
+def test_steps_on_sequences_are_never_stated_as_steps_on_documents(tmp_path: Path, model: nn.Module) -> None:
+    steps_on(tmp_path, model, bytes(range(256))).gradient()
+    Account(tmp_path / ACCOUNT).count_in("conversation")
+    with pytest.raises(PolicyError, match='write unit = "sequence"'):
+        Account(tmp_path / ACCOUNT).count_in("document")
+
+
+@pytest.mark.parametrize("form", ["bf16", "nf4"])
+def test_an_adapters_records_get_gradients_of_its_factors_also_with_checkpointing(tmp_path: Path, form: Form) -> None:
+    folder = make_model("llama", tmp_path)
+    model = adapted(folder, Adapter(rank=2, alpha=4, targets=("q_proj", "down_proj")), form).train()
+    factors = list(trained_parameters(model).values())
+    for each in factors:
+        nn.init.normal_(each, std=0.1)
+    frozen = {name: each.dtype for name, each in model.named_parameters() if not each.requires_grad}
+    expected = sum(0.01 * nn.functional.normalize(alone(model, row_L), dim=0) for row_L in batch(3))
+    per_sample = PerSample(model, loss_of_one(model))
+    kept_N = per_sample.clipped_sum(batch(3), 0.01)
+    assert per_sample.elements == sum(each.numel() for each in factors)
+    np.testing.assert_allclose(kept_N, expected.numpy(), rtol=2e-3, atol=1e-7)
+    assert computes_activations_twice(model)
+    np.testing.assert_array_equal(per_sample.clipped_sum(batch(3), 0.01), kept_N)
+    budget = Budget("sequence", 8.0, 1e-6, 1e-9, 0.01)
+    (tmp_path / "a.txt").write_bytes(batch(3).astype(np.uint8).tobytes())
+    records, training = find_records([tmp_path / "a.txt"], "sequence", 12), Training(batch_size=3, sequence_length=12)
+    PrivateSteps(model, records, training, budget, Account(tmp_path / ACCOUNT), in_bf16=True).gradient()
+    rounded_N = 3 * torch.cat([each.grad.flatten() for each in model.parameters() if each.grad is not None])
+    assert 1e-4 < (rounded_N - expected).norm() / expected.norm() < 0.05
+    assert frozen == {name: each.dtype for name, each in model.named_parameters() if each.grad is None}
 
 
 def test_a_delta_that_would_let_a_record_be_published_is_refused(tmp_path: Path, model: nn.Module) -> None:
     with pytest.raises(PolicyError, match="delta"):
         steps_on(tmp_path, model, bytes(range(256)) * 100, delta=1e-3)
-    with pytest.raises(DataError):
+    with pytest.raises(DataError, match="empty"):
         steps_on(tmp_path, model, b"")
 
 
 def test_what_goes_by_whole_gradients_is_off_and_named() -> None:
     recipe = Recipe(optimizer="muon", beta2=0.95, decays_vectors=False, max_grad_norm=1.0, warmup_steps=3)
-    training, told = private_recipe(Training(recipe=recipe))
-    assert training.recipe == Recipe(beta2=0.95, decays_vectors=False, warmup_steps=3)
-    assert "clipping of whole gradients" in told and "Muon" in told
+    training, told = private_recipe(Training(recipe=recipe, router_loss=True))
+    assert training.recipe == Recipe(optimizer="muon", beta2=0.95, decays_vectors=False, warmup_steps=3)
+    assert "clipping of whole gradients" in told and "load balancing" in told
+    assert private_recipe(TRAINING, 64)[0].batch_size == 64
     assert private_recipe(TRAINING) == (TRAINING, "under differential privacy")

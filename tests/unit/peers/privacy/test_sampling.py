@@ -8,7 +8,7 @@ import pytest
 
 from peers.data.gather import DataFile, gather
 from peers.privacy.keystream import KEY_BYTES, NONCE_BYTES, Keystream
-from peers.privacy.records import PADDING, PoissonSampler, find_records, rounded_down, sample_rate
+from peers.privacy.records import PoissonSampler, find_records, rounded_down, sample_rate
 from swarm.errors import DataError
 from tests.unit.peers.privacy.fixed import fixed_entropy
 
@@ -36,23 +36,22 @@ def test_documents_are_files_and_the_texts_of_rows_and_give_one_piece_each(tmp_p
     files = [DataFile(path=os.fsencode(tmp_path / name), field="body") for name in ("a.txt", "b.jsonl")]
     records = find_records(gather(files, tmp_path), "document", L)
     assert list(records.length_R) == [101, 4, 9]
-    batch = PoissonSampler(records, 1.0, L, Keystream(fixed_entropy("documents"))).draw()
-    assert batch.shape == (3, L + 1)
-    assert np.array_equal(batch[0] - batch[0, 0], np.arange(L + 1))
-    assert list(batch[1]) == [*b"one\n"] + [PADDING] * (L - 3)
+    batch = PoissonSampler(records, 1.0, Keystream(fixed_entropy("documents"))).draw()
+    assert list(map(len, batch)) == [L + 1, 4, L + 1]
+    assert np.array_equal(batch[0] - batch[0][0], np.arange(L + 1))
+    assert list(batch[1]) == [*b"one\n"]
 
 
 def test_windows_of_a_document_begin_everywhere(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_bytes(bytes(range(L + 4)))
     records = find_records([tmp_path / "a.txt"], "document", L)
-    sampler = PoissonSampler(records, 1.0, L, Keystream(fixed_entropy("windows")))
-    assert {int(sampler.draw()[0, 0]) for _ in range(60)} == {0, 1, 2, 3}
+    sampler = PoissonSampler(records, 1.0, Keystream(fixed_entropy("windows")))
+    assert {int(sampler.draw()[0][0]) for _ in range(60)} == {0, 1, 2, 3}
 
 
-def test_no_text_is_refused(tmp_path: Path) -> None:
+def test_an_empty_file_has_no_record_and_a_missing_one_is_refused(tmp_path: Path) -> None:
     (tmp_path / "a.txt").touch()
-    with pytest.raises(DataError, match="empty"):
-        find_records([tmp_path / "a.txt"], "sequence", L)
+    assert not len(find_records([tmp_path / "a.txt"], "sequence", L))
     with pytest.raises(DataError, match="read"):
         find_records([tmp_path / "none.txt"], "sequence", L)
 
@@ -61,10 +60,10 @@ def test_every_record_is_drawn_with_the_rate_whatever_the_others_do(tmp_path: Pa
     records, steps, rate = 40, 6000, 0.05
     (tmp_path / "a.txt").write_bytes(b"".join(bytes([n]) * (L + 1) for n in range(records)))
     found = find_records([tmp_path / "a.txt"], "sequence", L)
-    sampler = PoissonSampler(found, rate, L, Keystream(fixed_entropy("poisson")))
+    sampler = PoissonSampler(found, rate, Keystream(fixed_entropy("poisson")))
     drawn = np.zeros((steps, records))
     for step in range(steps):
-        drawn[step, sampler.draw()[:, 0]] += 1
+        drawn[step, [row_T[0] for row_T in sampler.draw()]] += 1
     assert drawn.max() == 1  # never twice in a step
     of_each = drawn.mean(axis=0)
     deviation = np.sqrt(rate * (1 - rate) / steps)

@@ -25,6 +25,7 @@ from peers.machine.device_memory import keep_within_free
 from peers.models.model import build
 from peers.models.reading import Reading
 from peers.privacy.account import ACCOUNT, Account
+from peers.privacy.records import find_records
 from peers.training.held_out import HeldOutText, for_votes
 from peers.training.inner_loop import train_plainly
 from peers.training.inner_state import InnerState
@@ -256,16 +257,19 @@ def test_private_steps_take_less_memory_and_waiting_costs_no_budget(tmp_path: Pa
     model: Any = build(json.dumps(MODEL)).to("sim").train()
     budget = Budget(unit="sequence", epsilon=8.0, delta=1e-6, noise_multiplier=1e-6, max_grad_norm=1.0)
     account = Account(tmp_path / ACCOUNT)
-    steps = PrivateSteps(model, [tmp_path / "a.txt"], Training(batch_size=4, sequence_length=64), budget, account, CARD)
+    records = find_records([tmp_path / "a.txt"], "sequence", 64)
+    steps = PrivateSteps(model, records, Training(batch_size=4, sequence_length=64), budget, account, CARD)
     steps._sampler.draw = TOKENS_BL.numpy
+    steps.rehearse()
     with failing(None) as allocations:
         steps.gradient()
     right = flat(each.grad for each in model.parameters())
-    for share in (0.2, 0.7):  # in the forward pass, and in the backward pass
+    for share in (0.2, 0.7):  # in the first record, and in the third
+        model.activation_checkpointing_disable()
         with failing(int(share * len(allocations))):
             steps.gradient()
         assert distance(flat(each.grad for each in model.parameters()), right) < 1e-3
-    assert steps.at_once == 1 and account.steps == 3
+    assert steps.computes_twice and account.steps == 3
     leave(0)
     for _ in range(3):
         with pytest.raises(NoMemoryError, match="a private step"):
@@ -273,7 +277,7 @@ def test_private_steps_take_less_memory_and_waiting_costs_no_budget(tmp_path: Pa
     assert account.steps == 4
     leave(None)
     steps.gradient()
-    assert steps.at_once == 4 and distance(flat(each.grad for each in model.parameters()), right) < 1e-3
+    assert account.steps == 5 and distance(flat(each.grad for each in model.parameters()), right) < 1e-3
 
 
 def test_torch_is_limited_to_the_memory_that_is_free() -> None:
