@@ -1,0 +1,39 @@
+"""Ways to make one LoRA adapter of the members' adapters, for one layer.
+
+Shapes: M members; a layer has I inputs and O outputs; R is the rank.
+"""
+
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+
+class Factors(NamedTuple):
+    a_RI: Tensor
+    b_OR: Tensor
+
+    @property
+    def product_OI(self) -> Tensor:
+        return self.b_OR @ self.a_RI
+
+
+def mean_of_factors(members: list[Factors]) -> Factors:
+    """What an all-reduce of the flat vector gives (FedIT, arXiv 2305.05644)."""
+    return Factors(*(torch.stack(each).mean(0) for each in zip(*members, strict=True)))
+
+
+def mean_of_products(members: list[Factors]) -> Tensor:
+    """[O, I], of up to M times the rank."""
+    return torch.stack([each.product_OI for each in members]).mean(0)
+
+
+def nearest_to_products(members: list[Factors]) -> Factors:
+    """The factors whose product is nearest to the mean of products (FlexLoRA, arXiv 2402.11505).
+
+    Many pairs have that product. This one is near the mean of factors, so that AdamW's moments still fit it.
+    """
+    mean, wanted_OI = mean_of_factors(members), mean_of_products(members)
+    rows_RI = torch.linalg.svd(wanted_OI, full_matrices=False).Vh[: len(mean.a_RI)]
+    a_RI = mean.a_RI @ rows_RI.T @ rows_RI
+    return Factors(a_RI, wanted_OI @ torch.linalg.pinv(a_RI))
