@@ -169,6 +169,9 @@ continued: setup #: two real peers continue SmolLM2-135M-Instruct on German text
 languages: setup #: guards on real updates of honest peers with different languages, and of broken peers
 	$(BIN)/python -m tests.lab.languages --out benchmarks/results/faults/guards-languages.json
 
+factors: setup #: three members' LoRA adapters on pythia-14m: the mean of factors beside that of products (20 minutes)
+	$(BIN)/python -m tests.lab.factors --out benchmarks/results/adapters/factors.json
+
 muon: setup #: guards and limits on real updates of Muon, from scratch and in several languages
 	$(BIN)/python -m tests.lab.languages.muon --out benchmarks/results/faults/guards-muon.json
 
