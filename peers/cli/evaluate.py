@@ -111,7 +111,9 @@ def evaluate(
         opened = open_model(model, round_number, fetcher)
         context, held, asking = _context(opened, sequence_length, _CONTEXT), None, None
         if accounting is not None:
-            held = held_out(files, reading_of(opened.tokenizer, opened.model.config).words, context, max_tokens)
+            held = held_out(files, reading_of(opened.tokenizer, opened.model.config), context, max_tokens)
+            for remark in held.remarks:
+                warn(remark)
             accounting.say()
         if loaded:
             from peers.harness.scoring import Asking
@@ -127,6 +129,7 @@ def evaluate(
             **of_text,
             "tokens": held.tokens,
             "bytes": held.bytes,
+            "conversations": held.conversations,
             "files": held.files,
             "sequence_length": context,
             "max_tokens": max_tokens,
@@ -136,6 +139,7 @@ def evaluate(
         extent = f"the limit is --max-tokens {max_tokens}" if held.is_cut else "that is all of the text"
         lines += [
             f"{held.tokens:,} tokens from {held.files:,} of {len(files):,} files, in windows of {context:,}; {extent}",
+            *([f"of {held.conversations:,} conversations only the answers are scored"] if held.conversations else []),
             *rows,
         ]
     if loaded:

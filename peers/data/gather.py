@@ -164,8 +164,13 @@ def _told_of(
 
 def beginnings(files: Sequence[DataFile], limit_bytes: int) -> bytes:
     """The beginnings of the files' texts, equally long, within the limit together. Raises DataError."""
-    chosen = files[:: -(-len(files) // _MOST_SCORED) or 1]
+    chosen = thinned(files)
     return b"\n".join(_beginning(file, limit_bytes // len(chosen)) for file in chosen)
+
+
+def thinned(files: Sequence[DataFile]) -> Sequence[DataFile]:
+    """The held-out files that are scored."""
+    return files[:: -(-len(files) // _MOST_SCORED) or 1]
 
 
 def _one_document(parts: Iterator[str]) -> Iterator[tuple[bytes, bool]]:

@@ -1,5 +1,6 @@
 """Finds and reads the text of `tapestry eval`. The text needs no policy, but a policy that covers it decides."""
 
+import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -9,6 +10,7 @@ from peers.data.accounting import Accounting
 from peers.data.formats.fields import FieldError
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import TEXT_FIELD, documents
+from peers.data.gather import DataFile
 from swarm.charter.countries import code_of, named
 from swarm.errors import DataError, PolicyError, UsageError
 from swarm.sandbox.levels import NONE
@@ -41,6 +43,10 @@ class TextFile:
             for text in parts if form is not None and form.has_rows else [_joined(parts, most_characters)]:
                 whole = text[:most_characters].encode("utf-8", "replace").decode()  # JSON can hold half a character
                 yield whole.replace("\r\n", "\n").replace("\r", "\n")
+
+    @property
+    def source(self) -> DataFile:
+        return DataFile(path=os.fsencode(self.path), field=self.field, encoding=self.encoding, quoting=self.quoting)
 
     def _parts(self, file: BinaryIO) -> Iterator[str]:
         try:

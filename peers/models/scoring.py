@@ -14,15 +14,15 @@ MAX_SCORED_BYTES = 65_536
 """Bytes of held-out text scored for each new base: enough for a figure, without a long wait for the other peers."""
 
 
-_MOST_PIECES = 16
+MOST_PIECES = 16
 """The spread over these pieces tells how certain a loss is."""
 
 
 def pieces_of(text: bytes, window: int) -> list[bytes]:
     """The scored beginning of a text, in equal pieces of whole windows: as many as possible, up to 16."""
     scored = text[:MAX_SCORED_BYTES]
-    size = max(1, len(scored) // window // _MOST_PIECES) * window
-    count = max(1, min(_MOST_PIECES, len(scored) // size))
+    size = max(1, len(scored) // window // MOST_PIECES) * window
+    count = max(1, min(MOST_PIECES, len(scored) // size))
     return [scored[number * size : (number + 1) * size] for number in range(count)]
 
 

@@ -13,6 +13,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from peers.data.masks import count_targets
+from peers.models.chat_scoring import Answers, bits_per_answer_byte
 from peers.models.reading import Reading
 from peers.models.scoring import WINDOWS_AT_ONCE
 from peers.training.attempts import attempt, clean_up
@@ -83,13 +84,17 @@ class HeldOutText:
         return total / (int(count_targets(self._tokens_HL)) / step.training.sequence_length)
 
 
-def for_votes(reading: Reading, text: bytes, window: int, ranks: Ranks, warn: Warn) -> Callable[[Any], Sequence[float]]:
-    """A scorer for quality votes: bits per byte of each piece of a text; no piece if memory is too short."""
+def for_votes(reading: Reading, text: bytes, window: int, ranks: Ranks, warn: Warn, answers: Sequence[Answers] = ()) -> Callable[[Any], Sequence[float]]:
+    """A scorer for quality votes: bits per byte of each piece of a text and of answers; none if memory is too short."""
     scoring = _Scoring("this peer casts no quality votes", ranks, warn)
+
+    def pieces(model: Any, at_once: int) -> list[float]:
+        of_text = reading.piecewise(text, window, at_once)(model) if text else ()
+        return [*of_text, *(bits_per_answer_byte(model, each) for each in answers)]
 
     def score(model: Any) -> Sequence[float]:
         # A scorer of bytes halves larger passes by itself, and would leave the other ranks in the middle of a layer.
         most = 1 if is_sharded(model) else WINDOWS_AT_ONCE
-        return scoring(model, lambda size: reading.piecewise(text, window, size)(model), most) or ()
+        return scoring(model, lambda size: pieces(model, size), most) or ()
 
     return score

@@ -1,0 +1,78 @@
+"""Scores a model on the answers of held-out conversations, for quality votes: in bits per byte, like plain text.
+
+Shapes: T tokens of one conversation; b sequences of L tokens each, plus the token to predict.
+"""
+
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from peers.data.chat import ChatTemplate, Conversation
+from peers.data.gather import DataFile, thinned
+from peers.data.masks import count_targets, ids_of, is_target, masked, sequence_of
+from peers.data.shards.chat_files import rows_of
+from peers.data.shards.conversations import first_fit_decreasing
+from peers.data.tokens import Words
+from peers.models.loss import causal_loss
+from peers.models.packing import within_documents
+from peers.models.reading import Reading
+from peers.models.scoring import MAX_SCORED_BYTES, MOST_PIECES
+
+
+class Answers(NamedTuple):
+    """Some packed conversations."""
+
+    tokens_bL: NDArray[np.int64]
+    size_bytes: int
+    """Of their answers."""
+
+
+def answer_bytes(tokens_T: NDArray[Any], words: Words | None) -> int:
+    """The UTF-8 bytes of the targets. Without `words`, tokens are bytes."""
+    targets: list[int] = ids_of(tokens_T[is_target(tokens_T)]).tolist()
+    return len(targets) if words is None else len(words.tokenizer.decode(targets).encode())
+
+
+def first_answers(files: Sequence[DataFile], reading: Reading, length: int) -> list[Answers]:
+    """The files' first conversations, in up to 16 pieces; none if no answer fits. Raises DataError or ModelError."""
+    if not files:
+        return []
+    template, files = ChatTemplate(reading.folder), thinned(files)
+    found = [
+        masked(tokens.ids, tokens.is_target)
+        for file in files
+        for conversation in _beginning(file, MAX_SCORED_BYTES // len(files))
+        if (tokens := template.encode(conversation, length + 1)) is not None
+    ]
+    if not found:
+        return []
+    order_C, ends_R = first_fit_decreasing(np.array([len(each) for each in found]), length + 1)
+    rows = [sequence_of((found[number] for number in row), length) for row in np.split(order_C, ends_R[:-1])]
+    pieces = [np.stack(rows[first::MOST_PIECES]) for first in range(min(MOST_PIECES, len(rows)))]
+    return [Answers(piece_bL, max(1, answer_bytes(piece_bL.ravel(), reading.words))) for piece_bL in pieces]
+
+
+def bits_per_answer_byte(model: Any, answers: Answers) -> float:
+    """One sequence at a time, in evaluation mode. The model's mode is restored."""
+    loss, device = within_documents(model, causal_loss, boundary=0), next(model.parameters()).device
+    was_training = model.training
+    model.eval()
+    try:
+        with torch.no_grad():
+            rows = torch.from_numpy(answers.tokens_bL).split(1)
+            nats = sum(float(loss(model, row_1L.to(device))) * int(count_targets(row_1L)) for row_1L in rows)
+    finally:
+        model.train(was_training)
+    return nats / math.log(2) / answers.size_bytes
+
+
+def _beginning(file: DataFile, size_bytes: int) -> Iterator[Conversation]:
+    for row in rows_of(file):
+        if isinstance(row, Conversation):
+            yield row
+            if (size_bytes := size_bytes - row.text_bytes) <= 0:
+                return
