@@ -84,7 +84,9 @@ class HeldOutText:
         return total / (int(count_targets(self._tokens_HL)) / step.training.sequence_length)
 
 
-def for_votes(reading: Reading, text: bytes, window: int, ranks: Ranks, warn: Warn, answers: Sequence[Answers] = ()) -> Callable[[Any], Sequence[float]]:
+def for_votes(
+    reading: Reading, text: bytes, window: int, ranks: Ranks, warn: Warn, answers: Sequence[Answers] = ()
+) -> Callable[[Any], Sequence[float]]:
     """A scorer for quality votes: bits per byte of each piece of a text and of answers; none if memory is too short."""
     scoring = _Scoring("this peer casts no quality votes", ranks, warn)
 

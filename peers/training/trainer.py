@@ -86,9 +86,11 @@ def train(config: TrainerConfig) -> None:
     import torch
 
     from peers.data.gather import beginnings
+    from peers.data.shards.chat_files import has_conversations
     from peers.data.shards.mixture import Mixture
     from peers.machine import needs
     from peers.models.adapter_folder import save_adapter
+    from peers.models.chat_scoring import first_answers
     from peers.models.files import await_files, await_frozen
     from peers.models.frozen import mapped
     from peers.models.packing import PackedText, packed_among
@@ -110,7 +112,8 @@ def train(config: TrainerConfig) -> None:
     node, begun, ranks = _begin(config)
     end = node if node is not None and ranks.count == 1 else RankedEnd(node, ranks)
     given = begun.given
-    held_out = beginnings(given.held_out, MAX_SCORED_BYTES)
+    held_chats = dict.fromkeys(filter(has_conversations, given.held_out))
+    held_out = beginnings([file for file in given.held_out if file not in held_chats], MAX_SCORED_BYTES)
     charter = files.decode_toml(begun.charter).charter
     device = _start(config.device, ranks, end)
     # 8-bit states exist only for whole models, so such a trainer rather waits for other programs than shards.
@@ -169,6 +172,10 @@ def train(config: TrainerConfig) -> None:
     model_files = Path(folder) if folder else None
     model.load_state_dict(adopted_buffers(charter.model, model_files), strict=False)
     length = charter.training.sequence_length
+    answers = first_answers(list(held_chats), reading, length)
+    if held_chats and not answers:
+        end.send(Warned(f"no held-out conversation counts in quality votes: none has an answer in {length:,} tokens"))
+    score = for_votes(reading, held_out, length, ranks, lambda text: end.send(Warned(text)), answers)
     run = Run(
         charter=charter,
         given=given,
@@ -180,7 +187,7 @@ def train(config: TrainerConfig) -> None:
         device=device,
         end=end,
         shared=SharedVectors(config.shared_fd, charter.model.parameters),
-        score=for_votes(reading, held_out, length, ranks, lambda text: end.send(Warned(text))) if held_out else None,
+        score=score if held_out or answers else None,
         scratch=scratch,
         ranks=ranks,
         is_cut=is_cut,

@@ -1,0 +1,46 @@
+"""A peer trains on the answers of conversations: on its own ones, and on those that the run provides."""
+
+import json
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from swarm import events
+from tests.long import LAB
+from tests.processes.conftest import LOOPBACK
+from tests.processes.papers import write_data
+from tests.processes.processes import Peer, Running, wait_for
+from tests.unit.peers.data.test_packed_conversations import numbered, turns, write
+from tests.unit.peers.leaving.test_bundle import tapestry
+from tests.unit.peers.models.chat import with_chat_template
+from tests.unit.peers.models.checkpoints import make_checkpoint
+
+
+@LAB
+@pytest.mark.parametrize("whose", ["own", "provided"])
+def test_a_peer_trains_on_conversations_and_counts_those_that_do_not_fit(whose: str, tmp_path: Path) -> None:
+    """Its own ones train an adapter, and the run's ones all weights."""
+    model, data = with_chat_template(make_checkpoint(tmp_path / "model")), write_data(tmp_path / "data", "ada")
+    write(data / "chat.jsonl", [*numbered(300), turns("no answer"), turns("?" * 200, "!")])
+    (data / "policy.toml").write_text((data / "policy.toml").read_text().replace('"*.txt"', '"*.txt", "*.jsonl"'))
+    if whose == "own":
+        of_found, of_peer = ("--lora", 4), ("--data", data)
+    else:
+        tapestry("corpus", "pack", data, "--out", tmp_path / "corpus", "--tokenizer", model)
+        of_found, of_peer = ("--corpus", tmp_path / "corpus"), ()
+    small = ("--sequence-length", 64, "--batch-size", 4, "--round-seconds", 1, "--inner-lr", 3e-3)
+    tapestry("found", tmp_path / "run", "--name", "x", "--open", "--adopt", model, *small, *of_found)
+    with ExitStack() as stack:
+        papers = ("--charter", tmp_path / "run/charter.toml", "--state", tmp_path / "b")
+        node = Running("bootstrap", *papers, "--listen", LOOPBACK, "--json")
+        stack.callback(node.kill)
+        wait_for("the bootstrap node", lambda: not node.is_running or "\n" in node.stdout)
+        words = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")
+        peer = Peer(tmp_path / "state", *words, "--max-rounds", 3, *of_peer)
+        stack.callback(peer.kill)
+        assert peer.end() == 0 and peer.round == 3, peer.stderr
+    notes = "\n".join(note.text for note in peer.happened(events.Note))
+    assert "prompt alone fills the context: 1 of 301" in notes and ("have no answer: 1" in notes) == (whose == "own")
+    losses = [each.loss for each in peer.happened(events.HeldOutLoss)]
+    assert losses[-1] < losses[0]
