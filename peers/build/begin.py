@@ -99,4 +99,5 @@ def put_base(verified: Verified, build: Path) -> Base:
         weights=weights,
         origin=verified.run.charter.model.origin,
         licence=verified.run.charter.model.licence,
+        frozen=verified.run.charter.model.adapter.frozen_digest,
     )

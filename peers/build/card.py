@@ -44,7 +44,8 @@ def model_card(record: BuildRecord, name: str) -> str:
         "",
         f"- Shared Base of round {record.base.round} of run `{record.base.run_id}`, state `{record.base.state}`, "
         f"commit record `{record.base.record or 'the charter itself'}`; verified from the charter on.",
-        *([origin_line(record.base.origin, record.base.licence)] if record.base.origin else []),
+        *([origin_line(record.base.origin, record.base.licence, record.base.frozen)] if record.base.origin else []),
+        *(["- The run's adapter was merged into the frozen weights."] if record.base.frozen else []),
         *(_stage_line(stage) for stage in stages),
         *_moved(record),
         f"- Made by tapestry-swarm {record.code}.",

@@ -43,7 +43,7 @@ from peers.lineage.statement import (
     check_rules,
     source_of,
 )
-from peers.lineage.weights import is_base
+from peers.lineage.weights import frozen_relation, holds_base
 from swarm import growing
 from swarm.errors import LineageError, ModelError, StateError, UsageError
 from swarm.identity.key import Identity
@@ -84,7 +84,7 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
     steps = rounds[: record.base.round]
     base = base_at(run, steps[-1].after if steps else Mark.genesis(run))
     held = replay(run, folder, steps).base_N
-    is_other = held is not None and not is_base(build / BASE_FOLDER, held)
+    is_other = held is not None and not holds_base(build / BASE_FOLDER, run, held, folder)
     if is_other or (base.state, base.record) != (record.base.state, record.base.record):
         raise LineageError(f"the base of {build} is not the state of round {base.round} in the chain of {folder}")
     artefacts = _artefacts(build, record)
@@ -94,6 +94,7 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
         tier=tier,
         parents=tuple(_parents(build, record, run, rounds)),
         base=base,
+        frozen_relation=frozen_relation(build / BASE_FOLDER, run),
         rounds=spans_of(run, steps),
         data=tuple(source_of(artefact, tier) for _, artefact in sorted(artefacts.items())),
         evaluation=_measures(record.accepted[-1]),

@@ -54,6 +54,8 @@ class Base(_Part, frozen=True, kw_only=True):
     """The model that the run adopted, as its charter names it; empty if it names none."""
     licence: str = ""
     """The licence of that model."""
+    frozen: str = ""
+    """In an adapter run: the digest of that model's weights, into which BUILD/base has the adapter merged."""
 
 
 class Settings(_Part, frozen=True, kw_only=True):

@@ -65,7 +65,9 @@ def sign(
             raise UsageError("--data is for the Shared Base: a build has been scored after every stage")
     key = Identity.load(arguments.key_of(state, identity))
     files, accounting = ((), None) if data is None else held_out_text(data, policy)
-    measure = None if accounting is None else partial(held_out, files=files, remarks=accounting.remarks)
+    measure = None
+    if accounting is not None and state is not None:
+        measure = partial(held_out, state=state, files=files, remarks=accounting.remarks)
     if build is not None and exported is not None and state is not None:
         signed = sign_export(build, exported, state, key, tier=shown_to, at=unix_s(), measure=measure)
     elif build is not None:
@@ -121,6 +123,8 @@ def verify(
         "state_digest": lineage.base.state,
         "origin": lineage.base.origin,
         "licence": lineage.base.licence,
+        "frozen_digest": lineage.base.frozen,
+        "frozen_relation": lineage.frozen_relation,
         "signer": found.signer,
         "signer_is": found.signer_is,
         "coverage": msgspec.to_builtins(found.coverage),

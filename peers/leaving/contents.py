@@ -10,7 +10,8 @@ Each file is of one of three kinds:
 A file is read before the files that it refers to: heads and receipts before their ledger, checkpoints before the
 records that they need. So every reference in the copy leads to something.
 
-The bundle leaves out residuals (they come from this peer's data alone), event logs, addresses and caches.
+The bundle leaves out residuals (they come from this peer's data alone), event logs, addresses, caches, and the
+frozen weights of an adapter run.
 """
 
 import os

@@ -3,12 +3,15 @@
 from peers.data.tokenizer import TOKENIZER_FOLDER
 from peers.leaving.manifest import Leaving
 from peers.lineage.code import DISTRIBUTION
+from peers.lineage.words import NOT_KNOWN
+from peers.models.card import as_code
+from peers.terminal.figures import in_bytes
 from swarm.charter.manifest import Model
 
 _TEXT = """# How to use this bundle
 
 Somebody who took part in training one shared model together with others has left, and this is what they took along.
-It is complete: nothing has to be fetched from anybody. It was made by `tapestry exit` of {distribution} {version}.
+{completeness} It was made by `tapestry exit` of {distribution} {version}.
 
 - Run: {name}, run id `{run_id}`
 - Peer: `{peer}`
@@ -63,6 +66,17 @@ passport and a copy of FOLDER/state without `acceptor`, `ledger.jsonl`, `ledger.
 `trained.jsonl` and `identity.key`.
 
 Or leave the run behind: `state/shared-base/` and `builds/` are models like any other.
+{frozen}"""
+_FROZEN = """
+## The frozen weights
+
+This run trains a LoRA adapter. `state/shared-base/` is that adapter, and peft loads it on the frozen model:
+
+- {origin}, licence {licence}: {size}, digest `{digest}`
+
+These weights are not in the bundle. A restored peer fetches them from the Hugging Face hub or from other peers.
+To need neither, keep the folder `frozen` of the peer's state folder, and put it into FOLDER/state.
+Then `tapestry export FOLDER/state --out DIR` writes the merged model.
 """
 _TOKENIZER_ROW = f"| `state/{TOKENIZER_FOLDER}/` | the tokenizer of the checkpoint that the run began from |\n"
 
@@ -80,9 +94,22 @@ def guide(leaving: Leaving, model: Model) -> bytes:
         round=leaving.base.round,
         state=leaving.base.state,
         tokenizer_row=_TOKENIZER_ROW if has_tokenizer else "",
-        adopt=f" --adopt FOLDER/state/{TOKENIZER_FOLDER}" if has_tokenizer else "",
+        adopt=f" --adopt FOLDER/state/{TOKENIZER_FOLDER}" if has_tokenizer and not model.is_adapter else "",
+        completeness="It has everything but the frozen weights (see the last section)."
+        if model.is_adapter
+        else "It is complete: nothing has to be fetched from anybody.",
+        frozen=_frozen(model) if model.is_adapter else "",
         key="It holds the peer's private key (`state/identity.key`): whoever has this file can act as that peer."
         if has_key
         else "It holds no private key.",
         key_hint=" (here `FOLDER/state/identity.key`, found by itself)" if has_key else ", which is not in this bundle",
     ).encode()
+
+
+def _frozen(model: Model) -> str:
+    return _FROZEN.format(
+        origin=as_code(model.origin),
+        licence=as_code(model.licence) if model.licence else NOT_KNOWN,
+        size=in_bytes(model.adapter.frozen_bytes),
+        digest=model.adapter.frozen_digest,
+    )

@@ -104,14 +104,17 @@ def _others(checkpoints: Sequence[int]) -> str:
 def write_base(verified: Verified, folder: Path) -> str:
     """Makes the model folder with its tokenizer, and returns its `weights_digest`.
 
+    An adapter is merged into its frozen weights, which keep their dtype.
+
     Raises:
         ModelError: the charter has no `transformers` config, since its members bring the model themselves; or the state
-            folder lacks the charter's tokenizer.
+            folder lacks the charter's tokenizer or frozen weights.
         StateError, OSError: the folder cannot be written.
     """
-    if not verified.run.charter.model.config_json:
+    model = verified.run.charter.model
+    if not model.config_json:
         raise ModelError("the run's charter has no model config, so transformers cannot load its base")
-    write_loadable(verified, folder, "float32")
+    write_loadable(verified, folder, model.dtype if model.is_adapter else "float32")
     return weights_digest(folder)
 
 

@@ -12,7 +12,7 @@ from uuid import NAMESPACE_URL, uuid5
 from peers.lineage import words
 from peers.lineage.code import DISTRIBUTION
 from peers.lineage.licences import spdx_expression
-from peers.lineage.statement import DataSource, Lineage, Measure, Statement
+from peers.lineage.statement import FROZEN_DIGEST, DataSource, Lineage, Measure, Statement
 from swarm.errors import LineageError
 from swarm.identity.peer_id import PeerId
 
@@ -55,6 +55,7 @@ def validate(data: str) -> None:
 def _bom(statement: Statement, signer: PeerId) -> dict[str, Any]:
     lineage = statement.predicate
     place = f"urn:tapestry-swarm:model:{words.fingerprint(statement)}"
+    frozen = [_frozen(lineage)] if lineage.base.frozen else []
     return {
         "$schema": "http://cyclonedx.org/schema/bom-1.6.schema.json",
         "bomFormat": "CycloneDX",
@@ -73,6 +74,7 @@ def _bom(statement: Statement, signer: PeerId) -> dict[str, Any]:
                "properties": [_property("relation", parent.relation),
                               *(_property(key, value) for key, value in parent.digest.items())]}
               for n, parent in enumerate(lineage.parents)),
+            *frozen,
             *({"type": "data", "bom-ref": _data_ref(n), "name": words.source_name(source), "data": [_data(source)],
                "licenses": _licences(source.rights)}
               for n, source in enumerate(lineage.data)),
@@ -82,6 +84,7 @@ def _bom(statement: Statement, signer: PeerId) -> dict[str, Any]:
                 "ref": place,
                 "dependsOn": [
                     *(f"parent-{n}" for n in range(len(lineage.parents))),
+                    *(each["bom-ref"] for each in frozen),
                     *(_data_ref(n) for n in range(len(lineage.data))),
                 ],
             },
@@ -119,6 +122,17 @@ def _model(statement: Statement, place: str, signer: PeerId) -> dict[str, Any]:
             },
         },
         "properties": [_property(name, value) for name, value in _facts(lineage, signer)],
+    }
+
+
+def _frozen(lineage: Lineage) -> dict[str, Any]:
+    base = lineage.base
+    return {
+        "type": "machine-learning-model",
+        "bom-ref": "frozen",
+        "name": base.origin,
+        "licenses": _licences((base.licence,)) if base.licence else [],
+        "properties": [_property("relation", lineage.frozen_relation), _property(FROZEN_DIGEST, base.frozen)],
     }
 
 

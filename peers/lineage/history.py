@@ -100,6 +100,7 @@ def base_at(run: Run, mark: Mark) -> Base:
         epoch=mark.rules.epoch,
         origin=run.charter.model.origin,
         licence=run.charter.model.licence,
+        frozen=run.charter.model.adapter.frozen_digest,
     )
 
 

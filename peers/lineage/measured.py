@@ -72,26 +72,32 @@ def held_out_text(data: Path, policy: Path | None) -> tuple[Sequence[LabelledFil
 
 
 def held_out(
-    run: Run, base_N: np.ndarray, folder: Path, *, files: Sequence[LabelledFile], remarks: Remarks
+    run: Run, base_N: np.ndarray, folder: Path, *, state: Path, files: Sequence[LabelledFile], remarks: Remarks
 ) -> tuple[Measure, ...]:
     """Bits per byte of a base on the files of `held_out_text`, by language.
 
     Args:
         folder: a model folder of the run, for the tokenizer and the adopted buffers.
+        state: a state folder, for the frozen weights of an adapter run.
 
     Raises:
         UsageError: the run's members bring the model.
         DataError: a file cannot be read.
-        ModelError: the tokenizer is not that of the run.
+        ModelError: the tokenizer is not that of the run, or the frozen weights are missing.
     """
     from peers.data.formats.rows import as_text
+    from peers.models.adapter_folder import on_frozen
+    from peers.models.files import frozen_of
     from peers.models.reading import read_as
     from peers.models.weights import around, buffers_of, load_model
 
     if not run.charter.model.config_json:
         raise UsageError("this run's members bring the model themselves: nobody here can score it")
-    buffers = buffers_of(load_model(folder)) if run.charter.model.files_digest else {}
-    model = around(run.charter.model.config_json, base_N, buffers)
+    if run.charter.model.is_adapter:
+        model = on_frozen(run.charter.model, base_N, frozen_of(state, run.charter.model), folder)
+    else:
+        buffers = buffers_of(load_model(folder)) if run.charter.model.files_digest else {}
+        model = around(run.charter.model.config_json, base_N, buffers)
     tokenizer = str(folder) if run.charter.model.tokenizer_digest else ""
     reading = read_as(run.charter.model, model.config, tokenizer, bos=run.charter.training.bos)
     found: list[Measure] = []

@@ -21,7 +21,7 @@ from peers.lineage.replay import replay
 from peers.lineage.sources import data_of, privacy_of
 from peers.lineage.statement import STATE_DIGEST, Lineage, Measure, Parent, Statement
 from peers.lineage.subjects import STATEMENT_NAME, subjects_of
-from peers.lineage.weights import has_buffers, holds_base, write_model
+from peers.lineage.weights import frozen_relation, has_buffers, holds_base, write_model
 from peers.models.card import Place
 from swarm.errors import LineageError
 from swarm.identity.key import Identity
@@ -77,7 +77,7 @@ def sign_state(
     if not _is_written(run, base_N, state, folder):
         _write(run, base_N, state, folder)
     measured = () if measure is None else measure(run, base_N, folder)
-    return write_statement(folder, _lineage(run, state, steps, measured, tier, at), identity)
+    return write_statement(folder, _lineage(run, state, folder, steps, measured, tier, at), identity)
 
 
 def sign_export(
@@ -91,10 +91,10 @@ def sign_export(
     if not _is_written(run, base_N, state, folder):
         raise LineageError(f"the model in {folder} is not the base of round {place.round}: export it again")
     measured = () if measure is None else measure(run, base_N, folder)
-    return write_statement(folder, _lineage(run, state, steps, measured, tier, at), identity)
+    return write_statement(folder, _lineage(run, state, folder, steps, measured, tier, at), identity)
 
 
-def _lineage(run: Run, state: Path, steps: list[Step], measured: tuple[Measure, ...], tier: Tier, at: float) -> Lineage:
+def _lineage(run: Run, state: Path, folder: Path, steps: list[Step], measured: tuple[Measure, ...], tier: Tier, at: float) -> Lineage:
     """The checked lineage of the base that these rounds lead to."""
     mark = steps[-1].after if steps else Mark.genesis(run)
     lineage = Lineage(
@@ -103,6 +103,7 @@ def _lineage(run: Run, state: Path, steps: list[Step], measured: tuple[Measure, 
         tier=tier,
         parents=(state_zero_of(run),),
         base=base_at(run, mark),
+        frozen_relation=frozen_relation(folder, run),
         rounds=spans_of(run, steps),
         data=data_of(state, tier),
         privacy=privacy_of(run, state),

@@ -17,7 +17,7 @@ from typing import Any
 from peers.lineage import words
 from peers.lineage.code import DISTRIBUTION
 from peers.lineage.licences import spdx_expression
-from peers.lineage.statement import DataSource, Statement
+from peers.lineage.statement import FROZEN_DIGEST, DataSource, Statement
 from swarm.errors import LineageError
 from swarm.identity.peer_id import PeerId
 
@@ -170,6 +170,24 @@ class _Document:
             for n, parent in enumerate(self._lineage.parents)
         ]
         self._relate("parents", model, "descendantOf", packages)
+        if self._lineage.base.frozen:
+            self._add_frozen(model)
+
+    def _add_frozen(self, model: Any) -> None:
+        base, relation = self._lineage.base, self._lineage.frozen_relation
+        package = self._keep(
+            self._spdx.software_Package,
+            "frozen",
+            {
+                "name": base.origin,
+                "software_primaryPurpose": self._spdx.software_SoftwarePurpose.model,
+                "comment": f"{relation}; {FROZEN_DIGEST} {base.frozen}",
+            },
+        )
+        # An adapter is of no use without the frozen weights, and a merge has them in it.
+        self._relate("frozen", model, "dependsOn" if relation == "adapter" else "descendantOf", [package])
+        if base.licence:
+            self._relate("licence-frozen", package, "hasDeclaredLicense", [self._licence("licence-frozen", base.licence)])
 
     def _add_data(self, model: Any) -> None:
         spdx = self._spdx

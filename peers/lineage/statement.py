@@ -29,10 +29,14 @@ STATE_DIGEST = "tapestryState"
 """Algorithm name of a Merkle root over base and outer-optimiser state (swarm.vector.digest)."""
 WEIGHTS_DIGEST = "tapestryWeights"
 """Algorithm name of a digest over a folder's safetensors files (peers.data.digests)."""
+FROZEN_DIGEST = "tapestryFrozen"
+"""Algorithm name of a digest over a frozen model's config and weights (swarm.corpora.frozen)."""
 
 Domain = Literal["shared", "sovereign"]
 Relation = Literal["shared-base", "fine-tune", "adapter", "rebase", "withdrawn"]
 """`withdrawn`: a Shared Base that stages were trained on, and whose round was taken back since."""
+FrozenRelation = Literal["", "adapter", "merge"]
+"""In an adapter run: whether the files hold the adapter alone, or the frozen weights with the adapter merged in."""
 
 
 class _Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -64,6 +68,8 @@ class Base(_Part, frozen=True, kw_only=True):
     """The model that the run adopted, as its charter names it; empty if it names none."""
     licence: str = ""
     """The licence of that model."""
+    frozen: str = ""
+    """In an adapter run: the charter's digest of that model's weights, which stay frozen."""
 
 
 class Counted(_Part, frozen=True, kw_only=True):
@@ -156,6 +162,7 @@ class Lineage(_Part, frozen=True, kw_only=True):
     """The readers to whom the statement shows its data sets."""
     parents: tuple[Parent, ...]
     base: Base
+    frozen_relation: FrozenRelation = ""
     rounds: tuple[Span, ...]
     """From round 1 up to the base's round."""
     data: tuple[DataSource, ...]
@@ -214,6 +221,8 @@ def check_rules(lineage: Lineage) -> None:
     """
     if not lineage.parents:
         raise LineageError("the statement names no parent: every model here descends from a run's state 0")
+    if bool(lineage.base.frozen) != bool(lineage.frozen_relation):
+        raise LineageError("the statement must name a frozen model together with its relation to it")
     if lineage.domain == "shared":
         _check_shared(lineage)
     elif lineage.parents[0].digest.get(STATE_DIGEST) != lineage.base.state:

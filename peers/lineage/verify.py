@@ -8,7 +8,7 @@
     votes          with --state: members' votes on the base, as in the record
     parents        with --state: every Shared Base that is named is in the chain, or is called withdrawn
     weights        with --state: the model's weights, or those of a build's base, equal the stated base bit for bit
-                   (a 16-bit export: the base after the same cast)
+                   (a 16-bit export: the base after the same cast; a merged adapter: up to one rounding)
 
 The first fault raises a LineageError with its cause. The verdict's coverage tells which checks were possible.
 """
@@ -25,7 +25,7 @@ from peers.lineage.measured import check_voted
 from peers.lineage.replay import Replayed, replay
 from peers.lineage.statement import Lineage, Statement
 from peers.lineage.subjects import STATEMENT_NAME, check_folder
-from peers.lineage.weights import has_buffers, is_base
+from peers.lineage.weights import frozen_relation, has_buffers, holds_base
 from swarm.errors import LineageError, ModelError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.state.chain import Mark
@@ -71,7 +71,11 @@ class Verdict:
         gone = [parent for parent in lineage.parents if parent.relation == "withdrawn"]
         what = "Shared Base" if is_base else "Sovereign Build on the Shared Base"
         weights = "weights not compared with the base"
-        if self.coverage.weights:
+        if lineage.frozen_relation == "merge" and self.coverage.weights:
+            weights = f"{'the weights are' if is_base else 'it began from'} the merged base, up to one rounding"
+        elif lineage.frozen_relation == "merge":
+            weights += ", which takes a state folder with the frozen weights"
+        elif self.coverage.weights:
             weights = "the weights are the base, bit for bit" if is_base else "it began from the base, bit for bit"
         return (
             f"verified: {what} of round {lineage.base.round}, run {lineage.base.run_id}\n"
@@ -139,7 +143,7 @@ def verify(path: Path, state: Path | None, expected_run_id: str | None, zero: Pa
     run = read_run(require_state(state), lineage.base.run_id)
     steps, replayed = walk_base(run, state, lineage, zero)
     statement.check_private_data(lineage, run)
-    weights = _weights(lineage, folder, replayed)
+    weights = _weights(lineage, folder, replayed, run, state)
     if folder is not None and lineage.kind == "shared-base" and weights and not has_buffers(folder, run, state):
         raise LineageError(f"the buffers in {folder} are not those that the run adopted")
     coverage = Coverage(files, len(steps), lineage.base.round, replayed.rounds, weights)
@@ -177,7 +181,7 @@ def role_of(signer: PeerId, run: Run, steps: list[Step]) -> str:
     return "in no roster up to this round"
 
 
-def _weights(lineage: Lineage, folder: Path | None, replayed: Replayed) -> bool:
+def _weights(lineage: Lineage, folder: Path | None, replayed: Replayed, run: Run, state: Path) -> bool:
     if folder is None:
         return False
     if lineage.kind == "build":
@@ -188,9 +192,15 @@ def _weights(lineage: Lineage, folder: Path | None, replayed: Replayed) -> bool:
             require_digest(folder, lineage.parents[0].digest.get(statement.WEIGHTS_DIGEST, ""))
         except ModelError as error:
             raise LineageError(str(error)) from None
+    if (relation := frozen_relation(folder, run)) != lineage.frozen_relation:
+        raise LineageError(f"the statement says {lineage.frozen_relation}, and {folder} holds the run's {relation}")
     if replayed.base_N is None:
         return False
-    if not is_base(folder, replayed.base_N):
+    try:
+        is_same = holds_base(folder, run, replayed.base_N, state)
+    except ModelError:  # a merge, where the frozen weights are not at hand
+        return False
+    if not is_same:
         raise LineageError(f"the weights in {folder} are not the base of round {lineage.base.round}")
     return True
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 from safetensors import SafetensorError
 
+from peers.lineage.statement import FrozenRelation
 from peers.models.files import ADAPTER_CONFIG_NAME, files_of, frozen_of, put_files
 from swarm.charter.manifest import Dtype
 from swarm.errors import LineageError, ModelError
@@ -34,7 +35,7 @@ def holds_base(folder: Path, run: Run, base_N: np.ndarray, state: Path) -> bool:
     model = run.charter.model
     if not model.is_adapter:
         return is_base(folder, base_N)
-    if is_merged(folder, run):
+    if frozen_relation(folder, run) == "merge":
         from peers.models.merge import is_merge_of
 
         return is_merge_of(folder, model, base_N, frozen_of(state, model))
@@ -43,9 +44,11 @@ def holds_base(folder: Path, run: Run, base_N: np.ndarray, state: Path) -> bool:
     return is_adapter_of(folder, model, base_N)
 
 
-def is_merged(folder: Path, run: Run) -> bool:
-    """Whether a model folder of an adapter run has whole weights, and not the adapter alone."""
-    return run.charter.model.is_adapter and not (folder / ADAPTER_CONFIG_NAME).exists()
+def frozen_relation(folder: Path, run: Run) -> FrozenRelation:
+    """The relation of a model folder to the run's frozen model; empty if the run has none."""
+    if not run.charter.model.is_adapter:
+        return ""
+    return "adapter" if (folder / ADAPTER_CONFIG_NAME).exists() else "merge"
 
 
 def is_base(folder: Path, base_N: np.ndarray) -> bool:

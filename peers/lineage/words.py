@@ -23,7 +23,10 @@ def model_version(lineage: Lineage) -> str:
 def adopted(lineage: Lineage) -> list[str]:
     """A phrase for the model that the run adopted, with its licence; none if the statement names no such model."""
     base = lineage.base
-    return [printable(f"adopted model {base.origin}, licence {base.licence or NOT_KNOWN}")] if base.origin else []
+    named = f"model {base.origin or NOT_KNOWN}, licence {base.licence or NOT_KNOWN}"
+    if base.frozen:
+        return [printable(f"frozen {named}, digest {base.frozen}, relation {lineage.frozen_relation}")]
+    return [printable(f"adopted {named}")] if base.origin else []
 
 
 def made_at(lineage: Lineage) -> datetime:

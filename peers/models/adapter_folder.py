@@ -1,6 +1,6 @@
-"""Writes an adapter run's base as a folder that peft loads, and compares such a folder with a base.
+"""Converts between an adapter run's base, a model of `transformers`, and a folder that peft loads.
 
-Neither needs the frozen weights: names and shapes follow from the charter.
+The folder needs no frozen weights: names and shapes follow from the charter.
 """
 
 import json
@@ -16,8 +16,9 @@ from torch import Tensor, nn
 from peers.models.adapter import add_adapter
 from peers.models.card import hub_repository
 from peers.models.files import ADAPTER_CONFIG_NAME, ADAPTER_NAME, put_files
+from peers.models.frozen import adapted
 from peers.models.model import build, load_vector, vector_parameters
-from peers.models.weights import save_tensors, weightless
+from peers.models.weights import generation_settings, save_tensors, weightless
 from swarm.charter.manifest import Model
 from swarm.errors import ModelError
 from swarm.vector.flatten import gather, named_parameters, schema, schema_digest
@@ -47,6 +48,14 @@ def put_adapter(made: Any, model: Model, base_N: np.ndarray) -> Any:
         )
     load_vector(made, base_N)
     return made
+
+
+def on_frozen(model: Model, base_N: np.ndarray, frozen: Path, files: Path | None) -> Any:
+    """A run's model as a trainer holds it, in evaluation mode, with the generation settings among its files."""
+    made = adapted(frozen, model.adapter)
+    load_vector(made, base_N)
+    made.generation_config = (files and generation_settings(files)) or made.generation_config
+    return made.eval()
 
 
 def save_adapter(model: Model, base_N: np.ndarray, files: Path | None, folder: Path) -> None:
