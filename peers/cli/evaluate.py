@@ -11,7 +11,7 @@ import typer
 from peers.cli.export import MemberKey, Round, SourceOrModel, Warnings
 from peers.cli.long_work import Doing, ended_by_signals
 from peers.cli.output import JsonFlag, show
-from swarm.errors import ModelError, UsageError
+from swarm.errors import UsageError
 
 if TYPE_CHECKING:
     from peers.export.eval_loss import HeldOut, Score
@@ -218,8 +218,7 @@ def _scores(
     opened: "Opened", scored: Callable[[str], _Scores], round0: str | None, fetcher: "Fetcher"
 ) -> tuple[_Scores, _Scores | None]:
     """The scores of the model and of round 0. The model holds the weights of round 0 afterwards."""
-    from peers.export.round_zero import find_round_zero, given_round_zero
-    from peers.models.model import load_vector
+    from peers.export.round_zero import way_to_round_zero
 
     if opened.round == 0 and opened.source is not None:
         only = scored("round 0")
@@ -227,19 +226,14 @@ def _scores(
     if opened.run is None:
         if round0 is not None:
             raise UsageError("this model is no export of a run, so it has no round 0: leave --round0 out")
-        zero_N = "round 0 is not scored, since this model is no export of a run: score other models one by one"
-    elif round0 is None:
-        zero_N = find_round_zero(opened.run, opened.source, fetcher)
+        go_back = "round 0 is not scored, since this model is no export of a run: score other models one by one"
     else:
-        zero_N = given_round_zero(opened.run, round0, fetcher)
-    if isinstance(zero_N, str):
-        fetcher.warn(zero_N)
+        go_back = way_to_round_zero(opened, opened.run, round0, fetcher)
+    if isinstance(go_back, str):
+        fetcher.warn(go_back)
         return scored(_name(opened)), None
     now = scored(_name(opened))
-    try:
-        load_vector(opened.model, zero_N)
-    except ValueError:
-        raise ModelError("the model is not that of the charter beside it: export it again") from None
+    go_back()
     return now, scored("round 0")
 
 

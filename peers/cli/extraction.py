@@ -43,11 +43,17 @@ def extraction(
     """
     import msgspec
 
+    from peers.models.files import ADAPTER_CONFIG_NAME
     from peers.privacy import extraction as gate
     from peers.privacy.checkpoint_score import score_of
 
     planted = gate.read_canaries(arguments.existing_file(canaries, "--canaries"))
-    score = score_of(arguments.existing_file(checkpoint, "CHECKPOINT"))
+    adapted = None
+    if (arguments.existing_file(checkpoint, "CHECKPOINT") / ADAPTER_CONFIG_NAME).is_file():
+        from peers.export.opened import open_folder
+
+        adapted = open_folder(str(checkpoint)).model
+    score = score_of(checkpoint, adapted)
     verdict = gate.judge(gate.measure(score, planted, references), references, threshold_bits)
     if json or verdict.passed:
         show(msgspec.to_builtins(verdict), f"canary extraction: {verdict.text}", as_json=json)

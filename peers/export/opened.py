@@ -1,8 +1,14 @@
-"""Opens the SOURCE_OR_MODEL of `tapestry sample` and `eval` as a float32 model, with all that is known of its run."""
+"""Opens the SOURCE_OR_MODEL of `tapestry sample` and `eval` as a model, with all that is known of its run.
 
+The model computes in float32. That of an adapter run keeps its weights in 16 bits, merged or not.
+"""
+
+import os
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from glob import glob
 from pathlib import Path
+from typing import Any
 
 from transformers import PreTrainedModel
 from transformers.utils import logging as transformers_logging
@@ -11,19 +17,25 @@ from peers.data.tokenizer import tokenizer_files
 from peers.export.source import Fetcher, read_source
 from peers.lineage.base import longest_in
 from peers.lineage.history import read_run, run_in
+from peers.models.adapter_folder import frozen_named_in, on_frozen, read_adapter
 from peers.models.byte_tokenizer import write_tokenizer
-from peers.models.card import CHARTER_COPY, read_place
-from peers.models.files import files_of
+from peers.models.card import CHARTER_COPY, hub_repository, read_place
+from peers.models.files import ADAPTER_CONFIG_NAME, files_of, frozen_of
+from peers.models.frozen import load_frozen
+from peers.models.frozen_files import require_frozen
+from peers.models.hub import cached
 from peers.models.locate import resolve
-from peers.models.weights import load_model, model_with
+from peers.models.weights import load_model, model_with, with_settings
+from swarm.charter.manifest import Model
 from swarm.errors import ModelError, UsageError
 from swarm.net.invite import Invite
 from swarm.node.paths import CHARTER_NAME
+from swarm.printable import printable
 from swarm.state.run import Run
 from swarm.state.shared_base import EXPORT
 
 
-@dataclass(frozen=True)
+@dataclass
 class Opened:
     """A model that is ready to compute."""
 
@@ -50,13 +62,17 @@ def open_model(text: str, round_number: int | None, fetcher: Fetcher) -> Opened:
         verified = replace(fetcher, check=_require_config).base(source, round_number)
         run = verified.run
         files = files_of(verified.state, run.charter.model)
-        model = model_with(run.charter.model, verified.base_N, files)
+        if run.charter.model.is_adapter:
+            fetcher.say("loading the frozen weights")
+            model = on_frozen(run.charter.model, verified.base_N, frozen_of(verified.state, run.charter.model), files)
+        else:
+            model = model_with(run.charter.model, verified.base_N, files)
         opened = Opened(model, files or fetcher.scratch, run, verified.mark.round, source)
     elif round_number is not None:
         raise UsageError(f"--round is for a state folder or an invite, and {text} is neither: leave it out")
     else:
         fetcher.say("loading the model")
-        opened = _from_folder(text)
+        opened = open_folder(text)
     opened.model.eval()
     if opened.run is not None and not opened.run.charter.model.tokenizer_digest:
         opened = replace(opened, tokenizer=fetcher.scratch / "bytes")
@@ -66,18 +82,56 @@ def open_model(text: str, round_number: int | None, fetcher: Fetcher) -> Opened:
     return opened
 
 
-def _from_folder(text: str) -> Opened:
+def open_folder(text: str) -> Opened:
+    """The model of a folder or a Hugging Face id. Raises as `open_model`."""
     if text.endswith(".gguf") or (glob("*.gguf", root_dir=text) and not glob("*.safetensors", root_dir=text)):  # noqa: PTH207
         raise UsageError(f"{text} is a GGUF, which llama.cpp reads: give a folder of `tapestry export --format hf`")
     folder = resolve(text).folder
-    model, state = load_model(folder), folder.absolute().parent
-    if folder.name == EXPORT and (state / CHARTER_NAME).is_file():
-        return Opened(model, folder, read_run(state, None), None, state)
+    parent = folder.absolute().parent
+    state = parent if (parent / CHARTER_NAME).is_file() else None
+    if folder.name == EXPORT and state is not None:
+        run = read_run(state, None)
+        return Opened(_load(folder, run.charter.model, state), folder, run, None, state)
     if not (folder / CHARTER_COPY).is_file():
-        return Opened(model, folder)
+        return Opened(load_model(folder), folder)
     place = read_place(folder)
     run = run_in(folder / CHARTER_COPY, None if place is None else place.run_id)
-    return Opened(model, folder, run, None if place is None else place.round)
+    return Opened(_load(folder, run.charter.model, state), folder, run, None if place is None else place.round)
+
+
+def _load(folder: Path, model: Model, state: Path | None) -> Any:
+    """The model of a run's folder, which may lie in a state folder."""
+    if not model.is_adapter:
+        return load_model(folder)
+    if not (folder / ADAPTER_CONFIG_NAME).exists():
+        return with_settings(load_frozen(folder), folder).eval()
+    base_N = read_adapter(folder, model)
+    if base_N is None:
+        raise ModelError(f"the adapter in {folder} is damaged, or not that of the charter beside it: export it again")
+    return on_frozen(model, base_N, _frozen_for(folder, model, state), folder)
+
+
+def _frozen_for(folder: Path, model: Model, state: Path | None) -> Path:
+    """The verified frozen weights for an adapter's folder."""
+    if state is not None:
+        with suppress(ModelError):
+            return frozen_of(state, model)
+    named = frozen_named_in(folder)
+    try:
+        # Unlike `Path.is_dir`, this takes a name that is too long as missing.
+        return require_frozen(Path(named), model) if os.path.isdir(named) else frozen_from_hub(model)  # noqa: PTH112
+    except (ModelError, UsageError) as error:
+        raise ModelError(
+            f"the adapter needs its frozen model ({error}): write that model's folder as base_model_name_or_path "
+            f"into {folder / ADAPTER_CONFIG_NAME}"
+        ) from None
+
+
+def frozen_from_hub(model: Model) -> Path:
+    """The verified frozen weights from the Hugging Face cache, or downloaded into it. Raises ModelError, UsageError."""
+    if not hub_repository(model.origin):
+        raise ModelError(f"{printable(model.origin)} is not on the hub")
+    return require_frozen(cached(model.origin) or resolve(model.origin).folder, model)
 
 
 def _require_config(run: Run) -> None:

@@ -2,16 +2,21 @@
 
 import os
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import numpy as np
 
+from peers.export.opened import Opened, frozen_from_hub
 from peers.export.source import Fetcher, read_source
 from peers.models import hub, locate
+from peers.models.adapter_folder import on_frozen
 from peers.models.card import hub_repository
-from peers.models.model import build
+from peers.models.files import frozen_of
+from peers.models.frozen_files import require_frozen
+from peers.models.model import build, load_vector
 from peers.models.weights import flat, load_model
-from swarm.errors import ModelError, TapestryError
+from swarm.errors import ModelError, TapestryError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.net.invite import Invite
 from swarm.node.address_book import AddressBook
@@ -26,7 +31,54 @@ _STATE0_NAME = f"{Path(CHARTER_NAME).stem}.state0.safetensors"
 REMEDY = f"give --round0 with the run's invite, the adopted model, or the founder's {_STATE0_NAME}"
 
 
-def find_round_zero(run: Run, source: Path | Invite | None, fetcher: Fetcher) -> np.ndarray | str:
+def way_to_round_zero(opened: Opened, run: Run, given: str | None, fetcher: Fetcher) -> Callable[[], None] | str:
+    """A function that makes `opened.model` the model of round 0, or a sentence that says why that cannot be had.
+
+    Args:
+        given: the place that the user names.
+
+    Raises:
+        TapestryError: that place does not have round 0.
+    """
+    if run.charter.model.is_adapter:
+        return _way_to_frozen(opened, run, given, fetcher)
+    zero_N = _find(run, opened.source, fetcher) if given is None else _given(run, given, fetcher)
+    return zero_N if isinstance(zero_N, str) else partial(_load, opened, zero_N)
+
+
+def _load(opened: Opened, base_N: np.ndarray) -> None:
+    try:
+        load_vector(opened.model, base_N)
+    except ValueError:
+        raise ModelError("the model is not that of the charter beside it: export it again") from None
+
+
+def _way_to_frozen(opened: Opened, run: Run, given: str | None, fetcher: Fetcher) -> Callable[[], None] | str:
+    """Round 0 of an adapter run is its frozen model, which an adapter of zeros leaves as it is."""
+    model = run.charter.model
+    zero_N = np.zeros(model.parameters, np.float32)
+    if hasattr(opened.model, "peft_config"):
+        if given is not None:
+            raise UsageError("round 0 of an adapter run is its frozen model, which is here: leave --round0 out")
+        return partial(_load, opened, zero_N)
+    fetcher.say("looking for the frozen model, which is round 0")
+    if given is None:
+        try:
+            frozen = frozen_from_hub(model)
+        except TapestryError as error:
+            return f"round 0 is not scored ({error}): give --round0 with the frozen model, a state folder or an invite"
+    elif (source := read_source(given)) is None:
+        frozen = require_frozen(locate.resolve(given).folder, model)
+    else:
+        frozen = frozen_of(fetcher.base(source, None).state, model)
+
+    def load() -> None:
+        opened.model = on_frozen(model, zero_N, frozen, opened.tokenizer)
+
+    return load
+
+
+def _find(run: Run, source: Path | Invite | None, fetcher: Fetcher) -> np.ndarray | str:
     """The base of round 0, float32 [N], or a sentence that says why it cannot be had."""
     causes: list[str] = []
     for place, get in _places(run, source, fetcher):
@@ -39,7 +91,7 @@ def find_round_zero(run: Run, source: Path | Invite | None, fetcher: Fetcher) ->
     return f"round 0 is not scored ({cause}): {REMEDY}"
 
 
-def given_round_zero(run: Run, text: str, fetcher: Fetcher) -> np.ndarray:
+def _given(run: Run, text: str, fetcher: Fetcher) -> np.ndarray:
     """The base of round 0 from the place that the user names, float32 [N]. Raises TapestryError."""
     file = next(filter(os.path.isfile, (Path(text), Path(text, _STATE0_NAME))), None)
     source = read_source(text)

@@ -37,6 +37,7 @@ from swarm.charter.admission import Admitted, Refused, admit
 from swarm.charter.manifest import Charter
 from swarm.errors import LineageError, PassportError, PolicyError, ProtocolError, StateError, UsageError
 from swarm.identity.peer_id import PeerId
+from swarm.printable import printable
 from swarm.sovereignty import statements
 from swarm.sovereignty.audit import audit, read_heads
 from swarm.sovereignty.ledger import LEDGER_NAME, whole
@@ -79,6 +80,8 @@ class Findings:
     models: tuple[str, ...]
     """Folders whose statement holds."""
     has_private_key: bool
+    frozen: str
+    """In an adapter run: the frozen model, whose weights are not in the bundle."""
 
     @property
     def text(self) -> str:
@@ -88,13 +91,14 @@ class Findings:
         )
         later = f"; witnesses hold {self.later_heads} heads of later entries" if self.later_heads else ""
         key = "\nit holds the peer's private key" if self.has_private_key else ""
+        frozen = f"\nit lacks the frozen weights of {self.frozen}: {manifests.GUIDE_NAME} says how to get them"
         return (
             f"verified: {self.files} files of {self.peer} ({self.peer_is}), run {self.run_name} ({self.run_id})\n"
             f"Shared Base of round {self.round}, state {self.state_digest}\n"
             f"records {self.records} of {self.round} rounds; means replayed {self.means} of {self.round}\n"
             f"ledger {self.ledger}: {self.ledger_entries} entries, {self.countersigned_frames} countersigned{later}\n"
             f"policies of its sessions and builds: {self.policies}{missing}\n"
-            f"models with statements: {models}{key}"
+            f"models with statements: {models}{key}{frozen if self.frozen else ''}"
         )
 
 
@@ -151,6 +155,7 @@ def _check(bundle: Path, run_id: str, witnesses: Sequence[Path], into: Path) -> 
         policies=len(named & kept),
         policies_missing=len(named - kept),
         models=_check_models(into, state, run.id),
+        frozen=printable(leaving.base.origin) if leaving.base.frozen else "",
         has_private_key=leaving.has_private_key,
     )
 

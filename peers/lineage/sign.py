@@ -94,7 +94,9 @@ def sign_export(
     return write_statement(folder, _lineage(run, state, folder, steps, measured, tier, at), identity)
 
 
-def _lineage(run: Run, state: Path, folder: Path, steps: list[Step], measured: tuple[Measure, ...], tier: Tier, at: float) -> Lineage:
+def _lineage(
+    run: Run, state: Path, folder: Path, steps: list[Step], measured: tuple[Measure, ...], tier: Tier, at: float
+) -> Lineage:
     """The checked lineage of the base that these rounds lead to."""
     mark = steps[-1].after if steps else Mark.genesis(run)
     lineage = Lineage(

@@ -187,7 +187,9 @@ class _Document:
         # An adapter is of no use without the frozen weights, and a merge has them in it.
         self._relate("frozen", model, "dependsOn" if relation == "adapter" else "descendantOf", [package])
         if base.licence:
-            self._relate("licence-frozen", package, "hasDeclaredLicense", [self._licence("licence-frozen", base.licence)])
+            self._relate(
+                "licence-frozen", package, "hasDeclaredLicense", [self._licence("licence-frozen", base.licence)]
+            )
 
     def _add_data(self, model: Any) -> None:
         spdx = self._spdx

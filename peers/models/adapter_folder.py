@@ -18,7 +18,7 @@ from peers.models.card import hub_repository
 from peers.models.files import ADAPTER_CONFIG_NAME, ADAPTER_NAME, put_files
 from peers.models.frozen import adapted
 from peers.models.model import build, load_vector, vector_parameters
-from peers.models.weights import generation_settings, save_tensors, weightless
+from peers.models.weights import save_tensors, weightless, with_settings
 from swarm.charter.manifest import Model
 from swarm.errors import ModelError
 from swarm.vector.flatten import gather, named_parameters, schema, schema_digest
@@ -54,8 +54,7 @@ def on_frozen(model: Model, base_N: np.ndarray, frozen: Path, files: Path | None
     """A run's model as a trainer holds it, in evaluation mode, with the generation settings among its files."""
     made = adapted(frozen, model.adapter)
     load_vector(made, base_N)
-    made.generation_config = (files and generation_settings(files)) or made.generation_config
-    return made.eval()
+    return with_settings(made, files).eval()
 
 
 def save_adapter(model: Model, base_N: np.ndarray, files: Path | None, folder: Path) -> None:
@@ -106,9 +105,10 @@ def _config_in(folder: Path) -> dict[str, Any]:
 
 def _in_peft_terms(model: Model, base_N: np.ndarray) -> tuple[dict[str, Any], dict[str, Tensor]]:
     """Config and tensors as peft saves them. Unused settings are left out, since older readers refuse them."""
-    from peft import LoraConfig, get_peft_model_state_dict
-
     made = put_adapter(hollow(model), model, base_N)
+
+    from peft import LoraConfig, get_peft_model_state_dict  # after `add_adapter`, which imports peft quietly
+
     usual, settings = LoraConfig().to_dict(), made.peft_config["default"].to_dict() | {"inference_mode": True}
     config = {key: value for key, value in settings.items() if key in _STATED or (value and value != usual[key])}
     factors = get_peft_model_state_dict(made, save_embedding_layers=False)

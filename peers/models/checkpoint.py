@@ -26,7 +26,8 @@ from peers.data.tokens import read_tokenizer
 from peers.models.adapter import add_adapter, targets_in
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, ORIGINAL_CARD_NAME, licence_in, read_files, require_size
 from peers.models.frozen import load_frozen
-from peers.models.hub import CONFIG_NAME, INDEX_NAME, refuse_only_pickles, weight_names
+from peers.models.frozen_files import contents_in
+from peers.models.hub import CONFIG_NAME, INDEX_NAME, refuse_only_pickles
 from peers.models.lora import Lora
 from peers.models.model import BYTE_VALUES, State0, state_of
 from peers.models.trial import logits_of
@@ -112,8 +113,7 @@ def _with_new_adapter(folder: Path, lora: Lora) -> tuple[Any, Adapter, bytes]:
     """The model, its adapter, and the contents of its frozen weights."""
     model = load_frozen(folder)
     targets = targets_in(model, lora.targets)
-    names = [CONFIG_NAME, *weight_names(folder), *([INDEX_NAME] if (folder / INDEX_NAME).is_file() else [])]
-    encoded = frozen.contents_of(folder, names)
+    encoded = contents_in(folder)
     adapter = Adapter(
         rank=lora.rank,
         alpha=lora.alpha,

@@ -10,7 +10,7 @@ from pathlib import Path
 from peers.models import hub
 from swarm.charter.manifest import Model
 from swarm.corpora import frozen
-from swarm.corpora.contents import CONTENTS_NAME, File, file_digest, piece_digests, pieces_of
+from swarm.corpora.contents import CONTENTS_NAME, File, digest_of, file_digest, piece_digests, pieces_of
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError
 from swarm.state.disk import told
@@ -19,6 +19,19 @@ _FICLONE = 0x40049409
 """`fcntl` has this name from Python 3.12 on."""
 Count = Callable[[int], None]
 """Gets the number of bytes of each piece that was read."""
+
+
+def contents_in(folder: Path) -> bytes:
+    """The encoded contents of a model folder's config and weights. Raises DataError, ModelError or OSError."""
+    index = [hub.INDEX_NAME] if (folder / hub.INDEX_NAME).is_file() else []
+    return frozen.contents_of(folder, [hub.CONFIG_NAME, *hub.weight_names(folder), *index])
+
+
+def require_frozen(folder: Path, model: Model) -> Path:
+    """A model folder that has the charter's frozen weights. Raises ModelError if it has others."""
+    if not hub.has_weights(folder) or digest_of(contents_in(folder)) != model.adapter.frozen_digest:
+        raise ModelError(f"{folder} has other frozen weights than the charter's")
+    return folder
 
 
 def fault_of(path: Path, file: File, count: Count = lambda _: None) -> str:

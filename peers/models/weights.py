@@ -138,7 +138,11 @@ def around(config_json: str, base_N: np.ndarray, buffers: Mapping[str, Tensor]) 
 
 def model_with(model: Model, base_N: np.ndarray, files: Path | None) -> Any:
     """A run's model around a base, with the buffers and generation settings of its verified files."""
-    made = around(model.config_json, base_N, adopted_buffers(model, files))
+    return with_settings(around(model.config_json, base_N, adopted_buffers(model, files)), files)
+
+
+def with_settings(made: Any, files: Path | None) -> Any:
+    """The same model, with a folder's generation settings if it has some. Raises ModelError."""
     if files is not None:
         made.generation_config = generation_settings(files) or made.generation_config
     return made

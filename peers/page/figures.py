@@ -61,6 +61,8 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     run_id: str
     name: str
     parameters: int
+    frozen_parameters: int = 0
+    """In an adapter run; `parameters` are then the adapter's."""
     origin: str
     is_open: bool
     invite: str | None
@@ -113,6 +115,7 @@ def figures_of(
         run_id=rules.run_id,
         name=printable(charter.run.name),
         parameters=charter.model.parameters,
+        frozen_parameters=charter.model.adapter.frozen_parameters,
         origin=printable(charter.model.origin),
         is_open=charter.admits_volunteers,
         invite=invite,

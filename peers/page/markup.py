@@ -55,6 +55,10 @@ def _text(text: str) -> str:
 
 def _document(figures: Figures, title: str, main: str) -> bytes:
     origin = f", continued from {_text(figures.origin)}" if figures.origin else ""
+    model = f"One language model of {short(figures.parameters)} parameters{origin}"
+    if figures.frozen_parameters:
+        frozen = f"{_text(figures.origin)}, a frozen language model of {short(figures.frozen_parameters)} parameters"
+        model = f"One adapter of {short(figures.parameters)} parameters for {frozen}"
     verb = "trained" if figures.is_over else "train"
     record = f" \N{MIDDLE DOT} record <code>{figures.record[:16]}</code>" if figures.record else ""
     return f"""<!doctype html>
@@ -66,8 +70,7 @@ def _document(figures: Figures, title: str, main: str) -> bytes:
 <body><header><p class="brand"><span class="mark"></span>A Tapestry run</p>
 <p id="state" class="pill {figures.state}">{_STATES[figures.state]}</p>
 <h1>{_text(figures.name)}</h1>
-<p class="lead">One language model of {short(figures.parameters)} parameters{origin}. Its peers {verb} it \
-together, with no coordinator.</p></header>
+<p class="lead">{model}. Its peers {verb} it together, with no coordinator.</p></header>
 <main>{main}</main>
 <footer><p>Updated {minute(figures.updated)}, at round {figures.round:,}. Peers choose their own names.</p>
 <p>Run <code>{figures.run_id[:16]}</code>{record} \N{MIDDLE DOT} <a href="{FIGURES}">{FIGURES}</a> \N{MIDDLE DOT} \

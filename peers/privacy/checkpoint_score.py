@@ -10,8 +10,8 @@ from swarm.errors import ModelError
 _TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json")
 
 
-def score_of(folder: Path) -> Score:
-    """Loads the model and its tokenizer; without a tokenizer in the folder, tokens are bytes.
+def score_of(folder: Path, model: Any = None) -> Score:
+    """Loads the tokenizer, and the model unless it is given. Without a tokenizer in the folder, tokens are bytes.
 
     Raises:
         ModelError: `transformers` cannot load the folder from safetensors.
@@ -23,7 +23,8 @@ def score_of(folder: Path) -> Score:
     transformers_logging.set_verbosity_error()
     transformers_logging.disable_progress_bar()
     try:
-        model: Any = AutoModelForCausalLM.from_pretrained(folder, local_files_only=True, use_safetensors=True)
+        if model is None:
+            model = AutoModelForCausalLM.from_pretrained(folder, local_files_only=True, use_safetensors=True)
         if not any((folder / name).exists() for name in _TOKENIZER_FILES):
             return causal_score(model, byte_tokens)
         tokenizer: Any = AutoTokenizer.from_pretrained(folder, local_files_only=True)

@@ -34,8 +34,11 @@ def lines(options: Options, charter: Charter, found: Found, device: Device, plan
         else min(sum(each.bytes for each in charter.data.corpora), options.data_disk * 1e9)
     )
     disk = f"{in_bytes(needs.disk_bytes + text_bytes)} of disk in {options.folder}"
+    shared = f"a shared model of {_count(needs.parameters)} parameters"
+    if frozen := charter.model.adapter.frozen_parameters:
+        shared = f"a shared adapter of {_count(needs.parameters)} parameters on {_count(frozen)} frozen ones"
     return (
-        f"{charter.run.name}: a shared model of {_count(needs.parameters)} parameters; {_others(found)}",
+        f"{charter.run.name}: {shared}; {_others(found)}",
         _AUXILIARY if options.no_trainer else f"this machine will train on {text}, with {several}{device.name}",
         f"it takes up to {in_bytes(needs.memory_bytes)} of memory{gpu}, and {disk}",
         *found.notes,

@@ -102,6 +102,7 @@ class Logs:
                 admission=charter.admission.kind,
                 min_contributors=charter.reduce.least_members,
                 parameters=charter.model.parameters,
+                frozen_parameters=charter.model.adapter.frozen_parameters,
                 regions={region.name: region.jurisdictions for region in charter.regions},
             )
         )

@@ -183,6 +183,7 @@ class Watcher:
                 admission=charter.admission.kind,
                 min_contributors=charter.reduce.least_members,
                 parameters=charter.model.parameters,
+                frozen_parameters=charter.model.adapter.frozen_parameters,
                 regions={region.name: region.jurisdictions for region in charter.regions},
             )
         )

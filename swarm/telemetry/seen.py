@@ -23,6 +23,8 @@ class RunSeen(_Seen, frozen=True, kw_only=True):
     admission: str
     min_contributors: int
     parameters: int
+    frozen_parameters: int = 0
+    """In an adapter run; `parameters` are then the adapter's."""
     regions: dict[str, tuple[str, ...]]
 
 

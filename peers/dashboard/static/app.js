@@ -56,7 +56,9 @@ function masthead(view) {
   $("facts").textContent = run
     ? [
         `run ${run.run_id.slice(0, 12)}`,
-        `${number(run.parameters)} parameters`,
+        run.frozen_parameters
+          ? `an adapter of ${number(run.parameters)} parameters on ${number(run.frozen_parameters)} frozen ones`
+          : `${number(run.parameters)} parameters`,
         run.admission === "member" ? "members only" : `${run.admission} admission`,
         crossing(run),
       ].join(" · ")

@@ -6,17 +6,26 @@ from pathlib import Path
 
 import pytest
 import torch
+from gguf import GGUFReader
 from huggingface_hub import constants
 from huggingface_hub.repocard import metadata_load
 from peft import AutoPeftModelForCausalLM
+from safetensors.torch import load_file
+from typer.testing import CliRunner
 
+from peers.cli.app import app
 from peers.export.final import export_final
+from peers.lineage.statement import FROZEN_DIGEST
 from peers.models.lora import Lora
 from peers.models.trial import logits_of
 from peers.models.weights import load_model
-from tests.long import LONG
+from tests.long import LAB, LONG
+from tests.unit.peers.build.ground import OWN, Member
 from tests.unit.peers.export.ground import ORIGIN, make_adopted, told
+from tests.unit.peers.export.test_eval import DOCUMENTS, plain_loss
 from tests.unit.peers.leaving.test_bundle import run_of, tapestry
+from tests.unit.peers.lineage.folders import ME
+from tests.unit.peers.lineage.test_measured import labelled
 
 pytestmark = [LONG, pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")]  # peft asks for it
 
@@ -40,6 +49,18 @@ def bare(state: Path) -> Path:
 @pytest.fixture(scope="module")
 def adapter(bare: Path) -> Path:
     return Path(told("export", bare, "--out", bare.with_name("adapter"), "--format", "peft")["folder"])
+
+
+@pytest.fixture
+def key(tmp_path: Path) -> Path:
+    ME.save(tmp_path / "peer.key")
+    return tmp_path / "peer.key"
+
+
+@pytest.fixture
+def text(tmp_path: Path) -> Path:
+    (tmp_path / "text.jsonl").write_text("".join(json.dumps({"text": each}) + "\n" for each in DOCUMENTS))
+    return tmp_path / "text.jsonl"
 
 
 @pytest.fixture(autouse=True)
@@ -76,6 +97,14 @@ def test_both_folders_name_the_frozen_model_and_no_path(state: Path, adapter: Pa
         assert not any(str(state.parent).encode() in path.read_bytes() for path in folder.iterdir())
 
 
+def test_a_gguf_has_the_merged_weights(state: Path, merged: Path, tmp_path: Path) -> None:
+    tapestry("export", state, "--out", tmp_path / "out", "--format", "gguf", "--dtype", "float32")
+
+    tensors = {each.name: each.data for each in GGUFReader(next((tmp_path / "out").glob("*.gguf"))).tensors}
+    wanted = load_file(merged / "model.safetensors")["model.layers.1.mlp.up_proj.weight"]
+    assert (tensors["blk.1.ffn_up.weight"] == wanted.numpy()).all()
+
+
 def test_a_run_without_an_adapter_has_no_peft_folder(adopted: Path, tmp_path: Path) -> None:
     assert "leave --format out" in tapestry("export", adopted, "--out", tmp_path / "out", "--format", "peft", code=1)
 
@@ -86,3 +115,104 @@ def test_the_final_model_is_the_adapter(bare: Path, adapter: Path) -> None:
     assert export_final(bare, lambda text: None) == folder
     assert not list(bare.glob("*.before-*"))
     assert all(path.read_bytes() == (folder / path.name).read_bytes() for path in adapter.iterdir())
+
+
+def test_every_source_scores_and_writes_the_same_beside_the_frozen_model(
+    state: Path, adapter: Path, merged: Path, checkpoint: Path, cache: Path, text: Path
+) -> None:
+    shutil.copytree(checkpoint, cache)
+    wanted = pytest.approx((plain_loss(merged), plain_loss(checkpoint)), rel=1e-5)
+    written: set[str] = set()
+
+    for source in (state, adapter, merged):
+        found = told("eval", source, "--text", text)
+        assert (found["loss"], found["round0"]["loss"]) == wanted
+        assert abs(found["change_percent"]) > 0.01
+        sample = told("sample", source, "the river", "--seed", 1, "--max-tokens", 4)
+        assert sample["chat"] and not sample["greedy"]
+        written.add(sample["text"])
+
+    assert len(written) == 1
+
+
+def test_missing_or_other_frozen_weights_are_named_with_a_remedy(
+    state: Path, adapter: Path, merged: Path, text: Path, tmp_path: Path
+) -> None:
+    assert "as base_model_name_or_path" in tapestry("sample", adapter, "the", code=1)
+    assert "give --round0 with the frozen model" in told("eval", merged, "--text", text)["warnings"][0]
+    assert told("eval", merged, "--text", text, "--round0", state)["round0"]
+    assert "other frozen weights" in tapestry("eval", merged, "--text", text, "--round0", merged, code=1)
+    config = shutil.copytree(adapter, tmp_path / "moved") / "adapter_config.json"
+    config.write_text(config.read_text().replace("acme/loom", str(merged)))
+    assert "other frozen weights" in tapestry("sample", config.parent, "the", code=1)
+    config.write_text(config.read_text().replace(str(merged), str(state / "frozen")))
+    assert told("sample", config.parent, "the", "--max-tokens", 1)["tokens"]
+
+
+@pytest.mark.parametrize(("kind", "relation"), [("adapter", "adapter"), ("merged", "merge")])
+def test_lineage_names_the_frozen_model_its_licence_and_the_relation(
+    kind: str, relation: str, state: Path, bare: Path, key: Path, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    folder = shutil.copytree(request.getfixturevalue(kind), tmp_path / kind)
+    digest = run_of(state).charter.model.adapter.frozen_digest
+    tapestry("lineage", "sign", folder, "--state", state, "--identity", key)
+
+    found = told("lineage", "verify", folder, "--state", state)
+
+    assert [found[name] for name in ("origin", "licence", "frozen_digest")] == [ORIGIN, "apache-2.0", digest]
+    assert found["frozen_relation"] == relation and found["coverage"]["weights"]
+    assert told("lineage", "verify", folder, "--state", bare)["coverage"]["weights"] == (kind == "adapter")
+    phrase = f"frozen model {ORIGIN}, licence apache-2.0, digest {digest}, relation {relation}"
+    assert phrase in tapestry("lineage", "show", folder)
+    for form in ("spdx", "cyclonedx", "eu-summary"):
+        tapestry("lineage", "export", folder, "--format", form, "--out", tmp_path / form)
+        assert phrase in (tmp_path / form).read_text()
+    (component,) = (
+        each for each in json.loads((tmp_path / "cyclonedx").read_text())["components"] if "licenses" in each
+    )
+    assert (component["name"], component["licenses"]) == (ORIGIN, [{"license": {"id": "Apache-2.0"}}])
+    assert f"{relation}; {FROZEN_DIGEST} {digest}" in (tmp_path / "spdx").read_text()
+
+
+def test_a_peer_scores_audits_and_leaves_with_its_adapter(state: Path, merged: Path, key: Path, tmp_path: Path) -> None:
+    own, bundle, restored = shutil.copytree(state, tmp_path / "state"), tmp_path / "bundle", tmp_path / "restored"
+    data = labelled(tmp_path / "data", ("held", "open", "de", '"evaluation"'))
+    tapestry("lineage", "sign", "--state", own, "--identity", key, "--data", data)
+    assert "held-out de" in tapestry("lineage", "show", own)
+    tapestry("audit", "canaries", "--out", tmp_path / "canaries", "--count", 1)
+    asked = ("--canaries", tmp_path / "canaries", "--references", 3, "--threshold-bits", 2)
+    exposed = CliRunner().invoke(app, [*map(str, ("audit", "extraction", own / "shared-base", *asked)), "--json"])
+    of_merged = CliRunner().invoke(app, [*map(str, ("audit", "extraction", merged, *asked)), "--json"])
+    assert json.loads(exposed.stdout) == json.loads(of_merged.stdout)
+
+    assert f"it lacks the frozen weights of {ORIGIN}" in tapestry("exit", own, "--out", bundle, "--identity", key)
+
+    tapestry("exit", "restore", bundle, "--run-id", run_of(state).id, "--out", restored)
+    assert "keep the folder `frozen`" in (restored / "HOW_TO_RESTORE.md").read_text()
+    (own / "frozen").rename(restored / "state" / "frozen")
+    tapestry("export", restored / "state", "--out", tmp_path / "again", "--dtype", "float32")
+    assert (tmp_path / "again/model.safetensors").read_bytes() == (merged / "model.safetensors").read_bytes()
+
+
+def test_a_build_begins_with_the_merged_model_in_16_bits(state: Path, tmp_path: Path) -> None:
+    tapestry("build", "new", tmp_path / "build", "--base", state, "--data", Member(tmp_path / "data").folder)
+    tapestry("export", state, "--out", tmp_path / "merged")
+
+    weights = tmp_path / "build/base/model.safetensors"
+    assert weights.read_bytes() == (tmp_path / "merged/model.safetensors").read_bytes()
+    assert {each.dtype for each in load_file(weights).values()} == {torch.bfloat16}
+
+
+@LAB
+def test_a_member_trains_signs_and_takes_home_its_own_derivative(state: Path, key: Path, tmp_path: Path) -> None:
+    build, member = tmp_path / "build", Member(tmp_path / "data")
+    tapestry("build", "new", build, "--base", state, "--data", member.folder, "--jurisdiction", "DE")
+    tapestry("build", "cpt", build, "--data", OWN, "--steps", 20, "--batch-size", 2, "--sequence-length", 64)
+    tapestry("lineage", "sign", build, "--identity", key)
+
+    found = told("lineage", "verify", build, "--state", state)
+
+    assert found["frozen_relation"] == "merge" and found["coverage"]["weights"]
+    assert found["frozen_digest"] in (build / "model" / "README.md").read_text()
+    left = told("exit", state, "--out", tmp_path / "bundle", "--identity", key, "--build", build)
+    assert left["models"] == ["state/shared-base", "builds/build/model"]

@@ -74,6 +74,13 @@ def test_a_run_without_rounds_invites_and_a_finished_one_offers_its_model() -> N
     assert b"tapestry export" in finished and b"tapestry join" not in finished
 
 
+def test_an_adapter_run_names_both_sizes() -> None:
+    told = replace(figures(3, 9), parameters=42 * 10**6, frozen_parameters=8 * 10**9, origin="acme/loom")
+    page = files_of(told)["index.html"].decode()
+    assert f"adapter of {short(told.parameters)} parameters for <bdi>acme/loom</bdi>" in page
+    assert f"frozen language model of {short(told.frozen_parameters)} parameters" in page
+
+
 @pytest.mark.parametrize("losses", [(3.0,), (0.0, 0.0), (3.0, 3.0), (0.0, 1000.0), (10.8, 0.0), (3.0, 1000.0, 2.9)])
 @pytest.mark.parametrize("tokens", [0, 1, 10**15])
 def test_every_curve_stays_inside_its_chart(losses: tuple[float, ...], tokens: int) -> None:
