@@ -66,13 +66,13 @@ def test_every_language_that_is_for_evaluation_alone_is_scored(base: tuple[Run, 
     )
     files, accounting = held_out_text(data, None)
     assert [each.path.name for each in accounting.left_out] == ["secret.txt", "trained.txt"]
-    found = held_out(run, base_N, tmp_path, files=files, remarks=Remarks())
+    found = held_out(run, base_N, tmp_path, state=tmp_path, files=files, remarks=Remarks())
     assert [(each.name, each.unit) for each in found] == [
         ("held-out de", "bits per byte"),
         ("held-out fr", "bits per byte"),
     ]
     assert all(7 < each.value < 9 for each in found), "an untrained model knows nothing"
-    assert held_out(run, base_N, tmp_path, files=files, remarks=Remarks()) == found
+    assert held_out(run, base_N, tmp_path, state=tmp_path, files=files, remarks=Remarks()) == found
 
 
 def test_without_anything_to_score_on_it_is_said(base: tuple[Run, np.ndarray], tmp_path: Path) -> None:
@@ -81,4 +81,4 @@ def test_without_anything_to_score_on_it_is_said(base: tuple[Run, np.ndarray], t
     with pytest.raises(UsageError, match="nothing to score on"):
         held_out_text(data, None)
     with pytest.raises(UsageError, match="bring the model themselves"):
-        held_out(Run(make_charter(3)), base_N, tmp_path, files=(), remarks=Remarks())
+        held_out(Run(make_charter(3)), base_N, tmp_path, state=tmp_path, files=(), remarks=Remarks())
