@@ -121,7 +121,10 @@ def _merged(model: Model, base_N: np.ndarray, frozen: Path, dtype: torch.dtype |
         for name, each in loading.revert_weight_conversion(made, layers).items():
             yield name, each.clone(memory_format=torch.contiguous_format)  # safetensors refuses views of one tensor
     if changes:
-        raise ModelError(f"the adapter cannot be merged, as {min(changes)} is tied to another layer: use --format peft")
+        cause = f"{min(changes)} is tied to another layer"
+        raise ModelError(
+            f"the adapter cannot be merged, since {cause}: `tapestry export --format peft` writes it alone"
+        )
 
 
 def _grouped(
