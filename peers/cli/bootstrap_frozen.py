@@ -1,4 +1,4 @@
-"""Finds the frozen weights that a bootstrap node gives. The node never downloads, copies or loads them."""
+"""Finds the frozen weights that a bootstrap node gives. The node neither copies nor loads them."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -38,5 +38,6 @@ def point_to_frozen(charter: Path, model: Model, typed: Path | None, state: Path
             say(f"frozen weights: {faults[0]}")
     if frozen.lacking(folder):
         effect = "peers depend on Hugging Face" if hub.pinned(model.origin) else "peers may wait for them"
-        say(f"the frozen weights are not here, so {effect}: give --adopt, a folder with {model.origin}")
+        wanted = model.origin if hub.pinned(model.origin) else f"with the folder of {model.origin}"
+        say(f"the frozen weights are not here, so {effect}: give --adopt {wanted}")
     return not frozen.lacking(folder)

@@ -170,6 +170,7 @@ def found(
         else "you admit each machine: `tapestry join` shows the line for it there",
         f"the server keeps the model and votes: it needs {in_bytes(server.memory_bytes)} of memory, "
         f"{in_bytes(server.disk_bytes)} of disk beside the run's files, one open port, and no GPU",
+        *_frozen_line(charter, adopt),
         summary.auxiliary_line(charter),
         "next, on the machine that others will reach:",
         following,
@@ -187,6 +188,18 @@ def _whole_or_not_at_all(folder: Path) -> Generator[Path]:
     except BaseException:
         shutil.rmtree(made, ignore_errors=True)
         raise
+
+
+def _frozen_line(charter: "Charter", adopt: Path | None) -> list[str]:
+    from peers.models.hub import pinned
+    from peers.terminal.figures import in_bytes
+
+    if not charter.model.is_adapter:
+        return []
+    weights = f"the frozen weights, {in_bytes(charter.model.adapter.frozen_bytes)},"
+    if pinned(charter.model.origin):
+        return [f"peers take {weights} from Hugging Face, or else from a peer or bootstrap node that has them"]
+    return [f"peers take {weights} from the server: if it is another machine, copy {adopt} there and give --adopt"]
 
 
 def _size(charter: "Charter", chosen: Chosen, *, is_chosen: bool) -> str:

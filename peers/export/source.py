@@ -11,11 +11,14 @@ A visit by invite needs a passport. The first of these gives one:
 import asyncio
 import os
 import signal
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from peers.export.frozen_source import provide
 from peers.lineage.base import Verified, verify_base
 from peers.lineage.history import read_run, require_state
 from peers.running import jurisdiction, state_folders
@@ -24,7 +27,8 @@ from swarm.charter.admission import Refused
 from swarm.charter.documents import read_document
 from swarm.charter.passport import SignedPassport
 from swarm.clock import unix_s
-from swarm.errors import PassportError, UsageError
+from swarm.corpora.folder import CorpusFolder
+from swarm.errors import NetworkError, PassportError, UsageError
 from swarm.identity.key import Identity
 from swarm.net.invite import Invite, decode
 from swarm.node.paths import CHARTER_NAME, IDENTITY_NAME
@@ -80,26 +84,49 @@ class Fetcher:
             return self.as_stranger(source, round_number)
         if not state_folders.is_held(joined):
             with state_folders.lock(joined):
-                return self._as_peer(source, round_number, joined)
+                return self._visit(source, self._peer(joined), round_number)
         self.warn(f"this machine's peer is using its passport: the model comes from {joined}, as far as that peer is")
         return self.base(joined, round_number)
 
+    def frozen(self, source: Path | Invite, base: Verified) -> None:
+        """Gets an adapter run's frozen weights to where `frozen_of(base.state, model)` looks. Raises as `provide`."""
+        model, peers_state = base.run.charter.model, list[Path]()
+        if model.is_adapter:
+            with suppress(UsageError):  # no home folder
+                peers_state.append(state_folders.place_of(base.run.id))
+            provide(base.state, model, peers_state, partial(self._frozen_from_peers, source), self.say)
+
+    def _frozen_from_peers(self, source: Path | Invite, folder: CorpusFolder, tell: Callable[[int], None]) -> None:
+        from swarm.observer.visit import fetch_frozen
+
+        joined = None if self.identity is not None or isinstance(source, Path) else _joined(source.run_id)
+        if isinstance(source, Path) or (joined is not None and state_folders.is_held(joined)):
+            raise NetworkError("other peers give them through the run's invite, while this machine's peer is stopped")
+        with ExitStack() as stack:
+            if joined is not None:
+                stack.enter_context(state_folders.lock(joined))
+            visitor = stack.enter_context(self._stranger()) if joined is None else self._peer(joined)
+            run_until_signal(fetch_frozen(source, visitor, folder, tell))
+
     def as_stranger(self, invite: Invite, round_number: int | None) -> Verified:
         """Visits a run with a throw-away key."""
+        with self._stranger() as visitor:
+            return self._visit(invite, visitor, round_number)
+
+    @contextmanager
+    def _stranger(self) -> Generator["Visitor"]:
         from swarm.node.outside import fresh_identity
         from swarm.observer.entrance import Visitor
 
         member = None if self.identity is None else Identity.load(self.identity)
         with fresh_identity() as key:
-            visitor = Visitor(key, lambda run: self._admitted(run, new_passport(run, Identity.load(key), member)))
-            return self._visit(invite, visitor, round_number)
+            yield Visitor(key, lambda run: self._admitted(run, new_passport(run, Identity.load(key), member)))
 
-    def _as_peer(self, invite: Invite, round_number: int | None, state: Path) -> Verified:
+    def _peer(self, state: Path) -> "Visitor":
         from swarm.observer.entrance import Visitor
 
         kept = passports.decode(read_document(state / PASSPORT_NAME, passports.MAX_PASSPORT_BYTES, PassportError))
-        visitor = Visitor(state / IDENTITY_NAME, lambda run: self._admitted(run, kept), state / LEDGER_NAME)
-        return self._visit(invite, visitor, round_number)
+        return Visitor(state / IDENTITY_NAME, lambda run: self._admitted(run, kept), state / LEDGER_NAME)
 
     def _admitted(self, run: Run, signed: SignedPassport) -> SignedPassport:
         self.check(run)

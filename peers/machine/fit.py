@@ -1,6 +1,7 @@
 """Compares the needs of a run with the room on this machine, with a remedy where something is too small."""
 
-from dataclasses import dataclass, field
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
@@ -8,6 +9,7 @@ from peers.machine.needs import DRIVER_BYTES, Choices, Needs, needs_of
 from peers.machine.resources import Room
 from peers.terminal.figures import in_bytes, in_mbit_s
 from swarm.charter import files
+from swarm.charter.manifest import Charter, Model
 from swarm.errors import CharterError, DeviceError, UsageError
 
 _TOO_LITTLE = 0.85
@@ -92,6 +94,15 @@ class Planned:
     """The user's limit; 0 for none."""
     anyway: bool = False
     """Whether to start even if the run is too large."""
+    frozen_here: Callable[[Model], tuple[int, int]] = lambda _: (0, 0)
+    """Bytes of a model's frozen weights that need no download, and those that need no room on the disk either."""
+
+    def needs(self, charter: Charter) -> Needs:
+        """The run's needs, without room for the frozen weights that the disk has already."""
+        needs = needs_of(charter, self.choices)
+        if not (charter.model.is_adapter and self.choices.has_trainer):
+            return needs
+        return replace(needs, disk_bytes=needs.disk_bytes - self.frozen_here(charter.model)[1])
 
 
 def check_fit(charter: Path, planned: Planned) -> list[str]:
@@ -105,7 +116,7 @@ def check_fit(charter: Path, planned: Planned) -> list[str]:
         rules = files.read(charter).charter
     except CharterError:
         return []  # the node reports the error
-    needs = needs_of(rules, planned.choices)
+    needs = planned.needs(rules)
     if 0 < planned.upload_bps < needs.least_link_bps:
         least = in_mbit_s(needs.least_link_bps)
         raise UsageError(f"--upload-limit: rounds do not wait for a peer that sends less than {least}")

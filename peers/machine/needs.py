@@ -147,7 +147,7 @@ def needs_of(charter: Charter, choices: Choices = Choices()) -> Needs:
         shared_bytes=round(shared * parameters),
         trainer_bytes=trainer_bytes,
         accelerator_bytes=accelerator_bytes,
-        disk_bytes=_LOGS_BYTES + round(disk * parameters),
+        disk_bytes=_LOGS_BYTES + round(disk * parameters) + choices.has_trainer * charter.model.adapter.frozen_bytes,
         round_bytes=round_bytes,
         least_link_bps=rule.slowest_bps / _PATIENCE or 8 * round_bytes / rule.ceiling_s,
     )

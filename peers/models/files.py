@@ -10,10 +10,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from peers.data.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, tokenizer_of
-from peers.models.frozen_files import fault_of, in_cache
+from peers.models.frozen_files import MISSING, fault_of, places
+from peers.models.hub import CONFIG_NAME, weight_names
 from swarm.charter.manifest import Model
 from swarm.charter.rules import MAX_ORIGIN_CHARACTERS
 from swarm.corpora import desk, frozen, model_files
+from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError
 from swarm.printable import printable
 from swarm.sandbox.start import SCRATCH_NAME
@@ -95,21 +97,31 @@ def await_frozen(node: "TrainerEnd", state: Path, model: Model) -> Path:
     while not desk.has_frozen(state / SCRATCH_NAME):
         if node.has_word(_LOOK_EVERY_S):
             raise NetworkError("the node ended before the frozen weights were here")
-    return frozen.folder_in(state, model.adapter).path
+    folder = frozen.folder_in(state, model.adapter)
+    return _closed(folder.path, folder)
 
 
 def frozen_of(state: Path, model: Model) -> Path:
-    """The verified folder with the frozen weights: below a state folder, or else in the Hugging Face cache.
+    """The verified folder with the frozen weights: below a state folder, or else in a cache of this user.
 
     Raises:
         ModelError: they are missing or changed.
     """
     folder, faults = frozen.folder_in(state, model.adapter), list[str]()
-    for place in filter(None, (folder.path, in_cache(model))):
+    for place in places(state, model):
         if not (fault := next(filter(None, (fault_of(place / file.name, file) for file in folder.files)), "")):
-            return place
+            return _closed(place, folder)
         faults.append(fault)
-    raise ModelError(f"the frozen weights are not here ({'; '.join(faults)}): start the peer, which fetches them")
+    if changed := [fault for fault in faults if not fault.endswith(MISSING)]:
+        raise ModelError(f"other frozen weights than the charter's: {changed[0]}. Delete that file, and try again")
+    raise ModelError(f"the frozen weights are not here, since {faults[0]}: start the peer, which fetches them")
+
+
+def _closed(place: Path, folder: CorpusFolder) -> Path:
+    """The place, unless transformers would load a file there that the charter does not name. Raises ModelError."""
+    if other := {CONFIG_NAME, *weight_names(place)} - {file.name for file in folder.files}:
+        raise ModelError(f"{place / min(other)} would be loaded, and is not among the charter's frozen weights")
+    return place
 
 
 def files_of(state: Path, model: Model) -> Path | None:

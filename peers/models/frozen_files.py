@@ -2,10 +2,11 @@
 
 import fcntl
 import os
-import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
+
+from platformdirs.unix import Unix
 
 from peers.models import hub
 from swarm.charter.manifest import Model
@@ -15,8 +16,10 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError
 from swarm.state.disk import told
 
+MISSING = "is missing"
 _FICLONE = 0x40049409
-"""`fcntl` has this name from Python 3.12 on."""
+"""Python names it from 3.12 on."""
+
 Count = Callable[[int], None]
 """Gets the number of bytes of each piece that was read."""
 
@@ -47,7 +50,7 @@ def fault_of(path: Path, file: File, count: Count = lambda _: None) -> str:
             return f"{path} has {size:,} bytes, and the charter's has {file.bytes:,}"
         is_same = file_digest(piece_digests(counted())) == file.digest
     except FileNotFoundError:
-        return f"{path} is missing"
+        return f"{path} {MISSING}"
     except OSError as error:
         return f"{path} cannot be read ({error.strerror})"
     return "" if is_same else f"{path} has other content than the charter's"
@@ -56,7 +59,7 @@ def fault_of(path: Path, file: File, count: Count = lambda _: None) -> str:
 def other_weights(fault: str, model: Model) -> ModelError:
     """The refusal of a folder that was typed."""
     return ModelError(
-        f"--adopt has other frozen weights than the charter's: {fault}. Give a folder with {model.origin}, or leave "
+        f"--adopt has other frozen weights than the charter's: {fault}. Give the folder of {model.origin}, or leave "
         "--adopt out"
     )
 
@@ -65,6 +68,14 @@ def in_cache(model: Model) -> Path | None:
     """The snapshot of the charter's commit in the Hugging Face cache, whole or not."""
     named = hub.pinned(model.origin)
     return named and hub.snapshot_in(named.cache, named.revision)
+
+
+def places(state: Path, model: Model) -> list[Path]:
+    """The folders in which commands look for the weights. The last one takes their downloads."""
+    own = kept = state / frozen.FOLDER_NAME
+    with suppress(RuntimeError):  # a user without a home folder
+        kept = Unix("tapestry").user_cache_path / frozen.FOLDER_NAME / model.adapter.frozen_digest
+    return [*filter(None, (own, in_cache(model))), kept]
 
 
 def check(folder: CorpusFolder, count: Count) -> list[str]:
@@ -96,6 +107,17 @@ def take(source: Path, folder: CorpusFolder, count: Count) -> list[str]:
     Raises:
         StateError: the disk refuses, or has no room for a copy.
     """
+    return _each(source, folder, count, _share)
+
+
+def point_to(source: Path, folder: CorpusFolder, count: Count) -> list[str]:
+    """As `take`, with symbolic links: a bootstrap node has no sandbox, and may have no room for a copy."""
+    return _each(source, folder, count, _point)
+
+
+def _each(
+    source: Path, folder: CorpusFolder, count: Count, put: Callable[[Path, CorpusFolder, int, Count], None]
+) -> list[str]:
     faults: list[str] = []
     for number in frozen.lacking(folder):
         file = folder.files[number]
@@ -103,11 +125,12 @@ def take(source: Path, folder: CorpusFolder, count: Count) -> list[str]:
             faults.append(fault)
             continue
         with told(folder.path):
-            _share((source / file.name).resolve(), folder, number)
+            folder.path.mkdir(exist_ok=True)
+            put(source / file.name, folder, number, count)
     return faults
 
 
-def _share(source: Path, folder: CorpusFolder, number: int) -> None:
+def _share(source: Path, folder: CorpusFolder, number: int, count: Count) -> None:
     """Makes a reflink, or else a hard link, or else a copy."""
     target, part = folder.path / folder.files[number].name, folder.part(number)
     with suppress(OSError), source.open("rb") as old, part.open("wb") as new:
@@ -116,23 +139,30 @@ def _share(source: Path, folder: CorpusFolder, number: int) -> None:
         return
     part.unlink(missing_ok=True)
     with suppress(OSError):
-        os.link(source, target)  # never by way of the part, which a download writes to
+        os.link(source.resolve(), target)  # never by way of the part, which a download writes to
         return
     frozen.require_room(folder)
-    shutil.copyfile(source, part)
+    for index, piece in enumerate(pieces_of(source)):
+        count(0)  # the check has counted these bytes
+        folder.put(number, index, piece)
     folder.finish(number)
 
 
-def point_to(source: Path, folder: CorpusFolder, count: Count) -> list[str]:
-    """As `take`, with symbolic links: a bootstrap node has no sandbox, and may have no room for a copy."""
-    faults: list[str] = []
-    for number in frozen.lacking(folder):
-        file = folder.files[number]
-        if fault := fault_of(source / file.name, file, count):
-            faults.append(fault)
-            continue
-        with told(folder.path):
-            folder.path.mkdir(parents=True, exist_ok=True)
-            (folder.path / file.name).unlink(missing_ok=True)
-            (folder.path / file.name).symlink_to((source / file.name).absolute())
-    return faults
+def _point(source: Path, folder: CorpusFolder, number: int, count: Count) -> None:
+    link = folder.path / folder.files[number].name
+    link.unlink(missing_ok=True)
+    link.symlink_to(source.absolute())
+
+
+def here_bytes(state: Path, adopted: Path | None, model: Model) -> tuple[int, int]:
+    """Bytes of the weights that seem to be on this machine, and those of them on the state folder's disk.
+
+    This only looks at sizes, for estimates: the contents may not be here yet.
+    """
+    here = linkable = 0
+    for place in filter(None, (state / frozen.FOLDER_NAME, adopted, in_cache(model))):
+        with suppress(OSError):
+            found = [path.stat() for path in place.iterdir() if frozen.is_name(path.name.removesuffix(".part"))]
+            here = max(here, sum(each.st_size for each in found))
+            linkable = max(linkable, sum(each.st_size for each in found if each.st_dev == state.stat().st_dev))
+    return min(here, model.adapter.frozen_bytes), min(linkable, model.adapter.frozen_bytes)

@@ -1,6 +1,7 @@
 """Turns a peer's options and its data into the settings of its node and of its trainer. Sends nothing."""
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -18,6 +19,7 @@ from peers.machine.fit import Planned
 from peers.machine.needs import Choices
 from peers.machine.resources import room_here
 from peers.machine.sandbox_level import HIGHEST, Allowed, choose_level
+from peers.models.frozen_files import here_bytes
 from peers.models.locate import resolve
 from peers.running.checks import script_words
 from peers.running.options import Options, checkpoint_bytes, sandbox_level
@@ -113,7 +115,11 @@ def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[T
         frozen_precision=device.frozen_precision,
         memory_bytes=training.memory_bytes,
     )
-    return training, device, Planned(room=room, choices=choices, upload_bps=options.upload_bps, anyway=options.anyway)
+    here = partial(here_bytes, options.folder, adopted)
+    planned = Planned(
+        room=room, choices=choices, upload_bps=options.upload_bps, anyway=options.anyway, frozen_here=here
+    )
+    return training, device, planned
 
 
 class OwnText:

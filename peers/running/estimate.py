@@ -1,4 +1,4 @@
-"""Estimates in a few lines the memory, disk and traffic that a run takes of this machine. Pure functions."""
+"""Estimates in a few lines the memory, disk and traffic that a run takes of this machine."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -6,13 +6,14 @@ from dataclasses import replace
 from peers.machine.accelerator import Device
 from peers.machine.daily import HOME_BPS, Company, Place
 from peers.machine.fit import Planned
-from peers.machine.needs import needs_of
+from peers.models.frozen_hub import asked_for
 from peers.running import reachability
 from peers.running.messages import how_to_stop, sentences
 from peers.running.options import Options
 from peers.terminal.figures import in_bytes, in_mbit_s
-from swarm.charter.manifest import Charter, Training
+from swarm.charter.manifest import Charter, Model, Training
 from swarm.node.scouting import Found
+from swarm.printable import printable
 
 _AUXILIARY = "this machine will be an auxiliary peer: it averages, may vote and keeps the model, and trains nothing"
 _FAST_BPS = 1e9
@@ -23,7 +24,7 @@ _LEAST_BPS = 8_000.0
 
 def lines(options: Options, charter: Charter, found: Found, device: Device, planned: Planned) -> Sequence[str]:
     """The lines that a user reads before the question."""
-    needs = needs_of(charter, planned.choices)
+    needs = planned.needs(charter)
     text = "your text, which never leaves it" if options.data else "text that the run brings"
     several = "" if planned.choices.devices == 1 else f"{planned.choices.devices} x "
     whose = "each GPU's" if several else "the GPU's"
@@ -41,6 +42,7 @@ def lines(options: Options, charter: Charter, found: Found, device: Device, plan
         f"{charter.run.name}: {shared}; {_others(found)}",
         _AUXILIARY if options.no_trainer else f"this machine will train on {text}, with {several}{device.name}",
         f"it takes up to {in_bytes(needs.memory_bytes)} of memory{gpu}, and {disk}",
+        *_frozen(charter.model, found, planned),
         *found.notes,
         *([] if found.reachable is None else [reachability.sentence(found.reachable)[0]]),
         *_use(charter, found, planned),
@@ -52,6 +54,21 @@ def lines(options: Options, charter: Charter, found: Found, device: Device, plan
         *(text for text, _ in ([] if found.clock is None else sentences(found.clock))),
         how_to_stop(options.state),
     )
+
+
+def _frozen(model: Model, found: Found, planned: Planned) -> list[str]:
+    """The download of an adapter run's frozen weights, and who will hear of it."""
+    if not (model.is_adapter and planned.choices.has_trainer):
+        return []
+    weights = f"it adapts {printable(model.origin)}, with {_count(model.adapter.frozen_parameters)} frozen parameters"
+    if not (size_bytes := model.adapter.frozen_bytes - planned.frozen_here(model)[0]):
+        return [f"{weights}, which seem to be on this machine"]
+    source = "other peers"
+    if asked_for(model.origin):
+        source = "Hugging Face, or else from other peers (HF_HUB_OFFLINE=1 asks only peers)"
+    minutes = 8 * size_bytes / max(found.down_bps, _LEAST_BPS) / 60 if found.down_bps else 0.0
+    lasting = f"; this link needs at least {minutes:,.0f} minutes" if minutes >= 2 else ""
+    return [f"{weights}: it downloads {in_bytes(size_bytes)} once, from {source}{lasting}"]
 
 
 def _others(found: Found) -> str:

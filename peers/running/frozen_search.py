@@ -1,6 +1,6 @@
 """Looks for a peer's frozen weights where its node may not: in the user's folders, and at the hub.
 
-    STATE/frozen -> --adopt -> the founder's folder -> the Hugging Face cache -> the hub -> (the node) other peers
+    STATE/frozen -> --adopt -> the Hugging Face cache -> the hub -> (the node) other peers
 
 A thread of the supervisor does this, so the peer can be stopped meanwhile.
 """
@@ -10,17 +10,21 @@ import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from peers.data.places import noted_place
-from peers.models import frozen_files
+from peers.models import frozen_files, frozen_hub
+from peers.models.hub import HubId
 from swarm import events
 from swarm.charter.manifest import Model
+from swarm.clock import process_s
 from swarm.corpora import desk, frozen
 from swarm.corpora.folder import CorpusFolder
+from swarm.errors import ModelError
 from swarm.node.config import NodeConfig
 from swarm.sandbox.start import SCRATCH_NAME
 from swarm.state.disk import replace_file
 
 _LOOK_EVERY_S = 0.1
+_PAUSES_S = (30.0, 900.0)
+"""The first and the longest pause after the hub has given nothing."""
 
 
 class _EndedError(Exception):
@@ -37,6 +41,7 @@ class Search:
         self._model = model
         self._adopted = adopted
         self._news = queue.SimpleQueue[events.Note | Exception]()
+        self._said: list[events.Note] = []
         self._ended = threading.Event()
         threading.Thread(target=self._run, daemon=True).start()
 
@@ -55,9 +60,10 @@ class Search:
             while not desk.has_model_files(self._state / SCRATCH_NAME):  # the contents are among them
                 if self._ended.wait(_LOOK_EVERY_S):
                     return
-            self._search(frozen.folder_in(self._state, self._model.adapter))
-            if not self._ended.is_set():
-                replace_file(self._state / frozen.SEARCHED_NAME, [])
+            folder = frozen.folder_in(self._state, self._model.adapter)
+            self._search(folder)
+            if self._settings.needs_frozen:
+                self._take_turns(folder)
         except _EndedError:
             pass
         except Exception as error:  # noqa: BLE001 - the supervisor raises it: its node would wait for ever
@@ -67,14 +73,44 @@ class Search:
         self._warn(frozen_files.check(folder, self._counter(f"in {folder.path} are checked")), "it is fetched again")
         if self._adopted is not None and (faults := self._take(self._adopted, folder)):
             raise frozen_files.other_weights(faults[0], self._model)
-        if not self._settings.needs_frozen:
-            return
-        charter = self._settings.charter
-        if charter and (noted := noted_place(Path(charter), self._model.adapter.frozen_digest)):
-            self._warn(self._take(noted, folder), "the peer looks elsewhere")
-        if cached := frozen_files.in_cache(self._model):
-            faults = [fault for fault in self._take(cached, folder) if not fault.endswith("is missing")]
+        if self._settings.needs_frozen and (cached := frozen_files.in_cache(self._model)):
+            faults = [fault for fault in self._take(cached, folder) if not fault.endswith(frozen_files.MISSING)]
             self._warn(faults, "delete it from the Hugging Face cache. The peer looks elsewhere")
+
+    def _take_turns(self, folder: CorpusFolder) -> None:
+        """Asks the hub, then leaves the folder to the node. The node gives it back whenever peers have failed too."""
+        named = frozen_hub.asked_for(self._model.origin)
+        turn, patience_s, pause_s, next_s = self._state / frozen.SEARCHED_NAME, frozen_hub.QUICK_S, 0.0, 0.0
+        while not self._ended.is_set():
+            if named and frozen.lacking(folder) and process_s() >= next_s:
+                before_bytes = frozen.missing_bytes(folder)
+                named = named if self._ask_hub(named, folder, patience_s) else None
+                pause_s = 0.0 if frozen.missing_bytes(folder) < before_bytes else _longer(pause_s)
+                patience_s, next_s = frozen_hub.PATIENT_S, process_s() + pause_s
+            self._require_peer()
+            replace_file(turn, [])
+            while turn.exists():
+                if self._ended.wait(_LOOK_EVERY_S) or not frozen.lacking(folder):
+                    return
+
+    def _ask_hub(self, named: HubId, folder: CorpusFolder, patience_s: float) -> bool:
+        """Returns whether the hub may be asked again."""
+        self._say(events.Note(text=f"asking Hugging Face for the frozen weights of {named.repo}", holds_up="files"))
+        try:
+            frozen_hub.download(named, folder, patience_s, self._teller("come from Hugging Face"))
+        except ModelError as error:
+            self._say(events.Note(text=f"{error}: this peer asks other peers", is_warning=True))
+            return not isinstance(error, frozen_hub.OtherWeightsError)
+        return True
+
+    def _say(self, note: events.Note) -> None:
+        if note not in self._said:
+            self._said.append(note)
+            self._news.put(note)
+
+    def _require_peer(self) -> None:
+        if self._ended.is_set():
+            raise _EndedError
 
     def _take(self, source: Path, folder: CorpusFolder) -> list[str]:
         return frozen_files.take(source, folder, self._counter(f"in {source} are checked"))
@@ -87,8 +123,7 @@ class Search:
         progress = frozen.Progress(doing, self._model.adapter.frozen_bytes, self._news.put)
 
         def tell(done_bytes: int) -> None:
-            if self._ended.is_set():
-                raise _EndedError
+            self._require_peer()
             progress(done_bytes)
 
         return tell
@@ -101,3 +136,7 @@ class Search:
             tell(done_bytes := done_bytes + size_bytes)
 
         return count
+
+
+def _longer(pause_s: float) -> float:
+    return min(max(2 * pause_s, _PAUSES_S[0]), _PAUSES_S[1])

@@ -1,13 +1,14 @@
 """Runs a peer from its checked options to its end. Read this file first."""
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from peers.machine.fit import check_fit
 from peers.models.brought import bring
+from peers.models.hub import has_weights
 from peers.running import by_invite, configs, pausing, public_name, state_folders, supervisor
 from peers.running.hours import parse_hours
 from peers.running.options import Options
@@ -16,8 +17,11 @@ from peers.running.screen import Screen
 from swarm import events
 from swarm.charter import files
 from swarm.clock import process_s
+from swarm.errors import CharterError, NetworkError, UsageError
 from swarm.identity.key import Identity
+from swarm.node.config import NodeConfig
 from swarm.node.paths import CHARTER_NAME
+from swarm.node.scouting import ScoutProcess
 from swarm.node.signals import stop_on_signals
 from swarm.node.state_lock import StateLock
 
@@ -65,8 +69,7 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         is_compared = charter.exists()
         if text is not None:
             node, training = text.add_to(node, training, screen)
-        known = Path(node.charter) if node.charter else charter
-        if not (known.exists() and files.read(known).charter.model.is_adapter):
+        if training.adopted and has_weights(training.adopted) and _trains_all_weights(node, training.hidden):
             bring(training.adopted, state, screen.say)
         first = first or supervisor.Peer(node, training, see, scout)
         first.settings = node
@@ -76,3 +79,14 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
             first = None
         with screen:
             return schedule.run(first, lambda: supervisor.Peer(replace(node, began_s=process_s()), training, see))
+
+
+def _trains_all_weights(node: NodeConfig, hidden: Sequence[Path]) -> bool:
+    """Whether adopted weights are the run's state 0. Frozen ones are not, and might not fit into memory in float32."""
+    charter = Path(node.state) / CHARTER_NAME
+    with suppress(NetworkError, CharterError, UsageError), ExitStack() as look:  # the node reports these
+        if not charter.exists():
+            look.callback(charter.unlink, missing_ok=True)  # the node must say that it trusts on first use
+            look.enter_context(ScoutProcess(node, hidden)).found()
+        return not files.read(charter).charter.model.is_adapter
+    return False

@@ -141,6 +141,11 @@ class CorpusFolder:
         Raises:
             StateError: the disk refuses, or holds other bytes.
         """
+        if not self.try_to_finish(number):
+            raise StateError(f"{self.part(number)} does not hold what was written to it: is the disk broken?")
+
+    def try_to_finish(self, number: int) -> bool:
+        """The same for unchecked bytes: removes wrong ones, and returns False. Raises StateError from the disk."""
         file = self.files[number]
         part = self._part(file)
         with told(part):
@@ -152,8 +157,9 @@ class CorpusFolder:
                 os.close(descriptor)
             if file_digest(piece_digests(pieces_of(part))) != file.digest:
                 part.unlink()
-                raise StateError(f"{part} does not hold what was written to it: is the disk broken?")
+                return False
             part.rename(self.path / file.name)
+        return True
 
     def read(self, number: int, index: int) -> bytes:
         """One piece of a whole file. Raises OSError."""

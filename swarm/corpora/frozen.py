@@ -2,7 +2,7 @@
 
     STATE/frozen/                      config, safetensors and their index, with their contents (`folder.py`)
     STATE/model-files/frozen.pieces    the same contents: every peer has them, with the weights or without
-    STATE/frozen.searched              by the supervisor: the folder is checked, and only peers can give the rest
+    STATE/frozen.searched              while it exists the node may write to the folder, and else the supervisor
 
 They travel like a corpus of one shard, and the charter names the digest of their contents.
 A file may be a hard link to a file of the user's. So it is replaced or removed, and never written to.
@@ -29,7 +29,7 @@ FOLDER_NAME = "frozen"
 CONTENTS_NAME = "frozen.pieces"
 SEARCHED_NAME = "frozen.searched"
 MAX_FILES = 1024
-_TELL_EVERY_S = 30.0
+_TELL_EVERY_S = 10.0
 _NAME = re.compile(r"config\.json|model\.safetensors\.index\.json|[^/]+\.safetensors")
 
 
@@ -59,7 +59,7 @@ def decode(encoded: bytes, adapter: Adapter) -> contents.Contents:
     except DataError as error:
         fault = str(error)
     else:
-        if other := [file.name for file in found.files if not _NAME.fullmatch(file.name)]:
+        if other := [file.name for file in found.files if not is_name(file.name)]:
             fault = f"{other[0]} is no config, safetensors file or index"
         elif len(found.files) > MAX_FILES:
             fault = f"they have more than {MAX_FILES} files"
@@ -70,14 +70,29 @@ def decode(encoded: bytes, adapter: Adapter) -> contents.Contents:
     raise ModelError(f"peers refuse these frozen weights ({fault}): the founder must adopt another model")
 
 
+def is_name(name: str) -> bool:
+    """Whether a file of this name may be one of the weights'."""
+    return _NAME.fullmatch(name) is not None
+
+
 def lacking(folder: CorpusFolder) -> list[int]:
     """The places of the files that are not here."""
     return [number for number in range(len(folder.files)) if not folder.has(number)]
 
 
+def whole_bytes(folder: CorpusFolder) -> int:
+    """The size of the files that are here."""
+    return folder.contents.bytes - sum(folder.files[number].bytes for number in lacking(folder))
+
+
+def missing_bytes(folder: CorpusFolder) -> int:
+    """The bytes that have yet to come."""
+    return sum(folder.files[number].bytes - folder.begun_bytes(number) for number in lacking(folder))
+
+
 def require_room(folder: CorpusFolder) -> None:
     """Raises StateError unless the disk can take the rest of the weights."""
-    needed_bytes = sum(folder.files[number].bytes - folder.begun_bytes(number) for number in lacking(folder))
+    needed_bytes = missing_bytes(folder)
     with told(folder.path):
         disk = shutil.disk_usage(folder.path)
     if disk.total and disk.free < needed_bytes:
@@ -106,9 +121,9 @@ async def fetch(
     """
     require_room(folder)
     for number in lacking(folder):
-        whole_bytes = folder.contents.bytes - sum(folder.files[each].bytes for each in lacking(folder))
+        before_bytes = whole_bytes(folder)
         fetching = FileFetch(caller, folder, number, liars, report, folder.files[number].name)
-        fetching.progress = lambda count, whole_bytes=whole_bytes: tell(whole_bytes + count)
+        fetching.progress = lambda count: tell(before_bytes + count)  # noqa: B023 - used within the turn
         await fetching.run(donors)  # these donors may have the next file, if not this one
     return not lacking(folder)
 

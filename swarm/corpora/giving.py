@@ -6,6 +6,7 @@ given.
 
 import asyncio
 from collections.abc import Callable, Collection
+from itertools import islice
 
 from swarm.corpora.contents import DIGEST_BYTES, file_digest, piece_digests, pieces_of
 from swarm.corpora.folder import CorpusFolder
@@ -20,7 +21,10 @@ from swarm.state.upload import Upload
 MAX_GUESTS = 8
 """Peers that get pieces at the same time."""
 _REMEMBERED = 256
-"""Files whose pieces' digests are cached: some 2 KiB for a shard."""
+"""Files whose pieces' digests are cached: some 2 KiB for a shard, and 32 KiB for a gigabyte."""
+_PIECES_AT_ONCE = 64
+_READING_S = 20.0
+"""A guest waits so long while a file is checked. Then it is told to come again, before it takes this peer for lost."""
 
 
 class Giver:
@@ -31,7 +35,7 @@ class Giver:
         self._say = say
         self._guests = Guests(MAX_GUESTS, upload)
         self._folders: dict[str, CorpusFolder] = {}
-        self._digests: dict[tuple[str, int], bytes] = {}
+        self._digests: dict[tuple[str, int], asyncio.Task[bytes | None]] = {}
         self._reading = asyncio.Lock()
 
     def offer(self, folder: CorpusFolder) -> None:
@@ -69,7 +73,12 @@ class Giver:
         number = request.file
         if not 0 <= number < len(folder.files):
             raise ProtocolError(f"a corpus has {len(folder.files)} files, there is no file {number}")
-        digests = await self._digests_of(folder, number)
+        try:
+            async with asyncio.timeout(_READING_S):
+                digests = await self._digests_of(folder, number)
+        except TimeoutError:
+            await stream.send(wire.Refusal(BUSY, "this peer checks its copy of the file just now"))
+            return
         if digests is None:
             await stream.send(wire.Missing())
             return
@@ -91,25 +100,36 @@ class Giver:
             check_asked(request.wanted, asked, len(digests) // DIGEST_BYTES, of="a file")
 
     async def _digests_of(self, folder: CorpusFolder, number: int) -> bytes | None:
-        """The digests of a file's pieces; None if the file is not here or differs from the contents."""
+        """The digests of a file's pieces; None if the file is not here or differs from the contents.
+
+        A file is read once for all guests, and to its end if they leave: gigabytes may take longer than they wait.
+        """
         key = folder.digest, number
         if not folder.has(number):
             self._digests.pop(key, None)
             return None
-        async with self._reading:  # so that a file is read once for all guests
-            known = self._digests.get(key)
-            if known is not None:
-                return known
-            file = folder.files[number]
-            try:
-                digests = await asyncio.to_thread(lambda: piece_digests(pieces_of(folder.path / file.name)))
-            except OSError as error:
-                self._say(f"{folder.path / file.name} cannot be read ({error.strerror}): nobody gets it from here")
-                return None
-            if file_digest(digests) != file.digest:
-                self._say(f"{folder.path / file.name} was changed since it was packed: nobody gets it from here")
-                return None
+        if key not in self._digests:
             if len(self._digests) >= _REMEMBERED:
                 del self._digests[next(iter(self._digests))]
-            self._digests[key] = digests
-            return digests
+            self._digests[key] = asyncio.create_task(self._read(folder, number))
+        digests = await asyncio.shield(self._digests[key])
+        if digests is None:
+            self._digests.pop(key, None)  # it may be mended
+        return digests
+
+    async def _read(self, folder: CorpusFolder, number: int) -> bytes | None:
+        file = folder.files[number]
+        path, parts = folder.path / file.name, list[bytes]()
+        pieces = pieces_of(path)
+        try:
+            async with self._reading:
+                # In parts, since a node that stops waits for its threads.
+                while part := await asyncio.to_thread(piece_digests, islice(pieces, _PIECES_AT_ONCE)):
+                    parts.append(part)
+        except OSError as error:
+            self._say(f"{path} cannot be read ({error.strerror}): nobody gets it from here")
+            return None
+        if file_digest(digests := b"".join(parts)) != file.digest:
+            self._say(f"{path} was changed since it was packed or adopted: nobody gets it from here. Put it back")
+            return None
+        return digests

@@ -11,6 +11,7 @@ from swarm.corpora import desk, frozen
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.supply import PATIENCE_S
 from swarm.identity.peer_id import PeerId
+from swarm.net.calls import Caller
 from swarm.node.config import NodeConfig
 from swarm.node.engine import Engine
 from swarm.sandbox.start import SCRATCH_NAME
@@ -24,12 +25,15 @@ _NOBODY = "start a peer that has them, or give `--adopt FOLDER` to this peer or 
 def begin(state: Path) -> None:
     """Takes back what was said of the weights before this start. Raises StateError."""
     desk.offer_frozen(state / SCRATCH_NAME, are_whole=False)
-    with told(state):
-        (state / frozen.SEARCHED_NAME).unlink(missing_ok=True)
+    _end_turn(state)
 
 
 async def keep(
-    config: NodeConfig, engine: Engine, donors: Callable[[], Sequence[PeerId]], sink: Callable[[events.AnyEvent], None]
+    config: NodeConfig,
+    engine: Engine,
+    donors: Callable[[], Sequence[PeerId]],
+    downloading: asyncio.Lock,
+    sink: Callable[[events.AnyEvent], None],
 ) -> None:
     """Gives each whole file from now on, and returns once the trainer has all. The model's files must be here.
 
@@ -42,36 +46,57 @@ async def keep(
     engine.giver.offer(folder)
     if not config.needs_frozen:
         return
-    while not (state / frozen.SEARCHED_NAME).exists():  # noqa: ASYNC110 - another process writes it
-        await asyncio.sleep(_LOOK_EVERY_S)
-    if frozen.lacking(folder):
-        await _download(engine, folder, donors, sink)
+    download = _Download(folder, sink)
+    await _own_turn(state)
+    while frozen.lacking(folder):
+        async with downloading:
+            if await download.ask(engine.caller, donors()):
+                break
+        _end_turn(state)
+        await asyncio.sleep(_ASK_AGAIN_S)
+        await _own_turn(state)
+    sink(events.Note(text="the frozen weights are here, checked against the charter", holds_up="files"))
     desk.offer_frozen(state / SCRATCH_NAME, are_whole=True)
 
 
-async def _download(
-    engine: Engine,
-    folder: CorpusFolder,
-    donors: Callable[[], Sequence[PeerId]],
-    sink: Callable[[events.AnyEvent], None],
-) -> None:
-    liars, named, faults, warn_s = set[PeerId](), set[PeerId](), list[str](), monotonic_s() + PATIENCE_S
+async def _own_turn(state: Path) -> None:
+    while not (state / frozen.SEARCHED_NAME).exists():  # noqa: ASYNC110 - another process writes it
+        await asyncio.sleep(_LOOK_EVERY_S)
 
-    def report(donor: PeerId, fault: str) -> None:
-        faults[:] = [fault]
-        if donor in liars - named:
-            named.add(donor)
+
+def _end_turn(state: Path) -> None:
+    with told(state):
+        (state / frozen.SEARCHED_NAME).unlink(missing_ok=True)
+
+
+class _Download:
+    """Remembers lying donors from one try to the next, and says why nothing comes."""
+
+    def __init__(self, folder: CorpusFolder, sink: Callable[[events.AnyEvent], None]) -> None:
+        self._folder = folder
+        self._sink = sink
+        self._liars, self._named = set[PeerId](), set[PeerId]()
+        self._fault = "no peer has it"
+        self._progress = frozen.Progress("come from other peers", folder.contents.bytes, sink)
+        self._warn_s = monotonic_s() + PATIENCE_S
+
+    async def ask(self, caller: Caller, donors: Sequence[PeerId]) -> bool:
+        """Returns whether all files are here. Raises StateError."""
+        if await frozen.fetch(caller, donors, self._folder, self._liars, self._report, self._tell):
+            return True
+        if monotonic_s() >= self._warn_s:
+            self._warn_s, name = math.inf, self._folder.files[frozen.lacking(self._folder)[0]].name
+            text = f"nobody gives {name} of the frozen weights so far ({self._fault}): {_NOBODY}"
+            self._sink(events.Note(text=text, is_warning=True, holds_up="files"))
+        return False
+
+    def _tell(self, done_bytes: int) -> None:
+        self._warn_s = monotonic_s() + PATIENCE_S
+        self._progress(done_bytes)
+
+    def _report(self, donor: PeerId, fault: str) -> None:
+        self._fault = fault
+        if donor in self._liars - self._named:
+            self._named.add(donor)
             text = f"{donor} gives other frozen weights than the charter's ({fault}): this peer asks the others"
-            sink(events.Note(text=text, is_warning=True))
-
-    tell = frozen.Progress("come from other peers", folder.contents.bytes, sink)
-    tell(folder.contents.bytes - sum(folder.files[number].bytes for number in frozen.lacking(folder)))
-    while not await frozen.fetch(engine.caller, donors(), folder, liars, report, tell):
-        if monotonic_s() >= warn_s:
-            warn_s, name = math.inf, folder.files[frozen.lacking(folder)[0]].name
-            text = (
-                f"nobody gives {name} of the frozen weights so far ({next(iter(faults), 'no peer has it')}): {_NOBODY}"
-            )
-            sink(events.Note(text=text, is_warning=True, holds_up="files"))
-        await asyncio.sleep(_ASK_AGAIN_S)
-    sink(events.Note(text="the frozen weights are here, checked against the charter", holds_up="files"))
+            self._sink(events.Note(text=text, is_warning=True))

@@ -229,7 +229,7 @@ async def _keep_model_files(
             sink(events.Note(text=text, is_warning=True, holds_up="files" if config.has_trainer else ""))
         await asyncio.sleep(_ASK_AGAIN_S)
     if charter.model.is_adapter:
-        await frozen_weights.keep(config, engine, donors, sink)
+        await frozen_weights.keep(config, engine, donors, downloading, sink)
     await asyncio.Event().wait()  # the end of one of its tasks ends the node
 
 

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from swarm.corpora import model_files
+from swarm.corpora import frozen, model_files
+from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -84,6 +85,29 @@ class Visit:
         self.say("downloading the tokenizer and the model's other files")
         if await model_files.fetch(caller, donors, run.charter, self.folder, lambda donor, fault: None) is None:
             raise NetworkError("no node that answers gave the tokenizer: try again while the bootstrap node is online")
+
+
+async def fetch_frozen(invite: Invite, visitor: Visitor, folder: CorpusFolder, tell: Callable[[int], None]) -> None:
+    """Visits a run for the frozen weights that a checked folder lacks. `tell` gets the bytes that are there.
+
+    Raises:
+        NetworkError: no node answers, or none gives them.
+        StateError: the disk refuses, or is too small.
+    """
+
+    async def over(network: Network) -> None:
+        entrance, liars, faults = await enter(network, invite, visitor), set[PeerId](), dict[PeerId, str]()
+        for salt in range(_TRIES):
+            await entrance.look()
+            some = _some_donors(entrance.caller.peer_id, entrance.known, salt)
+            await entrance.dial(some)
+            donors = list(dict.fromkeys([*entrance.seeds, *some]))
+            if await frozen.fetch(entrance.caller, donors, folder, liars, faults.__setitem__, tell):
+                return
+        name, why = folder.files[frozen.lacking(folder)[0]].name, next(iter(faults.values()), "none has it")
+        raise NetworkError(f"no peer gave {name} ({why}): try again while a peer that trains is online")
+
+    await from_outside(visitor.key, over)
 
 
 def _some_donors(me: PeerId, known: dict[PeerId, wire.Announcement], salt: int) -> list[PeerId]:

@@ -1,20 +1,24 @@
 """A peer of an adapter run gets the frozen weights from the bootstrap node or from its own disk, and trains."""
 
 import json
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from peers.export.source import Fetcher
 from peers.models.files import frozen_of
 from peers.running.supervisor import OUTPUT
 from swarm import events
 from swarm.charter import files
-from tests.long import LONG
+from swarm.net.invite import decode
+from tests.long import LAB, LONG
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import write_data
 from tests.processes.processes import Peer, Running, wait_for
+from tests.unit.corpora.weights import flip
 from tests.unit.peers.leaving.test_bundle import tapestry
 from tests.unit.peers.models.checkpoints import make_checkpoint
 
@@ -52,3 +56,36 @@ def test_a_peer_gets_the_weights_from_the_bootstrap_node_and_trains(start: Start
     model = files.read(peer.state / "charter.toml").charter.model
     for state in (peer.state, tmp_path / "b"):
         assert frozen_of(state, model) == state / "frozen"
+
+
+@LAB
+def test_adopted_weights_are_linked_and_never_become_state_0(start: Start, tmp_path: Path) -> None:
+    moved = (tmp_path / "model").rename(tmp_path / "moved")
+    peer = start(("--plain",), ("--adopt", moved))
+    assert peer.end() == 0 and peer.round == 2, peer.stderr
+    assert "taking the first weights" not in peer.stdout + peer.stderr and not (tmp_path / "b/frozen").exists()
+    assert not any("come from" in note.text and "frozen" in note.text for note in peer.happened(events.Note))
+    assert peer.happened(events.CharterReady)[0].trust == "first use"
+
+
+@LAB
+def test_other_adopted_weights_end_the_peer_and_the_bootstrap_node(start: Start, tmp_path: Path) -> None:
+    flip(changed := min(shutil.copytree(tmp_path / "model", tmp_path / "other").glob("*.safetensors")))
+    said = f"{changed} has other content than the charter's"
+    peer = start((), ("--adopt", changed.parent))
+    assert peer.end() == 1 and said in " ".join(peer.stderr.split())
+    papers = ("--charter", tmp_path / "run/charter.toml", "--state", tmp_path / "c", "--anyway")
+    node = Running("bootstrap", *papers, "--listen", LOOPBACK, "--adopt", changed.parent)
+    assert node.end() == 1 and said in " ".join(node.stderr.split())
+
+
+@LAB
+def test_a_command_gets_the_weights_from_a_plain_node_through_the_invite(
+    start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    start(("--plain", "--adopt", (tmp_path / "model").rename(tmp_path / "moved")), ("--no-trainer",)).kill()
+    invite, fetcher = decode((tmp_path / "b/invite").read_text()), Fetcher(scratch=tmp_path, say=print, warn=print)
+    base = fetcher.base(invite, 0)
+    fetcher.frozen(invite, base)
+    assert frozen_of(base.state, base.run.charter.model).is_relative_to(tmp_path / "cache")

@@ -4,7 +4,7 @@ import hashlib
 import json
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from typing import cast
@@ -22,7 +22,7 @@ class Hub(HTTPServer):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.files: dict[str, bytes] = {}
         self.fault = ""
-        """Empty, "gated", "busy" or "portal"; or for the weights "cut" or "damaged"; or for a data set "whole"."""
+        """Empty, "gated", "busy" or "portal"; or for the weights "cut" or "damaged"; or "whole", without ranges."""
         self.card: dict[str, object] = {}
         """The front matter of the data set's card. Its files are `files`."""
         self.sent_bytes = 0
@@ -62,7 +62,12 @@ class _Handler(BaseHTTPRequestHandler):
             hub.downloaded.append(name)
             if name.endswith(".safetensors"):
                 data = {"cut": data[:3], "damaged": data[::-1]}.get(hub.fault, data)
-        self._answer(200, headers, data)
+        if (wanted := self.headers["Range"]) and hub.fault != "whole":
+            data = data[int(wanted.removeprefix("bytes=").partition("-")[0]) :]
+            hub.sent_bytes += len(data)
+            self._answer(206, headers, data)
+        else:
+            self._answer(200, headers, data)
 
     def _of_dataset(self, hub: Hub, path: str) -> None:
         route, _, rest = path.partition("/")
@@ -98,7 +103,8 @@ class _Handler(BaseHTTPRequestHandler):
             self.send_header(name, value)
         self.end_headers()
         if self.command == "GET":
-            self.wfile.write(body)
+            with suppress(ConnectionError):  # the client has seen enough
+                self.wfile.write(body)
 
 
 def _described(name: str, data: bytes) -> dict[str, object]:

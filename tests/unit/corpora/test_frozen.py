@@ -1,0 +1,153 @@
+"""Frozen weights come from several donors, in bounded memory, and only as the charter names them."""
+
+import asyncio
+import shutil
+import tracemalloc
+from pathlib import Path
+from types import SimpleNamespace
+from typing import cast
+
+import pytest
+from msgspec.structs import replace
+
+from benchmarks.memory_network import run_virtual
+from swarm import events
+from swarm.corpora import desk, frozen, giving
+from swarm.corpora.contents import PIECE_BYTES
+from swarm.corpora.folder import CorpusFolder
+from swarm.errors import ModelError, StateError
+from swarm.identity.peer_id import PeerId
+from swarm.node import frozen_weights
+from swarm.node.config import NodeConfig
+from swarm.node.engine import Engine
+from tests.unit.corpora.town import Town
+from tests.unit.corpora.weights import FIRST, SECOND, files_in, flip, make_state, make_weights
+
+
+class Download:
+    """A node that needs the weights, beside a supervisor that finds none."""
+
+    def __init__(self, place: Path, first_bytes: int = 4 * PIECE_BYTES) -> None:
+        self.weights, self.state = make_weights(place / "weights", first_bytes), place / "state"
+        self.model, self.folder = make_state(self.state, self.weights)
+        self.town = Town(self.folder)
+        self.notes: list[events.Note] = []
+
+    def copy(self, name: str) -> CorpusFolder:
+        path = shutil.copytree(self.weights, self.weights.with_name(name))
+        return CorpusFolder(path, self.folder.encoded, self.folder.contents)
+
+    async def run(self, donors: list[PeerId]) -> None:
+        async def leave_turns() -> None:
+            while True:
+                (self.state / frozen.SEARCHED_NAME).touch()
+                await asyncio.sleep(1)
+
+        run = SimpleNamespace(charter=SimpleNamespace(model=self.model))
+        engine = SimpleNamespace(run_info=run, giver=SimpleNamespace(offer=id), caller=self.town.caller())
+        config, supervisor = (
+            NodeConfig(join=(), state=str(self.state), needs_frozen=True),
+            asyncio.create_task(leave_turns()),
+        )
+        await frozen_weights.keep(config, cast(Engine, engine), lambda: donors, asyncio.Lock(), self.notes.append)
+        supervisor.cancel()
+        assert files_in(self.folder.path) == files_in(self.weights) and desk.has_frozen(self.state / "trainer")
+
+    @property
+    def warnings(self) -> list[str]:
+        return [note.text for note in self.notes if note.is_warning]
+
+
+def test_donors_complete_each_other_and_an_unfinished_file(tmp_path: Path) -> None:
+    download = Download(tmp_path)
+    one, two = download.copy("one"), download.copy("two")
+    (one.path / FIRST).unlink()
+    (two.path / SECOND).unlink()
+    begun = (download.weights / FIRST).read_bytes()[: 3 * PIECE_BYTES]
+    (download.folder.path / f"{FIRST}.part").write_bytes(bytes(PIECE_BYTES) + begun[PIECE_BYTES:])
+    read: list[tuple[int, int]] = []
+    two.read = lambda number, index: (read.append((number, index)), CorpusFolder.read(two, number, index))[1]
+
+    async def scenario() -> None:
+        await download.run([await download.town.add(1, one), await download.town.add(2, two)])
+
+    run_virtual(scenario())
+    assert sorted(index for number, index in read if two.files[number].name == FIRST) == [0, 3]
+    assert "come from other peers" in download.notes[0].text and not download.warnings
+
+
+def test_a_lying_donor_is_named_with_the_file_and_the_peer_waits_for_another(tmp_path: Path) -> None:
+    download = Download(tmp_path, 100)
+    lying, changed = download.copy("lying"), download.copy("changed")
+    lying.read = lambda number, index: b"other"
+    flip(changed.path / FIRST)
+
+    async def scenario() -> PeerId:
+        donors = [await download.town.add(1, lying), await download.town.add(2, changed)]
+        running = asyncio.create_task(download.run(donors))
+        await asyncio.sleep(80)
+        assert not desk.has_frozen(download.state / "trainer")
+        donors.append(await download.town.add(3, download.copy("honest")))
+        await running
+        return donors[0]
+
+    liar = run_virtual(scenario())
+    lie, wait = download.warnings
+    assert f"{liar} gives other frozen weights than the charter's (dropped as a source of config.json" in lie
+    assert f"nobody gives {FIRST}" in wait and "--adopt FOLDER" in wait
+    assert f"{changed.path / FIRST} was changed" in download.town.said[0]
+
+
+def test_a_donor_that_checks_a_large_file_for_minutes_reads_it_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    download, read, checked = Download(tmp_path, 100), giving.Giver._read, list[int]()
+
+    async def slowly(self: giving.Giver, folder: CorpusFolder, number: int) -> bytes | None:
+        checked.append(number)
+        await asyncio.sleep(200)
+        return await read(self, folder, number)
+
+    async def scenario() -> None:
+        await download.run([await download.town.add(1, download.copy("slow"))])
+
+    monkeypatch.setattr(giving.Giver, "_read", slowly)
+    run_virtual(scenario())
+    assert checked == [0, 1, 2, 3] and not download.warnings
+
+
+def test_a_resumed_file_is_not_read_into_memory(tmp_path: Path) -> None:
+    download = Download(tmp_path, 32 * PIECE_BYTES)
+    shutil.copyfile(download.weights / FIRST, download.folder.path / f"{FIRST}.part")
+
+    async def scenario() -> int:
+        donors = [await download.town.add(1, download.copy("donor"))]
+        tracemalloc.start()
+        assert await frozen.fetch(download.town.caller(), donors, download.folder, set(), download.town.report, id)
+        return tracemalloc.get_traced_memory()[1]
+
+    try:
+        assert run_virtual(scenario()) < 8 * PIECE_BYTES
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("name", ["modeling.py", "pytorch_model.bin", "adapter_config.json"])
+def test_only_config_safetensors_and_index_travel(tmp_path: Path, name: str) -> None:
+    (make_weights(tmp_path / "weights", 1) / name).touch()
+    model, _ = make_state(tmp_path / "state", tmp_path / "weights")
+    with pytest.raises(ModelError, match=f"{name} is no config, safetensors file or index"):
+        frozen.folder_in(tmp_path / "state", model.adapter)
+
+
+def test_the_weights_are_no_larger_than_the_charter_says(tmp_path: Path) -> None:
+    model, _ = make_state(tmp_path / "state", make_weights(tmp_path / "weights", 1))
+    with pytest.raises(ModelError, match="and the charter says 5"):
+        frozen.folder_in(tmp_path / "state", replace(model.adapter, frozen_bytes=5))
+
+
+def test_a_small_disk_is_named_before_any_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    download = Download(tmp_path)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=10**9, free=PIECE_BYTES))
+    with pytest.raises(StateError, match=r"the frozen weights need .* make room there"):
+        run_virtual(download.run([]))

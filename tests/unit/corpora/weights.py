@@ -1,0 +1,47 @@
+"""Frozen weights of random bytes, and the state folder of a peer that knows only their contents."""
+
+import json
+import random
+from pathlib import Path
+
+from swarm.charter.manifest import Adapter, Model
+from swarm.corpora import contents, frozen
+from swarm.corpora.contents import PIECE_BYTES
+from swarm.corpora.folder import CorpusFolder
+from tests.unit.peers.models.stand_in_hub import COMMIT, REPO
+
+FIRST, SECOND = "model-1.safetensors", "model-2.safetensors"
+FIRST_BYTES = 4 * PIECE_BYTES + 7
+
+
+def make_weights(folder: Path, first_bytes: int = FIRST_BYTES) -> Path:
+    folder.mkdir(parents=True)
+    (folder / "config.json").write_text("{}")
+    (folder / "model.safetensors.index.json").write_text(json.dumps({"weight_map": {"a": FIRST, "b": SECOND}}))
+    (folder / FIRST).write_bytes(random.Random(1).randbytes(first_bytes))
+    (folder / SECOND).write_bytes(random.Random(2).randbytes(1000))
+    return folder
+
+
+def make_state(state: Path, weights: Path) -> tuple[Model, CorpusFolder]:
+    """The run's model, which is the stand-in hub's, and the peer's empty folder."""
+    encoded = frozen.contents_of(weights, [path.name for path in weights.iterdir()])
+    adapter = Adapter(rank=4, frozen_digest=contents.digest_of(encoded), frozen_bytes=contents.decode(encoded).bytes)
+    (state / "model-files").mkdir(parents=True)
+    (state / "model-files" / frozen.CONTENTS_NAME).write_bytes(encoded)
+    model = Model(
+        config_json="{}", parameters=8, schema_digest="", state_digest="", origin=f"{REPO}@{COMMIT}", adapter=adapter
+    )
+    return model, CorpusFolder.begin(state / frozen.FOLDER_NAME, encoded)
+
+
+def flip(path: Path) -> None:
+    """Changes one bit in place."""
+    with path.open("r+b") as file:
+        first = file.read(1)[0]
+        file.seek(0)
+        file.write(bytes([first ^ 1]))
+
+
+def files_in(folder: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in folder.iterdir() if path.name != contents.CONTENTS_NAME}

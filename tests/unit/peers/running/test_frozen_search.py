@@ -1,0 +1,209 @@
+"""A peer's search for the frozen weights on its machine and at the hub, and that of commands."""
+
+import errno
+import fcntl
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from huggingface_hub import constants
+
+from peers.export.frozen_source import provide
+from peers.models import frozen_files, frozen_hub
+from peers.models.files import frozen_of
+from peers.running.frozen_search import Search
+from swarm.corpora import desk, frozen
+from swarm.corpora.contents import PIECE_BYTES
+from swarm.corpora.folder import CorpusFolder
+from swarm.errors import ModelError, NetworkError
+from swarm.node.config import NodeConfig
+from tests.unit.corpora.weights import FIRST, FIRST_BYTES, SECOND, files_in, flip, make_state, make_weights
+from tests.unit.peers.models.stand_in_hub import COMMIT, REPO, Hub, stand_in_hub
+
+
+class Machine:
+    def __init__(self, place: Path, hub: Hub) -> None:
+        self.hub, self.state, self.weights = hub, place / "state", make_weights(place / "weights")
+        self.snapshot = place / "hub" / f"models--{REPO.replace('/', '--')}" / "snapshots" / COMMIT
+        self.model, self.folder = make_state(self.state, self.weights)
+        self.turn = self.state / frozen.SEARCHED_NAME
+        self.searches: list[Search] = []
+        hub.files = files_in(self.weights)
+        desk.offer_model_files(self.state / "trainer", are_whole=True)
+
+    def start(self, adopted: Path | None = None, *, trains: bool = True) -> str:
+        """Searches until it is the node's turn. Returns the warnings."""
+        self.end()
+        self.turn.unlink(missing_ok=True)
+        config = NodeConfig(join=(), state=str(self.state), needs_frozen=trains)
+        self.searches.append(Search(config, self.model, adopted))
+        return self.until(self.turn.exists if trains else lambda: self.is_whole)
+
+    def until(self, is_done: Callable[[], bool]) -> str:
+        notes, until_s = [], time.monotonic() + 60
+        while not is_done():
+            assert time.monotonic() < until_s
+            notes += self.searches[-1].news()
+            time.sleep(0.005)
+        return "\n".join(note.text for note in (*notes, *self.searches[-1].news()) if note.is_warning)
+
+    def end(self) -> None:
+        for search in self.searches:
+            search.end()
+
+    def fill_cache(self) -> None:
+        self.snapshot.mkdir(parents=True)
+        for blob in shutil.copytree(self.weights, self.snapshot.parents[1] / "blobs").iterdir():
+            (self.snapshot / blob.name).symlink_to(Path("..", "..", "blobs", blob.name))
+
+    @property
+    def is_whole(self) -> bool:
+        return not frozen.lacking(self.folder) and files_in(self.folder.path) == files_in(self.weights)
+
+
+@pytest.fixture
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Machine]:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(fcntl, "ioctl", _refuse)  # some file systems have reflinks
+    with stand_in_hub(tmp_path / "hub") as hub:
+        yield (made := Machine(tmp_path, hub))
+        made.end()
+
+
+def _refuse(*_: object) -> None:
+    raise OSError(errno.EXDEV, "Invalid cross-device link")
+
+
+@pytest.mark.parametrize("trains", [True, False])
+def test_an_adopted_folder_is_linked(machine: Machine, trains: bool) -> None:
+    assert not machine.start(machine.weights, trains=trains)
+    assert (machine.folder.path / FIRST).samefile(machine.weights / FIRST) and machine.is_whole
+    assert not machine.hub.requests
+
+
+def test_a_folder_on_another_disk_is_copied(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "link", _refuse)
+    assert not machine.start(machine.weights) and machine.is_whole
+
+
+@pytest.mark.parametrize(
+    ("change", "said"),
+    [(flip, "has other content"), (Path.unlink, "is missing"), (lambda path: path.write_bytes(b"x"), "has 1 bytes")],
+)
+def test_other_adopted_weights_are_refused(machine: Machine, change: Callable[[Path], object], said: str) -> None:
+    change(machine.weights / SECOND)
+    with pytest.raises(ModelError, match=f"{machine.weights / SECOND} {said}.*{REPO}@{COMMIT}, or leave --adopt out"):
+        machine.start(machine.weights)
+
+
+def test_a_changed_file_is_replaced_and_the_cache_is_never_written(machine: Machine) -> None:
+    machine.fill_cache()
+    assert frozen_of(machine.state, machine.model) == machine.snapshot
+    assert not machine.start() and not machine.hub.requests
+    assert (machine.folder.path / FIRST).samefile(machine.snapshot / FIRST)
+    flip(machine.snapshot / FIRST)
+    cached = files_in(machine.snapshot)
+    with pytest.raises(ModelError, match=f"{machine.folder.path / FIRST} has other content.*Delete that file"):
+        frozen_of(machine.state, machine.model)
+    (machine.folder.path / "model.safetensors").touch()
+    own, of_cache = machine.start().splitlines()
+    assert str(machine.folder.path / FIRST) in own and f"{machine.snapshot / FIRST} has other content" in of_cache
+    assert machine.is_whole and machine.hub.downloaded == [FIRST] and files_in(machine.snapshot) == cached
+
+
+def test_an_index_cannot_name_other_files(machine: Machine, tmp_path: Path) -> None:
+    (machine.weights / SECOND).unlink()
+    model, folder = make_state(tmp_path / "other", machine.weights)
+    frozen_files.take(machine.weights, folder, id)
+    with pytest.raises(ModelError, match=f"{SECOND} would be loaded"):
+        frozen_of(tmp_path / "other", model)
+
+
+@pytest.mark.parametrize(("is_right", "fault"), [(True, ""), (False, ""), (True, "whole")])
+def test_the_hub_goes_on_with_an_unfinished_file(machine: Machine, is_right: bool, fault: str) -> None:
+    begun = machine.hub.files[FIRST][: 3 * PIECE_BYTES]
+    (machine.folder.path / f"{FIRST}.part").write_bytes(begun if is_right else begun[::-1])
+    machine.hub.fault = fault
+    assert not machine.start() and machine.is_whole
+    assert fault or (machine.hub.sent_bytes < FIRST_BYTES - 2 * PIECE_BYTES) == is_right
+
+
+@pytest.mark.parametrize(
+    ("fault", "said"),
+    [
+        ("gated", "accept its terms there, then log in"),
+        ("busy", "it answers 503"),
+        ("portal", "config.json is larger than the charter's"),
+        ("cut", f"{FIRST} broke off"),
+        ("damaged", f"{FIRST} has other content than the charter's"),
+    ],
+)
+def test_peers_are_asked_when_the_hub_fails(machine: Machine, fault: str, said: str) -> None:
+    machine.hub.fault = fault
+    warning = machine.start()
+    assert said in warning and warning.endswith("this peer asks other peers")
+    assert not (machine.folder.path / FIRST).exists()
+
+
+def test_the_hub_cannot_send_more_than_the_charter_names(machine: Machine) -> None:
+    machine.hub.files[FIRST] *= 2
+    assert f"its {FIRST} is larger than the charter's" in machine.start()
+    assert (machine.folder.path / f"{FIRST}.part").stat().st_size <= FIRST_BYTES
+    asked = machine.hub.requests
+    machine.turn.unlink()
+    machine.until(machine.turn.exists)
+    assert machine.hub.requests == asked
+
+
+def test_a_silent_hub_is_left(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(frozen_hub, "SILENT_S", 0.05)
+    machine.hub.shutdown()  # its port still takes connections
+    assert "it cannot be reached: check the network, or HTTPS_PROXY" in machine.start()
+
+
+def test_a_slow_hub_is_left_and_asked_again_when_peers_have_nothing(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(frozen_hub, "QUICK_S", 1e-9)
+    monkeypatch.setattr(frozen_hub, "LEAST_BPS", 1e15)
+    assert "it sends less than" in machine.start() and not machine.is_whole
+    machine.turn.unlink()
+    assert not machine.until(machine.turn.exists) and machine.is_whole
+
+
+def test_hf_hub_offline_keeps_the_peer_from_the_hub(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    assert not machine.start() and not machine.hub.requests and not machine.is_whole
+
+
+@pytest.mark.parametrize("fault", ["", "gated"])
+def test_a_command_downloads_once(machine: Machine, tmp_path: Path, fault: str) -> None:
+    asked: list[CorpusFolder] = []
+
+    def from_peers(folder: CorpusFolder, tell: Callable[[int], None]) -> None:
+        asked.append(folder)
+        frozen_files.take(machine.weights, folder, tell)
+
+    machine.hub.fault = fault
+    for _ in range(2):
+        provide(machine.state, machine.model, (), from_peers, id)
+    assert frozen_of(machine.state, machine.model).is_relative_to(tmp_path / "cache")
+    assert (len(asked), machine.hub.requests) == ((1, 1) if fault else (0, 4))
+
+
+def test_a_command_names_why_each_source_failed(machine: Machine) -> None:
+    def from_peers(*_: object) -> None:
+        raise NetworkError("no peer gave it")
+
+    machine.hub.fault = "gated"
+    with pytest.raises(NetworkError, match=r"it is gated.*; no peer gave it$"):
+        provide(machine.state, machine.model, (), from_peers, id)
+
+
+def test_estimates_leave_out_what_the_machine_has(machine: Machine) -> None:
+    assert frozen_files.here_bytes(machine.state, None, machine.model) == (0, 0)
+    machine.fill_cache()
+    assert frozen_files.here_bytes(machine.state, None, machine.model) == (machine.model.adapter.frozen_bytes,) * 2
