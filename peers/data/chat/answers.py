@@ -1,19 +1,20 @@
 """Finds the answers in a rendered conversation.
 
-A template with generation marks says where they are. For any other, each answer is rendered as the last turn. It
-begins behind the generation prompt, and ends with the token that ends the turn.
+A template with generation marks says where they are, and `conventions.py` does for some others. For any other, each
+answer is rendered as the last turn. It begins behind the generation prompt, and ends with the token that ends the turn.
 
-Some templates rewrite earlier answers: Qwen3's drops their reasoning. Each answer then stands as the model writes it,
-which is also what TRL's training templates do.
+Some templates rewrite earlier answers, such as by dropping their reasoning. Each answer then stands as the model writes
+it.
 """
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from os.path import commonprefix
 from typing import Any
 
 from peers.data.chat.controls import Piece
+from peers.data.chat.conventions import convention_of
 from peers.data.chat.conversation import Turn
 from peers.data.chat.rendering import RefusedError, Renderer
 from swarm.errors import ModelError
@@ -36,43 +37,62 @@ class _Answer:
 
 
 class Answers:
-    """What a template makes of the assistant's turns."""
+    """A template's way with the assistant's turns."""
 
     def __init__(self, renderer: Renderer, added: re.Pattern[str]) -> None:
-        """`added` matches the tokenizer's added tokens. Raises ModelError if the template renders no answer."""
+        """`added` matches the tokenizer's added tokens. Raises ModelError if the template fails on plain turns."""
         self.renderer = renderer
         self._added = added
+        self._convention = convention_of(renderer.source)
         try:
             last = renderer.render([_ASKED, _ANSWERED]).text
             earlier = renderer.render([_ASKED, _ANSWERED, _ASKED]).text
+            asked, prompt = (renderer.render([_ASKED], asks=asks).text for asks in (False, True))
         except RefusedError as error:
             raise ModelError(f"the chat template fails on a question with its answer: {str(error)!r}") from None
-        if _STAND_IN not in last:
-            raise ModelError("the chat template leaves the assistant's answer out")
-        self.turn_tokens = frozenset(added.findall(earlier))
-        """The added tokens of a plain conversation."""
-        closing = last.rpartition(_STAND_IN)[2]
-        end = added.search(closing)
-        self.end_token = end.group() if end else ""
-        """Empty if only the next turn shows that an answer has ended."""
+        self.are_rendered = _STAND_IN in last
+        closing, following = (text.partition(_STAND_IN)[2] for text in (last, earlier))
+        self.turn_tokens = frozenset([*added.findall(following), *added.findall(prompt, _shared(asked, prompt))[:1]])
+        """The added tokens that begin and end turns."""
+        # Some templates end a turn with two tokens. Others always go on with the next answer's beginning.
+        ends = [] if asked == prompt else list(added.finditer(closing, 0, _shared(closing, following)))
+        end = ends[-1] if ends else added.search(closing)
+        first = added.search(following)
         self._behind = closing[end.end() :] if end else ""
-        self._earlier_closing = self._closing(earlier, closing)
+        self._next = first.group() if first and not end and following[: first.start()] == closing else ""
+        """The token that begins a user's turn, if only that shows the end of an answer."""
+        self.end_token = end.group() if end else self._next
+        """Empty if the template ends answers with plain text."""
+        self._earlier_end = self.end_token if ends or not first else first.group() if self.end_token else ""
+        self._closing = closing
 
-    def _closing(self, earlier: str, closing: str) -> str:
-        """The text that ends an answer if other turns follow."""
-        end = self._added.search(earlier.rpartition(_STAND_IN)[2])
-        return end.group() if end and self.end_token else closing
-
-    def pieces(self, turns: Sequence[Turn], answers: Sequence[int], tools: Tools) -> Iterator[Piece]:
+    def pieces(self, turns: Sequence[Turn], answers: Sequence[int], tools: Tools) -> Iterable[Piece]:
         """The conversation's text in pieces. Raises RefusedError, or ModelError for a template beyond its limits."""
+        spoken = [number for number, turn in enumerate(turns) if turn["role"] == "assistant"]
+        text, spans = "", list[tuple[int, int]]()
         if self.renderer.has_marks:
             whole = self.renderer.render(turns, tools)
-            spoken = [number for number, turn in enumerate(turns) if turn["role"] == "assistant"]
-            if whole.marked and list(answers) == spoken:
-                return _cut(whole.text, whole.marked)
-            if len(whole.marked) == len(spoken):
-                return _cut(whole.text, [span for at, span in zip(spoken, whole.marked, strict=True) if at in answers])
+            text, spans = whole.text, whole.marked
+        elif self._convention is not None:
+            if self._convention.as_written:
+                text = "".join(piece for piece, _ in self._by_prefixes(turns, spoken, tools))
+            else:
+                text = self._ended(turns, tools)
+            spans = self._convention.spans(text)
+        if spans and list(answers) == spoken:
+            return _cut(text, spans)
+        if len(spans) == len(spoken):
+            return _cut(text, [span for turn, span in zip(spoken, spans, strict=True) if turn in answers])
         return self._by_prefixes(turns, answers, tools)
+
+    def _ended(self, turns: Sequence[Turn], tools: Tools) -> str:
+        """Turns as text, with the token that ends the last one."""
+        text = self.renderer.render(turns, tools).text
+        if not self._next or "tool_calls" not in turns[-1]:
+            return text + self._next
+        answered = self.renderer.render([*turns, {"role": "tool", "content": ""}], tools).text
+        found = self._added.search(answered, _shared(text, answered))
+        return text + (found.group() if found else self._next)
 
     def _by_prefixes(self, turns: Sequence[Turn], answers: Sequence[int], tools: Tools) -> Iterator[Piece]:
         before: _Answer | None = None
@@ -88,7 +108,7 @@ class Answers:
     def last_answer(self, turns: Sequence[Turn], tools: Tools) -> _Answer:
         """Raises RefusedError, or ModelError for a template beyond its limits."""
         render, last = self.renderer.render, len(turns) - 1
-        text = render(turns, tools).text
+        text = self._ended(turns, tools)
         prompt = render(turns[:last], tools, asks=True).text if last else ""
         start = len(prompt)
         if not last or not text.startswith(prompt):
@@ -118,15 +138,11 @@ class Answers:
         changed = [*turns[:following], {**turns[following], "content": _STAND_IN}, *turns[following + 1 :]]
         inside = _shared(answer.text, self.renderer.render(changed[: answer.turn + 1], tools).text)
         inside = min(inside, answer.start)
-        if not self._earlier_closing:  # the next turn begins with the last added token before its content
-            found = list(self._added.finditer(answer.text, 0, inside))
-            if found:
-                return found[-1].start()
-            raise RefusedError("earlier answers are rewritten, and nothing ends them")
-        endings = {self._earlier_closing, *self._added.findall(before.text[before.start : before.end])[-1:]}
+        own = self._added.findall(before.text, before.start, before.end)[-1:] if self.end_token else [self._closing]
+        endings = filter(None, (self._earlier_end, *own))
         ends = [at + len(ending) for ending in endings if (at := answer.text.rfind(ending, 0, inside)) >= 0]
         if not ends:
-            raise RefusedError("earlier answers are rewritten, and nothing ends them")
+            raise RefusedError("it rewrites earlier answers, and nothing ends them")
         return max(ends)
 
 

@@ -5,7 +5,7 @@
     conversations                 [{"from": ..., "value": ...}, ...], as in ShareGPT
     instruction, input, output    as in Alpaca; `input` may be missing
 
-`system` and `tools` may stand beside each. If a row has several layouts, the first that is not null counts.
+`system` and `tools` may stand beside each but two texts. If a row has several layouts, the first that is not null counts.
 """
 
 from collections.abc import Sequence
@@ -71,21 +71,18 @@ def _is_empty(value: object) -> bool:
 
 
 def _completed(fields: Row, key: str, where: str) -> Conversation | Cause:
-    """Two texts are joined as they are, as TRL does. With `response` or a system prompt, they are turns."""
-    prompt, completion = fields["prompt"], fields[key]
-    asked = turns_in(prompt, "prompt", where) if _is_list(prompt) else [_said("user", fields, "prompt", where)]
-    is_listed = isinstance(completion, list) or (_is_list(prompt) and _is_list(completion))
-    answered = turns_in(completion, key, where) if is_listed else [_said("assistant", fields, key, where)]
-    turns = [*((turn, False) for turn, _ in asked), *answered]
-    if _is_list(prompt) or is_listed:
-        return _made(turns, "completion" if len(answered) == 1 else "turns", fields, where)
-    if key == "completion" and _is_empty(fields.get("system")):
-        return Conversation(tuple(turn for turn, _ in turns), (1,), "plain", where=where)
-    return _made(turns, "turns", fields, where)
-
-
-def _is_list(value: object) -> bool:
-    return isinstance(value, list) or are_turns(value)
+    """Two texts are joined as they are, as TRL does. With `response` in place of `completion`, they are turns."""
+    pair = (("user", "prompt"), ("assistant", key))
+    in_cells = all(are_turns(fields[name]) for _, name in pair)  # a table holds lists as text
+    are_lists = [in_cells or isinstance(fields[name], list) for _, name in pair]
+    asked, answered = (
+        turns_in(fields[name], name, where) if is_list else [_said(role, fields, name, where)]
+        for (role, name), is_list in zip(pair, are_lists, strict=True)
+    )
+    if key == "completion" and not any(are_lists):
+        return Conversation((asked[0][0], answered[0][0]), (1,), "plain", where=where)
+    form = "completion" if any(are_lists) and len(answered) == 1 else "turns"
+    return _made([*((turn, False) for turn, _ in asked), *answered], form, fields, where)
 
 
 def _instructed(fields: Row, key: str, where: str) -> _Marked:
@@ -122,10 +119,11 @@ def _text(fields: Row, key: str, where: str) -> str:
 
 def _made(marked: Sequence[tuple[Turn, bool]], form: Form, fields: Row, where: str) -> Conversation | Cause:
     """The conversation up to its last answer: later turns teach nothing."""
-    if not _is_empty(fields.get("system")) and all(turn["role"] != "system" for turn, _ in marked):
+    system = fields.get("system")
+    if isinstance(system, str) and system.strip() and all(turn["role"] != "system" for turn, _ in marked):
         marked = [_said("system", fields, "system", where), *marked]
     answers = tuple(number for number, (_, is_learnt) in enumerate(marked) if is_learnt)
     if not answers:
         return Cause.NO_ANSWER
     turns = tuple(turn for turn, _ in marked[: answers[-1] + 1])
-    return Conversation(turns, answers, form, tools_in(fields.get("tools"), where), where)
+    return Conversation(turns, answers, form, tools_in(fields.get("tools")), where)

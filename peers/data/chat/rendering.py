@@ -15,7 +15,7 @@ from peers.data.chat.conversation import Turn
 from swarm.errors import ModelError
 
 MOST_ADDED_CHARACTERS = 2**20
-"""What a template may write beyond `_GROWTH` times the conversation."""
+"""A template may write so many, beyond `_GROWTH` times the conversation."""
 _GROWTH = 8
 MOST_RANGE_STEPS = 2**21
 """Steps of all `range` loops in one rendering."""

@@ -16,7 +16,7 @@ _MOST_FILE_BYTES = 2**26
 
 @dataclass(frozen=True)
 class Source:
-    """What a tokenizer's files say about conversations."""
+    """The parts of a tokenizer's files that concern conversations."""
 
     template: str
     """Jinja; empty if the model has no chat template."""

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from peers.data.byte_tokens import CHAT_TEMPLATE, END, byte_tokenizer, byte_vocabulary
 from peers.data.chat.answers import Answers
+from peers.data.chat.calls import Calling, calling_of
 from peers.data.chat.controls import Controls, Piece, escaped, pattern_of
 from peers.data.chat.conversation import Conversation, Tokens, Turn
 from peers.data.chat.rendering import RefusedError, Renderer
@@ -21,17 +22,18 @@ from peers.data.shards.vocabulary import read_vocabulary
 from peers.data.tokens import Words
 from swarm.errors import ModelError
 
-REMEDY = (
-    "write the rows as prompt and completion, which need no template as two texts, or found the run from a model "
-    "with a chat template"
+_REMEDY = (
+    "write the rows as two texts, prompt and completion, which need none, or begin a run with "
+    "`tapestry found --adopt MODEL --chat-template FILE_OR_MODEL`"
 )
 _CHARACTERS_A_TOKEN = 64
-"""More than any text has on average. What lies beyond so many for each token of the context is not encoded."""
+"""More than any text has on average. Text beyond so many for each token of the context is not encoded."""
 
 
 @dataclass(frozen=True)
 class _Compiled:
     answers: Answers
+    calling: Calling | None
     not_in_answers: re.Pattern[str]
     """Tokens that no text may become."""
     not_in_prompts: re.Pattern[str]
@@ -88,12 +90,13 @@ class ChatTemplate:
 
     def end_of_turn(self) -> int | None:
         """The token that ends an answer, if the template has one. Raises ModelError."""
-        return self._words.tokenizer.token_to_id(self._usual.answers.end_token)
+        token = self._usual.answers.end_token
+        return self._words.tokenizer.token_to_id(token) if token else None
 
     @cached_property
     def _usual(self) -> _Compiled:
         if not self.has_template:
-            raise ModelError(f"the model has no chat template, which conversations need: {REMEDY}")
+            raise ModelError(f"the model has no chat template, which conversations need: {_REMEDY}")
         return self._compiled(self._source.template)
 
     @cached_property
@@ -105,21 +108,22 @@ class ChatTemplate:
         answers = Answers(Renderer(template, self._source.named_tokens), pattern_of(controls.added))
         of_turns = controls.special | answers.turn_tokens
         of_template = {token for token in controls.added if token in template}
-        return _Compiled(answers, pattern_of(of_turns), pattern_of(of_turns | of_template))
+        return _Compiled(answers, calling_of(answers.renderer), pattern_of(of_turns), pattern_of(of_turns | of_template))
 
     def _for(self, conversation: Conversation) -> _Compiled:
         return self._with_tools if conversation.tools else self._usual
 
     def _lacks_tools(self, conversation: Conversation) -> bool:
         """Whether the template would drop the conversation's tool calls."""
-        has_calls = any("tool_calls" in turn for turn in conversation.turns)
-        return has_calls and "tool_calls" not in self._for(conversation).answers.renderer.source
+        return any("tool_calls" in turn for turn in conversation.turns) and self._for(conversation).calling is None
 
     def _encoded(self, conversation: Conversation, most_characters: int) -> tuple[list[int], list[int], bool]:
         """The tokens, each one's answer, and whether they are the whole conversation."""
         if conversation.form == "plain":
             return self._plain(conversation, most_characters)
         compiled = self._for(conversation)
+        if not compiled.answers.are_rendered:
+            raise ModelError(f"the model's chat template leaves answers in plain text out: {_REMEDY}")
         turns, tools = _escaped(conversation.turns, compiled), escaped(conversation.tools, compiled.not_in_prompts)
         if conversation.form == "completion" and len(turns) > 1:
             prompt = compiled.answers.renderer.render(turns[:-1], tools, asks=True).text
@@ -155,10 +159,11 @@ def _bytes() -> tuple[Words, int]:
 
 
 def _escaped(turns: Sequence[Turn], compiled: _Compiled) -> list[Turn]:
-    return [
+    made = [
         escaped(dict(turn), compiled.not_in_answers if turn["role"] == "assistant" else compiled.not_in_prompts)
         for turn in turns
     ]
+    return made if compiled.calling is None else compiled.calling.spelled(made)
 
 
 def _within(pieces: Iterable[Piece], most_characters: int) -> tuple[list[Piece], bool]:

@@ -26,7 +26,7 @@ _ROLES = {
 _ROLE_KEYS = ("role", "from", "speaker")
 _CONTENT_KEYS = ("content", "value", "text", "parts")
 _REASONING_KEYS = ("reasoning_content", "thinking", "reasoning")
-_LIST_OF_OBJECTS = re.compile(r"\s*\[\s*(\{|\]\s*$)")
+_LIST_OF_OBJECTS = re.compile(r"\s*\[\s*\{")
 _NUMPY_GAP = re.compile(r"\}\r?\n \{")
 """numpy prints an array of objects with line ends in place of commas, and `datasets` writes that into CSV."""
 MOST_PYTHON_CHARACTERS = 2**20
@@ -44,15 +44,14 @@ def by_lower_name(row: Row) -> dict[str, Any]:
 
 
 def as_list(value: object) -> list[object] | None:
-    """A list, also one of objects that a table's cell holds as JSON or in Python's spelling. Else None."""
-    if isinstance(value, str) and _LIST_OF_OBJECTS.match(value):
-        value = _parsed(value)
+    """A list, also one that a table's cell holds as JSON or in Python's spelling. Else None."""
+    value = _parsed(value) if isinstance(value, str) else value
     return cast(list[object], value) if isinstance(value, list) else None
 
 
 def are_turns(value: object) -> bool:
     """Whether a value is a list that begins with a turn."""
-    found = as_list(value)
+    found = None if isinstance(value, str) and not _LIST_OF_OBJECTS.match(value) else as_list(value)
     first = _fields(found[0]) if found else None
     return first is not None and any(key in first for key in _ROLE_KEYS)
 
@@ -65,12 +64,9 @@ def turns_in(value: object, key: str, where: str) -> list[tuple[Turn, bool]]:
     return [_turn(each, f"{where}, turn {number} of {key!r}") for number, each in enumerate(found, 1)]
 
 
-def tools_in(value: object, where: str) -> tuple[Mapping[str, Any], ...]:
-    """The descriptions of a row's tools. Raises DataError."""
-    found = [] if is_null(value) or value == "" else as_list(value)
-    if found is None or not all(isinstance(tool, dict) for tool in found):
-        raise DataError(f"{where}: 'tools' is no list of objects that describe a function each")
-    tools = cast(list[dict[str, Any]], found)
+def tools_in(value: object) -> tuple[Mapping[str, Any], ...]:
+    """The descriptions of a row's tools. A field of that name that holds no objects is something else."""
+    tools = [cast(dict[str, Any], tool) for tool in as_list(value) or () if isinstance(tool, dict)]
     return tuple(tool if "type" in tool else {"type": "function", "function": tool} for tool in tools)
 
 
@@ -84,7 +80,9 @@ def _turn(value: object, where: str) -> tuple[Turn, bool]:
     role = _ROLES.get(said.strip().lower().replace("-", "_")) if isinstance(said, str) else None
     if role is None:  # the role is not shown: it may be a person's name
         raise DataError(f"{where}: an unknown role: call it system, user, assistant or tool")
-    content = _text(next((fields[key] for key in _CONTENT_KEYS if not is_null(fields.get(key))), ""), where)
+    given = next((fields[key] for key in _CONTENT_KEYS if not is_null(fields.get(key))), "")
+    is_data = role in ("tool", "call") and not isinstance(given, str | list)
+    content = json.dumps(given, ensure_ascii=False, default=str) if is_data else _text(given, where)
     calls = fields.get("tool_calls") or fields.get("function_call")
     if role == "call":
         role, content, calls = "assistant", "", content
