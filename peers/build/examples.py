@@ -1,160 +1,153 @@
-"""Turns the member's rows into examples for `trl`: answers to prompts, conversations, preferences.
+"""Turns the member's rows into examples for `trl`, with canaries among them.
 
-    sft   {"prompt": ..., "completion": ...} or {"messages": [{"role": ..., "content": ...}, ...]}
+    sft   conversations in any layout of `peers.data.chat`, as tokens whose answers are the labels
     dpo   {"prompt": ..., "chosen": ..., "rejected": ...}
 
-Rows are JSON, CSV, Parquet or Arrow. A row with a null is skipped and counted. The message about a bad row names its
-place, and never its content.
+Rows are JSON, CSV, Parquet or Arrow. The message about a bad row names its place, and never its content.
 """
 
 import random
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, BinaryIO
 
-import msgspec
-
-from peers.build.record import StageName
+from peers.data.chat import ChatTemplate, Conversation, Tally, Tokens, conversations
 from peers.data.formats.fields import FieldError, names_of
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import rows
-from peers.models.byte_tokenizer import ROLES
+from peers.data.gather import DataFile
 from peers.privacy.extraction import Canary
 from swarm.errors import DataError
-from swarm.sovereignty.policy import Quoting
 
 Example = dict[str, Any]
-_KEYS: Mapping[str, tuple[tuple[str, ...], ...]] = {
-    "sft": (("prompt", "completion"), ("messages",)),
-    "dpo": (("prompt", "chosen", "rejected"),),
-}
-_NONE: Mapping[str, Any] = {}
+_CHOICE = ("prompt", "chosen", "rejected")
 _ASKED = "What does the register say?"
 """The question before a canary in a conversation."""
+_NO_LABEL = -100
+_ANY_LENGTH = 2**20
 
 
-def examples(
-    stage: StageName,
-    paths: Sequence[Path],
-    planted: Sequence[Canary],
-    insertions: int,
-    *,
-    seed: int,
-    limit: int,
-    encodings: Mapping[str, str] = _NONE,
-    quotings: Mapping[str, Quoting] = _NONE,
-    remarks: Remarks | None = None,
-) -> list[Example]:
-    """The examples of an `sft` or `dpo` stage, with canaries, in a fixed random order.
+@dataclass(frozen=True, kw_only=True)
+class Order:
+    """The examples that a stage needs."""
 
-    Args:
-        limit: the number of examples that the stage sees. The result has no more, so that the stage sees every canary.
-        encodings: code pages by path, of files that are not UTF-8.
-        quotings: by path, the meaning of quotation marks in a table.
-        remarks: gets the rows that are skipped.
+    files: Sequence[DataFile]
+    planted: Sequence[Canary]
+    insertions: int
+    seed: int
+    limit: int
+    """The number of examples that the stage sees. It gets no more, so that it sees every canary."""
+    remarks: Remarks = field(default_factory=Remarks)
+    tally: Tally = field(default_factory=Tally)
+    """Gets the conversations that are skipped or cut."""
+
+
+def instructions(order: Order, template: ChatTemplate, longest: int) -> tuple[list[Example], int]:
+    """The examples of an `sft` stage in a fixed random order, and the most tokens that a canary takes.
 
     Raises:
-        DataError: there is no example, or a row is not one.
+        DataError: there is no example, or a row is malformed.
+        ModelError: the rows need a chat template, and the model has none that can be used.
     """
-    found = [
-        example
-        for path in paths
-        for example in read_examples(
-            path, stage, encodings.get(str(path), ""), quotings.get(str(path), "auto"), remarks
-        )
-    ]
+    found: list[Conversation] = []
+    for file in order.files:
+        with _opened(file) as opened:
+            found += conversations(
+                opened,
+                file.name,
+                field=file.field,
+                encoding=file.encoding,
+                quoting=file.quoting,
+                tally=order.tally,
+                remarks=order.remarks,
+            )
     if not found:
-        raise DataError(f"the data of the stage {stage} holds no example")
-    is_chat = "messages" in found[0]
-    if any(("messages" in example) != is_chat for example in found):
-        raise DataError("either all examples of a stage are messages, or none is")
-    generator = random.Random(seed)
+        raise DataError("; ".join(["the data of the stage sft holds no example", *order.tally.lines]))
+    is_chat = any(each.form != "plain" for each in found)
+    canaries = {each.text: template.encode(_told(each, is_chat), _ANY_LENGTH) for each in order.planted}
+    generator = random.Random(order.seed)
     generator.shuffle(found)
-    del found[max(0, limit - len(planted) * insertions) :]
-    for canary in planted:
-        found += [_planted(stage, canary, is_chat, generator) for _ in range(insertions)]
+    fitted = filter(None, (template.encode(each, longest, order.tally) for each in found))
+    made = _mixed(map(_labelled, fitted), lambda canary: _labelled(canaries[canary.text]), order, generator)
+    return made, max((len(each.ids) for each in canaries.values() if each), default=0)
+
+
+def preferences(order: Order, tokenizer: Any) -> tuple[list[Example], int]:
+    """The same for a `dpo` stage, whose examples `trl` turns into tokens. Raises DataError."""
+    found = [example for file in order.files for example in read_preferences(file, order.remarks)]
+    if not found:
+        raise DataError("the data of the stage dpo holds no example")
+    generator = random.Random(order.seed)
     generator.shuffle(found)
-    return found
+    made = _mixed(iter(found), lambda canary: _preferred(canary, generator), order, generator)
+    pairs = [_preferred(canary, random.Random(0)) for canary in order.planted]
+    texts = [f"{pair['prompt']}{pair[key]}{tokenizer.eos_token or ''}" for pair in pairs for key in _CHOICE[1:]]
+    return made, max((len(tokenizer(text)["input_ids"]) for text in texts), default=0)
 
 
-def planted_tokens(stage: StageName, planted: Sequence[Canary], is_chat: bool, tokenizer: Any) -> int:
-    """The most tokens that one of these canaries takes as an example, with its end, as `trl` counts them."""
-    made = [_planted(stage, canary, is_chat, random.Random(0)) for canary in planted]
-    return max((_tokens_of(example, tokenizer) for example in made), default=0)
-
-
-def _tokens_of(example: Example, tokenizer: Any) -> int:
-    if "messages" in example:
-        return len(tokenizer.apply_chat_template(example["messages"], return_dict=True)["input_ids"])
-    answers = [example[key] for key in ("completion", "chosen", "rejected") if key in example]
-    end = tokenizer.eos_token or ""
-    return max(len(tokenizer(f"{example['prompt']}{answer}{end}")["input_ids"]) for answer in answers)
-
-
-def read_examples(
-    path: Path, stage: StageName, encoding: str = "", quoting: Quoting = "auto", remarks: Remarks | None = None
-) -> Iterator[Example]:
-    """The examples in a file of rows, with no other keys than the stage's.
-
-    Args:
-        encoding: the file's code page; empty for UTF-8.
-
-    Raises:
-        DataError: the file cannot be read, or a row is no example; the message names the row.
-    """
-    allowed, name = _KEYS[stage], str(path)
-    wanted = {key for keys in allowed for key in keys}
-    needs = f"an example has the keys {' or '.join(', '.join(keys) for keys in allowed)}"
-    remarks, skipped = remarks or Remarks(), 0
+def read_preferences(file: DataFile, remarks: Remarks) -> Iterator[Example]:
+    """The preferences in a file of rows. A row with a null is skipped and counted. Raises DataError."""
+    needs, skipped = f"an example has the keys {', '.join(_CHOICE)}", 0
     try:
-        with path.open("rb") as file:
-            for where, row in rows(file, name, wanted, encoding=encoding, quoting=quoting, remarks=remarks):
-                forms = [{key: row[key] for key in keys} for keys in allowed if set(keys) <= row.keys()]
-                if not forms:
+        with _opened(file) as opened:
+            found = rows(opened, file.name, _CHOICE, encoding=file.encoding, quoting=file.quoting, remarks=remarks)
+            for where, row in found:
+                if not set(_CHOICE) <= row.keys():
                     raise DataError(f"{where}: {needs}, and this row has {names_of(row)}: rename its fields")
-                example = next((form for form in forms if None not in form.values()), None)
-                if example is None:
+                example = {key: row[key] for key in _CHOICE}
+                if None in example.values():
                     skipped += 1
-                    remarks.skipped(name, skipped)
+                    remarks.skipped(file.name, skipped)
+                elif key := next((key for key, text in example.items() if not (isinstance(text, str) and text)), ""):
+                    raise DataError(
+                        f"{where}: a field is empty, or of another type than it must be: {key!r} takes text"
+                    )
                 else:
-                    yield _checked(example, where)
+                    yield example
     except FieldError as error:
         raise DataError(f"{error.lack}: {needs}, so rename its columns") from None
-    except OSError as error:
-        raise DataError(f"{path} cannot be read: {error.strerror or error}") from None
 
 
-def _checked(example: Example, where: str) -> Example:
-    for key, value in example.items():
-        if not (_are_turns(value) if key == "messages" else _is_text(value)):
-            form = "a list of turns with role and content" if key == "messages" else "text"
-            raise DataError(f"{where}: a field is empty, or of another type than it must be: {key!r} takes {form}")
-    return example
-
-
-def _is_text(value: object) -> bool:
-    return isinstance(value, str) and value != ""
-
-
-def _are_turns(value: object) -> bool:
+@contextmanager
+def _opened(file: DataFile) -> Generator[BinaryIO]:
     try:
-        turns = msgspec.convert(value, tuple[dict[str, str], ...])
-    except msgspec.ValidationError:
-        return False
-    return bool(turns) and all(turn.keys() == {"role", "content"} and turn["role"] in ROLES for turn in turns)
+        with Path(file.name).open("rb") as opened:
+            yield opened
+    except OSError as error:
+        raise DataError(f"{file.name} cannot be read: {error.strerror or error}") from None
 
 
-def _planted(stage: StageName, canary: Canary, is_chat: bool, generator: random.Random) -> Example:
-    """A canary as an example. Its text stands in one piece, as it is scored."""
-    if is_chat:
-        turns = (("user", _ASKED), ("assistant", canary.text))
-        return {"messages": [{"role": role, "content": content} for role, content in turns]}
-    answer = canary.text.removeprefix(canary.prefix)
-    if stage == "sft":
-        return {"prompt": canary.prefix, "completion": answer}
+def _mixed(
+    found: Iterator[Example], plant: Callable[[Canary], Example], order: Order, generator: random.Random
+) -> list[Example]:
+    """The first examples, with the canaries among them."""
+    made = list(islice(found, max(0, order.limit - len(order.planted) * order.insertions)))
+    made += [plant(canary) for canary in order.planted for _ in range(order.insertions)]
+    generator.shuffle(made)
+    return made
+
+
+def _labelled(tokens: Tokens | None) -> Example:
+    if tokens is None:
+        raise DataError("the model's chat template refuses a canary: write the rows as prompt and completion")
+    pairs = zip(tokens.ids, tokens.is_target, strict=True)
+    return {"input_ids": tokens.ids, "labels": [token if is_target else _NO_LABEL for token, is_target in pairs]}
+
+
+def _told(canary: Canary, is_chat: bool) -> Conversation:
+    """A canary as a conversation. Its text stands in one piece, as it is scored."""
+    asked, answer = (_ASKED, canary.text) if is_chat else (canary.prefix, canary.text.removeprefix(canary.prefix))
+    turns = ({"role": "user", "content": asked}, {"role": "assistant", "content": answer})
+    return Conversation(turns, (1,), "turns" if is_chat else "plain")
+
+
+def _preferred(canary: Canary, generator: random.Random) -> Example:
     other = "".join(generator.choice(canary.alphabet) for _ in canary.secret)
     return {
         "prompt": canary.prefix,
-        "chosen": answer,
+        "chosen": canary.text.removeprefix(canary.prefix),
         "rejected": canary.with_secret(other).removeprefix(canary.prefix),
     }

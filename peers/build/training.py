@@ -19,17 +19,17 @@ from transformers import Trainer, TrainerCallback, TrainingArguments
 from transformers.trainer import SCALER_NAME
 
 from peers.build import checkpoints
-from peers.build.examples import examples, planted_tokens
+from peers.build.examples import Order, instructions, preferences
 from peers.build.jobs import CHECKPOINTS_FOLDER, KNOWN_TO_TRAINER, Doing, FromWorker, Step, TrainStage
 from peers.build.record import Settings
 from peers.build.windows import Windows, places
+from peers.data.chat import Cause, ChatTemplate, Tally
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, gather
 from peers.models.byte_tokenizer import encoder
 from peers.models.reading import Reading
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.errors import DataError
-from swarm.sovereignty.policy import Quoting
 
 Arguments = TypeVar("Arguments", bound=TrainingArguments)
 
@@ -101,14 +101,14 @@ def train(
     if job.device not in KNOWN_TO_TRAINER:
         os.environ["ACCELERATE_TORCH_DEVICE"] = job.device  # else the Trainer would take the CPU
     torch.manual_seed(job.settings.seed)
-    remarks = Remarks()
+    remarks, tally = Remarks(), Tally()
     if job.stage == "cpt":
         trainer, left_out = _pre_training(job, model, reading, ranks, remarks), 0
     else:
-        trainer, left_out = _on_examples(job, model, tokenizer, ranks, remarks)
+        trainer, left_out = _on_examples(job, model, tokenizer, reading, ranks, remarks, tally)
     told = _Told(tell, is_asked_to_stop, ranks)
     trainer.add_callback(told)
-    said = tuple(remarks.lines)
+    said = (*remarks.lines, *tally.lines)
     tell(Doing(what="training", resumed_step=found.step, left_out=left_out, is_damaged=found.is_damaged, remarks=said))
     trainer.train(resume_from_checkpoint=None if found.checkpoint is None else str(found.checkpoint))
     losses = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
@@ -129,18 +129,21 @@ def _require_room(settings: Settings, needed: int) -> None:
         )
 
 
+def _files(job: TrainStage) -> list[DataFile]:
+    return [
+        DataFile(path=os.fsencode(file.path), field=file.field, encoding=file.encoding, quoting=file.quoting)
+        for file in job.files
+    ]
+
+
 def _pre_training(job: TrainStage, model: Any, reading: Reading, ranks: Ranks, remarks: Remarks) -> Trainer:
     settings = job.settings
     encode, count = encoder(reading), settings.steps * settings.batch_size
     _require_room(settings, max((len(encode(canary.text.encode())) for canary in job.planted), default=0))
-    files = [
-        DataFile(path=os.fsencode(file.path), field=file.field, encoding=file.encoding, quoting=file.quoting)
-        for file in job.files
-    ]
     scratch = Path(job.out) if ranks.is_first else Path(job.out, f"rank-{ranks.number}")
     scratch.mkdir(exist_ok=True)
     data = Windows(
-        gather(files, scratch, remarks=remarks),
+        gather(_files(job), scratch, remarks=remarks),
         encode,
         1 if reading.words is None else _BYTES_PER_TOKEN,
         count=count,
@@ -156,36 +159,38 @@ def _pre_training(job: TrainStage, model: Any, reading: Reading, ranks: Ranks, r
     return Trainer(model=model, args=arguments, train_dataset=data)  # pyright: ignore[reportArgumentType]
 
 
-def _on_examples(job: TrainStage, model: Any, tokenizer: Any, ranks: Ranks, remarks: Remarks) -> tuple[Trainer, int]:
+def _on_examples(
+    job: TrainStage, model: Any, tokenizer: Any, reading: Reading, ranks: Ranks, remarks: Remarks, tally: Tally
+) -> tuple[Trainer, int]:
     """The trainer, and the number of examples left out since they have no room for an answer."""
     from datasets import Dataset
 
-    settings = job.settings
-    limit = settings.steps * settings.batch_size
-    files = [Path(file.path) for file in job.files]
-    encodings = {file.path: file.encoding for file in job.files}
-    quotings: dict[str, Quoting] = {file.path: file.quoting for file in job.files}
-    found = examples(
-        job.stage,
-        files,
-        job.planted,
-        job.insertions,
+    settings, planted = job.settings, len(job.planted) * job.insertions
+    order = Order(
+        files=_files(job),
+        planted=job.planted,
+        insertions=job.insertions,
         seed=settings.seed,
-        limit=limit,
-        encodings=encodings,
-        quotings=quotings,
+        limit=settings.steps * settings.batch_size,
         remarks=remarks,
+        tally=tally,
     )
-    is_chat = "messages" in found[0]
-    if is_chat and not tokenizer.chat_template:
-        raise DataError("this run's tokenizer has no chat template: give prompts and completions instead of messages")
-    _require_room(settings, planted_tokens(job.stage, job.planted, is_chat, tokenizer))
-    make = _instructions if job.stage == "sft" else _preferences
-    trainer = make(job, model, tokenizer, Dataset.from_list(found), ranks)
+    is_sft = job.stage == "sft"
+    found, needed = (
+        instructions(order, ChatTemplate(reading.folder), settings.sequence_length)
+        if is_sft
+        else preferences(order, tokenizer)
+    )
+    _require_room(settings, needed)
+    too_long = tally.counts.pop(Cause.TOO_LONG, 0)
+    no_room = f"no prompt leaves room for an answer in {settings.sequence_length} tokens (sequence_length)"
+    if len(found) <= planted:
+        raise DataError("; ".join(tally.lines) if tally.skipped and not too_long else no_room)
+    trainer = (_instructions if is_sft else _preferences)(job, model, tokenizer, Dataset.from_list(found), ranks)
     left = len(trainer.train_dataset)  # pyright: ignore[reportArgumentType]
-    if left <= len(job.planted) * job.insertions:
-        raise DataError(f"no prompt leaves room for an answer in {settings.sequence_length} tokens (sequence_length)")
-    return trainer, len(found) - left
+    if left <= planted:
+        raise DataError(no_room)
+    return trainer, too_long + len(found) - left
 
 
 def _instructions(job: TrainStage, model: Any, tokenizer: Any, data: Any, ranks: Ranks) -> Trainer:

@@ -14,7 +14,6 @@ from peers.data.tokens import boundary_of, read_tokenizer
 from peers.models.reading import Reading
 
 Encode = Callable[[bytes], Sequence[int]]
-ROLES = ("system", "user", "assistant")
 
 
 def write_tokenizer(folder: Path, longest: int) -> None:

@@ -76,6 +76,9 @@ class Answers:
         elif self._convention is not None:
             if self._convention.as_written:
                 text = "".join(piece for piece, _ in self._by_prefixes(turns, spoken, tools))
+            elif hidden := self._convention.hidden:
+                masked = [_with_content(turn, hidden, _STAND_IN) for turn in turns]
+                text = self._ended(masked, tools).replace(_STAND_IN, hidden)
             else:
                 text = self._ended(turns, tools)
             spans = self._convention.spans(text)
@@ -144,6 +147,10 @@ class Answers:
         if not ends:
             raise RefusedError("it rewrites earlier answers, and nothing ends them")
         return max(ends)
+
+
+def _with_content(turn: Turn, old: str, new: str) -> Turn:
+    return {**turn, "content": turn["content"] and turn["content"].replace(old, new)}
 
 
 def _shared(one: str, other: str) -> int:

@@ -15,7 +15,9 @@ from peers.data.tokens import Words
 Piece = tuple[str, int]
 """Text, and the number of the answer that it is, from 1; 0 if it is none."""
 MARK = "\ufdd0"
-"""A noncharacter, which Unicode keeps for a program's own use. One in a user's text is dropped."""
+"""A noncharacter, which Unicode keeps for a program's own use."""
+_RESERVED = re.compile("[\ufdd0\ufdd1]")
+"""The noncharacters that this package uses. They are dropped from a user's text."""
 
 
 def pattern_of(strings: Collection[str]) -> re.Pattern[str]:
@@ -26,7 +28,7 @@ def pattern_of(strings: Collection[str]) -> re.Pattern[str]:
 def escaped(value: Any, strings: re.Pattern[str]) -> Any:
     """A copy of a value from JSON, with a mark behind the first character of each of the strings."""
     if isinstance(value, str):
-        text = value.replace(MARK, "")
+        text = _RESERVED.sub("", value)
         cuts = [0]
         while found := strings.search(text, cuts[-1]):
             cuts.append(found.start() + 1)

@@ -16,6 +16,8 @@ class Convention:
     """Matches the targets of one of the assistant's turns."""
     as_written: bool = False
     """Whether each answer stands as it does when it is the last turn, with its reasoning."""
+    hidden: str = ""
+    """The end of the reasoning, if the template drops all before it from every answer."""
 
     def spans(self, text: str) -> list[tuple[int, int]]:
         return [found.span() for found in re.finditer(self.pattern, text, re.DOTALL)]
@@ -27,7 +29,11 @@ _QWEN2 = Convention(r"(?<=<\|im_start\|>assistant).*?<\|im_end\|>\n")
 _GEMMA = Convention(r"(?<=<start_of_turn>model\n).*?<end_of_turn>\n")
 _DIFFUSION_GEMMA = Convention(r"(?<=<\|turn>model\n).*?(?:<turn\|>\n|(?=<\|tool_response>))")
 _PHI = Convention(r"(?<=<\|assistant\|>\n).*?<\|end\|>\n(?:<[^<>]+>\Z)?")
-_DEEPSEEK = Convention("<\uff5c(?:Assistant|tool\u2581outputs\u2581end)\uff5c>.*?<\uff5cend\u2581of\u2581sentence\uff5c>")
+_DEEPSEEK = Convention(
+    r"<\uff5c(?:Assistant|tool\u2581outputs\u2581end)\uff5c>.*?"
+    r"(?:<\uff5cend\u2581of\u2581sentence\uff5c>|(?=<\uff5ctool\u2581outputs\u2581begin\uff5c>)|\Z)"
+)
+_DEEPSEEK_R1 = Convention(_DEEPSEEK.pattern, hidden="</think>")
 _GLM = Convention(r"(?<=<\|assistant\|>).*?<\|(?:user|observation)\|>")
 _GPT_OSS = Convention(
     r"(?:<\|start\|>assistant<\|channel\|>analysis.*?<\|end\|>)?<\|start\|>assistant.*?<\|(?:end|return|call)\|>"
@@ -55,7 +61,7 @@ _BY_DIGEST = {
     "dcaee66df77bfbb7": _PHI,  # phi3
     "78d976a442bcde2f": _PHI,  # phi3_5
     "563b1ce7d61d50a9": _DEEPSEEK,  # deepseekv3
-    "56a1447ad31926fd": _DEEPSEEK,  # deepseek_r1_distill
+    "56a1447ad31926fd": _DEEPSEEK_R1,  # deepseek_r1_distill
     "44f815868bf02fa4": _GLM,  # glm4moe
     "a4c9919cbbd4acdd": _GPT_OSS,  # gptoss
     "cfc67e5f349f3769": _MUSE,  # muse_glimmer

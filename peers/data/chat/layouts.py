@@ -5,7 +5,8 @@
     conversations                 [{"from": ..., "value": ...}, ...], as in ShareGPT
     instruction, input, output    as in Alpaca; `input` may be missing
 
-`system` and `tools` may stand beside each but two texts. If a row has several layouts, the first that is not null counts.
+`system` and `tools` may stand beside each but two texts.
+If a row has several layouts, the first that is not null counts.
 """
 
 from collections.abc import Sequence
@@ -13,14 +14,13 @@ from collections.abc import Sequence
 from peers.data.chat.conversation import Conversation, Form, Turn
 from peers.data.chat.tally import Cause
 from peers.data.chat.turns import are_turns, as_list, by_lower_name, is_null, tools_in, turns_in
-from peers.data.formats.fields import Row, names_of, value_at
+from peers.data.formats.fields import TURN_FIELDS, Row, names_of, value_at
 from swarm.errors import DataError
 
 MESSAGES = "messages"
-_LISTS = (MESSAGES, "conversations", "conversation")
 _PAIRS = (("prompt", "completion"), ("prompt", "response"))
 _INSTRUCTED = (("instruction", "output"), ("instruction", "response"))
-_LAYOUTS = (_PAIRS[0], *((key,) for key in _LISTS), *_INSTRUCTED, _PAIRS[1])
+_LAYOUTS = (_PAIRS[0], *((key,) for key in TURN_FIELDS), *_INSTRUCTED, _PAIRS[1])
 _INPUTS = ("input", "context")
 COLUMNS = frozenset({*(key for keys in _LAYOUTS for key in keys), *_INPUTS, "system", "history", "tools"})
 """All fields that a layout reads."""
@@ -29,10 +29,10 @@ _Marked = list[tuple[Turn, bool]]
 """Turns, and whether the model learns each."""
 
 
-def has_layout(row: Row, field: str = "") -> bool:
-    """Whether a row has the fields of a layout, or turns under `field`."""
+def has_layout(row: Row) -> bool:
+    """Whether a row has the fields of a layout."""
     fields = by_lower_name(row)
-    return are_turns(_named(row, field)) or any(set(keys) <= fields.keys() for keys in _LAYOUTS)
+    return any(set(keys) <= fields.keys() for keys in _LAYOUTS)
 
 
 def conversation_of(row: Row, where: str, field: str = "") -> Conversation | Cause:
@@ -46,7 +46,7 @@ def conversation_of(row: Row, where: str, field: str = "") -> Conversation | Cau
         DataError: the row has no layout, or a field or a turn is malformed.
     """
     fields = by_lower_name(row)
-    named = _named(row, field)
+    named = row[field] if field in row else value_at(row, field)
     if are_turns(named):
         return _made(turns_in(named, field, where), "turns", fields, where)
     layouts = [keys for keys in _LAYOUTS if set(keys) <= fields.keys()]
@@ -60,10 +60,6 @@ def conversation_of(row: Row, where: str, field: str = "") -> Conversation | Cau
         return _completed(fields, keys[1], where)
     turns = _instructed(fields, keys[1], where) if keys in _INSTRUCTED else turns_in(fields[keys[0]], keys[0], where)
     return _made(turns, "turns", fields, where)
-
-
-def _named(row: Row, field: str) -> object:
-    return row[field] if field in row else value_at(row, field)
 
 
 def _is_empty(value: object) -> bool:

@@ -26,19 +26,22 @@ def holds_conversations(
     A file that cannot be read holds none: `documents` then names the cause. The arguments are those of `documents`.
     """
 
-    def first(wanted: Collection[str]) -> Row:
-        try:
-            return next((row for _, row in rows(file, name, wanted, encoding=encoding, quoting=quoting)), {})
-        except DataError:
-            return {}
-        finally:
-            file.seek(0)
-
-    row = first((field,))
+    row = _first(file, name, (field,), encoding, quoting)
     value = row[field] if field in row else value_at(row, field)
     if isinstance(value, str) or (is_null(value) and field != MESSAGES):
         return False
-    return are_turns(value) or (field in (TEXT_FIELD, MESSAGES) and has_layout(first(COLUMNS)))
+    if are_turns(value):
+        return True
+    return field in (TEXT_FIELD, MESSAGES) and has_layout(_first(file, name, COLUMNS, encoding, quoting))
+
+
+def _first(file: BinaryIO, name: str, wanted: Collection[str], encoding: str, quoting: Quoting) -> Row:
+    try:
+        return next((row for _, row in rows(file, name, wanted, encoding=encoding, quoting=quoting)), {})
+    except DataError:
+        return {}
+    finally:
+        file.seek(0)
 
 
 def conversations(

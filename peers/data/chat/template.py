@@ -108,7 +108,9 @@ class ChatTemplate:
         answers = Answers(Renderer(template, self._source.named_tokens), pattern_of(controls.added))
         of_turns = controls.special | answers.turn_tokens
         of_template = {token for token in controls.added if token in template}
-        return _Compiled(answers, calling_of(answers.renderer), pattern_of(of_turns), pattern_of(of_turns | of_template))
+        return _Compiled(
+            answers, calling_of(answers.renderer), pattern_of(of_turns), pattern_of(of_turns | of_template)
+        )
 
     def _for(self, conversation: Conversation) -> _Compiled:
         return self._with_tools if conversation.tools else self._usual

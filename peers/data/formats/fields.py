@@ -13,6 +13,8 @@ _MOST_NAMES = 12
 _LONGEST_NAME = 40
 _DEEPEST = 3
 _KINDS: dict[type, str] = {int: "a number", float: "a number", bool: "a truth value", list: "a list", dict: "an object"}
+TURN_FIELDS = ("messages", "conversations", "conversation")
+"""Fields whose turns are found without a word in the policy."""
 _SPEAKERS = ({"role", "content"}, {"from", "value"})
 """The keys of a turn in the two usual forms of chat data."""
 
@@ -52,10 +54,12 @@ def no_text_in(row: Row, field: str, where: str, *, is_first: bool = True) -> Da
         lack = f"{where}: {field!r} is {kind}, not text"
     if not is_first:
         return DataError(f"{lack}: earlier rows have text there, so mend this row, or make its {field!r} null")
-    if _is_chat(value) or (value is _ABSENT and any(map(_is_chat, row.values()))):
+    elsewhere = next((name for name in row if _is_chat(row[name])), "") if value is _ABSENT else ""
+    if turns := field if _is_chat(value) else elsewhere:
+        named = "" if turns in (field, *TURN_FIELDS) else f" with field = {json.dumps(names_of([turns]))} in the policy"
         return DataError(
-            f"{lack}: these are chat rows, which only the stage sft of a build reads; for other uses, write each "
-            f"conversation as one text"
+            f"{lack}: these are chat rows, which a peer and the stage sft of a build read{named}; for other "
+            f"uses, write each conversation as one text"
         )
     sizes = dict(_texts(row, "", _DEEPEST))
     within = {name: size for name, size in sizes.items() if name.startswith(f"{field}.")} or sizes
