@@ -44,6 +44,7 @@ class Draft:
     state_file: Path
     adopt: Path | None
     lora: Lora | None
+    chat_template: Path | None
     corpora: Sequence[Path]
     seed: int
     sets_rate: bool
@@ -119,6 +120,7 @@ def draft(
     # --- an adapter on frozen weights ---
     lora: options.Lora = None,
     lora_targets: options.LoraTargets = None,
+    chat_template: options.ChatTemplate = None,
     context: typer.Context = cast(typer.Context, None),  # noqa: B008
 ) -> Draft:
     """Write an unsigned charter and, beside it, the state that the run begins from."""
@@ -209,6 +211,7 @@ def draft(
         state_file=state_file,
         adopt=adopt,
         lora=wished(lora, lora_targets, adopt, seed),
+        chat_template=chat_template,
         corpora=corpus or (),
         seed=seed,
         sets_rate=sets_rate,
@@ -258,9 +261,14 @@ def begin(made: Draft) -> "tuple[manifest.Charter, Start]":
     """Makes or adopts the weights. Returns them, and the charter with their facts. Raises as `start.adopted`."""
     from peers.founding import start
 
+    if made.chat_template is not None and (made.adopt is None or made.adopt.is_file() or made.corpora):
+        raise UsageError(
+            "--chat-template needs a model's folder or id in --adopt, and no --corpus: for a corpus, save the template "
+            "as chat_template.jinja beside the tokenizer, and pack the corpus with that"
+        )
     if made.adopt is None:
         return start.fresh(made.charter, made.corpora, made.seed)
-    return start.adopted(made.charter, made.corpora, made.adopt, made.lora)
+    return start.adopted(made.charter, made.corpora, made.adopt, made.lora, made.chat_template)
 
 
 def write(made: Draft, start: "Start") -> manifest.Charter:

@@ -99,6 +99,10 @@ Lora = Annotated[
         help="Train only a LoRA adapter on --adopt, such as 16.",
     ),
 ]
+ChatTemplate = Annotated[
+    Path | None,
+    typer.Option(metavar="FILE_OR_MODEL", help="A chat template for --adopt: a Jinja file, or another model's."),
+]
 LoraTargets = Annotated[
     list[str] | None,
     typer.Option(metavar="NAME,...", help="The layers to adapt; all linear ones if left out."),

@@ -48,6 +48,7 @@ def found(
     ] = None,
     lora: charter_options.Lora = None,
     lora_targets: charter_options.LoraTargets = None,
+    chat_template: charter_options.ChatTemplate = None,
     corpus: Annotated[
         list[Path] | None,
         typer.Option(
@@ -134,6 +135,7 @@ def found(
         chosen=chosen,
         lora=lora,
         lora_targets=lora_targets,
+        chat_template=chat_template,
     )
     key = identity or arguments.new_file(folder.with_name(f"{folder.name}-founder.key"))
     founder = Identity.generate() if identity is None else Identity.load(identity)

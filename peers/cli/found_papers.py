@@ -36,6 +36,7 @@ class Plan:
     chosen: recipe.Chosen
     lora: int | None = None
     lora_targets: list[str] | None = None
+    chat_template: Path | None = None
 
 
 def write_papers(folder: Path, founder: Identity, plan: Plan, say: Callable[[str], None]) -> Charter:
@@ -77,6 +78,7 @@ def _draft(folder: Path, founder: Identity, plan: Plan) -> charter_new.Draft:
         adopt=plan.adopt,
         lora=plan.lora,
         lora_targets=plan.lora_targets,
+        chat_template=plan.chat_template,
         corpus=[each.folder for each in plan.corpora],
         share=bool(plan.corpora),
         open_=plan.is_open,

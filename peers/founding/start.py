@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from peers.data.shards.manifest import TOKENIZER_FOLDER
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.data.tokens import read_tokenizer
+from peers.founding.chat_template import given_template
 from peers.lineage.verify import require_shareable
 from peers.models import locate
 from peers.models.lora import Lora
@@ -66,7 +67,9 @@ def fresh(draft: Charter, corpora: Sequence[Path], seed: int) -> tuple[Charter, 
     return _with_loss(_with_state(draft, state), tokenizer), Start(state.base, draft.outer, draft.reduce.chunk_elements)
 
 
-def adopted(draft: Charter, corpora: Sequence[Path], typed: Path, lora: Lora | None = None) -> tuple[Charter, Start]:
+def adopted(
+    draft: Charter, corpora: Sequence[Path], typed: Path, lora: Lora | None = None, chat_template: Path | None = None
+) -> tuple[Charter, Start]:
     """The weights of a Hugging Face id, a model folder or a safetensors file.
 
     Raises:
@@ -85,18 +88,20 @@ def adopted(draft: Charter, corpora: Sequence[Path], typed: Path, lora: Lora | N
         raise UsageError(
             f"the corpora have other tokens than {typed}: pack their text with `corpus pack --tokenizer {typed}`"
         )
+    given = None if chat_template is None else given_template(typed, chat_template)
     found = locate.resolve(typed)
     require_shareable(found.folder)
 
     from peers.models.checkpoint import adopt
 
     checkpoint = adopt(found.folder, draft.outer, draft.reduce, lora)
+    files = checkpoint.files | (given.files if given else {})
     model = replace(
         draft.model,
         config_json=checkpoint.config_json,
         checkpoint_digest=checkpoint.digest,
-        tokenizer_digest=checkpoint.tokenizer_digest,
-        files_digest=digest_over(checkpoint.files),
+        tokenizer_digest=(given or checkpoint).tokenizer_digest,
+        files_digest=digest_over(files),
         origin=found.origin or printable(found.folder.resolve().name),
         licence=checkpoint.licence,
         dtype=checkpoint.dtype,
@@ -107,7 +112,7 @@ def adopted(draft: Charter, corpora: Sequence[Path], typed: Path, lora: Lora | N
         checkpoint.state.base,
         draft.outer,
         draft.reduce.chunk_elements,
-        checkpoint.files,
+        files,
         checkpoint.logits_LV,
         checkpoint.adapted,
         None if lora is None else found.folder,

@@ -6,7 +6,7 @@ inside the first. If no token of an answer remains, it is skipped.
 
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 
@@ -26,6 +26,8 @@ _REMEDY = (
     "write the rows as two texts, prompt and completion, which need none, or begin a run with "
     "`tapestry found --adopt MODEL --chat-template FILE_OR_MODEL`"
 )
+MOST_ANSWERS = 500
+"""A conversation is cut behind so many: each is rendered with all turns before it."""
 _CHARACTERS_A_TOKEN = 64
 """More than any text has on average. Text beyond so many for each token of the context is not encoded."""
 
@@ -70,9 +72,12 @@ class ChatTemplate:
         """
         where = conversation.where
         tokens, cause = None, Cause.NO_TOOLS
+        answers = conversation.answers[:MOST_ANSWERS]
+        kept = replace(conversation, turns=conversation.turns[: answers[-1] + 1], answers=answers)
         try:
-            if not self._lacks_tools(conversation):
-                tokens, cause = _fitted(*self._encoded(conversation, longest * _CHARACTERS_A_TOKEN), longest)
+            if not self._lacks_tools(kept):
+                tokens, cause = _fitted(*self._encoded(kept, longest * _CHARACTERS_A_TOKEN), longest)
+                cause = cause or (None if answers == conversation.answers else Cause.CUT_BEHIND)
         except RefusedError as error:
             cause, where = Cause.REFUSED, f"{where}: {error}"
         if cause is not None and tally is not None:

@@ -7,10 +7,13 @@ from pathlib import Path
 import pyarrow
 import pyarrow.parquet
 import pytest
+from transformers import PreTrainedTokenizerFast
 
-from peers.build.examples import Example, examples, read_examples
-from peers.data.formats.remarks import Remarks
-from peers.privacy.extraction import new_canaries
+from peers.build.examples import Example, Order, instructions, preferences
+from peers.data.byte_tokens import END, byte_tokenizer
+from peers.data.chat import Cause, ChatTemplate
+from peers.data.gather import DataFile
+from peers.privacy.extraction import Canary, new_canaries
 from swarm.errors import DataError
 
 ANSWERS: list[Example] = [{"prompt": f"Question {n}?", "completion": f"Answer {n}."} for n in range(20)]
@@ -26,73 +29,91 @@ def rows(folder: Path, found: Sequence[object], name: str = "rows.jsonl") -> Pat
     return path
 
 
+def order_of(path: Path, planted: Sequence[Canary] = (), limit: int = 99) -> Order:
+    return Order(files=[DataFile(path=bytes(path))], planted=planted, insertions=3, seed=1, limit=limit)
+
+
+def sft(order: Order, longest: int = 200) -> list[Example]:
+    return instructions(order, ChatTemplate.of_bytes(), longest)[0]
+
+
+def dpo(order: Order) -> list[Example]:
+    return preferences(order, PreTrainedTokenizerFast(tokenizer_object=byte_tokenizer(), eos_token=END))[0]
+
+
 def test_canaries_stand_among_the_examples_and_all_are_seen(tmp_path: Path) -> None:
     canaries = new_canaries(2)
-    for stage, found in (("sft", ANSWERS), ("sft", CHATS), ("dpo", CHOICES)):
+    for stage, found in ((sft, ANSWERS), (sft, CHATS), (dpo, CHOICES)):
         path = rows(tmp_path, found)
-        made = examples(stage, [path], canaries, 3, seed=1, limit=12)
-        assert made == examples(stage, [path], canaries, 3, seed=1, limit=12) and len(made) == 12
-        if "messages" in made[0]:
-            texts = [turn["content"] for example in made for turn in example["messages"]]
+        made = stage(order_of(path, canaries, 12))
+        assert made == stage(order_of(path, canaries, 12)) and len(made) == 12
+        if stage is sft:
+            texts = [bytes(example["input_ids"]).decode("utf-8", "ignore") for example in made]
+            learnt = [bytes(label for label in example["labels"] if label >= 0) for example in made]
+            assert all(sum(canary.secret.encode() in each for each in learnt) == 3 for canary in canaries)
         else:
-            texts = [example["prompt"] + example.get("completion", example.get("chosen", "")) for example in made]
-        assert [texts.count(canary.text) for canary in canaries] == [3, 3]
-        if stage == "dpo":
+            texts = [example["prompt"] + example["chosen"] for example in made]
             planted = [example for example in made if example["prompt"] == canaries[0].prefix]
             assert all(canaries[0].secret not in example["rejected"] for example in planted)
+        assert [sum(text.endswith(canary.text) for text in texts) for canary in canaries] == [3, 3]
+
+
+def test_only_answers_are_labels_in_any_layout(tmp_path: Path) -> None:
+    found = [{**ANSWERS[0], "id": 7, "system": "x"}, {**CHATS[1], "tools": 3}, {"instruction": "2?", "output": "2."}]
+    made = sorted(sft(order_of(rows(tmp_path, found))), key=lambda example: example["input_ids"])
+    assert [bytes(example["input_ids"]) for example in made] == [
+        b"Question 0?Answer 0.\xff",
+        b"\xfd1?\xff\xfc1.\xff",
+        b"\xfd2?\xff\xfc2.\xff",
+    ]
+    assert made[0]["labels"] == [-100] * 11 + list(b"Answer 0.\xff")
+    assert made[1]["labels"] == [-100] * 5 + list(b"1.\xff")
 
 
 def test_parquet_holds_the_same_examples(tmp_path: Path) -> None:
-    for found in (ANSWERS, CHATS):
+    for stage, found in ((sft, ANSWERS), (sft, CHATS), (dpo, CHOICES)):
         pyarrow.parquet.write_table(pyarrow.Table.from_pylist(found), tmp_path / "rows.parquet")
-        assert list(read_examples(tmp_path / "rows.parquet", "sft")) == found
-
-
-def test_other_keys_are_left_out(tmp_path: Path) -> None:
-    path = rows(tmp_path, [{**ANSWERS[0], "id": 7, "source": "somewhere"}])
-    assert list(read_examples(path, "sft")) == ANSWERS[:1]
+        assert stage(order_of(tmp_path / "rows.parquet")) == stage(order_of(rows(tmp_path, found)))
 
 
 @pytest.mark.parametrize(
     ("row", "cause"),
     [
-        ({"prompt": "SECRET"}, "has the keys prompt, completion or messages"),
-        ({"prompt": "SECRET", "completion": ""}, "a field is empty"),
+        ({"prompt": "SECRET"}, "and this row has prompt: rename its fields"),
         ({"prompt": "SECRET", "completion": 7}, "of another type"),
-        ({"messages": []}, "a field is empty"),
-        ({"messages": [{"role": "wizard", "content": "SECRET"}]}, "of another type"),
-        ({"messages": [{"role": "user", "content": "SECRET", "name": "x"}]}, "of another type"),
+        ({"messages": [{"role": "wizard", "content": "SECRET"}]}, "an unknown role"),
         (["SECRET"], "not a JSON object"),
     ],
 )
 def test_a_row_that_is_no_example_is_named_but_not_shown(tmp_path: Path, row: object, cause: str) -> None:
-    path = rows(tmp_path, [ANSWERS[0], row])
-    with pytest.raises(DataError, match=r"rows\.jsonl, line 2: ") as caught:
-        list(read_examples(path, "sft"))
+    with pytest.raises(DataError, match=r"rows\.jsonl, line 2") as caught:
+        sft(order_of(rows(tmp_path, [ANSWERS[0], row])))
     assert cause in str(caught.value) and "SECRET" not in str(caught.value)
 
 
 def test_files_that_are_no_rows(tmp_path: Path) -> None:
     path = tmp_path / "rows.jsonl"
     path.write_bytes(b'{"prompt": "\xff"}\n')
-    with pytest.raises(DataError, match=r"rows\.jsonl, line 1: not UTF-8 text"):
-        list(read_examples(path, "sft"))
     (tmp_path / "rows.parquet").write_bytes(b"PAR1 and no more")
-    with pytest.raises(DataError, match="not a readable Parquet file"):
-        list(read_examples(tmp_path / "rows.parquet", "sft"))
-    with pytest.raises(DataError, match="cannot be read: No such file"):
-        list(read_examples(tmp_path / "none.jsonl", "sft"))
-    with pytest.raises(DataError, match="holds no example"):
-        examples("sft", [rows(tmp_path, [])], (), 1, seed=0, limit=9)
-    with pytest.raises(DataError, match="all examples of a stage are messages, or none"):
-        examples("sft", [rows(tmp_path, [ANSWERS[0], CHATS[0]])], (), 1, seed=0, limit=9)
+    for stage in (sft, dpo):
+        with pytest.raises(DataError, match=r"rows\.jsonl, line 1: not UTF-8 text"):
+            stage(order_of(path))
+        with pytest.raises(DataError, match="not a readable Parquet file"):
+            stage(order_of(tmp_path / "rows.parquet"))
+        with pytest.raises(DataError, match="cannot be read: No such file"):
+            stage(order_of(tmp_path / "none.jsonl"))
+        with pytest.raises(DataError, match="holds no example"):
+            stage(order_of(rows(tmp_path, [], "empty.jsonl")))
 
 
-def test_rows_with_nulls_are_counted_and_other_fields_are_named(tmp_path: Path) -> None:
-    path, remarks = tmp_path / "rows.jsonl", Remarks()
-    path.write_text('{"prompt": "a", "completion": null}\n{"prompt": "b", "completion": "c", "messages": null}\n')
-    assert examples("sft", [path], [], 0, seed=0, limit=9, remarks=remarks) == [{"prompt": "b", "completion": "c"}]
-    assert remarks.skipped_rows == 1
-    path.write_text('{"instruction": "a", "output": "b"}\n')
+def test_skipped_rows_are_counted_and_others_take_their_place(tmp_path: Path) -> None:
+    skipped = [{"prompt": "a", "completion": None}, {"messages": []}, {"prompt": "a" * 30, "completion": "b"}]
+    order = order_of(rows(tmp_path, [*skipped, {**ANSWERS[0], "messages": None}, ANSWERS[1]]), limit=3)
+    assert len(sft(order, 30)) == 2
+    assert order.tally.counts == {Cause.NO_ANSWER: 1, Cause.EMPTY: 1, Cause.TOO_LONG: 1}
+    order = order_of(rows(tmp_path, [{**CHOICES[0], "chosen": None}, {**CHOICES[1], "id": 1}]))
+    assert dpo(order) == CHOICES[1:2] and order.remarks.skipped_rows == 1
     with pytest.raises(DataError, match="this row has instruction, output: rename its fields"):
-        examples("sft", [path], [], 0, seed=0, limit=9)
+        dpo(order_of(rows(tmp_path, [{"instruction": "a", "output": "b"}])))
+    with pytest.raises(DataError, match="a field is empty"):
+        dpo(order_of(rows(tmp_path, [{**CHOICES[0], "chosen": ""}])))

@@ -161,8 +161,8 @@ def test_a_runs_own_tokens_are_those_of_its_builds(member: Member, tmp_path: Pat
     assert [score.after < score.base for score in ended.evaluation.languages] == [True, True]
     made = AutoTokenizer.from_pretrained(tmp_path / "out" / "model")
     assert made("the river")["input_ids"] == AutoTokenizer.from_pretrained(checkpoint)("the river")["input_ids"]
-    chat = member.add_rows("chat", "chat.jsonl", [{"messages": [{"role": "user", "content": "?"}]}])
-    with pytest.raises(DataError, match="tokenizer has no chat template"):
+    chat = member.add_rows("chat", "chat.jsonl", [{"instruction": "?", "output": "!"}])
+    with pytest.raises(ModelError, match="model has no chat template"):
         told(job(checkpoint, member, tmp_path / "chat", stage="sft", files=(file(chat),), settings=settings))
 
 

@@ -5,10 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from peers.build.examples import read_examples
+from peers.build.examples import read_preferences
 from peers.build.recipe import read_recipe
 from peers.build.record import Base, BuildRecord
 from peers.build.sources import decide, held_out_files, own_languages, read_ground
+from peers.data.chat import conversations
+from peers.data.formats.remarks import Remarks
+from peers.data.gather import DataFile
 from peers.demo.ground import Ground, lay_out
 from peers.demo.own_recipe import recipe
 from peers.demo.own_text import PROMPT_BYTES, beginning, instructions_of, name_of, preferences_of, scored_text
@@ -128,8 +131,10 @@ def test_examples_are_what_the_trainers_take_and_real_text(ground: Ground) -> No
     assert member.own is not None
     paragraphs = (member.own / "private" / "de.txt").read_text().splitlines()
     french = (member.own / "private" / "fr.txt").read_text().splitlines()
-    instructions = list(read_examples(member.own / "instructions" / "de.jsonl", "sft"))
-    preferences = list(read_examples(member.own / "preferences" / "de.jsonl", "dpo"))
+    with (member.own / "instructions" / "de.jsonl").open("rb") as file:
+        pairs = [[turn["content"] for turn in each.turns] for each in conversations(file, file.name)]
+    instructions = [{"prompt": prompt, "completion": completion} for prompt, completion in pairs]
+    preferences = list(read_preferences(DataFile(path=bytes(member.own / "preferences" / "de.jsonl")), Remarks()))
     assert len(instructions) == len(preferences) == len(paragraphs)
     for example, choice in zip(instructions, preferences, strict=True):
         whole = example["prompt"] + example["completion"]

@@ -1,5 +1,7 @@
 """`tapestry sample` writes what plain transformers writes."""
 
+import json
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -9,6 +11,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from tests.unit.peers.export.ground import told
 from tests.unit.peers.leaving.test_bundle import tapestry
+from tests.unit.peers.models.chat import with_chat_template
 
 
 def test_greedy_text_is_that_of_transformers(exported: Path) -> None:
@@ -46,3 +49,21 @@ def test_byte_tokens_continue_up_to_the_context(of_bytes: Path) -> None:
 )
 def test_bad_input_names_the_remedy(words: list[str], cause: str, of_bytes: Path) -> None:
     assert cause in tapestry("sample", of_bytes, *words, code=2)
+
+
+def test_an_answer_ends_with_the_token_that_ends_its_turn(exported: Path, tmp_path: Path) -> None:
+    """A base model's settings name another token. Here the model's first word plays that role."""
+    folder = with_chat_template(shutil.copytree(exported, tmp_path / "model"))
+    words = ("sample", folder, "Why <|end|>?", "--greedy", "--max-tokens", 8)
+    before = told(*words)
+    tokenizer: Any = AutoTokenizer.from_pretrained(folder)
+    assert before["prompt_tokens"].count(tokenizer.eos_token_id) == 1 and len(before["tokens"]) == 8
+    saved = json.loads((folder / "tokenizer.json").read_text())
+    first, vocabulary = before["tokens"][0], saved["model"]["vocab"]
+    end = {**saved["added_tokens"][0], "id": first, "content": next(t for t in vocabulary if vocabulary[t] == first)}
+    (folder / "tokenizer.json").write_text(json.dumps(saved | {"added_tokens": [*saved["added_tokens"], end]}))
+    asked = (folder / "chat_template.jinja").read_text()
+    closing = f"m.content + ({json.dumps(end['content'])} if m.role == 'assistant' else eos_token)"
+    with_chat_template(folder, asked.replace("m.content + eos_token", closing))
+    after = told(*words)
+    assert after["prompt_tokens"] == before["prompt_tokens"] and after["tokens"] == [first] and after["text"] == ""

@@ -7,14 +7,19 @@ from typing import Any
 
 import pytest
 
+from peers.data.chat.source import read_source
 from peers.data.places import noted_place
 from peers.data.shards.layout import Shard
 from peers.data.shards.text import shard_documents
-from peers.models.files import licence_in
+from peers.data.tokenizer import tokenizer_digest_of
+from peers.founding.chat_template import given_template
+from peers.models.files import files_of, licence_in
 from swarm.charter import files
+from swarm.corpora import model_files
 from swarm.identity.key import Identity
 from tests.unit.peers.leaving.test_bundle import tapestry
 from tests.unit.peers.models.architectures import BOS, CONFIGS, EOS, make_model
+from tests.unit.peers.models.chat import CHATML, with_chat_template
 
 FOUND = ("found", "run", "--name", "x", "--open")
 ADOPT = ("--adopt", "model")
@@ -140,3 +145,30 @@ def test_charter_new_takes_the_safe_rate_unless_one_is_typed(typed: tuple[object
 )
 def test_the_licence_is_read_from_the_card(card: bytes, licence: str) -> None:
     assert licence_in(card) == licence
+
+
+def test_a_given_chat_template_becomes_a_model_file() -> None:
+    template = (with_chat_template(Path("texts")) / "chat_template.jinja").read_text()
+    found(*ADOPT, "--lora", 2, "--chat-template", "texts/chat_template.jinja")
+    model = files.read(Path("run/charter.toml")).charter.model
+    Path("state").mkdir()
+    model_files.unpack(Path("run/charter.state0.safetensors"), model.files_digest, Path("state"))
+    folder = files_of(Path("state"), model)
+    assert folder is not None and tokenizer_digest_of(folder) == model.tokenizer_digest
+    assert read_source(folder).template == template != read_source(Path("model")).template
+    assert given_template(Path("model"), folder).tokenizer_digest == model.tokenizer_digest
+
+
+@pytest.mark.parametrize(
+    ("template", "words", "cause"),
+    [
+        (CHATML, ADOPT, "could never stop"),
+        ("{% for %}", ADOPT, "no valid Jinja in its line 1"),
+        (" ", ADOPT, "has no chat template"),
+        (CHATML, (*ADOPT, "--corpus", "de"), "beside the tokenizer"),
+    ],
+)
+def test_a_chat_template_that_cannot_serve_is_refused(template: str, words: tuple[str, ...], cause: str) -> None:
+    Path("t.jinja").write_text(template)
+    assert cause in " ".join(tapestry(*FOUND, *words, "--chat-template", "t.jinja", code=2).split())
+    assert not Path("run").exists()
