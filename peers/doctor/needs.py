@@ -8,7 +8,7 @@ from peers.doctor.finding import Finding, good, note, wrong
 from peers.machine.accelerator import Choice, cpu
 from peers.machine.discovery import find
 from peers.machine.drivers import AcceleratorError
-from peers.machine.fit import Fit, compare, traffic
+from peers.machine.fit import Fit, compare, frozen_in_words, traffic
 from peers.machine.needs import Choices, Needs, needs_of
 from peers.machine.resources import Room, room_here
 from swarm.charter import files
@@ -33,9 +33,12 @@ def needs(
         on_accelerator=device.kind != "cpu",
         device_bytes=device.memory_bytes,
         checkpoints=checkpoints,
+        has_bf16="bf16" in device.precisions,
+        memory_bytes=room.memory_bytes or device.memory_bytes,
     )
     found = needs_of(files.read(charter).charter, choices)
-    return found, [*_compared(found, room), good("round", traffic(found, room.link_bps))]
+    held = [] if found.frozen is None else [good("frozen weights", frozen_in_words(found.frozen))]
+    return found, [*held, *_compared(found, room), good("round", traffic(found, room.link_bps))]
 
 
 def _compared(found: Needs, room: Room) -> Iterator[Finding]:

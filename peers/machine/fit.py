@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
+from peers.machine.accelerator import Form
 from peers.machine.needs import DRIVER_BYTES, Choices, Needs, needs_of
 from peers.machine.resources import Room
 from peers.terminal.figures import in_bytes, in_mbit_s
@@ -62,7 +63,7 @@ def compare(needs: Needs, room: Room) -> tuple[Comparison, ...]:
         )
         found.append(Comparison("free memory", needs.memory_bytes, room.memory_bytes, remedy))
     if needs.accelerator_bytes and room.accelerator_bytes is not None:
-        found.append(_of_accelerator(needs.accelerator_bytes, room.accelerator_bytes, room.accelerator_free_bytes))
+        found.append(_of_accelerator(needs, room.accelerator_bytes, room.accelerator_free_bytes))
     if room.disk_bytes is not None:
         remedy = "put --state on a larger disk, or keep fewer --checkpoints"
         found.append(Comparison("disk", needs.disk_bytes, room.disk_bytes, remedy))
@@ -72,13 +73,15 @@ def compare(needs: Needs, room: Room) -> tuple[Comparison, ...]:
     return tuple(found)
 
 
-def _of_accelerator(needed_bytes: int, total_bytes: int, free_bytes: int | None) -> Comparison:
+def _of_accelerator(needs: Needs, total_bytes: int, free_bytes: int | None) -> Comparison:
+    needed_bytes = needs.accelerator_bytes
     tensor_bytes = needed_bytes - DRIVER_BYTES
     if needed_bytes <= total_bytes and free_bytes is not None and free_bytes < tensor_bytes:
         # No refusal: a game ends, and the trainer waits for that.
         remedy = "end other programs that use it, or the trainer waits for them"
         return Comparison("the accelerator's free memory", tensor_bytes, free_bytes, remedy, least_share=0)
-    remedy = "take a larger accelerator or more of them, or `--device cpu` if the machine's own memory suffices"
+    more = " or more of them" if needs.frozen is None else ""  # each holds all frozen weights
+    remedy = f"take a larger accelerator{more}, or `--device cpu` if the machine's own memory suffices"
     # The need is that of the smallest step already, so nothing can be saved below it.
     return Comparison("the accelerator's memory", needed_bytes, total_bytes, remedy, least_share=1)
 
@@ -122,10 +125,27 @@ def check_fit(charter: Path, planned: Planned) -> list[str]:
         raise UsageError(f"--upload-limit: rounds do not wait for a peer that sends less than {least}")
     found = compare(needs, planned.room)
     short = [f"{each.sentence}: {each.remedy}" for each in found if each.fit is Fit.TOO_SMALL]
+    if short and needs.frozen == "bf16":
+        smaller = compare(needs_of(rules, replace(planned.choices, frozen="nf4")), planned.room)
+        if all(each.fit is not Fit.TOO_SMALL for each in smaller):
+            short.append("it fits with --frozen nf4")
     if short and not planned.anyway:
         raise DeviceError(f"{'; '.join(short)} (--anyway starts all the same)")
     tight = (each for each in found if each.fit is Fit.TIGHT)
-    return short + [each.sentence + (", which is tight" if each.least_share else f": {each.remedy}") for each in tight]
+    said = [each.sentence + (", which is tight" if each.least_share else f": {each.remedy}") for each in tight]
+    return short + said + _without_effect(planned.choices, is_adapter=rules.model.is_adapter)
+
+
+def _without_effect(choices: Choices, *, is_adapter: bool) -> list[str]:
+    if is_adapter and choices.split == "parts":
+        return ["--split parts has no effect in an adapter run: each device holds all frozen weights"]
+    if not is_adapter and choices.frozen != "auto":
+        return ["--frozen has no effect: this run trains all weights"]
+    return []
+
+
+def frozen_in_words(form: Form) -> str:
+    return f"this machine holds the frozen weights in {'NF4' if form == 'nf4' else '16 bits'}"
 
 
 def traffic(needs: Needs, link_bps: float | None) -> str:

@@ -71,6 +71,8 @@ class Needs:
     """Sent in each round; about as many are received."""
     least_link_bps: float
     """Rounds do not wait for a peer whose link is slower."""
+    frozen: Form | None = None
+    """The form of the frozen weights that these figures are for, if the peer trains an adapter."""
 
     @property
     def memory_bytes(self) -> int:
@@ -102,8 +104,8 @@ class Choices:
     """States kept on the disk."""
     frozen: Frozen = "auto"
     """The form of an adapter run's frozen weights."""
-    frozen_precision: Precision = "bf16"
-    """Of the accelerator's passes in such a run."""
+    has_bf16: bool = True
+    """Whether the device has units for bf16, which decides the precision in such a run."""
     memory_bytes: int = 0
     """The machine's free memory, which decides where a CPU trains an adapter; 0 if unknown."""
 
@@ -113,6 +115,8 @@ class Holding:
     """How a trainer holds an adapter run's model."""
 
     form: Form
+    precision: Precision
+    """Of the products. Never fp16: weights that were trained in bf16 may overflow it."""
     computes_twice: bool
     """Whether it counts on activation checkpointing. An accelerator finds out by itself if it can do without."""
 
@@ -149,6 +153,7 @@ def needs_of(charter: Charter, choices: Choices = Choices()) -> Needs:
         accelerator_bytes=accelerator_bytes,
         disk_bytes=_LOGS_BYTES + round(disk * parameters) + choices.has_trainer * charter.model.adapter.frozen_bytes,
         round_bytes=round_bytes,
+        frozen=holding_of(charter, choices).form if charter.model.is_adapter and choices.has_trainer else None,
         least_link_bps=rule.slowest_bps / _PATIENCE or 8 * round_bytes / rule.ceiling_s,
     )
 
@@ -162,7 +167,10 @@ def cpu_micro_batch(training: Training, *, is_adapter: bool = False) -> int:
 def holding_of(charter: Charter, choices: Choices) -> Holding:
     """The best way to hold an adapter run's model that fits, or else the smallest."""
     forms: tuple[Form, ...] = ("bf16", "nf4") if choices.frozen == "auto" else (choices.frozen,)
-    ways = [Holding(form, twice) for form in forms for twice in ((True,) if choices.on_accelerator else (False, True))]
+    # On a CPU bf16 only halves the time, which is not worth the loss that it causes in models of another type.
+    is_bf16 = choices.has_bf16 and (choices.on_accelerator or charter.model.dtype == "bfloat16")
+    passes = (True,) if choices.on_accelerator else (False, True)
+    ways = [Holding(form, "bf16" if is_bf16 else "fp32", twice) for form in forms for twice in passes]
 
     def fits(way: Holding) -> bool:
         host_bytes, accelerator_bytes = _adapter_trainer(charter, choices, way)
@@ -195,7 +203,7 @@ def _ranks(charter: Charter, choices: Choices) -> int:
 
 def _trainer(charter: Charter, choices: Choices) -> tuple[int, int]:
     """The trainer's bytes of the machine's memory, and of each accelerator's."""
-    if charter.model.is_adapter and not choices.own_trainer:
+    if charter.model.is_adapter:
         return _adapter_trainer(charter, choices, holding_of(charter, choices))
     parameters, training, shape = charter.model.parameters, charter.training, shape_of(charter.model)
     ranks, is_sharded = _ranks(charter, choices), is_cut(charter, choices)
@@ -227,14 +235,14 @@ def _trainer(charter: Charter, choices: Choices) -> tuple[int, int]:
 
 
 def _adapter_trainer(charter: Charter, choices: Choices, holding: Holding) -> tuple[int, int]:
-    """The same in an adapter run. Each rank has the whole model."""
+    """The same in an adapter run. Each rank has the whole model. A peer's own script is taken to be as frugal."""
     parameters, training, shape = charter.model.parameters, charter.training, shape_of(charter.model)
     ranks = _ranks(charter, choices)
     held = adapter_memory.frozen_bytes(shape, holding.form)
     held += round((2 * FLOAT_BYTES + inner_state_bytes(charter, choices)) * parameters)
     host = _TRAINER_BYTES + round(_aside_bytes(charter) * parameters)
     rows = 1 if holding.computes_twice else cpu_micro_batch(training, is_adapter=True)
-    product_bytes = HALF_BYTES if choices.on_accelerator and choices.frozen_precision != "fp32" else FLOAT_BYTES
+    product_bytes = FLOAT_BYTES if holding.precision == "fp32" else HALF_BYTES
     tokens = rows * training.sequence_length
     held += adapter_memory.passes_bytes(shape, tokens, product_bytes, computes_twice=holding.computes_twice)
     if not choices.on_accelerator:

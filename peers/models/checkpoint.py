@@ -25,7 +25,7 @@ from peers.data.tokenizer import TOKENIZER_NAME, tokenizer_digest_of, tokenizer_
 from peers.data.tokens import read_tokenizer
 from peers.models.adapter import add_adapter, targets_in
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, ORIGINAL_CARD_NAME, licence_in, read_files, require_size
-from peers.models.frozen import load_frozen
+from peers.models.frozen import forget_after_use, load_frozen
 from peers.models.frozen_files import contents_in
 from peers.models.hub import CONFIG_NAME, INDEX_NAME, refuse_only_pickles
 from peers.models.lora import Lora
@@ -112,6 +112,7 @@ def adopt(folder: Path, outer: Outer, reduce: Reduce, lora: Lora | None = None) 
 def _with_new_adapter(folder: Path, lora: Lora) -> tuple[Any, Adapter, bytes]:
     """The model, its adapter, and the contents of its frozen weights."""
     model = load_frozen(folder)
+    forget_after_use(model)
     targets = targets_in(model, lora.targets)
     encoded = contents_in(folder)
     adapter = Adapter(

@@ -49,6 +49,19 @@ def load_frozen(folder: Path) -> Any:
     return model
 
 
+def forget_after_use(model: Any) -> None:
+    """Keeps only one layer's pages in this process, for a model that makes a few passes and is never placed."""
+
+    def forget(module: nn.Module, inputs: tuple[Any, ...], _output: object) -> None:
+        for weight in module.parameters(recurse=False):
+            forget_pages(weight)
+            if inputs and inputs[0].requires_grad:  # its gradient comes after the module's backward pass
+                inputs[0].register_hook(lambda _, weight=weight: forget_pages(weight))
+
+    for module in filter(has_large_weights, model.modules()):
+        module.register_forward_hook(forget)
+
+
 def freeze(model: Any) -> None:
     """Makes a model's weights frozen, and its layers convert them."""
     model.requires_grad_(requires_grad=False)

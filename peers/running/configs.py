@@ -112,7 +112,7 @@ def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[T
         inner_state=options.inner_state,
         checkpoints=options.checkpoints,
         frozen=options.frozen,
-        frozen_precision=device.frozen_precision,
+        has_bf16="bf16" in device.precisions,
         memory_bytes=training.memory_bytes,
     )
     here = partial(here_bytes, options.folder, adopted)

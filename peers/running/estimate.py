@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from peers.machine.accelerator import Device
 from peers.machine.daily import HOME_BPS, Company, Place
-from peers.machine.fit import Planned
+from peers.machine.fit import Planned, frozen_in_words
 from peers.models.frozen_hub import asked_for
 from peers.running import reachability
 from peers.running.messages import how_to_stop, sentences
@@ -42,6 +42,7 @@ def lines(options: Options, charter: Charter, found: Found, device: Device, plan
         f"{charter.run.name}: {shared}; {_others(found)}",
         _AUXILIARY if options.no_trainer else f"this machine will train on {text}, with {several}{device.name}",
         f"it takes up to {in_bytes(needs.memory_bytes)} of memory{gpu}, and {disk}",
+        *([] if needs.frozen is None else [frozen_in_words(needs.frozen)]),
         *_frozen(charter.model, found, planned),
         *found.notes,
         *([] if found.reachable is None else [reachability.sentence(found.reachable)[0]]),

@@ -4,7 +4,7 @@ from typing import Any
 
 import torch
 
-from peers.machine.accelerator import Device, Form
+from peers.machine.accelerator import Device, Form, Precision
 from peers.machine.device import NoMemoryError, release_memory
 from peers.machine.needs import Holding
 from peers.models.frozen import place
@@ -24,6 +24,7 @@ class FrozenWeights:
             is_auto: whether the form was predicted, and not typed. Only then may it change.
         """
         self.form: Form = holding.form
+        self.precision: Precision = holding.precision
         self.computes_twice = holding.computes_twice
         self._model = model
         self._device = device

@@ -116,9 +116,11 @@ def _step(run: Run, packed: PackedText, inner_state: States) -> InnerStep:
 
     def on_change(micro_batch: int, reason: str) -> None:
         run.tell_set_up(
-            run.device.precision if run.frozen is None else run.device.frozen_precision, micro_batch, reason + shares
+            run.device.precision if run.frozen is None else run.frozen.precision, micro_batch, reason + shares
         )
 
+    if run.frozen is not None and run.frozen.form == "nf4":
+        run.end.send(Busy("the trainer quantises the frozen weights, which takes a CPU minutes"))
     return run.when_it_fits(lambda: InnerStep(run.model, training, run.device, options, on_change))
 
 

@@ -85,7 +85,7 @@ class InnerStep:
             DeviceError: 8-bit states do not work on this device.
         """
         ranks, frozen = options.ranks, options.frozen
-        precision = options.precision or (device.precision if frozen is None else device.frozen_precision)
+        precision = options.precision or (device.precision if frozen is None else frozen.precision)
         self.model, self.training, self.device, self.options = model, training, device, options
         self.rows = training.batch_size // ranks.count
         """This rank's sequences of each batch."""

@@ -125,7 +125,7 @@ def train(config: TrainerConfig) -> None:
         device_bytes=free_bytes or device.memory_bytes,
         inner_state=config.inner_state,
         frozen=config.frozen,
-        frozen_precision=device.frozen_precision,
+        has_bf16="bf16" in device.precisions,
         memory_bytes=config.memory_bytes or device.memory_bytes,
     )
     is_cut = needs.is_cut(charter, choices)
