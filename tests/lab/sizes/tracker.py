@@ -37,18 +37,24 @@ def peak_bytes(row: Row) -> int:
     assert sum(each.numel() for each in model.parameters()) == charter.model.parameters
     options = StepOptions(ranks=Ranks(0, devices), is_cut=devices > 1, precision="bf16", boundary=0)
     with _fake_group(devices), FakeTensorMode(allow_non_fake_inputs=True):
-        _fake_weights(model)
+        fake_weights(model)
         step = InnerStep(model, charter.training, card, options)
         step.accumulator.setting = (1, True)
-        _warm_up(step)
-        tokens_BL = np.ones((_MICRO_BATCHES, charter.training.sequence_length + 1), np.int64)
-        states = (each for state in step.inner.state.values() for each in state.values())
-        tracker: Any = MemTracker()
-        tracker.track_external(*map(local, (*model.parameters(), *model.buffers(), *states)))
-        tracker._mod_tracker.register_user_hooks = lambda *hooks: None  # statistics by module allow one pass only
-        with tracker:
-            step(torch.from_numpy(tokens_BL))
-            assert HeldOutText(tokens_BL[:1], step).loss_of(model) is not None
+        return tracked_bytes(step)
+
+
+def tracked_bytes(step: InnerStep) -> int:
+    """The peak of a step on fake tensors, and of scoring."""
+    model = step.model
+    _warm_up(step)
+    tokens_BL = np.ones((_MICRO_BATCHES, step.training.sequence_length + 1), np.int64)
+    states = (each for state in step.inner.state.values() for each in state.values())
+    tracker: Any = MemTracker()
+    tracker.track_external(*map(local, (*model.parameters(), *model.buffers(), *states)))
+    tracker._mod_tracker.register_user_hooks = lambda *hooks: None  # statistics by module allow one pass only
+    with tracker:
+        step(torch.from_numpy(tokens_BL))
+        assert HeldOutText(tokens_BL[:1], step).loss_of(model) is not None
     return tracker.get_tracker_snapshot("peak")[torch.device("cpu")]["Total"]
 
 
@@ -61,11 +67,13 @@ def _warm_up(step: InnerStep) -> None:
     step.model.zero_grad(set_to_none=True)
 
 
-def _fake_weights(model: Any) -> None:
+def fake_weights(model: Any) -> None:
     made: dict[torch.Tensor, torch.nn.Parameter] = {}
     for module in model.modules():
         for name, each in module.named_parameters(recurse=False):
-            setattr(module, name, made.setdefault(each, torch.nn.Parameter(torch.empty(each.shape))))
+            setattr(
+                module, name, made.setdefault(each, torch.nn.Parameter(torch.empty(each.shape), each.requires_grad))
+            )
         for name, each in module.named_buffers(recurse=False):
             setattr(module, name, torch.empty(each.shape, dtype=each.dtype))
     model._apply = lambda move: model  # the weights are on their device, and torch cannot swap fake ones

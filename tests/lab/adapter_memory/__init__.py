@@ -1,0 +1,1 @@
+"""The memory of adapter runs, beside the prediction."""

@@ -1,0 +1,45 @@
+"""Llamas of real sizes with an adapter on all linear layers, and their predicted needs. Imports no torch."""
+
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from peers.machine.accelerator import Form, Precision
+from peers.machine.needs import DRIVER_BYTES, Choices, Holding, Needs, needs_of
+from swarm.charter.manifest import Adapter, Charter
+from tests.lab.sizes.rows import LENGTH, ROWS, Row
+
+RANK = 16
+GPU_BAR_BYTES, MEMORY_BAR_BYTES = 12 * 10**9, 16 * 10**9
+SMALL, MIDDLE, _, LARGE = ROWS
+_TARGETS = ("down_proj", "gate_proj", "k_proj", "o_proj", "q_proj", "up_proj", "v_proj")
+
+
+@dataclass(frozen=True)
+class Case:
+    row: Row
+    form: Form
+    precision: Precision = "bf16"
+    length: int = LENGTH
+
+    @property
+    def charter(self) -> Charter:
+        row, charter = self.row, self.row.charter
+        sides = 7 * row.width + 2 * (row.heads + row.key_heads) * row.head_width + 3 * row.inner_width
+        adapter = Adapter(rank=RANK, alpha=2 * RANK, targets=_TARGETS, frozen_parameters=row.parameters)
+        model = replace(charter.model, parameters=RANK * row.layers * sides, adapter=adapter, dtype="bfloat16")
+        return replace(charter, model=model, training=replace(charter.training, sequence_length=self.length))
+
+    @property
+    def holding(self) -> Holding:
+        """The way that needs least."""
+        return Holding(self.form, self.precision, computes_twice=True)
+
+    def needs(self, *, on_accelerator: bool = True) -> Needs:
+        choices = Choices(on_accelerator=on_accelerator, frozen=self.form, has_bf16=self.precision == "bf16")
+        return needs_of(self.charter, choices)
+
+    @property
+    def tensor_bytes(self) -> int:
+        """The predicted bytes on an accelerator, without the driver's."""
+        return self.needs().accelerator_bytes - DRIVER_BYTES

@@ -1,0 +1,36 @@
+"""Counts an adapter's step on fake tensors, as `tests.lab.sizes.tracker` counts a whole model's."""
+
+from typing import Any
+from unittest.mock import patch
+
+import torch
+from torch._subclasses.fake_tensor import FakeTensorMode
+
+from peers.machine.accelerator import Device
+from peers.models import frozen
+from peers.models.adapter import add_adapter
+from peers.training.frozen_weights import FrozenWeights
+from peers.training.step import InnerStep, StepOptions, model_for
+from tests.lab.adapter_memory.cases import Case
+from tests.lab.sizes.tracker import fake_weights, tracked_bytes
+
+
+def peak_bytes(case: Case) -> int:
+    """One device's peak in a step that needs least, and in the scoring of held-out text after it."""
+    charter = case.charter
+    card = Device("cpu", "a card that is just large enough", case.needs().accelerator_bytes, ("bf16",))
+    model: Any = model_for(charter.model.config_json, is_cut=True)
+    frozen.freeze(model)
+    add_adapter(model, charter.model.adapter)
+    assert sum(each.numel() for each in model.parameters() if each.requires_grad) == charter.model.parameters
+    with (
+        FakeTensorMode(allow_non_fake_inputs=True),
+        patch.object(frozen, "MOVED_AT_ONCE", 2**40),  # thousands of pieces would only take time
+        patch.object(frozen, "forget_pages"),
+    ):
+        fake_weights(model)
+        options = StepOptions(boundary=0, frozen=FrozenWeights(model, case.holding, card))
+        step = InnerStep(model, charter.training, card, options)
+        assert step.accumulator.setting == (1, True)
+        assert any(each.dtype == torch.uint8 for each in model.parameters()) == (case.form == "nf4")
+        return tracked_bytes(step)
