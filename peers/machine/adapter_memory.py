@@ -29,6 +29,8 @@ def passes_bytes(shape: Shape, tokens: int, product_bytes: int, *, computes_twic
         computes_twice: with activation checkpointing.
     """
     of_layer = product_bytes * tokens * shape.kept_by_layer
+    if product_bytes < FLOAT_BYTES:  # norms compute in float32, and peft widens the factors' inputs
+        of_layer += FLOAT_BYTES * tokens * (2 * shape.width + shape.inner_width)
     kept = shape.layers * (FLOAT_BYTES * tokens * shape.width if computes_twice else of_layer)
     converted = product_bytes * max(shape.width * shape.inner_width, shape.of_experts // max(1, shape.layers))
     return kept + max(of_layer + converted, piece_bytes(shape, tokens))

@@ -78,10 +78,10 @@ class HeldOutText:
         step = self._step
         total = torch.zeros((), device=step.device.kind)
         for piece_hL in self._tokens_HL.split(at_once):
-            weight = int(count_targets(piece_hL)) / step.training.sequence_length
+            weight = count_targets(piece_hL) / step.training.sequence_length
             with step.accumulator.autocast():
                 total += step.loss_of_text(model, piece_hL.to(step.device.kind)).float() * weight
-        return total / (int(count_targets(self._tokens_HL)) / step.training.sequence_length)
+        return total / (count_targets(self._tokens_HL) / step.training.sequence_length)
 
 
 def for_votes(
