@@ -45,11 +45,6 @@ class Device:
             return "fp32"
         return next(precision for precision in PREFERRED if precision in self.precisions)
 
-    @property
-    def frozen_precision(self) -> Precision:
-        """The same in an adapter run. Never fp16: weights that were trained in bf16 may overflow it."""
-        return "bf16" if self.precision == "bf16" else "fp32"
-
 
 def together(cards: Sequence[Device]) -> Device:
     """Several devices as one: the smallest memory, and the precisions that all of them have."""

@@ -28,7 +28,7 @@ def train_on_records(run: Run, rules: DpRules, inner_state: States) -> Vector:
     records = reader.read(run.given.trained, rules.unit)
     forget(run.scratch)  # states of plain training may hold records that are private now
     training, told = private_recipe(run.charter.training, rules.batch_size)
-    precision = "fp32" if frozen is None else device.frozen_precision
+    precision = "fp32" if frozen is None else frozen.precision
 
     def place() -> None:
         require("the model", lambda: model.to(device.kind), device, ranks) if frozen is None else frozen.place()
