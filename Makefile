@@ -172,6 +172,9 @@ languages: setup #: guards on real updates of honest peers with different langua
 factors: setup #: three members' LoRA adapters on pythia-14m: the mean of factors beside that of products (20 minutes)
 	$(BIN)/python -m tests.lab.factors --out benchmarks/results/adapters/factors.json
 
+merging: setup #: an adapter's merge: its peak memory at the widths of an 8 B model, and the loss from rounding
+	$(BIN)/python -m tests.lab.merging --out benchmarks/results/adapters/merging.json
+
 muon: setup #: guards and limits on real updates of Muon, from scratch and in several languages
 	$(BIN)/python -m tests.lab.languages.muon --out benchmarks/results/faults/guards-muon.json
 

@@ -1,0 +1,134 @@
+"""Measures the merge of an adapter: its peak memory, and the loss that rounding costs: `make lab NAME=merging`.
+
+Memory: a new process merges a llama with the widths of Llama 3 8B and fewer layers. Its weights are zeros.
+Rounding: SmolLM2's adapter learns conversations from Debian's manuals, and is merged to bfloat16 on the way.
+"""
+
+import argparse
+import json
+import random
+import re
+import struct
+import tempfile
+import time
+from concurrent.futures import ProcessPoolExecutor
+from multiprocessing import get_context
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from msgspec.structs import replace
+
+from benchmarks.machine import fingerprint
+from peers.data.chat import ChatTemplate, Tally, conversations
+from peers.data.masks import count_targets, masked, sequence_of
+from peers.founding.recipe import rate_of
+from peers.models.adapter import add_adapter, targets_in
+from peers.models.adapter_folder import hollow
+from peers.models.checkpoint import adopt
+from peers.models.frozen import load_frozen
+from peers.models.locate import resolve
+from peers.models.lora import Lora
+from peers.models.loss import loss_of_one
+from peers.models.merge import save_merged
+from peers.models.model import vector_parameters
+from swarm.charter.manifest import Adapter, Model, Nesterov, Reduce
+from swarm.vector.flatten import elements, gather, schema, schema_digest
+from tests.lab.consortium.conversations import write_conversations
+from tests.summary import write_summary
+from tests.unit.peers.export.ground import model_of
+
+MODEL, LORA = "HuggingFaceTB/SmolLM2-135M-Instruct", Lora(16)
+LLAMA_8B = {"model_type": "llama", "vocab_size": 128_256, "hidden_size": 4096, "intermediate_size": 14_336}
+LLAMA_8B |= {"num_attention_heads": 32, "num_key_value_heads": 8}
+LAYERS = (2, 8)
+STEPS, BATCH, HELD_OUT, LONGEST = (4, 40), 2, 24, 128
+
+
+def _write_zeros(layers: int, folder: Path) -> Model:
+    """A checkpoint in one sparse file."""
+    model = Model(config_json=json.dumps(LLAMA_8B | {"num_hidden_layers": layers}), dtype="bfloat16")
+    made, header, end = hollow(model), dict[str, object](), 0
+    for name, each in made.state_dict().items():
+        header[name] = {"dtype": "BF16", "shape": each.shape, "data_offsets": [end, end := end + 2 * each.numel()]}
+    text = json.dumps(header).encode()
+    with (folder / "model.safetensors").open("wb") as file:
+        file.truncate(file.write(struct.pack("<Q", len(text)) + text) + end)
+    adapter = Adapter(rank=LORA.rank, alpha=LORA.alpha, targets=targets_in(made), frozen_parameters=end // 2)
+    add_adapter(made, adapter)
+    shapes = schema(vector_parameters(made).items())
+    return replace(model, adapter=adapter, parameters=elements(shapes), schema_digest=schema_digest(shapes))
+
+
+def _peak(layers: int) -> dict[str, Any]:
+    with tempfile.TemporaryDirectory() as scratch:
+        model, began_s = _write_zeros(layers, Path(scratch)), time.process_time()
+        base_N = np.full(model.parameters, 0.01, np.float32)
+        save_merged(model, base_N, Path(scratch), None, Path(scratch, "merged"), "bfloat16")
+        cpu_s = time.process_time() - began_s
+    # Unlike ru_maxrss, this peak does not begin at the size of the parent.
+    (peak_kib,) = re.findall(r"VmHWM:\s*(\d+)", Path("/proc/self/status").read_text())
+    parameters = model.adapter.frozen_parameters
+    return {"layers": layers, "parameters": parameters, "peak_bytes": 1024 * int(peak_kib), "cpu_s": round(cpu_s, 1)}
+
+
+def _rows(files: list[Path], template: ChatTemplate, count: int) -> list[torch.Tensor]:
+    """So many conversations from all files, each as a batch [1, L+1]."""
+    found: list[Any] = []
+    for path in files:
+        with path.open("rb") as file:
+            found += conversations(file, path.name)
+    random.Random(0).shuffle(found)
+    encoded = [each for one in found[: 2 * count] if (each := template.encode(one, LONGEST, Tally()))][:count]
+    return [torch.from_numpy(sequence_of([masked(one.ids, one.is_target)], len(one.ids) - 1))[None] for one in encoded]
+
+
+@torch.no_grad()
+def _loss(model: Any, rows: list[torch.Tensor]) -> float:
+    loss = loss_of_one(model.eval())
+    weights = [int(count_targets(row)) for row in rows]
+    return float(np.average([float(loss(model, row)) for row in rows], weights=weights))
+
+
+def _rounding(scratch: Path, text: Path) -> dict[str, Any]:
+    frozen = resolve(MODEL).folder
+    found, template = adopt(frozen, Nesterov(momentum=0.0), Reduce(), LORA), ChatTemplate(frozen)
+    model, trained, base_N = model_of(found), found.adapted, found.state.base.copy()
+    rows = _rows(sorted(text.glob("*/*.jsonl")), template, BATCH * STEPS[-1])
+    held = _rows(sorted(text.glob("held-out/*/*.jsonl")), template, HELD_OUT)
+    optimizer = torch.optim.AdamW(vector_parameters(trained).values(), lr=rate_of(model), weight_decay=0)
+    loss, before, points = loss_of_one(trained), _loss(trained, held), list[dict[str, Any]]()
+    for step in range(1, STEPS[-1] + 1):
+        for row in rows[(step - 1) * BATCH : step * BATCH]:
+            (loss(trained.train(), row) / BATCH).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if step in STEPS:
+            gather(vector_parameters(trained), base_N)
+            save_merged(model, base_N, frozen, None, scratch / str(step), "bfloat16")
+            merged = _loss(load_frozen(scratch / str(step)), held)
+            points.append({"steps": step, "adapter": _loss(trained, held), "merged": merged})
+    targets = sum(int(count_targets(row)) for row in held)
+    return {"model": MODEL, "rank": LORA.rank, "batch": BATCH, "targets": targets, "frozen": before, "points": points}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--out", type=Path, required=True)
+    parser.add_argument("--text", type=Path, help="conversations that tests.lab.consortium has written")
+    options, machine = parser.parse_args(), fingerprint()
+    with ProcessPoolExecutor(1, get_context("spawn"), max_tasks_per_child=1) as pool:
+        peaks = list(pool.map(_peak, LAYERS))
+    print(peaks, flush=True)
+    with tempfile.TemporaryDirectory() as scratch:
+        if options.text is None:
+            write_conversations(Path(scratch, "text"))
+        rounding = _rounding(Path(scratch), options.text or Path(scratch, "text"))
+    print(rounding)
+    options.out.parent.mkdir(parents=True, exist_ok=True)
+    write_summary(options.out, machine, "make lab NAME=merging", {"peaks": peaks, "rounding": rounding})
+
+
+if __name__ == "__main__":
+    main()
