@@ -95,6 +95,7 @@ def found(
     """
     from peers.cli.found_papers import Plan, write_papers
     from peers.cli.long_work import Doing, ended_by_signals
+    from peers.data.shards.conversations import too_long
     from peers.founding import corpora, summary
     from peers.machine.needs import Choices, needs_of
     from peers.terminal.figures import in_bytes
@@ -145,6 +146,7 @@ def found(
             founder.save(key)
     following = shlex.join(["tapestry", "bootstrap", "--charter", str(folder / "charter.toml")])
     warnings = summary.warnings(charter, chosen)
+    warnings += [line for text in texts for line in too_long(text.folder, charter.training.sequence_length)]
     server = needs_of(charter, Choices(has_trainer=False))
     document = {
         "folder": str(folder),

@@ -16,6 +16,8 @@ from swarm.sovereignty.formats import Format, Kind, format_of
 if TYPE_CHECKING:
     from torch import Tensor
 
+_NO_TOKEN = -1
+
 
 class PackedText:
     """Some shards of one corpus."""
@@ -26,7 +28,8 @@ class PackedText:
         self.shards = [folder / shard.name for shard in corpus.shards] if shards is None else list(shards)
         self.tokenizer = folder / TOKENIZER_FOLDER
         self.tokenizer_digest = corpus.tokenizer
-        self.boundary = corpus.boundary
+        self.boundary = corpus.boundary if corpus.tokenizer else _NO_TOKEN if corpus.conversations else None
+        """For `within_documents`; None if attention is not limited. Where tokens are bytes, line ends limit nothing."""
         self.digest = corpus.digest
 
     def begins_with(self, token: int | None) -> bool | None:

@@ -109,7 +109,7 @@ def _step(run: Run, packed: PackedText, inner_state: States) -> InnerStep:
         ranks=run.ranks,
         is_cut=run.is_cut,
         inner_state=inner_state,
-        boundary=packed.boundary if packed.tokenizer_digest else None,
+        boundary=packed.boundary,
         bos=run.reading.bos,
         frozen=run.frozen,
     )

@@ -30,7 +30,8 @@ def test_a_peer_trains_on_conversations_and_counts_those_that_do_not_fit(whose: 
         tapestry("corpus", "pack", data, "--out", tmp_path / "corpus", "--tokenizer", model)
         of_found, of_peer = ("--corpus", tmp_path / "corpus"), ()
     small = ("--sequence-length", 64, "--batch-size", 4, "--round-seconds", 1, "--inner-lr", 3e-3)
-    tapestry("found", tmp_path / "run", "--name", "x", "--open", "--adopt", model, *small, *of_found)
+    said = tapestry("found", tmp_path / "run", "--name", "x", "--open", "--adopt", model, *small, *of_found, "--json")
+    assert any("1 of 301" in each for each in json.loads(said)["warnings"]) == (whose == "provided")
     with ExitStack() as stack:
         papers = ("--charter", tmp_path / "run/charter.toml", "--state", tmp_path / "b")
         node = Running("bootstrap", *papers, "--listen", LOOPBACK, "--json")

@@ -11,6 +11,7 @@ Shapes: C conversations; D conversations of one shard; R sequences of L tokens e
 
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
 from pathlib import Path
 
 import numpy as np
@@ -19,8 +20,9 @@ from numpy.typing import NDArray
 from peers.data.chat import Cause, Tally
 from peers.data.masks import is_target, sequence_of
 from peers.data.shards.layout import CONVERSATIONS, Shard, files_of
+from peers.data.shards.manifest import read_manifest
 from peers.data.shards.order import places
-from peers.data.text import Piece
+from peers.data.text import Piece, open_piece
 
 _HELD_OUT_SHARE = 20
 """One conversation in so many is held out."""
@@ -60,7 +62,7 @@ class Conversations:
     @property
     def sentences(self) -> list[str]:
         """What the context does to long conversations."""
-        remedy = f"the run's sequence length is {self._length:,} tokens: shorten them, or found a run with a larger one"
+        remedy = f"the run's context is {self._length:,} tokens: shorten them, or found a run with longer sequences"
         return [f"{line} of {self.count:,}; {remedy}" for line in self._long.nameless_lines]
 
     def _spans(self, shard: Shard) -> NDArray[np.int64]:
@@ -78,6 +80,14 @@ class Conversations:
         number, size = bisect_right(self._firsts, start) - 1, np.dtype(CONVERSATIONS).itemsize
         piece = self._piece_of(self._files[number])
         return np.frombuffer(piece.read((start - self._firsts[number]) * size, count * size), CONVERSATIONS)
+
+
+def too_long(folder: Path, length: int) -> list[str]:
+    """What a context of `length` tokens does to the conversations of a corpus. Raises DataError."""
+    corpus = read_manifest(folder)
+    shards = [folder / shard.name for shard in corpus.shards if shard.targets]
+    found = Conversations(shards, length, 0, lru_cache(1)(lambda path: open_piece(path, str(path))))
+    return [f"corpus {corpus.name}: {sentence}" for sentence in found.sentences]
 
 
 class _Sequences:

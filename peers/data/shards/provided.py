@@ -73,7 +73,7 @@ class ProvidedText:
             DataError: no shard can be read any more, or all are too short.
         """
         turns: Sequence[Turn] = ()
-        short = 0
+        short, cause = 0, ""
         while True:
             coming = self._coming()
             turns, is_again = coming or turns, not coming
@@ -85,8 +85,8 @@ class ProvidedText:
                     yield from self._pass(turns, paths, is_again=is_again)
                     short = 0
                     continue
-            except TooShortError:
-                pass  # no conversation of these shards fits
+            except TooShortError as error:
+                cause = f": {error}"
             except DataError:
                 if set(turns) <= set(desk.offered(self._scratch).turns):
                     raise
@@ -94,7 +94,8 @@ class ProvidedText:
                 continue
             short += 1
             if short > _MOST_SHORT:
-                raise DataError(f"the run's shards are too short for sequences of {self._training.sequence_length:,}")
+                length = self._training.sequence_length
+                raise DataError(f"the run's shards are too short for sequences of {length:,}{cause}")
             self._drew(turns)
             Event().wait(_LOOK_EVERY_S)  # until the node has seen the note
 

@@ -109,7 +109,9 @@ class PackedSampler:
             for at in range(size, size + held - 1, self._length)
         ]
         held, count = self._conversations.held_out, len(places) + len(self._conversations.held_out)
-        chosen = range(0, count, max(1, count // HELD_OUT_SEQUENCES))[:HELD_OUT_SEQUENCES]
+        # Rounding down would leave out the last ones, which are the conversations. Released peers do that for text.
+        every = -(-count // HELD_OUT_SEQUENCES) if len(held) else max(1, count // HELD_OUT_SEQUENCES)
+        chosen = range(0, count, every)[:HELD_OUT_SEQUENCES]
         rows = [self._read(*places[n], self._length + 1) if n < len(places) else held[n - len(places)] for n in chosen]
         return np.stack(rows) if rows else np.empty((0, self._length + 1), np.int64)
 

@@ -19,6 +19,7 @@ from peers.data.shards.encoding import InBytes, InWords
 from peers.data.shards.layout import Shard, ShardWriter
 from peers.data.shards.manifest import read_manifest
 from peers.data.shards.vocabulary import read_vocabulary
+from peers.models.packing import PackedText
 from swarm.errors import DataError
 from swarm.node import sandbox
 from swarm.node.config import NodeConfig
@@ -70,6 +71,16 @@ def packed(data: Path, state: Path, tokenizer: str = "") -> tuple[Path, int]:
         given(data, state), own.place_for(state, data), InBytes(), tokenizer, read.append, pytest.fail
     )
     return folder, sum(read)
+
+
+def test_conversations_in_bytes_are_packed_once_and_limit_attention(data: Path, tmp_path: Path) -> None:
+    assert PackedText(packed(data, tmp_path / "state")[0]).boundary is None
+    (data / "policy.toml").write_text(POLICY.replace('"*.txt"', '"*.txt", "*.jsonl"'))
+    (data / "a.jsonl").write_text('{"instruction": "Wer?", "output": "Ada"}\n' * 2)
+    folder, read = packed(data, tmp_path / "state")
+    assert read == sum(path.stat().st_size for path in data.glob("[ab].*")) and not packed(data, tmp_path / "state")[1]
+    assert [(shard.documents, shard.targets) for shard in read_manifest(folder).shards] == [(2, 0), (2, 8)]
+    assert PackedText(folder).boundary not in (None, *range(256))
 
 
 def test_text_is_packed_once_under_its_label_and_for_its_owner(data: Path, tmp_path: Path) -> None:

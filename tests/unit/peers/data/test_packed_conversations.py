@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from peers.data.masks import begins, ids_of, is_target
 from peers.data.shards import journal, writing
-from peers.data.shards.conversations import first_fit_decreasing
+from peers.data.shards.conversations import first_fit_decreasing, too_long
 from peers.data.shards.manifest import read_manifest
 from peers.data.shards.provided import ProvidedText
 from peers.data.shards.sampler import PackedSampler
@@ -120,6 +120,7 @@ def test_long_conversations_are_cut_or_skipped_at_the_runs_context(tmp_path: Pat
     first, cut, last = sorted(answers(epoch_of(sampler), out))
     assert (first, set(cut), last) == ("1<|im_end|>", {"3"}, "5<|im_end|>")
     assert len(sampler.sentences) == 3 and all(": 1 of 4; " in each and "shorten" in each for each in sampler.sentences)
+    assert too_long(out, 40) == [f"corpus data: {each}" for each in sampler.sentences] and not too_long(out, 200)
     assert len(answers(epoch_of(PackedSampler(shards_of(out), 1, 200, seed=1)), out)) == 4
     with pytest.raises(DataError, match=r"prompt alone fills the context.*: 4 of 4; .* is 3 tokens"):
         PackedSampler(shards_of(out), 1, 3, seed=1)

@@ -1,0 +1,86 @@
+"""Measures how tightly conversations fill sequences, and what packing them and their index cost.
+
+python -m tests.lab.packing.conversations --out benchmarks/results/adapters/conversations.json
+"""
+
+import argparse
+import tempfile
+import time
+import tracemalloc
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from benchmarks.machine import fingerprint
+from peers.data.masks import begins, count_targets, is_target
+from peers.data.shards.layout import CONVERSATIONS, Shard, ShardWriter
+from peers.data.shards.sampler import PackedSampler
+from peers.models.locate import resolve
+from tests.lab.consortium.conversations import MEMBERS, write_conversations
+from tests.summary import write_summary
+from tests.unit.peers.data.packing import pack
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+LENGTHS = (128, 256, 512, 2048)
+_SHARDS, _A_SHARD = 4, 250_000
+
+
+def filling(shards: list[Path], length: int) -> dict[str, Any]:
+    """Of one epoch."""
+    sampler = PackedSampler(shards, 1, length, seed=1)
+    batches, padding, targets, conversations = sampler.batches(), 0, 0, 0
+    while not sampler.epoch:
+        row_1L = next(batches)
+        firsts = np.flatnonzero(begins(row_1L))
+        is_padded = not is_target(row_1L[0, firsts[-1] :]).any()
+        padding += int(length + 1 - firsts[-1]) * is_padded
+        conversations += len(firsts) - is_padded
+        targets += int(count_targets(row_1L))
+    room = sampler.drawn * (length + 1)
+    return {
+        "length": length,
+        "padding_share": padding / room,
+        "unpacked_padding_share": 1 - (room - padding) / (conversations * (length + 1)),
+        "target_share": targets / (sampler.drawn * length),
+    }
+
+
+def index(sizes_C: NDArray[np.int64], folder: Path) -> dict[str, Any]:
+    """Of a million conversations with lengths like these."""
+    shards, random = [folder / f"made-up-{number}" for number in range(_SHARDS)], np.random.default_rng(0)
+    for path in shards:
+        ends_D, writer = np.cumsum(random.choice(sizes_C, _A_SHARD)), ShardWriter(path, CONVERSATIONS)
+        writer.extend(np.zeros(ends_D[-1], CONVERSATIONS), ends_D)
+        writer.close()
+    tracemalloc.start()
+    began_s = time.process_time()
+    sampler = PackedSampler(shards, 1, LENGTHS[-1], seed=1)
+    cpu_s, (kept, peak) = time.process_time() - began_s, tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert not sampler.sentences
+    return {"conversations": _SHARDS * _A_SHARD, "cpu_s": cpu_s, "kept_bytes": kept, "peak_bytes": peak}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--out", type=Path, required=True)
+    out, machine, model = parser.parse_args().out, fingerprint(), resolve(Path(MODEL), weights=False).folder
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
+        write_conversations(folder)
+        began_s = time.process_time()
+        packed = pack(folder / MEMBERS[0].name, folder / "packed", "--tokenizer", model)
+        cpu_s, shards = time.process_time() - began_s, [folder / "packed/shard-0-000000"]
+        found = {
+            "model": MODEL,
+            "packing": {"conversations": packed["conversations"], "tokens": packed["tokens"], "cpu_s": cpu_s},
+            "rows": [filling(shards, length) for length in LENGTHS],
+            "index": index(np.diff(Shard(shards[0]).ends_D, prepend=0), folder),
+        }
+    write_summary(out, machine, "python -m tests.lab.packing.conversations", found)
+
+
+if __name__ == "__main__":
+    main()
