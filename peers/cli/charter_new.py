@@ -17,6 +17,7 @@ from peers.cli.output import JsonFlag, show
 from peers.data.places import note_places
 from peers.founding.pacing import Wish, paced
 from peers.founding.recipe import Chosen, with_adapter_batch, with_safe_rate
+from peers.founding.secure import NO_CLOCK, refuse_contradictions, with_ranges
 from peers.founding.usual_recipe import usual_decay, usual_recipe
 from peers.models.lora import Lora, wished
 from swarm.charter import countries, files, manifest
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
 MIN_MEMBERS_FOR_A_CAP = 3
 """With fewer members, a cap of 50 % leaves no choice."""
 _CODEC = manifest.Reduce().codec
+_FLOOR_RMS = manifest.SecureSum().floor_rms
 _MOMENTUM = manifest.Nesterov().momentum
 
 
@@ -53,6 +55,9 @@ class Draft:
     """Context and batch, as far as the founder has asked for them."""
     wish: Wish
     """How rounds and inner steps fit together."""
+    sets_ranges: bool = False
+    """Whether the founder has asked for the first range of secure sums."""
+    notes: Sequence[str] = ()
 
 
 def draft(
@@ -135,6 +140,10 @@ def draft(
     licences = tuple(data_licence or ())
     shared = _shared(corpus or (), licences) if share else ()
     usual_quorum = "available" if open_ and not witness else "majority"
+    notes = (NO_CLOCK,) if round_seconds and aggregation == "secure_sum" else ()
+    if aggregation == "secure_sum":
+        refuse_contradictions(weights=weights, waits=wait, fragments=fragments, quorum=quorum)
+        round_seconds = None
     if round_seconds:
         usual_quorum = "committee" if len(members) <= 1 and not witness else "majority"
         weights = weights if arguments.is_typed(context, "weights") else "tokens"
@@ -171,7 +180,9 @@ def draft(
         reduce=reduce,
         aggregation=manifest.Mean(guarded=not no_guards)
         if aggregation == "mean"
-        else manifest.SecureSum(across_regions=mask_across_regions, initial_rms=initial_rms),
+        else manifest.SecureSum(
+            across_regions=mask_across_regions, initial_rms=initial_rms, floor_rms=min(_FLOOR_RMS, initial_rms)
+        ),
         weights=manifest.Weights(policy=weights, cap_percent=cap_percent),
         deadlines=manifest.MEASURED_DEADLINES,
         quorum=manifest.Quorum(kind=quorum or usual_quorum, island=island),
@@ -220,6 +231,8 @@ def draft(
             batch_size=batch_size if arguments.is_typed(context, "batch_size") else None,
         ),
         wish=wish,
+        sets_ranges=arguments.is_typed(context, "initial_rms"),
+        notes=notes,
     )
 
 
@@ -233,10 +246,10 @@ def new(*typed: Any, json: bool = False, **named: Any) -> None:
     if charter.model.checkpoint_digest:
         charter = charter if made.sets_rate else with_safe_rate(charter, made.wish.rounds)
         start.try_with(charter)
-    charter, pacing = paced(stated(charter), made.wish)
+    charter, pacing = paced(stated(charter if made.sets_ranges else with_ranges(charter)), made.wish)
     charter = write(replace(made, charter=charter), start)
     note_places(made.out, start.places(charter))
-    notes = "".join(f"note: {text}\n" for text in (*quorum_warnings(charter), *_small_regions(charter)))
+    notes = "".join(f"note: {text}\n" for text in (*made.notes, *quorum_warnings(charter), *_small_regions(charter)))
     founders, training = charter.founders, charter.training
     size = f"{charter.model.parameters:,} parameters"
     if charter.model.is_adapter:
