@@ -7,18 +7,17 @@ depends on itself alone. Its tokens lie in a file without a name, like the train
 import os
 import tempfile
 from array import array
-from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import BinaryIO
 
 import numpy as np
 
-from peers.data.chat import ChatTemplate, Conversation, Tally, conversations, holds_conversations
+from peers.data.chat import Cause, ChatTemplate, Tally
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, gather, keeping_copy
 from peers.data.masks import masked
+from peers.data.shards.chat_files import has_conversations, rows_of
 from peers.data.shards.encoding import InWords
 from peers.data.text import Piece
 from peers.privacy.records import Both, Records, Tokens, find_records
@@ -67,7 +66,7 @@ class RecordReader:
         chats: list[DataFile] = []
         texts: list[DataFile] = []
         for file in files:
-            (chats if _holds_conversations(file) else texts).append(file)
+            (chats if has_conversations(file) else texts).append(file)
         if unit == "conversation":
             if texts:
                 raise _misfit(unit, texts[0], "text", "document")
@@ -81,41 +80,16 @@ class RecordReader:
     def _conversations(self, files: Sequence[DataFile]) -> Records:
         template, bounds = ChatTemplate(self.tokenizer), array("q", [0])
         with keeping_copy(self.scratch), tempfile.TemporaryFile(dir=self.scratch) as copy:
-            for conversation in self._rows(files):
-                if (tokens := template.encode(conversation, self.sequence_length + 1, self.tally)) is not None:
+            for row in (row for file in files for row in rows_of(file, remarks=self.remarks)):
+                if isinstance(row, Cause):
+                    self.tally.add(row)
+                elif (tokens := template.encode(row, self.sequence_length + 1, self.tally)) is not None:
                     bounds.append(bounds[-1] + copy.write(masked(tokens.ids, tokens.is_target).tobytes()))
                     self.progress(bounds[-1])
             if not bounds[-1]:
                 raise DataError("; ".join(["no conversation to train on", *self.tally.lines]))
             copy.flush()
             return _Conversations(Piece(os.dup(copy.fileno()), "the trainer's copy of its conversations"), bounds)
-
-    def _rows(self, files: Sequence[DataFile]) -> Iterator[Conversation]:
-        for file in files:
-            with _opened(file) as source:
-                yield from conversations(
-                    source,
-                    file.name,
-                    field=file.field,
-                    encoding=file.encoding,
-                    quoting=file.quoting,
-                    tally=self.tally,
-                    remarks=self.remarks,
-                )
-
-
-def _holds_conversations(file: DataFile) -> bool:
-    with _opened(file) as source:
-        return holds_conversations(source, file.name, field=file.field, encoding=file.encoding, quoting=file.quoting)
-
-
-@contextmanager
-def _opened(file: DataFile) -> Generator[BinaryIO]:
-    try:
-        with Path(file.name).open("rb") as source:
-            yield source
-    except OSError as error:
-        raise DataError(f"{file.name} cannot be read: {error.strerror or error}") from None
 
 
 def _misfit(unit: Unit, file: DataFile, holds: str, remedy: Unit) -> PolicyError:
