@@ -14,9 +14,9 @@ from typing import Any
 
 import numpy as np
 import torch
+import transformers.core_model_loading as loading
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
-from transformers import core_model_loading as loading
 from transformers.conversion_mapping import get_model_conversion_mapping
 
 from peers.models.adapter_folder import hollow, put_adapter

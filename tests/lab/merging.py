@@ -40,15 +40,22 @@ from tests.summary import write_summary
 from tests.unit.peers.export.ground import model_of
 
 MODEL, LORA = "HuggingFaceTB/SmolLM2-135M-Instruct", Lora(16)
-LLAMA_8B = {"model_type": "llama", "vocab_size": 128_256, "hidden_size": 4096, "intermediate_size": 14_336}
-LLAMA_8B |= {"num_attention_heads": 32, "num_key_value_heads": 8}
+LLAMA_8B = {
+    "model_type": "llama",
+    "vocab_size": 128_256,
+    "hidden_size": 4096,
+    "intermediate_size": 14_336,
+    "num_attention_heads": 32,
+    "num_key_value_heads": 8,
+}
 LAYERS = (2, 8)
 STEPS, BATCH, HELD_OUT, LONGEST = (4, 40), 2, 24, 128
 
 
 def _write_zeros(layers: int, folder: Path) -> Model:
     """A checkpoint in one sparse file."""
-    model = Model(config_json=json.dumps(LLAMA_8B | {"num_hidden_layers": layers}), dtype="bfloat16")
+    config = json.dumps(LLAMA_8B | {"num_hidden_layers": layers})
+    model = Model(config_json=config, parameters=0, schema_digest="", state_digest="", dtype="bfloat16")
     made, header, end = hollow(model), dict[str, object](), 0
     for name, each in made.state_dict().items():
         header[name] = {"dtype": "BF16", "shape": each.shape, "data_offsets": [end, end := end + 2 * each.numel()]}
