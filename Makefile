@@ -181,6 +181,9 @@ muon: setup #: guards and limits on real updates of Muon, from scratch and in se
 lengths: setup #: the limits on owners' means, on real updates of an honest run whose roster and rate change
 	$(BIN)/python -m tests.lab.lengths --out benchmarks/results/faults/lengths.json
 
+privacy: setup #: an adapter's held-out loss without differential privacy, and at epsilon 8, 3 and 1 (ten minutes)
+	$(BIN)/python -m tests.lab.privacy --out benchmarks/results/adapters/privacy.json
+
 egress: setup #: bytes counted by network interfaces beside the ledgers, in network namespaces
 	$(BIN)/python -m tests.lab.egress
 

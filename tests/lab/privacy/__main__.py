@@ -1,0 +1,128 @@
+"""The held-out loss of pythia-14m's adapter without privacy, and at epsilon 8, 3 and 1: `make lab NAME=privacy`.
+
+Exits with 1 if an epsilon is above its budget, or more than a hundredth from that of dp-accounting. Needs `apt-get` and
+the Hugging Face hub.
+"""
+
+import argparse
+import os
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, SelfComposedDpEvent
+from dp_accounting.pld import PLDAccountant
+from dp_accounting.rdp import RdpAccountant
+from huggingface_hub import snapshot_download
+
+from benchmarks.document import commit
+from benchmarks.machine import fingerprint
+from peers.data.gather import DataFile
+from peers.models.frozen import adapted
+from peers.models.model import vector_parameters
+from peers.privacy.reading import RecordReader
+from peers.privacy.records import Records
+from swarm.charter import files
+from swarm.identity.key import Identity
+from swarm.sovereignty.privacy import Spent
+from swarm.vector.flatten import gather
+from tests.lab.consortium.conversations import MEMBERS, Member, Pair, fetch_conversations, write_rows
+from tests.lab.privacy.study import Study
+from tests.processes.processes import done
+from tests.summary import write_summary
+from tests.unit.peers.models.chat import with_chat_template
+
+MODEL, RANK, LENGTH, HELD_OUT = "EleutherAI/pythia-14m", 8, 128, 100
+EPSILONS = (8.0, 3.0, 1.0)
+
+
+def founded(folder: Path, given: argparse.Namespace) -> Path:
+    """Writes the charter of a run of secure sums. Returns the folder of its model."""
+    model = Path(snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors"], local_dir=folder / "model"))
+    words: list[object] = ["--name", "privacy", "--adopt", with_chat_template(model), "--lora", RANK]
+    words += ["--aggregation", "secure_sum", "--mask-across-regions", "--genesis", Identity.generate().peer_id]
+    words += ["--rounds", given.rounds, "--inner-steps", given.inner_steps, "--inner-lr", given.inner_lr]
+    words += ["--batch-size", given.batch_size, "--sequence-length", LENGTH]
+    for member in MEMBERS:
+        words += [f"--region={member.name}={member.country}", f"--member={member.name}={Identity.generate().peer_id}"]
+    done("charter", "new", folder / "charter.toml", *words)
+    return model
+
+
+def records_of(model: Path, member: Member, pairs: list[Pair]) -> Records:
+    with tempfile.TemporaryDirectory() as folder:
+        write_rows(Path(folder), member, pairs)
+        written = [DataFile(path=os.fsencode(path)) for path in Path(folder).iterdir()]
+        return RecordReader(sequence_length=LENGTH, tokenizer=model).read(written, "conversation")
+
+
+def checked(spent: Spent, rate: float) -> dict[str, float]:
+    """A receipt's epsilon, and those of dp-accounting. Its PLD analysis is tighter than any by RDP."""
+    steps = SelfComposedDpEvent(PoissonSampledDpEvent(rate, GaussianDpEvent(spent.noise_multiplier)), spent.steps)
+    theirs = {"rdp": RdpAccountant(), "pld": PLDAccountant(value_discretization_interval=1e-3)}
+    found = {f"dp_accounting_{name}": each.compose(steps).get_epsilon(spent.delta) for name, each in theirs.items()}
+    return {name: round(float(value), 4) for name, value in {"epsilon": spent.epsilon, **found}.items()}
+
+
+def measured(folder: Path, given: argparse.Namespace) -> dict[str, Any]:
+    texts, frozen = fetch_conversations(), founded(folder, given)
+    charter = files.read(folder / "charter.toml").charter
+    model, first_N = adapted(frozen, charter.model.adapter).train(), np.empty(charter.model.parameters, np.float32)
+    gather(vector_parameters(model), first_N)
+    members = [records_of(frozen, each, texts[each.name].train[: given.most]) for each in MEMBERS]
+    held_out = [records_of(frozen, each, texts[each.name].held_out[: min(given.most, HELD_OUT)]) for each in MEMBERS]
+    study = Study(charter, given.rounds, model, first_N, members)
+    rows = [{"name": "before"} | study.loss(first_N, held_out)]
+    for epsilon in (None, *EPSILONS):
+        print(rows[-1], flush=True)
+        tuned = study.without_privacy() if epsilon is None else study.privately(study.budget(epsilon))
+        row: dict[str, Any] = {"name": "without privacy" if epsilon is None else f"epsilon {epsilon:g}"}
+        if tuned.spent:
+            terms = tuned.spent[0]
+            row |= {"budget": epsilon, "noise_multiplier": terms.noise_multiplier, "max_grad_norm": terms.max_grad_norm}
+            row |= {"accountant": terms.accountant, "spent": list(map(checked, tuned.spent, study.rates))}
+        rows.append(row | study.loss(tuned.base_N, held_out) | {"errors_of_secure_means": tuned.errors})
+    print(rows[-1])
+    return {
+        "model": MODEL,
+        "rank": RANK,
+        "parameters": charter.model.parameters,
+        "unit": "conversation",
+        "delta": charter.privacy.delta,
+        "records": {member.name: len(records) for member, records in zip(MEMBERS, members, strict=True)},
+        "held_out": sum(map(len, held_out)),
+        "batch_size": given.batch_size,
+        "sample_rates": study.rates,
+        "rounds": given.rounds,
+        "steps": study.steps,
+        "inner_lr": charter.training.inner_lr,
+        "cpu_s": round(time.process_time()),
+        "rows": rows,
+    }
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.lab.privacy", description=__doc__)
+    parser.add_argument("--out", type=Path, help="a JSON file for the result")
+    parser.add_argument("--rounds", type=int, default=4)
+    parser.add_argument("--inner-steps", type=int, default=6)
+    parser.add_argument("--batch-size", type=int, default=24, help="conversations that a step draws")
+    parser.add_argument("--inner-lr", type=float, default=3e-3, help="above the recipe's, since the run is short")
+    parser.add_argument("--most", type=int, default=sys.maxsize, help="conversations of a member")
+    given, machine = parser.parse_args(), fingerprint()
+    commit()  # that of the start
+    with tempfile.TemporaryDirectory() as folder:
+        result = measured(Path(folder), given)
+    write_summary(given.out, machine, "make lab NAME=privacy", result)
+    spent = [(row["budget"], each) for row in result["rows"] for each in row.get("spent", ())]
+    are_right = [
+        each["epsilon"] <= most and abs(each["epsilon"] / each["dp_accounting_rdp"] - 1) <= 0.01 for most, each in spent
+    ]
+    return int(not all(are_right))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,125 @@
+"""Three members tune one adapter with the trainer's private steps, and average by the codes of secure sums.
+
+All run in one process, on one copy of the model. The run without privacy draws records in the same way, and neither
+clips them nor adds noise.
+
+Shapes: P members, N elements of the adapter, T tokens of a conversation.
+"""
+
+import sys
+import tempfile
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from peers.data.masks import count_targets
+from peers.machine.accelerator import cpu
+from peers.models.loss import loss_of_one
+from peers.models.model import load_vector, vector_parameters
+from peers.privacy.account import ACCOUNT, Account
+from peers.privacy.accounting import Charge, epsilon_of
+from peers.privacy.gradients import PerSample
+from peers.privacy.keystream import Keystream
+from peers.privacy.records import PoissonSampler, Records, sample_rate
+from peers.training.inner_optimizer import inner_optimizer
+from peers.training.learning_rate import share_at
+from peers.training.private_loop import PrivateSteps, private_recipe
+from peers.training.updating import Updater
+from swarm.charter.manifest import Charter, Nesterov, SecureSum, Training
+from swarm.sovereignty.privacy import Budget, Spent
+from swarm.vector.flatten import gather
+from swarm.vector.grid import Vector
+from tests.lab.privacy.sums import SecureMeans
+
+MAX_GRAD_NORM = 1.0
+
+
+@dataclass(frozen=True)
+class Tuned:
+    base_N: Vector
+    errors: list[float]
+    """Of each round's secure mean."""
+    spent: list[Spent]
+    """Each member's last receipt; empty without privacy."""
+
+
+@dataclass(frozen=True)
+class Study:
+    charter: Charter
+    rounds: int
+    model: Any
+    first_N: Vector
+    members: Sequence[Records]
+
+    @property
+    def steps(self) -> int:
+        return self.rounds * self.charter.training.inner_steps
+
+    @property
+    def rates(self) -> list[float]:
+        return [sample_rate(len(records), self.charter.training.batch_size) for records in self.members]
+
+    def budget(self, epsilon: float) -> Budget:
+        """With the least noise, in hundredths, that lets every member make all steps."""
+        delta, rate = self.charter.privacy.delta, max(self.rates)
+        noises = [hundredths / 100 for hundredths in range(30, 1000)]
+        noise = noises[
+            bisect_left(noises, -epsilon, key=lambda each: -epsilon_of([Charge(each, rate, self.steps)], delta))
+        ]
+        return Budget("conversation", epsilon, delta, noise, MAX_GRAD_NORM)
+
+    def without_privacy(self) -> Tuned:
+        per_sample, training = PerSample(self.model, loss_of_one(self.model)), self.charter.training
+
+        def gradient_of(records: Records, rate: float) -> Callable[[], None]:
+            draw = PoissonSampler(records, rate, Keystream()).draw
+            return lambda: per_sample.set_gradient(per_sample.clipped_sum(draw(), 1e30) / training.batch_size)
+
+        return Tuned(*self._rounds(training, list(map(gradient_of, self.members, self.rates))), [])
+
+    def privately(self, budget: Budget) -> Tuned:
+        training, _ = private_recipe(self.charter.training)
+        with tempfile.TemporaryDirectory() as folder:
+            steps = [
+                PrivateSteps(self.model, records, training, budget, Account(Path(folder, f"{number}-{ACCOUNT}")))
+                for number, records in enumerate(self.members)
+            ]
+            outcome = self._rounds(training, [each.gradient for each in steps])
+        return Tuned(*outcome, [each.receipt(training.inner_steps).spent for each in steps])
+
+    def loss(self, base_N: Vector, held_out: Sequence[Records]) -> dict[str, Any]:
+        """Nats for each token of the answers: of all members together, and of each."""
+        load_vector(self.model, base_N)
+        loss, sums_P2 = loss_of_one(self.model), np.zeros((len(held_out), 2))
+        with torch.no_grad():
+            for records, sums_2 in zip(held_out, sums_P2, strict=True):
+                for number in range(len(records)):
+                    tokens_1T = torch.from_numpy(records.tokens(number, 0)[None])
+                    sums_2 += int(count_targets(tokens_1T)) * np.array([float(loss(self.model, tokens_1T)), 1])
+        nats, targets = sums_P2.sum(axis=0).tolist()
+        return {"loss": round(nats / targets, 4), "by_member": (sums_P2[:, 0] / sums_P2[:, 1]).round(4).tolist()}
+
+    def _rounds(self, training: Training, gradients: Sequence[Callable[[], None]]) -> tuple[Vector, list[float]]:
+        rule, outer = self.charter.aggregation, self.charter.outer
+        assert isinstance(rule, SecureSum) and isinstance(outer, Nesterov) and not outer.momentum
+        inners = [inner_optimizer(self.model, training) for _ in gradients]
+        means, base_N = SecureMeans(rule), self.first_N.copy()
+        weights_PN = np.empty((len(inners), base_N.size), np.float32)
+        for number in range(1, self.rounds + 1):
+            for inner, gradient, weights_N in zip(inners, gradients, weights_PN, strict=True):
+                load_vector(self.model, base_N)
+                updater = Updater(self.model, inner, training, cpu())
+                for step in range(training.inner_steps):
+                    gradient()
+                    for group in inner.param_groups:
+                        group["lr"] = training.inner_lr * share_at(training, self.charter.lr_decay, number, step)
+                    updater.step()
+                gather(vector_parameters(self.model), weights_N)
+            base_N -= np.float32(outer.lr) * means.mean(base_N - weights_PN)
+            print(f"round {number} of {self.rounds}", file=sys.stderr, flush=True)
+        return base_N, [round(error, 4) for error in means.errors]
