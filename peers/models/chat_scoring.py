@@ -15,7 +15,7 @@ from peers.data.chat import ChatTemplate, Conversation
 from peers.data.gather import DataFile, thinned
 from peers.data.masks import count_targets, ids_of, is_target, masked, sequence_of
 from peers.data.shards.chat_files import rows_of
-from peers.data.shards.conversations import first_fit_decreasing
+from peers.data.shards.conversations import fill
 from peers.data.tokens import Words
 from peers.models.loss import causal_loss
 from peers.models.packing import within_documents
@@ -50,7 +50,7 @@ def first_answers(files: Sequence[DataFile], reading: Reading, length: int) -> l
     ]
     if not found:
         return []
-    order_C, ends_R = first_fit_decreasing(np.array([len(each) for each in found]), length + 1)
+    order_C, ends_R = fill(np.array([len(each) for each in found]), length + 1)
     rows = [sequence_of((found[number] for number in row), length) for row in np.split(order_C, ends_R[:-1])]
     pieces = [np.stack(rows[first::MOST_PIECES]) for first in range(min(MOST_PIECES, len(rows)))]
     return [Answers(piece_bL, max(1, answer_bytes(piece_bL.ravel(), reading.words))) for piece_bL in pieces]

@@ -1,7 +1,7 @@
 """Puts the conversations of some shards into sequences: each whole, and with little padding.
 
 Shards hold conversations of any length, since a corpus is packed before a run's context is known. One that is longer
-than a sequence is cut here, by the rule of peers.data.chat. All are placed by first-fit decreasing, from their lengths
+than a sequence is cut here, by the rule of peers.data.chat. All get their places at once, from their lengths
 alone. Only an index stays in memory: 16 bytes a conversation, and 8 a sequence.
 
 Every twentieth conversation of a shard is held out, whatever the peer and the context.
@@ -9,8 +9,9 @@ Every twentieth conversation of a shard is held out, whatever the peer and the c
 Shapes: C conversations; D conversations of one shard; R sequences of L tokens each, plus the token to predict.
 """
 
+from array import array
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import lru_cache
 from pathlib import Path
 
@@ -28,6 +29,7 @@ _HELD_OUT_SHARE = 20
 """One conversation in so many is held out."""
 _MOST_HELD_OUT = 256
 """Conversations of one shard."""
+_SHORT_SHARE = 0.1
 
 
 class Conversations:
@@ -37,7 +39,7 @@ class Conversations:
         """
         Args:
             length: L.
-            seed: decides between conversations of one length. The number of sequences does not depend on it.
+            seed: decides which conversations share a sequence.
             piece_of: opens a file of tokens.
 
         Raises:
@@ -86,18 +88,22 @@ def too_long(folder: Path, length: int) -> list[str]:
     """What a context of `length` tokens does to the conversations of a corpus. Raises DataError."""
     corpus = read_manifest(folder)
     shards = [folder / shard.name for shard in corpus.shards if shard.targets]
-    found = Conversations(shards, length, 0, lru_cache(1)(lambda path: open_piece(path, str(path))))
+    found = Conversations(shards, length, 0, lru_cache(1)(piece_at))
     return [f"corpus {corpus.name}: {sentence}" for sentence in found.sentences]
 
 
+def piece_at(path: Path) -> Piece:
+    return open_piece(path, str(path))
+
+
 class _Sequences:
-    """Conversations, each in one of R sequences. Those with the longest conversations come first."""
+    """Conversations, each in one of R sequences."""
 
     def __init__(
         self, spans_C2: NDArray[np.int64], length: int, seed: int, read: Callable[[int, int], NDArray[np.uint32]]
     ) -> None:
         spans_C2 = spans_C2[places(np.arange(len(spans_C2)), len(spans_C2), seed)]
-        order_C, self._ends_R = first_fit_decreasing(spans_C2[:, 1], length + 1)
+        order_C, self._ends_R = fill(spans_C2[:, 1], length + 1)
         self._spans_C2 = spans_C2[order_C]
         self._length = length
         self._read = read
@@ -111,46 +117,44 @@ class _Sequences:
         return sequence_of((self._read(start, count) for start, count in spans), self._length)
 
 
-def first_fit_decreasing(sizes_C: NDArray[np.int64], room: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+def fill(sizes_C: NDArray[np.int64], room: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     """Fills sequences that have `room` for tokens. Each size is 1 to `room`.
+
+    Conversations are taken in their order, and later ones that fit best close each sequence. Sorting them would fill
+    no better, and would give batches of only short or only long answers.
 
     Returns:
         The conversations' numbers [C], sequence after sequence, and the place among them where each sequence ends [R].
     """
     by_size_C, counts = np.argsort(sizes_C, kind="stable"), np.bincount(sizes_C)
-    ends = np.cumsum(counts)
-    """Of each size's conversations in `by_size_C` that have no sequence yet."""
-    order, widths = [np.empty(0, np.int64)], [np.empty(0, np.int64)]
-    for filling, repeats in _fillings(counts.tolist(), room):
-        columns: list[NDArray[np.int64]] = []
-        for size, count in filling.items():
-            ends[size] -= count * repeats
-            columns.append(by_size_C[ends[size] : ends[size] + count * repeats].reshape(repeats, count))
-        order.append(np.hstack(columns).ravel())
-        widths.append(np.full(repeats, sum(filling.values())))
-    return np.concatenate(order), np.cumsum(np.concatenate(widths))
+    # Each size is used up from both ends: in order from its first conversation, and for gaps from its last.
+    left: list[int] = counts.tolist()
+    lasts: list[int] = np.cumsum(counts).tolist()
+    sizes = [size for size, count in enumerate(left) if count]
+    # Hardly any conversation fits a smaller gap.
+    least_gap = int(np.quantile(sizes_C, _SHORT_SHARE)) if sizes else 0
+    order, ends, free = array("q"), array("q"), room
 
+    def take(number: int, size: int) -> int:
+        order.append(number)
+        left[size] -= 1
+        if not left[size]:
+            sizes.remove(size)
+        return size
 
-def _fillings(counts: list[int], room: int) -> Iterator[tuple[dict[int, int], int]]:
-    """How many conversations of each size fill a sequence, and how many sequences are filled in that way.
-
-    Working on the count of each size keeps millions of conversations as quick as thousands.
-    """
-    sizes = [size for size, count in enumerate(counts) if count]
-    while sizes:
-        filling: dict[int, int] = {}
-        free, below = room, len(sizes)
-        while below := bisect_right(sizes, free, hi=below):
-            below -= 1
-            size = sizes[below]
-            filling[size] = min(counts[size], free // size)
-            free -= size * filling[size]
-        repeats = min(counts[size] // count for size, count in filling.items())
-        for size, count in filling.items():
-            counts[size] -= count * repeats
-            if not counts[size]:
-                del sizes[bisect_right(sizes, size) - 1]
-        yield filling, repeats
+    for number, size in enumerate(map(int, sizes_C)):
+        if left[size] and free < room and free - size < least_gap:
+            while fitting := bisect_right(sizes, free):
+                best = sizes[fitting - 1]
+                lasts[best] -= 1
+                free -= take(int(by_size_C[lasts[best]]), best)
+            ends.append(len(order))
+            free = room
+        if left[size]:
+            free -= take(number, size)
+    if free < room:
+        ends.append(len(order))
+    return np.array(order, np.int64), np.array(ends, np.int64)
 
 
 def _cut(is_target_T: NDArray[np.bool_]) -> tuple[int, Cause]:

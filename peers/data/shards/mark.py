@@ -38,7 +38,8 @@ class Tally(msgspec.Struct, frozen=True, kw_only=True):
 
     def sentences(self, separator: str) -> list[str]:
         """The ways in which the tokens differ from the text."""
-        said = [f"{line} (`tapestry data show` says where)" for line in chat.Tally(self.conversations).nameless_lines]
+        remedy = "mend or remove those rows, which `tapestry data show --tokenizer MODEL` finds"
+        said = [f"{line}; {remedy}" for line in chat.Tally(self.conversations).nameless_lines]
         if self.separators:
             said.append(
                 f"{separator} occurs {counted(self.separators, 'time')} in plain text files, and ends a document "

@@ -20,10 +20,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from peers.data.shards.conversations import Conversations
+from peers.data.shards.conversations import Conversations, piece_at
 from peers.data.shards.layout import Shard, files_of
 from peers.data.shards.order import places
-from peers.data.text import Piece, open_piece
 from swarm.errors import DataError
 
 HELD_OUT_SEQUENCES = 64
@@ -68,7 +67,7 @@ class PackedSampler:
         ]
         self._ends_S = np.cumsum(sizes_S - self._held_S)
         # Files are read, not mapped: a file that was cut short then gives an error with its name instead of a signal.
-        self._piece_of = lru_cache(_OPEN_FILES)(_piece)
+        self._piece_of = lru_cache(_OPEN_FILES)(piece_at)
         self._batch_size = batch_size
         self._length = sequence_length
         self._seed = seed
@@ -155,7 +154,3 @@ def held_out(sizes_S: NDArray[np.int64], length: int) -> NDArray[np.int64]:
     """The number of held-out tokens at each shard's end: whole sequences of `length`, and one token before them."""
     sequences_S = np.minimum(HELD_OUT_SEQUENCES, sizes_S // (_HELD_OUT_SHARE * length))
     return np.where(sequences_S > 0, sequences_S * length + 1, 0)
-
-
-def _piece(path: Path) -> Piece:
-    return open_piece(path, str(path))

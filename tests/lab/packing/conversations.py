@@ -54,10 +54,12 @@ def index(sizes_C: NDArray[np.int64], folder: Path) -> dict[str, Any]:
         ends_D, writer = np.cumsum(random.choice(sizes_C, _A_SHARD)), ShardWriter(path, CONVERSATIONS)
         writer.extend(np.zeros(ends_D[-1], CONVERSATIONS), ends_D)
         writer.close()
-    tracemalloc.start()
     began_s = time.process_time()
+    PackedSampler(shards, 1, LENGTHS[-1], seed=1)
+    cpu_s = time.process_time() - began_s
+    tracemalloc.start()  # it slows Python down
     sampler = PackedSampler(shards, 1, LENGTHS[-1], seed=1)
-    cpu_s, (kept, peak) = time.process_time() - began_s, tracemalloc.get_traced_memory()
+    kept, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert not sampler.sentences
     return {"conversations": _SHARDS * _A_SHARD, "cpu_s": cpu_s, "kept_bytes": kept, "peak_bytes": peak}

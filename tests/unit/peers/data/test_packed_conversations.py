@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from peers.data.masks import begins, ids_of, is_target
 from peers.data.shards import journal, writing
-from peers.data.shards.conversations import first_fit_decreasing, too_long
+from peers.data.shards.conversations import fill, too_long
 from peers.data.shards.manifest import read_manifest
 from peers.data.shards.provided import ProvidedText
 from peers.data.shards.sampler import PackedSampler
@@ -105,12 +105,13 @@ def test_a_restart_goes_on_at_its_place(corpus: Path) -> None:
 
 
 @pytest.mark.parametrize("room", [300, 1025])
-def test_sequences_are_filled_with_little_padding(room: int) -> None:
+def test_sequences_are_filled_with_little_padding_and_conversations_of_all_lengths(room: int) -> None:
     sizes_C = np.random.default_rng(0).lognormal(4.3, 0.7, 20_000).astype(np.int64).clip(2, room)
-    order_C, ends_R = first_fit_decreasing(sizes_C, room)
+    order_C, ends_R = fill(sizes_C, room)
     filled_R = np.diff(np.cumsum(sizes_C[order_C])[ends_R - 1], prepend=0)
     assert sorted(order_C) == list(range(len(sizes_C))) and filled_R.max() <= room
     assert filled_R.mean() > 0.99 * room
+    assert abs(np.corrcoef(sizes_C[order_C][:-1], sizes_C[order_C][1:])[0, 1]) < 0.2
 
 
 def test_long_conversations_are_cut_or_skipped_at_the_runs_context(tmp_path: Path, tokenizer: Path) -> None:
