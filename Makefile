@@ -144,6 +144,7 @@ sizes: setup #: the README's table of GPU memory beside torch's memory tracker, 
 
 packing: setup #: `corpus pack` beside the tokenizer's own batch speed, and its peak memory at 100 MB and 1 GB (a quarter of an hour)
 	$(BIN)/python -m tests.lab.packing --out benchmarks/results/packing.json
+	$(BIN)/python -m tests.lab.packing.conversations --out benchmarks/results/adapters/conversations.json
 
 canaries: setup #: secrets planted in the text are looked for in all that leaves and all that is kept, and in the model
 	$(BIN)/python -m tests.lab.canaries

@@ -421,6 +421,24 @@ def page() -> Rows:
     yield f"The sums take {document['sums_bytes'] / 1e6:.1f} MB. Source: {_origin('page.json')}."
 
 
+def conversations() -> Rows:
+    document = _read(name := "adapters/conversations.json")
+    yield "sequence length", "padding", "padding with one conversation a sequence", "targets"
+    for row in document["rows"]:
+        shares = (row[f"{each}_share"] for each in ("padding", "unpacked_padding", "target"))
+        yield f"{row['length']:,}", *(f"{100 * share:.1f} %" for share in shares)
+    packed, index = document["packing"], document["index"]
+    yield (
+        f"Packing these {packed['conversations']:,} conversations of {packed['tokens']:,} tokens takes "
+        f"{packed['cpu_s']:.1f} CPU seconds."
+    )
+    yield (
+        f"A trainer's index of {index['conversations']:,} such conversations keeps {index['kept_bytes'] / 1e6:.0f} MB. "
+        f"Making it takes {index['peak_bytes'] / 1e6:.0f} MB and {index['cpu_s']:.1f} CPU seconds."
+    )
+    yield f"Source: {_origin(name)}."
+
+
 def _markdown(given: Rows) -> str:
     try:
         header, *lines = given
