@@ -142,6 +142,9 @@ large: setup #: two real peers with 250 million parameters each through five rou
 sizes: setup #: the README's table of GPU memory beside torch's memory tracker, on fake tensors (a minute)
 	$(BIN)/python -m tests.lab.sizes --out benchmarks/results/sizes.json
 
+frozen: setup #: an 8 B llama's adapter by the memory tracker, and real peaks at two smaller sizes (ten minutes, 6 GB)
+	$(BIN)/python -m tests.lab.adapter_memory --out benchmarks/results/adapters/memory.json
+
 packing: setup #: `corpus pack` beside the tokenizer's own batch speed, and its peak memory at 100 MB and 1 GB (a quarter of an hour)
 	$(BIN)/python -m tests.lab.packing --out benchmarks/results/packing.json
 	$(BIN)/python -m tests.lab.packing.conversations --out benchmarks/results/adapters/conversations.json

@@ -28,10 +28,19 @@ def weights_digest(folder: Path) -> str:
 def files_digest(paths: Iterable[Path]) -> str:
     """Hex BLAKE3 over names and contents of files, in this order. Raises ModelError if a file cannot be read."""
     try:
-        content = [(path.name, blake3.blake3().update_mmap(path).hexdigest()) for path in paths]
+        content = [(path.name, _digest_of(path)) for path in paths]
     except OSError as error:
         raise ModelError(f"{error.filename} cannot be read: {error.strerror}") from None
     return blake3.blake3(msgspec.json.encode(content)).hexdigest()
+
+
+def _digest_of(path: Path) -> str:
+    """Reads in pieces: a mapped file would count as the process's memory."""
+    hasher = blake3.blake3()
+    with path.open("rb") as file:
+        while piece := file.read(2**20):
+            hasher.update(piece)
+    return hasher.hexdigest()
 
 
 def is_whole(folder: Path, digest: str) -> bool:

@@ -126,7 +126,7 @@ def check_fit(charter: Path, planned: Planned) -> list[str]:
     found = compare(needs, planned.room)
     short = [f"{each.sentence}: {each.remedy}" for each in found if each.fit is Fit.TOO_SMALL]
     if short and needs.frozen == "bf16":
-        smaller = compare(needs_of(rules, replace(planned.choices, frozen="nf4")), planned.room)
+        smaller = compare(replace(planned, choices=replace(planned.choices, frozen="nf4")).needs(rules), planned.room)
         if all(each.fit is not Fit.TOO_SMALL for each in smaller):
             short.append("it fits with --frozen nf4")
     if short and not planned.anyway:

@@ -44,6 +44,10 @@ _NODE_BYTES = 190 * 10**6
 """The command, the node and the daemon, without any vector."""
 _TRAINER_BYTES = 310 * 10**6
 """A trainer with torch and transformers imported."""
+_PEFT_BYTES = 100 * 10**6
+"""peft and bitsandbytes, imported."""
+_ON_HEAP = 2.5
+"""Times the tensors of an adapter's passes that a CPU's process holds: the C library keeps freed memory."""
 _ACCELERATOR_HOST_BYTES = 2 * 10**9
 """The machine's own memory that an accelerator's driver and libraries take."""
 DRIVER_BYTES = 10**9
@@ -240,15 +244,15 @@ def _adapter_trainer(charter: Charter, choices: Choices, holding: Holding) -> tu
     ranks = _ranks(charter, choices)
     held = adapter_memory.frozen_bytes(shape, holding.form)
     held += round((2 * FLOAT_BYTES + inner_state_bytes(charter, choices)) * parameters)
-    host = _TRAINER_BYTES + round(_aside_bytes(charter) * parameters)
+    host = _TRAINER_BYTES + _PEFT_BYTES + round(_aside_bytes(charter) * parameters)
     rows = 1 if holding.computes_twice else cpu_micro_batch(training, is_adapter=True)
     product_bytes = FLOAT_BYTES if holding.precision == "fp32" else HALF_BYTES
     tokens = rows * training.sequence_length
-    held += adapter_memory.passes_bytes(shape, tokens, product_bytes, computes_twice=holding.computes_twice)
+    passing = adapter_memory.passes_bytes(shape, tokens, product_bytes, computes_twice=holding.computes_twice)
     if not choices.on_accelerator:
-        return ranks * (host + held), 0
+        return ranks * (host + held + round(_ON_HEAP * passing)), 0
     # Experts are stacked in the machine's memory, since checkpoints have them one by one.
-    return ranks * (host + _ACCELERATOR_HOST_BYTES + HALF_BYTES * shape.of_experts), DRIVER_BYTES + held
+    return ranks * (host + _ACCELERATOR_HOST_BYTES + HALF_BYTES * shape.of_experts), DRIVER_BYTES + held + passing
 
 
 def _aside_bytes(charter: Charter) -> float:

@@ -140,13 +140,11 @@ def _quantisable(model: Any) -> list[Any]:
 
 
 def _quantise(layer: Any, kind: Kind) -> None:
-    owners: Owners = [(layer, "weight")]
-    _replace(owners, layer.weight.cpu())  # a full device then has room for the codes
     count = layer.weight.numel()
     codes = torch.empty(count // 2, dtype=torch.uint8, device=kind)
     scales = torch.empty(count // NF4_BLOCK, dtype=torch.float32, device=kind)
     for where, piece in _pieces(layer.weight):
         first, last = where.start, where.stop
         codes[first // 2 : last // 2], scales[first // NF4_BLOCK : last // NF4_BLOCK] = quantised(piece.to(kind))
-    _replace(owners, codes.view(len(layer.weight), -1))
+    _replace([(layer, "weight")], codes.view(len(layer.weight), -1))
     layer.scales = scales

@@ -11,6 +11,9 @@ from peers.models.frozen import place
 from peers.training.attempts import require
 from swarm.diloco.ranks import ALONE, Ranks
 
+_SPARE = 1 / 32
+"""A share of the device that 16-bit weights leave free. A layer's NF4 codes need room before its weights are freed."""
+
 
 class FrozenWeights:
     """All ranks make the same calls."""
@@ -44,9 +47,7 @@ class FrozenWeights:
         """Puts the model on the device, unless it is there. Raises NoMemoryError; it may be called again."""
         while not self._is_placed:
             try:
-                require(
-                    "the model", lambda: place(self._model, self._device.kind, self.form), self._device, self._ranks
-                )
+                require("the model", self._place, self._device, self._ranks)
                 self._is_placed = True
             except NoMemoryError:
                 if not self.step_down():
@@ -55,7 +56,17 @@ class FrozenWeights:
 
     def step_down(self) -> bool:
         """Makes NF4 the form of the next `place`. False if it is already, or if the user has chosen."""
-        if self.form == "nf4" or not self._is_auto:
+        if not self._may_step_down:
             return False
         self.form, self._is_placed = "nf4", False
         return True
+
+    @property
+    def _may_step_down(self) -> bool:
+        return self.form == "bf16" and self._is_auto
+
+    def _place(self) -> None:
+        spare_bytes = round(_SPARE * self._device.memory_bytes) if self._may_step_down else 0
+        spare = torch.empty(spare_bytes, dtype=torch.uint8, device=self._device.kind)
+        place(self._model, self._device.kind, self.form)
+        del spare

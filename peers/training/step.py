@@ -145,9 +145,9 @@ class InnerStep:
         except NoMemoryError:
             if not frozen.step_down():
                 raise
-        frozen.place()
         self.accumulator.compiled = None
-        self.accumulator.search_anew("the search for a micro-batch begins again")
+        self.accumulator.search_anew("memory ran out with the smallest step")
+        frozen.place()
         return work()
 
     def _loss(self, *, router: bool) -> Loss:

@@ -43,3 +43,7 @@ class Case:
     def tensor_bytes(self) -> int:
         """The predicted bytes on an accelerator, without the driver's."""
         return self.needs().accelerator_bytes - DRIVER_BYTES
+
+
+TRACKED = (Case(LARGE, "nf4"), Case(LARGE, "nf4", "fp32"), Case(LARGE, "bf16"))
+MEASURED = (SMALL, MIDDLE)

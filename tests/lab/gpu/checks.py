@@ -127,6 +127,38 @@ def memory(found: Device) -> dict[str, Any]:
     return {"parameters": parameters, "peak_bytes": peak, "predicted_bytes": predicted}
 
 
+def adapter(found: Device) -> dict[str, Any]:
+    """An adapter's step on frozen weights in bf16 and in NF4: its loss, and its peak beside the prediction."""
+    from benchmarks.device import BOUNDARY, documents, reset_peak
+    from peers.models.frozen import mapped
+    from peers.training.frozen_weights import FrozenWeights
+    from peers.training.step import InnerStep, StepOptions
+    from tests.lab.adapter_memory.cases import SMALL, Case
+    from tests.lab.adapter_memory.real import write_checkpoint
+    from tests.lab.sizes.rows import LENGTH, TOLERANCE
+
+    is_slow = found.kind in _SLOW
+    row, length = (dataclasses.replace(SMALL, layers=1, words=512), 32) if is_slow else (SMALL, LENGTH)
+    results: dict[str, Any] = {"parameters": row.parameters}
+    with tempfile.TemporaryDirectory() as folder:
+        write_checkpoint(row, checkpoint := Path(folder, "model"), torch.bfloat16)
+        for form in ("bf16", "nf4"):
+            case = Case(row, form, "bf16" if "bf16" in found.precisions else "fp32", length)
+            model = mapped(checkpoint, case.charter.model.adapter)
+            options = StepOptions(boundary=BOUNDARY, frozen=FrozenWeights(model, case.holding, found))
+            reset_peak(found)
+            step = InnerStep(model, case.charter.training, found, options)
+            step.accumulator.setting = (1, True)
+            loss, peak = float(step(documents(model, 2, length))), peak_bytes(found)
+            results[form] = {"loss": loss, "peak_bytes": peak, "predicted_bytes": case.tensor_bytes}
+            assert step.updater.were_made() == [True], results
+            assert is_slow or peak is None or peak < (1 + TOLERANCE) * case.tensor_bytes, results
+            del model, options, step
+            release_memory()
+    assert abs(results["nf4"]["loss"] / results["bf16"]["loss"] - 1) < 0.02, results
+    return results
+
+
 def hand_over(found: Device) -> dict[str, Any]:
     """Gives an update to the node, and takes a base back."""
     import numpy as np
@@ -221,6 +253,7 @@ CHECKS = (
     Check(hand_over, 60),
     Check(out_of_memory, 60),
     Check(memory, 90),
+    Check(adapter, 90),
     Check(rounds, 300),
     Check(steps, 300),
 )

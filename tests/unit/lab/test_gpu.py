@@ -29,6 +29,13 @@ def test_the_steps_have_a_real_vocabulary(monkeypatch: pytest.MonkeyPatch) -> No
     assert step["parameters"] > 49_152 * 256 and step["tokens_per_s"] > 0
 
 
+@LONG
+def test_an_adapter_steps_in_both_forms() -> None:
+    found = checks.adapter(cpu())
+    assert found["nf4"]["loss"] != found["bf16"]["loss"]
+    assert found["nf4"]["predicted_bytes"] < found["bf16"]["predicted_bytes"]
+
+
 def test_a_batch_that_does_not_fit_is_cut() -> None:
     assert checks.out_of_memory(cpu()) == {"asked_for": 8, "micro_batch": 2}
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.long import LONG
+from tests.long import LONG, lab_after
 from tests.processes.conftest import free_port
 from tests.processes.processes import wait_for
 from tests.simulated_device import Card, Machine
@@ -17,10 +17,11 @@ MACHINES = {
     "one_card": [Card(memory_bytes=2**24)],
     "two_cards": [Card(name="New", memory_bytes=2**26), Card(name="Old", memory_bytes=2**25, precisions=("fp16",))],
 }
+MACHINES["adapter_on_two"] = MACHINES["two_cards"]
 
 
 @LONG
-@pytest.mark.parametrize("name", MACHINES)
+@pytest.mark.parametrize("name", lab_after(2, MACHINES))
 def test_cases_on_the_simulated_device(name: str, tmp_path: Path) -> None:
     count, cases = len(MACHINES[name]), Path(__file__).with_name("on_device") / f"{name}.py"
     meeting = {"WORLD_SIZE": str(count), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}

@@ -14,10 +14,15 @@ from simulated_device.driver import DRIVER
 
 from peers.machine.accelerator import Device
 from peers.machine.device import release_memory
+from peers.machine.needs import Holding
+from peers.models.adapter import add_adapter
+from peers.models.frozen import freeze
 from peers.models.model import build
+from peers.training.frozen_weights import FrozenWeights
 from peers.training.sharding import local
 from peers.training.step import InnerStep, StepOptions, model_for
-from swarm.charter.manifest import Recipe, Training
+from swarm.charter.manifest import Adapter, Recipe, Training
+from swarm.diloco.ranks import ALONE, Ranks
 from swarm.vector.flatten import named_parameters, scatter
 from tests.unit.diloco.fake_node import vector_of
 
@@ -48,6 +53,19 @@ def step_on(
     step = InnerStep(made, training, device, options, lambda size, reason: told.append(f"{size}: {reason}"))
     scatter(vector_of(build(config)), named_parameters(step.model))
     return step
+
+
+def adapter_step_on(device: Device, holding: Holding, ranks: Ranks = ALONE, said: list[str] | None = None) -> InnerStep:
+    """A step whose frozen weights outweigh its passes. They may go to NF4."""
+    model, told = (
+        build(json.dumps(MODEL | {"hidden_size": 128, "intermediate_size": 512, "num_hidden_layers": 6})),
+        [] if said is None else said,
+    )
+    freeze(model)
+    add_adapter(model, Adapter(rank=1, alpha=2, targets=("q_proj", "v_proj")))
+    frozen = FrozenWeights(model, holding, device, ranks, is_auto=True)
+    options = StepOptions(ranks=ranks, frozen=frozen)
+    return InnerStep(model, TRAINING, device, options, lambda _, reason: told.append(f"{frozen.in_words}; {reason}"))
 
 
 def flat(tensors: Any) -> torch.Tensor:

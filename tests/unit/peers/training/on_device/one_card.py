@@ -22,6 +22,7 @@ from benchmarks.scaling.training import Swarm, train_data_parallel, train_swarm
 from peers.machine.accelerator import Precision, cpu
 from peers.machine.device import NoMemoryError, probe
 from peers.machine.device_memory import keep_within_free
+from peers.machine.needs import Holding
 from peers.models.model import build
 from peers.models.reading import Reading
 from peers.privacy.account import ACCOUNT, Account
@@ -43,6 +44,7 @@ from tests.unit.peers.training.on_device.common import (
     MODEL,
     TOKENS_BL,
     TRAINING,
+    adapter_step_on,
     distance,
     extra_bytes,
     failing,
@@ -301,6 +303,23 @@ def test_bench_scaling_trains_on_a_card_as_on_the_processor(monkeypatch: pytest.
         train_data_parallel(model, training, 2, 1, lambda _: repeat(TOKENS_BL.numpy()))
         found.append(flat(model.parameters()) - first)
     assert distance(*found) < 0.05
+
+
+@pytest.mark.parametrize("when", ["in a step", "at the start"])
+def test_frozen_weights_go_to_nf4_if_16_bits_do_not_fit(when: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peers.models.frozen.MOVED_AT_ONCE", 2**13)
+    tokens_BL, said = TOKENS_BL[:1], list[str]()
+    wanted = float(adapter_step_on(cpu(), Holding("nf4", "bf16", computes_twice=True))(tokens_BL))
+    leave(3_200_000 if when == "at the start" else None)
+    step = adapter_step_on(CARD, Holding("bf16", "bf16", computes_twice=True), said=said)
+    if when == "in a step":
+        assert step.options.frozen is not None and step.options.frozen.form == "bf16"
+        step.make_states()
+        leave(300_000)
+    step.accumulator.tell("")
+    assert float(step(tokens_BL)) == pytest.approx(wanted, rel=1e-3)
+    assert said[-1].startswith("frozen weights in NF4, since bf16 does not fit")
+    assert step.updater.were_made() == [True] and len(step.inner.state) == 24
 
 
 def test_one_card_needs_no_distributed_checkpoints() -> None:

@@ -1,0 +1,56 @@
+"""Counts an 8 B llama's adapter with torch's memory tracker, and measures two smaller ones: `make lab NAME=frozen`.
+
+Exits with 1 if the 8 B llama in NF4 needs more than the bars, or if a prediction is too far off.
+"""
+
+import argparse
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from benchmarks.machine import fingerprint
+from peers.machine.accelerator import cpu
+from peers.machine.needs import DRIVER_BYTES
+from tests.lab.adapter_memory import real, tracker
+from tests.lab.adapter_memory.cases import GPU_BAR_BYTES, MEASURED, MEMORY_BAR_BYTES, RANK, TRACKED, Case
+from tests.lab.large.__main__ import PROMISED
+from tests.lab.sizes.rows import LENGTH, TOLERANCE
+from tests.summary import write_summary
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.lab.adapter_memory", description=__doc__)
+    parser.add_argument("--out", type=Path, help="a JSON file for the result")
+    out, machine = parser.parse_args().out, fingerprint()
+    precision = "bf16" if "bf16" in cpu().precisions else "fp32"
+    figures: dict[str, list[dict[str, Any]]] = {"tracked": [], "founder": [], "trainer": []}
+    is_right = True
+
+    def note(kind: str, like: str, **found: object) -> None:
+        print(kind, like, found, flush=True)
+        figures[kind].append({"like": like, **found})
+
+    for case in TRACKED:
+        peak = tracker.peak_bytes(case)
+        note("tracked", case.row.like, form=case.form, precision=case.precision, tracked_bytes=peak)
+        is_right &= abs(case.tensor_bytes / peak - 1) <= TOLERANCE
+        if case.form == "nf4":
+            is_right &= peak + DRIVER_BYTES <= GPU_BAR_BYTES and case.needs().memory_bytes <= MEMORY_BAR_BYTES
+    for row in MEASURED:
+        with tempfile.TemporaryDirectory() as folder:
+            # Float32 files are the hardest to load. They also make the 16-bit weights the process's own memory.
+            real.write_checkpoint(row, checkpoint := Path(folder, "model"), torch.float32)
+            note("founder", row.like, peak=real.of_founder(checkpoint))
+            for case in (Case(row, "nf4", precision), Case(row, "bf16", precision)):
+                loading, step = real.of_trainer(checkpoint, case)
+                note("trainer", row.like, form=case.form, precision=precision, loading=loading, step=step)
+                is_right &= abs(case.needs(on_accelerator=False).trainer_bytes / step.own_bytes - 1) <= PROMISED
+    write_summary(out, machine, "make lab NAME=frozen", {"rank": RANK, "sequence_length": LENGTH, **figures})
+    return int(not is_right)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,109 @@
+"""What an adapter run needs of a machine, and the form of the frozen weights that a peer takes."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from peers.doctor.needs import needs as doctor_needs
+from peers.founding.first_model import fits
+from peers.machine.accelerator import Form
+from peers.machine.adapter_memory import frozen_bytes
+from peers.machine.fit import Planned, check_fit
+from peers.machine.needs import Choices, Holding, holding_of, is_cut, needs_of
+from peers.machine.resources import Room
+from peers.machine.step_memory import shape_of
+from peers.models.frozen import adapted
+from swarm.charter.manifest import Adapter, Charter
+from swarm.errors import DeviceError
+from tests.lab.adapter_memory.cases import GPU_BAR_BYTES, LARGE, MEMORY_BAR_BYTES, Case
+from tests.lab.adapter_memory.tracker import peak_bytes
+from tests.lab.sizes.rows import TOLERANCE
+from tests.long import LONG
+from tests.unit.peers.machine.test_needs import large
+from tests.unit.peers.models.architectures import make_model
+
+GB = 10**9
+CHARTER = Case(LARGE, "nf4").charter
+
+
+def card(size_gb: int) -> Choices:
+    return Choices(on_accelerator=True, device_bytes=size_gb * GB)
+
+
+@pytest.fixture
+def checked(monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The path of a file that holds `CHARTER`."""
+    monkeypatch.setattr("swarm.charter.files.read", lambda _: type("Read", (), {"charter": CHARTER}))
+    return Path("charter.toml")
+
+
+@LONG
+def test_the_step_takes_the_predicted_memory() -> None:
+    case = Case(replace(LARGE, layers=2), "nf4")
+    assert case.tensor_bytes == pytest.approx(peak_bytes(case), rel=TOLERANCE / 5)
+
+
+@pytest.mark.parametrize("has_bf16", [True, False])
+def test_an_8_b_llama_fits_a_gaming_pc(has_bf16: bool) -> None:
+    needs = needs_of(CHARTER, replace(card(12), has_bf16=has_bf16))
+    assert needs.frozen == "nf4" and needs.parameters == 41_943_040
+    assert 8 * GB < needs.accelerator_bytes < GPU_BAR_BYTES and needs.memory_bytes < MEMORY_BAR_BYTES
+    assert fits(CHARTER, 12) and not fits(CHARTER, 8)
+
+
+@pytest.mark.parametrize(
+    ("choices", "wanted"),
+    [
+        (card(24), Holding("bf16", "bf16", computes_twice=True)),
+        (replace(card(24), frozen="nf4", has_bf16=False), Holding("nf4", "fp32", computes_twice=True)),
+        (replace(card(16), devices=4, split="parts"), Holding("nf4", "bf16", computes_twice=True)),
+        (Choices(memory_bytes=128 * GB), Holding("bf16", "bf16", computes_twice=False)),
+        (Choices(memory_bytes=28 * GB, has_bf16=False), Holding("bf16", "fp32", computes_twice=True)),
+        (Choices(memory_bytes=16 * GB), Holding("nf4", "bf16", computes_twice=True)),
+    ],
+)
+def test_a_peer_takes_the_best_way_that_fits(choices: Choices, wanted: Holding) -> None:
+    assert holding_of(CHARTER, choices) == wanted and not is_cut(CHARTER, choices)
+
+
+def test_a_cpu_multiplies_other_checkpoints_in_float32() -> None:
+    charter: Charter = msgspec.structs.replace(CHARTER, model=msgspec.structs.replace(CHARTER.model, dtype="float16"))
+    assert holding_of(charter, Choices()).precision == "fp32"
+
+
+def test_a_refusal_names_what_would_fit(checked: Path) -> None:
+    def check(size_gb: int, choices: Choices) -> list[str]:
+        return check_fit(
+            checked, Planned(room=Room(memory_bytes=16 * GB, accelerator_bytes=size_gb * GB), choices=choices)
+        )
+
+    assert check(12, card(12)) == []
+    assert "--split parts has no effect" in check(12, replace(card(12), split="parts"))[0]
+    with pytest.raises(DeviceError, match="it fits with --frozen nf4"):
+        check(12, replace(card(12), frozen="bf16"))
+    with pytest.raises(DeviceError, match=r"needs 9\.\d GB of the accelerator's memory.*a larger accelerator, or"):
+        check(8, card(8))
+
+
+def test_the_doctor_names_the_form(checked: Path, tmp_path: Path) -> None:
+    needs, findings = doctor_needs(checked, tmp_path, choice="cpu")
+    assert needs.frozen is not None and needs.trainer_bytes > 6 * GB
+    assert "holds the frozen weights in" in findings[0].found
+
+
+@pytest.mark.parametrize("form", ["bf16", "nf4"])
+def test_stacked_experts_stay_in_16_bits(form: Form, tmp_path: Path) -> None:
+    adapter = Adapter(rank=1, alpha=1, targets=("q_proj",))
+    model = adapted(make_model("mixtral", tmp_path), adapter, form)
+    held = [each for each in (*model.parameters(), *model.buffers()) if not each.requires_grad]
+    count = sum(
+        each.numel() * (2 if each.itemsize == 1 else 1) for each in model.parameters() if not each.requires_grad
+    )
+    described = large(1, json.dumps(model.config.to_dict())).model
+    shape = shape_of(
+        msgspec.structs.replace(described, adapter=msgspec.structs.replace(adapter, frozen_parameters=count))
+    )
+    assert frozen_bytes(shape, form) == pytest.approx(sum(each.nbytes for each in held), rel=0.03)

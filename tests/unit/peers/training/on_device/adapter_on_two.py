@@ -1,0 +1,26 @@
+"""An adapter on two ranks, of which one has no bf16."""
+
+from typing import Any
+
+import torch
+from simulated_device import kernels
+
+from peers.machine.accelerator import cpu
+from peers.machine.needs import Holding
+from peers.training.parallel import come_together, offered, start_devices
+from tests.unit.peers.training.on_device.common import TOKENS_BL, adapter_step_on, distance, flat
+
+RANKS = come_together("sim", *offered())
+CARDS: Any = start_devices("sim", RANKS)
+
+
+def test_ranks_train_one_adapter_in_float32() -> None:
+    holding, tokens_BL = Holding("bf16", "fp32", computes_twice=False), TOKENS_BL[:, :9]
+    alone, step = adapter_step_on(cpu(), holding), adapter_step_on(CARDS, holding, RANKS)
+    kernels.PRODUCTS.clear()
+    alone(tokens_BL)
+    step(tokens_BL[RANKS.number :: 2])
+    ours, right = (flat(each.grad for each in made.model.parameters() if each.requires_grad) for made in (step, alone))
+    assert distance(ours, right) < 1e-4
+    assert len(set(RANKS.gather(flat(step.model.parameters()).numpy().tobytes()))) == 1
+    assert {torch.float32} == kernels.PRODUCTS
