@@ -11,13 +11,14 @@ import typer
 
 from peers.cli.output import JsonFlag, show
 from peers.terminal.figures import in_bytes
-from swarm.errors import DataError, PolicyError
+from swarm.errors import DataError, PolicyError, UsageError
 from swarm.printable import printable
 
 if TYPE_CHECKING:
-    from peers.data.accounting import Accounting
+    from peers.data.chat_census import Census
     from peers.data.choice import Choice
     from peers.data.formats.remarks import Remarks
+    from peers.data.gather import DataFile
     from swarm.sovereignty.labelling import LabelledFile
 
 app = typer.Typer(help="See what a peer would train on, before it does.")
@@ -43,56 +44,73 @@ def show_data(
         Path | None, typer.Option(help="Policy file that labels the data, instead of the folder's.")
     ] = None,
     text: Annotated[bool, typer.Option("--text", help="Print the text itself, as a trainer gets it.")] = False,
+    tokenizer: Annotated[
+        Path | None,
+        typer.Option(metavar="MODEL", help="Try conversations with this model's chat template: a folder or an id."),
+    ] = None,
+    sequence_length: Annotated[
+        int | None, typer.Option(metavar="N", min=1, help="With --tokenizer: count conversations beyond this context.")
+    ] = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Show file by file what a peer would train on, and what is left out and why. Reads every file to its end.
 
     Exit 1 with the cause if a peer would refuse the folder.
     """
+    from peers.data.chat import ChatTemplate
+    from peers.data.chat_census import Census
     from peers.data.choice import choose
     from peers.data.policy_help import require_policy
+    from peers.models.locate import resolve
 
+    if sequence_length is not None and tokenizer is None:
+        raise UsageError("--sequence-length counts tokens: name the run's model with --tokenizer")
     require_policy(folder, policy)
     choice = choose(folder, policy)
     _require_use_somewhere(choice)
     accounting = choice.for_peer()
+    template = None if tokenizer is None else ChatTemplate(resolve(tokenizer, weights=False).folder)
+    census = Census(accounting, template, sequence_length)
     if text and not as_json:
-        _print_text(choice.trained, accounting.remarks)
+        _print_text(choice.trained, census)
         accounting.say()
         return
-    document = _as_document(choice, accounting, with_text=text)
+    document = _as_document(choice, census, with_text=text)
     show(document, _as_lines(document), as_json=as_json)
 
 
-def _as_document(choice: "Choice", accounting: "Accounting", *, with_text: bool) -> dict[str, Any]:
+def _as_document(choice: "Choice", census: "Census", *, with_text: bool) -> dict[str, Any]:
     from rich.console import Console
 
     from peers.data.progress import shown_progress
 
+    accounting = census.accounting
     total = choice.size_bytes + sum(file.size_bytes for file in choice.held_out)
     with shown_progress(Console(stderr=True), "reading the data", total) as progress:
 
         def described(files: "Sequence[LabelledFile]") -> list[dict[str, Any]]:
             found: list[dict[str, Any]] = []
             for file in files:
-                found.append(_describe(file, accounting, with_text=with_text))
+                found.append(_describe(file, census, with_text=with_text))
                 progress(file.size_bytes)
             return found
 
         trained, held_out = described(choice.trained), described(choice.held_out)
-    if not any(file["text_bytes"] for file in trained):
-        raise _no_text(choice.trained)
+    if not any(file["text_bytes"] or file.get("conversations") for file in trained):
+        raise _no_text(choice.trained, census)
     said = accounting.document
     return {
         "files": trained,
         "held_out": held_out,
         **said,
         "left_out": [accounting.entry(each) for each in choice.left_out],  # all of them, unlike other commands
-        "hints": [*said["warnings"], *_warnings(choice)],
+        "hints": [*said["warnings"], *_warnings(choice), *_read_as_text(choice.trained)],
+        "conversations_by_cause": dict(accounting.tally.counts),
         "total": {
             "files": len(trained),
             "bytes": choice.size_bytes,
             "documents": sum(file["documents"] for file in trained),
+            "conversations": sum(file.get("conversations", 0) for file in trained),
             "text_bytes": sum(file["text_bytes"] for file in trained),
         },
     }
@@ -138,36 +156,57 @@ def _warnings(choice: "Choice") -> list[str]:
     return said
 
 
-def _no_text(files: "Sequence[LabelledFile]") -> DataError:
+def _read_as_text(files: "Sequence[LabelledFile]") -> list[str]:
+    """A sentence on conversations that are learnt as text, with their prompts."""
+    from peers.data.chat_census import hides_conversations
+    from peers.data.gather import DataFile
+    from swarm.sovereignty.left_out import counted
+
+    hiding = [file.path for file in files if hides_conversations(DataFile.of(file))]
+    remedy = 'to learn only the answers, set field = "messages" in the policy'
+    return (
+        [f"the field 'text' is read, and not the conversation beside it, in {counted(hiding)}: {remedy}"]
+        if hiding
+        else []
+    )
+
+
+def _no_text(files: "Sequence[LabelledFile]", census: "Census") -> DataError:
     names = ", ".join(file.path.name for file in files[:_MOST_NAMED]) + (", ..." if len(files) > _MOST_NAMED else "")
-    return DataError(f"a peer would have nothing to train on: there is no text in {names}")
+    lack = f"a peer would have nothing to train on: there is no text in {names}"
+    return DataError("; ".join([lack, *census.accounting.tally.lines]))
 
 
-def _describe(file: "LabelledFile", accounting: "Accounting", *, with_text: bool) -> dict[str, Any]:
+def _describe(file: "LabelledFile", census: "Census", *, with_text: bool) -> dict[str, Any]:
     from peers.data.accounting import below
     from peers.data.formats.rows import described
-    from peers.data.gather import DataFile, parts_of
+    from peers.data.gather import DataFile
 
     source = DataFile.of(file)
-    documents = text_bytes = 0
-    kept: list[bytes] = []
-    for part, ends_document in parts_of(source, remarks=accounting.remarks):
-        documents += ends_document
-        text_bytes += len(part)
-        if with_text:
-            kept.append(part)
+    counts = census.of(source, with_text=with_text) or _of_text(source, census.accounting.remarks, with_text=with_text)
     with file.path.open("rb") as opened:
         form = described(opened, source.name, source.encoding)
     return {
-        "path": below(accounting.folder, file.path),
+        "path": below(census.accounting.folder, file.path),
         "dataset": file.dataset.name,
         "label": file.dataset.label.value,
         "format": form,
         "bytes": file.size_bytes,
-        "documents": documents,
-        "skipped_rows": accounting.remarks.skipped_in(source.name),
-        "text_bytes": text_bytes,
-    } | ({"text": b"".join(kept).decode()} if with_text else {})
+    } | counts
+
+
+def _of_text(source: "DataFile", remarks: "Remarks", *, with_text: bool) -> dict[str, Any]:
+    from peers.data.gather import parts_of
+
+    documents = text_bytes = 0
+    kept: list[bytes] = []
+    for part, ends_document in parts_of(source, remarks=remarks):
+        documents += ends_document
+        text_bytes += len(part)
+        if with_text:
+            kept.append(part)
+    counts = {"documents": documents, "skipped_rows": remarks.skipped_in(source.name), "text_bytes": text_bytes}
+    return counts | ({"text": b"".join(kept).decode()} if with_text else {})
 
 
 def _as_lines(document: dict[str, Any]) -> str:
@@ -178,8 +217,9 @@ def _as_lines(document: dict[str, Any]) -> str:
     if document["left_out"]:
         lines += ["it leaves out", *_left_out_lines(document)]
     total = document["total"]
-    counts = f"{_count(total['files'], 'file')}, {_count(total['documents'], 'document')}"
-    lines += [*document["hints"], f"{counts}, {in_bytes(total['text_bytes'])} of text"]
+    counts = f"{_count(total['files'], 'file')}, {_documents(total)}"
+    size = f", {in_bytes(total['text_bytes'])} of text" if total["text_bytes"] else ""  # shards have only tokens
+    lines += [*document["hints"], counts + size]
     return "\n".join(map(printable, lines))
 
 
@@ -193,26 +233,41 @@ def _left_out_lines(document: dict[str, Any]) -> Iterator[str]:
 
 
 def _as_line(file: dict[str, Any]) -> str:
-    size = f"{in_bytes(file['bytes'])}, {_count(file['documents'], 'document')}"
+    size = f"{in_bytes(file['bytes'])}, {_documents(file)}"
     return f"  {file['path']}: {file['dataset']}, {file['label']}, {file['format']}, {size}"
+
+
+def _documents(counts: dict[str, Any]) -> str:
+    """The numbers of plain documents and of conversations."""
+    conversations = counts.get("conversations", 0)
+    plain = counts["documents"] - conversations
+    said = [_count(plain, "document")] if plain or not conversations else []
+    said += [_count(conversations, "conversation")] if conversations else []
+    said += [f"{counts['tokens']:,} tokens, {counts['answer_tokens']:,} in answers"] if "tokens" in counts else []
+    return ", ".join(said)
 
 
 def _count(number: int, of: str) -> str:
     return f"{number:,} {of}" if number == 1 else f"{number:,} {of}s"
 
 
-def _print_text(files: "Sequence[LabelledFile]", remarks: "Remarks") -> None:
-    """Prints the exact bytes that a trainer reads. On a terminal, control characters become symbols."""
+def _print_text(files: "Sequence[LabelledFile]", census: "Census") -> None:
+    """Prints the exact bytes that a trainer reads, or the turns. On a terminal, control characters become symbols."""
     from peers.data.gather import DataFile, parts_of
+    from peers.data.shards.chat_files import has_conversations
 
     is_terminal, is_empty = sys.stdout.isatty(), True
     try:
-        for file in files:
-            for part, _ in parts_of(DataFile.of(file), remarks=remarks):
+        for file in map(DataFile.of, files):
+            if has_conversations(file):
+                parts = (text.encode("utf-8", "replace") for text in census.texts(file))
+            else:
+                parts = (part for part, _ in parts_of(file, remarks=census.accounting.remarks))
+            for part in parts:
                 is_empty = is_empty and not part
                 sys.stdout.buffer.write(part.decode().translate(_CONTROLS).encode() if is_terminal else part)
         sys.stdout.buffer.flush()
     except BrokenPipeError:  # the reader has seen enough, as `head` does
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     if is_empty:
-        raise _no_text(files)
+        raise _no_text(files, census)

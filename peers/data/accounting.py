@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from peers.data.chat.tally import Tally
 from peers.data.formats.remarks import Remarks
 from peers.terminal.figures import in_bytes
 from swarm.printable import printable
@@ -29,6 +30,8 @@ class Accounting:
     """Sentences on likely mistakes in the policy."""
     remarks: Remarks = field(default_factory=Remarks)
     """Give this to the readers: they note the rows that they skip."""
+    tally: Tally = field(default_factory=Tally)
+    """The same for conversations."""
 
     @property
     def warnings(self) -> list[str]:
@@ -52,17 +55,17 @@ class Accounting:
         return {
             "left_out": [self.entry(each) for files in groups.values() for each in files[:_LISTED]],
             "left_out_counts": {why: len(files) for why, files in groups.items()},
-            "warnings": [printable(line) for line in (*self.warnings, *self.remarks.lines)],
+            "warnings": [printable(line) for line in (*self.warnings, *self.remarks.lines, *self.tally.lines)],
         }
 
     @property
     def document(self) -> dict[str, Any]:
         """Fields for a command's `--json`, with the readers' remarks so far."""
-        return self.about_files | {"skipped_rows": self.remarks.skipped_rows}
+        return self.about_files | {"skipped_rows": self.remarks.skipped_rows + self.tally.skipped}
 
     def say(self) -> None:
         """Prints the sentences on standard error, with the readers' remarks so far."""
-        for line in (*self.lines, *self.remarks.lines):
+        for line in (*self.lines, *self.remarks.lines, *self.tally.lines):
             print(line, file=sys.stderr, flush=True)
 
     def entry(self, file: LeftOut) -> dict[str, str]:

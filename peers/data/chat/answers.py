@@ -125,7 +125,7 @@ class Answers:
     def _start_of(self, text: str, prompt: str, turns: Sequence[Turn], tools: Tools) -> int:
         """Where the last turn begins, if the generation prompt is not the way in which the template begins it."""
         other = self.renderer.render([*turns[:-1], _ANSWERED], tools).text
-        latest = _shared(text, other)
+        latest = len(text[: _shared(text, other)].rstrip(" "))  # the model writes the space before its first word
         if not prompt:
             return latest
         shared = _shared(text, prompt)

@@ -30,6 +30,11 @@ _SAID = {
     Cause.CUT_BEHIND: "conversations longer than the context, cut behind the last whole answer that fits",
     Cause.CUT_INSIDE: "conversations longer than the context, cut inside their first answer",
 }
+_REMEDIES = {
+    Cause.NO_ANSWER: "; give each a turn of the assistant, a completion or an output",
+    Cause.REFUSED: "; many templates take no system turn, or only turns that alternate",
+    Cause.TOO_LONG: "; shorten the prompts, or take a larger sequence length",
+}
 
 
 class Tally:
@@ -58,8 +63,10 @@ class Tally:
 
     @property
     def lines(self) -> list[str]:
-        """The same with the first place of each cause, safe for a terminal."""
-        firsts = {cause: f" (first: {where})" for cause, where in self._first.items() if where}
+        """The same with the first place of each cause and a remedy, safe for a terminal."""
+        firsts = {
+            cause: f" (first: {where}){_REMEDIES.get(cause, '')}" for cause, where in self._first.items() if where
+        }
         return [printable(self._line(cause) + firsts.get(cause, "")) for cause in Cause if self.counts[cause]]
 
     def _line(self, cause: Cause) -> str:

@@ -68,7 +68,7 @@ def test_programs_get_a_document(folder: Path) -> None:
         ("b.jsonl", "open", "JSON lines", "one\ntwo\n"),
     ]
     assert document["left_out"] == [{"path": "\x1b]0;title\x07.png", "why": "no known data format"}]
-    assert document["total"] == {"files": 2, "bytes": 73, "documents": 3, "text_bytes": 23}
+    assert document["total"] == {"files": 2, "bytes": 73, "documents": 3, "conversations": 0, "text_bytes": 23}
 
 
 def test_text_is_the_text_itself_and_harmless_on_a_terminal(folder: Path) -> None:

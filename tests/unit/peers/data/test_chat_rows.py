@@ -161,7 +161,7 @@ def test_rows_without_an_answer_are_counted_and_the_first_is_named() -> None:
     found = read(written([{"messages": each} for each in lists], "a.jsonl"), "a.jsonl", tally=tally)
     assert [(len(each.turns), each.answers) for each in found] == [(2, (1,)), (4, (3,))]
     assert tally.counts == {Cause.NO_ANSWER: 3, Cause.EMPTY: 2} == Tally(dict(tally.counts)).counts
-    assert tally.lines[1] == "conversations skipped, since they have no answer: 3 (first: a.jsonl, line 2)"
+    assert tally.lines[1].startswith("conversations skipped, since they have no answer: 3 (first: a.jsonl, line 2); ")
     assert "a.jsonl" not in "".join(tally.nameless_lines) and tally.skipped == 5
 
 

@@ -62,7 +62,10 @@ class Model:
         (CHATML.replace("assistant\\n'", "assistant\\n<think>'"), ["1|2" + END, "3|4" + END]),
         (CHATML.replace("{% endif %}", "{% else %}<|endoftext|>{% endif %}"), ["1|2" + END, "3|4" + END]),
         (CHATML.replace("add_generation_prompt", "true"), ["1|2" + END, "3|4" + END]),
-        (_EACH + "{{ m.role }}:{{ m.content }};{% endfor %}{{ 'assistant:' if add_generation_prompt }}", ["1|2;", "3|4;"]),
+        (
+            _EACH + "{{ m.role }}:{{ m.content }};{% endfor %}{{ 'assistant:' if add_generation_prompt }}",
+            ["1|2;", "3|4;"],
+        ),
     ],
     ids=["usual", "forgets", "moves system", "thinks", "ends twice", "always asks", "no tokens"],
 )
@@ -159,9 +162,12 @@ def test_turns_that_a_template_refuses_are_counted_without_their_text(tmp_path: 
         "{{ raise_exception('No system') if messages[0].role == 'system' }}"
         "{{ raise_exception(messages[0].content) if messages[0].content[0] == 'S' }}"
     )
-    for row, cause in (({"system": "a", "messages": turns("a", "b")}, "No system"), (turns("SECRET", "b"), "TemplateError")):
+    for row, cause in (
+        ({"system": "a", "messages": turns("a", "b")}, "No system"),
+        (turns("SECRET", "b"), "TemplateError"),
+    ):
         model = Model(chat_tokenizer(tmp_path, rules + CHATML))
-        assert model.encode(row) is None and model.tally.lines[0].endswith(f"their turns: 1 (first: row 1: {cause})")
+        assert model.encode(row) is None and f"their turns: 1 (first: row 1: {cause})" in model.tally.lines[0]
     assert model.encode([*turns("a"), {"role": "assistant", "tool_calls": [CALL]}]) is None
     assert model.tally.counts[Cause.NO_TOOLS] == 1
 

@@ -19,7 +19,7 @@ from tests.unit.peers.models.chat import CHATML, chat_tokenizer
 pytestmark = LONG
 FOLDER = Path(str(files("trl") / "chat_templates"))
 _COMMON = ("qwen3", "qwen2_5", "llama3", "gemma3", "phi3", "gptoss", "glm4moe", "deepseekv3")
-_FOR_IMAGES = ("idefics3", "smolvlm")
+_FOR_IMAGES = ("idefics3", "llava_next", "smolvlm")
 """They take no content that is one text."""
 _ALL = sorted(path.stem for path in FOLDER.glob("*.jinja") if not path.stem.endswith("_training"))
 REPLACED = [name for name in _ALL if (FOLDER / f"{name}_training.jinja").exists() and name not in _FOR_IMAGES]
@@ -71,10 +71,13 @@ def test_templates_that_trl_replaces(tmp_path: Path, name: str) -> None:
 def test_other_known_templates_get_their_answers_and_no_question(tmp_path: Path, name: str) -> None:
     model = Model(tokenizer_for(name, tmp_path))
     if name in _FOR_IMAGES:
-        with pytest.raises(ModelError, match="leaves answers in plain text out"):
+        with pytest.raises(ModelError, match=r"leaves answers in plain text out|fails on a question"):
             model.encode(ROWS[0])
         return
     for row in ROWS + WITH_TOOLS:
+        if row in WITH_TOOLS and "tool_calls" not in (tmp_path / "chat_template.jinja").read_text():
+            assert model.encode(row) is None
+            continue
         learnt = "".join(model.targets(row))
         assert "QUESTION" not in learnt and learnt.count("ANSWER") == str(row).count("ANSWER"), row
 
@@ -89,6 +92,7 @@ def test_other_known_templates_get_their_answers_and_no_question(tmp_path: Path,
     ],
     ids=["marks", "lists", "lists that think", "texts"],
 )
+@pytest.mark.filterwarnings("ignore:`gradient_checkpointing` is deprecated")
 def test_the_labels_of_trls_trainer(tmp_path: Path, template: str, rows: list[Any], settings: dict[str, Any]) -> None:
     from datasets import Dataset
     from trl.trainer.sft_config import SFTConfig
@@ -98,7 +102,9 @@ def test_the_labels_of_trls_trainer(tmp_path: Path, template: str, rows: list[An
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
     trainer: Any = SFTTrainer(
         model=LlamaForCausalLM(LlamaConfig(vocab_size=400, **sizes)),
-        args=SFTConfig(str(tmp_path / "out"), use_cpu=True, bf16=False, report_to="none", **settings),
+        args=SFTConfig(
+            str(tmp_path / "out"), use_cpu=True, bf16=False, report_to="none", gradient_checkpointing=False, **settings
+        ),
         train_dataset=Dataset.from_list(rows),
         processing_class=AutoTokenizer.from_pretrained(folder),
     )

@@ -1,0 +1,96 @@
+"""Counts the conversations in a data file as a peer would take them, for `tapestry data show`."""
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from peers.data.accounting import Accounting
+from peers.data.chat import ChatTemplate, Conversation, conversations
+from peers.data.chat.layouts import MESSAGES
+from peers.data.formats.rows import TEXT_FIELD
+from peers.data.gather import DataFile, read_from
+from peers.data.shards.chat_files import MOST_TOKENS, has_conversations
+from peers.data.shards.layout import Shard
+from peers.data.shards.text import shard_path
+from swarm.errors import DataError
+from swarm.sovereignty.formats import TOKENS_SUFFIX
+
+
+@dataclass(frozen=True)
+class Census:
+    """Notes the skipped and cut conversations in `accounting`. All methods raise DataError or ModelError."""
+
+    accounting: Accounting
+    template: ChatTemplate | None = None
+    """Without it, only rows without a conversation are known to be skipped."""
+    sequence_length: int | None = None
+
+    def of(self, file: DataFile, *, with_text: bool) -> dict[str, Any] | None:
+        """The counts of a file of conversations or of a packed shard of them; None for any other file."""
+        if file.name.endswith(TOKENS_SUFFIX):
+            return _of_shard(Path(file.name))
+        if not has_conversations(file):
+            return None
+        tally = self.accounting.tally
+        before, found = tally.skipped, {"conversations": 0, "text_bytes": 0}
+        kept: list[str] = []
+        for conversation, counts in self._taken(file):
+            for key, count in {"conversations": 1, "text_bytes": conversation.text_bytes, **counts}.items():
+                found[key] = found.get(key, 0) + count
+            if with_text:
+                kept.append(_as_text(conversation))
+        more = {"documents": found["conversations"], "skipped_rows": tally.skipped - before}
+        return found | more | ({"text": "".join(kept)} if with_text else {})
+
+    def texts(self, file: DataFile) -> Iterator[str]:
+        """Each conversation of a file, with the role before each turn."""
+        return (_as_text(conversation) for conversation, _ in self._taken(file))
+
+    def _taken(self, file: DataFile) -> Iterator[tuple[Conversation, dict[str, int]]]:
+        tally, remarks = self.accounting.tally, self.accounting.remarks
+        longest = MOST_TOKENS if self.sequence_length is None else self.sequence_length + 1
+        how: dict[str, Any] = {"field": file.field, "encoding": file.encoding, "quoting": file.quoting}
+        for each in read_from(
+            file, lambda source: conversations(source, file.name, tally=tally, remarks=remarks, **how), None
+        ):
+            if self.template is None:
+                yield each, {}
+            elif (tokens := self.template.encode(each, longest, tally)) is not None:
+                yield each, {"tokens": len(tokens.ids), "answer_tokens": sum(tokens.is_target)}
+
+
+def hides_conversations(file: DataFile) -> bool:
+    """Whether a file is read as text only since its rows have a field `text` beside their conversation."""
+    asked = msgspec.structs.replace(file, field=MESSAGES)
+    return file.field == TEXT_FIELD and has_conversations(asked) and not has_conversations(file)
+
+
+def _of_shard(tokens: Path) -> dict[str, Any] | None:
+    try:
+        shard = Shard(shard_path(tokens))
+    except DataError:
+        return None  # reading it as text names the cause
+    if not shard.has_conversations:
+        return None
+    counts = {"tokens": len(shard.tokens_T), "answer_tokens": shard.count_targets()}
+    return {
+        "conversations": len(shard.ends_D),
+        "documents": len(shard.ends_D),
+        "skipped_rows": 0,
+        "text_bytes": 0,
+        **counts,
+    }
+
+
+def _as_text(conversation: Conversation) -> str:
+    if conversation.form == "plain":
+        return "".join(turn["content"] for turn in conversation.turns) + "\n"
+    lines: list[str] = []
+    for turn in conversation.turns:
+        calls = json.dumps(turn["tool_calls"], ensure_ascii=False, default=str) if "tool_calls" in turn else ""
+        lines.append(f"{turn['role']}: {turn['content']}{calls}\n")
+    return "".join(lines) + "\n"
