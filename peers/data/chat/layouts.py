@@ -57,8 +57,8 @@ def conversation_of(row: Row, where: str, field: str = "") -> Conversation | Cau
         is_asked = any(not _is_empty(fields[keys[0]]) for keys in layouts)
         return Cause.NO_ANSWER if is_asked else Cause.EMPTY
     if keys in _PAIRS:
-        return _completed(fields, keys[1], where)
-    turns = _instructed(fields, keys[1], where) if keys in _INSTRUCTED else turns_in(fields[keys[0]], keys[0], where)
+        return _completed(fields, keys[-1], where)
+    turns = _instructed(fields, keys[-1], where) if keys in _INSTRUCTED else turns_in(fields[keys[0]], keys[0], where)
     return _made(turns, "turns", fields, where)
 
 
@@ -122,4 +122,7 @@ def _made(marked: Sequence[tuple[Turn, bool]], form: Form, fields: Row, where: s
     if not answers:
         return Cause.NO_ANSWER
     turns = tuple(turn for turn, _ in marked[: answers[-1] + 1])
+    prompt = turns[: answers[0]]
+    if prompt and not any(turn["content"].strip() for turn in prompt):
+        return Cause.EMPTY
     return Conversation(turns, answers, form, tools_in(fields.get("tools")), where)

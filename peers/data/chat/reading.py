@@ -27,19 +27,22 @@ def holds_conversations(
     """
 
     row = _first(file, name, (field,), encoding, quoting)
-    value = row[field] if field in row else value_at(row, field)
+    value = row[field] if row and field in row else value_at(row or {}, field)
     if isinstance(value, str) or (is_null(value) and field != MESSAGES):
         return False
-    if are_turns(value):
-        return True
-    return field in (TEXT_FIELD, MESSAGES) and has_layout(_first(file, name, COLUMNS, encoding, quoting))
+    if are_turns(value) or field not in (TEXT_FIELD, MESSAGES):
+        return are_turns(value)
+    other = _first(file, name, COLUMNS, encoding, quoting)
+    is_only_header = row is None and other == {}
+    return is_only_header or has_layout(other or {})
 
 
-def _first(file: BinaryIO, name: str, wanted: Collection[str], encoding: str, quoting: Quoting) -> Row:
+def _first(file: BinaryIO, name: str, wanted: Collection[str], encoding: str, quoting: Quoting) -> Row | None:
+    """The first row; empty if there is none, and None if it cannot be read."""
     try:
         return next((row for _, row in rows(file, name, wanted, encoding=encoding, quoting=quoting)), {})
     except DataError:
-        return {}
+        return None
     finally:
         file.seek(0)
 

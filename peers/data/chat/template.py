@@ -110,7 +110,10 @@ class ChatTemplate:
 
     def _compiled(self, template: str) -> _Compiled:
         controls = self._controls
-        answers = Answers(Renderer(template, self._source.named_tokens), pattern_of(controls.added))
+        # Older tokenizers leave these two to their class in `transformers`.
+        usual = zip(("eos_token", "bos_token"), (self._end, *self._bos), strict=False)
+        named = {name: self._words.tokenizer.id_to_token(token) or "" for name, token in usual}
+        answers = Answers(Renderer(template, {**named, **self._source.named_tokens}), pattern_of(controls.added))
         of_turns = controls.special | answers.turn_tokens
         of_template = {token for token in controls.added if token in template}
         return _Compiled(

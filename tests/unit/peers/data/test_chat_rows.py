@@ -154,15 +154,21 @@ def test_a_csv_of_datasets_has_no_commas_between_turns() -> None:
     assert said(read(file, "a.csv")[0]) == [("user", "a"), ("assistant", "b")]
 
 
+def test_a_table_without_rows_holds_no_conversation_and_no_fault() -> None:
+    assert read(io.BytesIO(b"instruction,output\n"), "a.csv") == []
+    assert not holds_conversations(io.BytesIO(b"instruction,output,text\n"), "a.csv")
+
+
 def test_rows_without_an_answer_are_counted_and_the_first_is_named() -> None:
     unlearnt = [*turns("a"), {"role": "assistant", "content": "b", "weight": 0}]
     lists = (turns("a", "b", "c"), turns("a"), turns("a", " "), unlearnt, [*unlearnt, *turns("c", "d")], None, [])
+    lists += (turns("", "b"),)
     tally = Tally()
     found = read(written([{"messages": each} for each in lists], "a.jsonl"), "a.jsonl", tally=tally)
     assert [(len(each.turns), each.answers) for each in found] == [(2, (1,)), (4, (3,))]
-    assert tally.counts == {Cause.NO_ANSWER: 3, Cause.EMPTY: 2} == Tally(dict(tally.counts)).counts
+    assert tally.counts == {Cause.NO_ANSWER: 3, Cause.EMPTY: 3} == Tally(dict(tally.counts)).counts
     assert tally.lines[1].startswith("conversations skipped, since they have no answer: 3 (first: a.jsonl, line 2); ")
-    assert "a.jsonl" not in "".join(tally.nameless_lines) and tally.skipped == 5
+    assert "a.jsonl" not in "".join(tally.nameless_lines) and tally.skipped == 6
 
 
 @pytest.mark.parametrize("name", NAMES)

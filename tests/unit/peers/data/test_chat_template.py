@@ -120,6 +120,8 @@ def test_neither_plain_added_tokens_nor_a_normalizer_forge_a_turn(tmp_path: Path
 
 def test_there_is_one_bos(tmp_path: Path) -> None:
     model = Model(chat_tokenizer(tmp_path, "{{ bos_token }}" + CHATML, bos=True))
+    (tmp_path / "tokenizer_config.json").unlink()
+    assert Model(tmp_path).encode(turns("a", "b")) == model.encode(turns("a", "b"))
     for row in (turns("a", "b"), {"prompt": "a", "completion": "b"}, {"prompt": "<s>a", "completion": "<s>"}):
         tokens = model.encode(row)
         assert tokens is not None and tokens.ids[0] == 1 and tokens.ids.count(1) == 1
