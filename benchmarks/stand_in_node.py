@@ -8,7 +8,7 @@ from typing import Any, Self
 
 import msgspec
 
-from swarm.diloco.optimizer import shared_parameters
+from swarm.diloco.parameters import shared_parameters
 from swarm.node.link import TrainerEnd
 from swarm.node.messages import Base, FromNode, FromTrainer, Stop, TrainerHello, UpdateMade
 from swarm.node.shared import SharedVectors

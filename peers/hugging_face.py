@@ -1,4 +1,8 @@
-"""Lets a Hugging Face `Trainer` take part in a run, by a callback. Run the script under `tapestry peer --trainer`.
+"""Lets a Hugging Face `Trainer` take part in a run, by a callback; and gives peft the model of an adapter run.
+
+    model = get_peft_model(AutoModelForCausalLM.from_pretrained(frozen_folder(run)), lora_config(run))
+
+Run a Trainer's script under `tapestry peer --trainer`:
 
     from peers.hugging_face import TapestryCallback
 
@@ -13,16 +17,67 @@ The callback is for runs that average weights (`diloco`). In `gradient` mode no 
 """
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 import swarm
+from peers.models import adapter
+from peers.models.files import frozen_of
+from peers.running.frozen_search import Search
+from swarm.charter.manifest import Model
+from swarm.corpora import desk
+from swarm.diloco.library import log_note
 from swarm.errors import UsageError
+from swarm.node.config import NodeConfig
+from swarm.sandbox.start import SCRATCH_NAME
 
 if TYPE_CHECKING:
+    from peft import LoraConfig
+
     from swarm.diloco.optimizer import SwarmOptimizer
+
+
+def lora_config(run: "swarm.Swarm") -> "LoraConfig":
+    """The charter's adapter, for `get_peft_model`. Raises UsageError in a run without one."""
+    return adapter.lora_config(_adapted(run).adapter)
+
+
+def frozen_folder(run: "swarm.Swarm") -> Path:
+    """Waits for the run's frozen weights, and returns their verified folder. Every rank calls this, before `run.wrap`.
+
+    They come from this machine's caches, from the hub or from other peers. The tokenizer is in `run.model_files()`.
+
+    Raises:
+        UsageError: the run has no adapter.
+        NetworkError: the node process has ended.
+        StateError: the disk refuses, or is too small.
+    """
+    model = _adapted(run)
+    # A peer searches for the script that it has started.
+    search = (
+        Search(NodeConfig(join=(), state=str(run.state), needs_frozen=True), model, None) if run.has_own_node else None
+    )
+
+    def is_here() -> bool:
+        for note in search.news() if search else ():
+            log_note(note)
+        return desk.has_frozen(run.state / SCRATCH_NAME)
+
+    try:
+        run.wait_until(is_here)
+    finally:
+        if search is not None:
+            search.end()
+    return frozen_of(run.state, model)
+
+
+def _adapted(run: "swarm.Swarm") -> Model:
+    if not run.charter.model.is_adapter:
+        raise UsageError("this run has no adapter and no frozen weights: its founder did not give --lora")
+    return run.charter.model
 
 
 class TapestryCallback(TrainerCallback):
@@ -52,6 +107,7 @@ class TapestryCallback(TrainerCallback):
         Raises:
             UsageError: the run averages gradients, or the Trainer has more than one process.
             NetworkError: the node process has ended, for example because this model is not the charter's.
+            ModelError: the model's adapter or frozen weights are not the charter's.
         """
         if args.world_size > 1:
             raise UsageError(f"a peer's trainer is one process, and this Trainer has {args.world_size}")

@@ -19,6 +19,7 @@ from typing import Any, cast
 import torch
 from safetensors import SafetensorError, safe_open
 from safetensors.torch import save
+from transformers.pytorch_utils import Conv1D
 
 from peers.data.digests import files_digest
 from peers.data.tokenizer import TOKENIZER_NAME, tokenizer_digest_of, tokenizer_files
@@ -35,6 +36,7 @@ from peers.models.weights import buffers_of, generation_settings, load_model
 from swarm.charter.manifest import Adapter, Dtype, Outer, Reduce
 from swarm.charter.rules import MAX_CONFIG_BYTES
 from swarm.corpora import contents, frozen
+from swarm.diloco.sketch import SKETCH_NAME, sketch_of
 from swarm.errors import ModelError, UsageError
 from swarm.vector.flatten import named_parameters
 
@@ -87,7 +89,8 @@ def adopt(folder: Path, outer: Outer, reduce: Reduce, lora: Lora | None = None) 
         model, adapter = load_model(folder), Adapter()
         files |= _beside_parameters(model, dtype)
     else:
-        model, adapter, files[frozen.CONTENTS_NAME] = _with_new_adapter(folder, lora)
+        model, adapter, about_frozen = _with_new_adapter(folder, lora)
+        files |= about_frozen
     require_size(sum(map(len, files.values())), folder)
     embedded = int(model.get_input_embeddings().weight.shape[0])
     if tokenizer_digest and (count := read_tokenizer(folder).size) > embedded:
@@ -109,8 +112,8 @@ def adopt(folder: Path, outer: Outer, reduce: Reduce, lora: Lora | None = None) 
     )
 
 
-def _with_new_adapter(folder: Path, lora: Lora) -> tuple[Any, Adapter, bytes]:
-    """The model, its adapter, and the contents of its frozen weights."""
+def _with_new_adapter(folder: Path, lora: Lora) -> tuple[Any, Adapter, dict[str, bytes]]:
+    """The model, its adapter, and the files with the contents and the sketch of its frozen weights."""
     model = load_frozen(folder)
     forget_after_use(model)
     targets = targets_in(model, lora.targets)
@@ -124,8 +127,9 @@ def _with_new_adapter(folder: Path, lora: Lora) -> tuple[Any, Adapter, bytes]:
         frozen_bytes=contents.decode(encoded).bytes,
     )
     frozen.decode(encoded, adapter)
+    sketch = sketch_of(model, {f"{name}.weight" for name, each in model.named_modules() if isinstance(each, Conv1D)})
     add_adapter(model, adapter, lora.seed)
-    return model, adapter, encoded
+    return model, adapter, {frozen.CONTENTS_NAME: encoded, SKETCH_NAME: sketch}
 
 
 def _read_config(folder: Path) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from peers.training.waiting import Waiting
 from swarm import events
 from swarm.charter.manifest import Charter, Training
 from swarm.diloco.optimizer import SwarmOptimizer
+from swarm.diloco.parameters import vector_in
 from swarm.diloco.ranks import Ranks
 from swarm.errors import NetworkError
 from swarm.node.link import TrainerEnd
@@ -74,8 +75,10 @@ class Run:
 
     def join(self, inner: Any, training: Training) -> SwarmOptimizer:
         """Waits for the first base, and loads it into the model."""
-        chunk_elements = self.charter.reduce.chunk_elements
-        optimizer = SwarmOptimizer(self.model, inner, self.end, self.shared, training, chunk_elements, self.ranks)
+        chunk_elements, named = self.charter.reduce.chunk_elements, vector_in(self.model, self.charter.model)
+        optimizer = SwarmOptimizer(
+            self.model, inner, self.end, self.shared, training, chunk_elements, self.ranks, named
+        )
         optimizer.score_pieces_with = self.score
         return optimizer
 

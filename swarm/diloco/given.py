@@ -6,10 +6,11 @@ only the first has a node of its own, given or started.
 
 import os
 import socket
+from pathlib import Path
 
 from swarm import events
 from swarm.errors import NetworkError, UsageError
-from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
+from swarm.sandbox.start import CONTROL_VARIABLE, SCRATCH_VARIABLE, SHARED_VARIABLE
 
 _TORCHRUN = "TORCHELASTIC_RUN_ID"
 """`torchrun` sets this variable for the processes that it starts."""
@@ -25,6 +26,7 @@ class GivenNode:
             control_fd = os.environ.pop(CONTROL_VARIABLE, "")
             self.control = socket.socket(fileno=int(control_fd)) if control_fd else None
             """The first rank's socket to the node; None for the other ranks."""
+            self.state = Path(os.environ.get(SCRATCH_VARIABLE, "")).parent
         except (KeyError, ValueError, OSError):
             if _TORCHRUN in os.environ:
                 raise UsageError(

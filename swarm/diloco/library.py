@@ -15,10 +15,12 @@ The loop's own process is the trainer, and nothing but its author keeps it off t
 `tapestry peer --trainer` starts the same script, the script is sandboxed.
 """
 
+import json
 import logging
 import os
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
+from functools import cached_property, partial
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
@@ -26,41 +28,56 @@ from typing import TYPE_CHECKING, Self
 from swarm.charter import files, signing
 from swarm.charter.signing import SignedCharter
 from swarm.clock import process_s
+from swarm.corpora import desk, model_files
 from swarm.diloco.given import FirstRanksNode, GivenNode, is_given
 from swarm.diloco.interrupts import Interrupts
 from swarm.diloco.ranks import ALONE, Ranks, ranks_here
 from swarm.errors import ModelError, NetworkError, PolicyError, TapestryError, UnlabelledDataError, UsageError
-from swarm.events import AnyEvent, NodeStopped
+from swarm.events import AnyEvent, NodeStopped, Note
 from swarm.net.invite import ways_in
 from swarm.node.config import ANY_PORT, NodeConfig
 from swarm.node.paths import default_state
 from swarm.node.spawn import NodeProcess, wait_for_charter
 from swarm.node.unlabelled import require_label
 from swarm.sandbox.levels import NONE, UNCONFINED, is_enough, refusal
+from swarm.sandbox.start import SCRATCH_NAME
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.lattice import join_all, restrictions_of
 from swarm.sovereignty.policy import OPEN_ONLY, Policy, read_policy
 from swarm.sovereignty.reasons import Reason
+from swarm.state.disk import read_file
 from swarm.state.policies import keep_policy
 
 if TYPE_CHECKING:
     import torch
 
     from swarm.diloco.optimizer import SwarmOptimizer
+    from swarm.node.link import TrainerEnd
 
 _log = logging.getLogger("tapestry")
 START_LIMIT_S = 120.0
+_LOOK_EVERY_S = 0.2
 _LEAVING = b"\nleaving the run after this step; Ctrl+C again interrupts at once\n"
 PathText = str | Path
+
+
+def log_note(note: Note) -> None:
+    _log.log(logging.WARNING if note.is_warning else logging.INFO, "%s", note.text)
 
 
 class Swarm:
     """This process's place in a run; `close` (or leaving a `with` block) leaves the swarm cleanly."""
 
     def __init__(
-        self, node: NodeProcess | GivenNode | FirstRanksNode, signed: SignedCharter, ranks: Ranks = ALONE
+        self,
+        node: NodeProcess | GivenNode | FirstRanksNode,
+        signed: SignedCharter,
+        ranks: Ranks = ALONE,
+        state: Path = Path(),
     ) -> None:
         self._node = node
+        self.state = state
+        """The peer's state folder."""
         self._ranks = ranks
         self._signed = signed
         self.charter = signed.charter
@@ -68,7 +85,7 @@ class Swarm:
         self._score: Callable[[torch.nn.Module], float] | None = None
         self._optimizer: SwarmOptimizer | None = None
         self._happened: list[AnyEvent] = []
-        """Events that were read when the `with` block ended, for the next call of `events`."""
+        """Events that were read during a wait or at the end, for the next call of `events`."""
         self._interrupts = Interrupts(self._end_after_the_step)
 
     @property
@@ -82,14 +99,17 @@ class Swarm:
         """Returns an optimizer that also takes part in rounds; `model` holds the Shared Base when this returns.
 
         Load no weights afterwards: the first step refuses them. The optimizer's own state may be loaded.
+        Frozen parameters stay out of the rounds, unless the charter was made with them.
 
         Raises:
             NetworkError: the node process has ended, for example because this model is not the charter's.
-            ModelError: nothing keeps the models of several ranks together.
+            ModelError: nothing keeps the models of several ranks together; or the model's adapter, frozen weights or
+                trainable parameters are not the charter's.
         """
-        from swarm.diloco.optimizer import SwarmOptimizer, is_kept_together
+        from swarm.diloco.optimizer import SwarmOptimizer
+        from swarm.diloco.parameters import is_kept_together, unwrapped, vector_in
         from swarm.diloco.ranked_end import RankedEnd
-        from swarm.node.link import TrainerEnd
+        from swarm.diloco.sketch import SKETCH_NAME, check_frozen
         from swarm.node.shared import SharedVectors
 
         if self._ranks.count > 1 and not is_kept_together(model):
@@ -97,16 +117,62 @@ class Swarm:
                 f"{self._ranks.count} ranks would train {self._ranks.count} models: put the model into "
                 "DistributedDataParallel, or fully_shard it, before run.wrap"
             )
-        shared = SharedVectors(self._node.shared_fd, self.charter.model.parameters)
-        first = None if self._node.control is None else TrainerEnd(self._node.control)
+        charter, first = self.charter, self._link
+        named = vector_in(model, charter.model)
+        if charter.model.is_adapter:
+            check_frozen(unwrapped(model), read_file(self.model_files() / SKETCH_NAME) or b"", charter.model.origin)
+        shared = SharedVectors(self._node.shared_fd, charter.model.parameters)
         end = RankedEnd(first, self._ranks) if first is None or self._ranks.count > 1 else first
-        if not isinstance(self._node, GivenNode):
-            end.await_charter()
         self._optimizer = SwarmOptimizer(
-            model, optimizer, end, shared, self.charter.training, self.charter.reduce.chunk_elements, self._ranks
+            model, optimizer, end, shared, charter.training, charter.reduce.chunk_elements, self._ranks, named
         )
         self._optimizer.score_with = self._score
         return self._optimizer
+
+    def model_files(self) -> Path:
+        """Waits for the tokenizer, chat template and licence of the run's adopted model. Returns their verified folder.
+
+        Every rank calls this, before `wrap`.
+
+        Raises:
+            UsageError: the run has adopted no model folder.
+            NetworkError: the node process has ended.
+        """
+        if not self.charter.model.files_digest:
+            raise UsageError("this run has adopted no model folder, so it has no such files: bring your own")
+        self.wait_until(partial(desk.has_model_files, self.state / SCRATCH_NAME))
+        return self.state / model_files.FOLDER_NAME
+
+    def wait_until(self, is_here: Callable[[], bool]) -> None:
+        """Waits for files that the node fetches, and logs its notes on them. Raises NetworkError if it ends first."""
+
+        def wait() -> bytes:
+            assert self._link is not None, "it is the first rank's"
+            while not is_here():
+                if self._link.has_word(_LOOK_EVERY_S):
+                    raise NetworkError("the node ended before the model's files were here")
+                while (stamped := self._node.next_event(0.0)) is not None:
+                    self._happened.append(event := stamped.event)
+                    if isinstance(event, Note) and event.holds_up == "files":
+                        log_note(event)
+            return b""
+
+        self._ranks.tell(wait)
+
+    @property
+    def has_own_node(self) -> bool:
+        """Whether this process has started the node. Otherwise a peer or the first rank has."""
+        return isinstance(self._node, NodeProcess)
+
+    @cached_property
+    def _link(self) -> "TrainerEnd | None":
+        """The first rank's end of the socket to the node, behind the node's first message."""
+        from swarm.node.link import TrainerEnd
+
+        link = None if self._node.control is None else TrainerEnd(self._node.control)
+        if link is not None and self.has_own_node:
+            link.await_charter()
+        return link
 
     def score_with(self, score: "Callable[[torch.nn.Module], float]") -> None:
         """Lets this peer vote on new bases, in runs whose charter asks members for it (`[quality]`).
@@ -127,9 +193,9 @@ class Swarm:
         return happened
 
     def where(self) -> bytes:
-        """The process id, descriptor and charter with which other ranks find this one's node."""
-        text = files.encode_toml(self._signed)
-        return f"{os.getpid()}\n{self._node.shared_fd}\n{text}".encode()
+        """The process id, descriptor, state folder and charter with which other ranks find this one's node."""
+        words = (str(os.getpid()), str(self._node.shared_fd), str(self.state), files.encode_toml(self._signed))
+        return json.dumps(words).encode()
 
     def close(self) -> None:
         """Leaves the swarm; the node saves its state first."""
@@ -229,6 +295,7 @@ def join(
                 charter=_text(charter),
                 run_id=ways.run_id,
                 max_rounds=max_rounds,
+                needs_frozen=True,  # the node fetches them only once the loop has searched for them
                 began_s=process_s(),
             )
         )
@@ -245,7 +312,7 @@ def join(
             _log.warning(
                 "open run, no policy: what this loop trains on is taken to be open data (policy=FILE labels it)"
             )
-        joined = Swarm(node, signed, ranks)
+        joined = Swarm(node, signed, ranks, folder.absolute())
         ranks.tell(joined.where)
         return joined
 
@@ -265,8 +332,8 @@ def _join_first_rank(ranks: Ranks) -> Swarm:
     where = ranks.tell(lambda: b"")
     if not where:
         raise NetworkError("the first rank could not join: its error says why")
-    process, shared_fd, charter = where.decode().split("\n", 2)
-    return Swarm(FirstRanksNode(int(process), int(shared_fd)), files.decode_toml(charter), ranks)
+    process, shared_fd, state, charter = json.loads(where)
+    return Swarm(FirstRanksNode(int(process), int(shared_fd)), files.decode_toml(charter), ranks, Path(state))
 
 
 def _require_label_in(folder: Path, policy: str) -> None:
@@ -293,7 +360,7 @@ def _take_place(node: GivenNode, ranks: Ranks) -> Swarm:
         assert node.control is not None, "it is the first rank's"
         return TrainerEnd(node.control).await_charter().encode()
 
-    return Swarm(node, files.decode_toml(ranks.tell(await_charter).decode()), ranks)
+    return Swarm(node, files.decode_toml(ranks.tell(await_charter).decode()), ranks, node.state)
 
 
 def _policy(policy: PathText | None, charter: PathText | None) -> Policy:

@@ -11,10 +11,9 @@ on at once, and takes the new base under its steps later. Only floating-point pa
 """
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from statistics import mean
-from types import MethodType
-from typing import Any, SupportsFloat, TypeVar, cast
+from typing import Any, SupportsFloat, TypeVar
 
 import numpy as np
 import torch
@@ -23,6 +22,7 @@ from torch import nn
 from swarm.charter.manifest import RateDecay, Reduce, Training
 from swarm.clock import process_s
 from swarm.diloco.inner_steps import InnerSteps
+from swarm.diloco.parameters import forget_gathered, shared_parameters
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.diloco.token_count import TokenCount
 from swarm.errors import ModelError
@@ -44,45 +44,14 @@ from swarm.node.messages import (
 from swarm.node.round_length import another_fits
 from swarm.node.shared import SharedVectors
 from swarm.sovereignty.privacy import Receipt
-from swarm.vector.flatten import check_length, gather, named_parameters, places, put, schema, schema_digest
+from swarm.vector.flatten import check_length, gather, places, put, schema, schema_digest
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid, Vector
 
 _REPORT_EVERY_S = 0.5
-_COMPILED = "_orig_mod"
-"""Where `torch.compile` keeps the module that it was given."""
 T = TypeVar("T")
 _LATEST = 0.3
 """Weight of the latest step in the average pace."""
-
-
-def is_kept_together(model: nn.Module) -> bool:
-    """Whether several ranks that step this model keep the same weights, or each a part of them."""
-    while isinstance(compiled := getattr(model, _COMPILED, None), nn.Module):
-        model = compiled
-    is_cut = any(hasattr(parameter, "to_local") for parameter in model.parameters())
-    return is_cut or isinstance(model, nn.parallel.DistributedDataParallel)
-
-
-def forget_gathered(model: nn.Module) -> None:
-    """Makes FSDP drop the weights that it has gathered for a forward pass: it would use them again."""
-    for module in model.modules():
-        if isinstance(reshard := getattr(module, "reshard", None), MethodType):
-            reshard()
-
-
-def shared_parameters(model: nn.Module) -> dict[str, torch.Tensor]:
-    """A model's parameters, sorted by the names that they have before it is compiled or made parallel."""
-    while True:
-        if isinstance(model, nn.parallel.DistributedDataParallel | nn.DataParallel):
-            model = cast("nn.Module", model.module)
-        elif isinstance(compiled := getattr(model, _COMPILED, None), nn.Module):
-            model = compiled
-        else:
-            break
-    # Compiled parts of the model have the prefix in the names of their parameters.
-    named = {name.replace(f"{_COMPILED}.", ""): parameter for name, parameter in named_parameters(model).items()}
-    return dict(sorted(named.items()))
 
 
 class SwarmOptimizer(torch.optim.Optimizer):
@@ -97,10 +66,12 @@ class SwarmOptimizer(torch.optim.Optimizer):
         training: Training,
         chunk_elements: int = Reduce().chunk_elements,
         ranks: Ranks = ALONE,
+        named: Mapping[str, torch.Tensor] | None = None,
     ) -> None:
         """Shakes hands with the node and loads the Shared Base into `model`: blocks until the base is there.
 
-        Each of several ranks makes an optimizer, and `end` is then a `RankedEnd`.
+        Each of several ranks makes an optimizer, and `end` is then a `RankedEnd`. `named` has the parameters that are
+        the run's vector (`swarm.diloco.parameters`); by default, all of the model's.
 
         Raises:
             NetworkError: the node process has ended.
@@ -113,10 +84,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self.state = inner.state
         self._model = model
         self._ranks = ranks
-        named = shared_parameters(model)
-        if sum(each.numel() for each in named.values()) != shared.base_N.size:  # the run shares an adapter
-            named = {name: each for name, each in named.items() if each.requires_grad} or named
-        self._named = named
+        self._named = named = shared_parameters(model) if named is None else named
         self._weights = places(named)
         self._copied = [place for place in self._weights if not place.is_shard]
         """Parameters that every rank has whole: the first rank makes the update of them."""

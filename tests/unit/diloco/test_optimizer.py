@@ -12,6 +12,7 @@ from torch import nn
 from swarm.charter.manifest import AdamW, Training
 from swarm.diloco import optimizer as optimizers
 from swarm.diloco.optimizer import SwarmOptimizer
+from swarm.diloco.parameters import shared_parameters
 from swarm.errors import NetworkError
 from swarm.node.messages import (
     Base,
@@ -690,14 +691,14 @@ def test_a_wrapped_models_parameters_keep_their_names_and_places(
     model: nn.Module, wrapped: Callable[[nn.Module], nn.Module]
 ) -> None:
     plain = named_parameters(model)
-    named = optimizers.shared_parameters(wrapped(model))
+    named = shared_parameters(wrapped(model))
     assert list(named) == list(plain)
     assert all(named[name] is parameter for name, parameter in plain.items())
 
 
 def test_a_part_that_is_called_module_keeps_its_name() -> None:
     model = nn.ModuleDict({"module": nn.Linear(2, 1)})
-    assert list(optimizers.shared_parameters(model)) == ["module.bias", "module.weight"]
+    assert list(shared_parameters(model)) == ["module.bias", "module.weight"]
 
 
 def test_by_the_clock_a_base_that_waited_for_a_step_has_less_time_left(

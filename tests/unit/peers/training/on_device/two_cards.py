@@ -24,7 +24,7 @@ from peers.training.sharded_state import InnerParts
 from peers.training.step import InnerStep, StepOptions
 from peers.training.waiting import Waiting
 from swarm.charter.manifest import Recipe
-from swarm.diloco.optimizer import forget_gathered
+from swarm.diloco.parameters import forget_gathered
 from swarm.diloco.ranks import ALONE, Ranks
 from tests.long import IS_THOROUGH
 from tests.unit.peers.training.on_device.common import (

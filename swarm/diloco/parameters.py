@@ -1,0 +1,92 @@
+"""Finds the parameters of a loop's model that are the run's flat vector, under the names that the charter has.
+
+Wrappers change names: DistributedDataParallel, `torch.compile`, peft. None of them changes the vector.
+"""
+
+import re
+from collections.abc import Mapping
+from types import MethodType
+from typing import cast
+
+from torch import Tensor, nn
+
+from swarm.charter.manifest import Model
+from swarm.diloco.lora_layers import adapter_parameters
+from swarm.errors import ModelError
+from swarm.vector.flatten import named_parameters, schema, schema_digest
+
+_COMPILED = "_orig_mod"
+"""Where `torch.compile` keeps the module that it was given."""
+_ADAPTER_NAME = re.compile(r"(?<=\.lora_[AB]\.)[^.]+\.(?=weight$)")
+
+
+def is_kept_together(model: nn.Module) -> bool:
+    """Whether several ranks that step this model keep the same weights, or each a part of them."""
+    while isinstance(compiled := getattr(model, _COMPILED, None), nn.Module):
+        model = compiled
+    is_cut = any(hasattr(parameter, "to_local") for parameter in model.parameters())
+    return is_cut or isinstance(model, nn.parallel.DistributedDataParallel)
+
+
+def forget_gathered(model: nn.Module) -> None:
+    """Makes FSDP drop the weights that it has gathered for a forward pass: it would use them again."""
+    for module in model.modules():
+        if isinstance(reshard := getattr(module, "reshard", None), MethodType):
+            reshard()
+
+
+def unwrapped(model: nn.Module) -> nn.Module:
+    """A model as it was before it was compiled or made parallel."""
+    while True:
+        if isinstance(model, nn.parallel.DistributedDataParallel | nn.DataParallel):
+            model = cast("nn.Module", model.module)
+        elif isinstance(compiled := getattr(model, _COMPILED, None), nn.Module):
+            model = compiled
+        else:
+            return model
+
+
+def shared_parameters(model: nn.Module) -> dict[str, Tensor]:
+    """All of a model's parameters, sorted by the names that they have before it is compiled or made parallel."""
+    # Compiled parts of the model have the prefix in the names of their parameters.
+    named = {name.replace(f"{_COMPILED}.", ""): each for name, each in named_parameters(unwrapped(model)).items()}
+    return dict(sorted(named.items()))
+
+
+def vector_in(model: nn.Module, charter: Model) -> dict[str, Tensor]:
+    """The run's vector in a model: its adapter; or else all parameters, or the trainable ones, as the charter has them.
+
+    A model without frozen parameters is left to the node, which refuses one that is not the charter's.
+
+    Raises:
+        ModelError: the adapter is not the charter's, or neither choice of parameters is.
+    """
+
+    def fits(named: Mapping[str, Tensor]) -> bool:
+        return schema_digest(schema(named.items())) == charter.schema_digest
+
+    if charter.is_adapter:
+        factors = adapter_parameters(unwrapped(model), charter.adapter)
+        if not fits(factors):
+            raise ModelError(
+                f"the model's adapter has {_count(factors):,} parameters, and their names or shapes are not those of "
+                f"the charter's {charter.parameters:,}: adapt every layer of {charter.origin} that the run adapts, "
+                "with peers.hugging_face.lora_config(run)"
+            )
+        return factors
+    every = shared_parameters(model)
+    trained = {name: each for name, each in every.items() if each.requires_grad}
+    if len(trained) == len(every) or fits(every):
+        return every
+    as_peft_saves = {_ADAPTER_NAME.sub("", name): each for name, each in trained.items()}
+    for named in (trained, as_peft_saves):
+        if len(named) == len(trained) and fits(named):
+            return dict(sorted(named.items()))
+    raise ModelError(
+        f"the charter was made for {charter.parameters:,} parameters. By names and shapes, they are neither this "
+        f"model's {_count(every):,} nor its {_count(trained):,} trainable ones: train those that the run began with"
+    )
+
+
+def _count(named: Mapping[str, Tensor]) -> int:
+    return sum(each.numel() for each in named.values())
