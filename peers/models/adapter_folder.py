@@ -78,8 +78,7 @@ def read_adapter(folder: Path, model: Model) -> np.ndarray | None:
         stored = load_file(folder / ADAPTER_NAME)
     except (OSError, SafetensorError):
         return None
-    stated = {key: value for key, value in _config_in(folder).items() if key not in _WHEREABOUTS}
-    if stated != config or schema(stored.items()) != schema(factors.items()):
+    if _computing(_config_in(folder)) != _computing(config) or schema(stored.items()) != schema(factors.items()):
         return None
     gather(stored, base_N)
     return base_N
@@ -94,6 +93,16 @@ def is_adapter_of(folder: Path, model: Model, base_N: np.ndarray) -> bool:
 def frozen_named_in(folder: Path) -> str:
     """The frozen model as a folder's config names it. peft's users put a folder of their own there."""
     return str(_config_in(folder).get(_WHEREABOUTS[0]) or "")
+
+
+def _computing(config: dict[str, Any]) -> dict[str, Any]:
+    """The settings that bear on the model's output. peft's own `save_pretrained` also writes all unused ones."""
+    from peft import LoraConfig
+
+    usual, ignored = LoraConfig().to_dict(), (*_WHEREABOUTS, "peft_version", "lora_dropout", "inference_mode")
+    used = {key: value for key, value in config.items() if key not in ignored and value and value != usual.get(key)}
+    targets = used.get("target_modules")
+    return used | {"target_modules": sorted(map(str, targets)) if isinstance(targets, list) else targets}
 
 
 def _config_in(folder: Path) -> dict[str, Any]:

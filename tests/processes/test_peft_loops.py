@@ -70,12 +70,13 @@ def test_the_example_and_the_built_in_trainer_share_a_run(run: Run) -> None:
     def shared() -> set[int]:
         assert all(peer.is_running for peer in peers), [peer.stderr for peer in peers]
         rounds = [
-            {each.round for each in peer.happened(events.RoundCommitted) if each.contributors == 2} for peer in peers
+            {each.round for each in peer.happened(events.RoundCommitted) if len(each.contributors) == 2}
+            for peer in peers
         ]
         return rounds[0] & rounds[1]
 
     wait_for("rounds with updates of both", lambda: len(shared()) >= 2)
-    first, second = ({each.round: each.digest for each in peer.happened(events.RoundCommitted)} for peer in peers)
+    first, second = ({each.round: each.state_digest for each in peer.happened(events.RoundCommitted)} for peer in peers)
     assert all(first[number] == second[number] for number in first.keys() & second.keys())
 
 

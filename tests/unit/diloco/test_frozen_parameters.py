@@ -15,21 +15,25 @@ from peers.models.checkpoint import adopt
 from peers.models.frozen import adapted
 from peers.models.lora import Lora
 from peers.models.model import vector_parameters
-from swarm.charter.manifest import Model, Outer, Reduce
+from swarm.charter.manifest import Model
 from swarm.diloco.parameters import unwrapped, vector_in
 from swarm.diloco.sketch import SKETCH_NAME, check_frozen
 from swarm.errors import ModelError
 from swarm.vector.flatten import elements, schema, schema_digest
 from tests.long import LAB
+from tests.simulation import make_charter
 from tests.unit.peers.export.ground import model_of
 from tests.unit.peers.models.checkpoints import make_checkpoint
+
+pytestmark = pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")  # peft reads it
 
 
 class Founded:
     """An adapter run on a folder."""
 
     def __init__(self, folder: Path) -> None:
-        found = adopt(folder, Outer(), Reduce(), Lora(2))
+        charter = make_charter(1)
+        found = adopt(folder, charter.outer, charter.reduce, Lora(2))
         self.folder, self.model, self.sketch = folder, model_of(found), found.files[SKETCH_NAME]
 
     def base(self, *, nf4: bool = False) -> Any:
