@@ -207,9 +207,8 @@ def _scorer(
                 warn(remark)
         if held is None:
             return _Scores(None, results)
-        return _Scores(
-            score(opened.model, held, lambda done: say(f"{done:,} of {held.tokens:,} tokens scored")), results
-        )
+        tokens = held.tokens
+        return _Scores(score(opened.model, held, lambda done: say(f"{done:,} of {tokens:,} tokens scored")), results)
 
     return scored
 

@@ -51,7 +51,7 @@ def load_own(task: OwnTask, scratch: Path, encoding: str = "", *, allows_code: b
         raise CodeError(f"{task.path} names Python functions (`!function`)")
     with confined(str(task.path), allows_code=allows_code, is_private=True):
         if not task.is_yaml:
-            data = datasets.DatasetDict(test=datasets.Dataset.from_list(read_questions(task.path, encoding)))
+            data = {"test": datasets.Dataset.from_list(read_questions(task.path, encoding))}
             config = {**AS_TASK, "task": task.name, "custom_dataset": _giving(data)}
         else:
             config = load_yaml(task.path, resolve_func=allows_code)
@@ -106,7 +106,7 @@ def _local_data(task: OwnTask, config: dict[str, Any], scratch: Path) -> Any:
     if not any(used[:2]) or not {*filter(None, used)} <= task.splits.keys():
         raise DataError(f"{task.path}: `test_split` and the other splits must be among {', '.join(task.splits)}")
     files = {split: [str(path) for path in paths] for split, paths in task.splits.items()}
-    options = {**config["dataset_kwargs"], "data_files": files, "cache_dir": str(scratch / "datasets")}
+    options: dict[str, Any] = {**config["dataset_kwargs"], "data_files": files, "cache_dir": str(scratch / "datasets")}
     try:
         with _hub(task.name, is_reached=False):
             return datasets.load_dataset(config["dataset_path"], **options)

@@ -4,7 +4,7 @@ import math
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -62,7 +62,7 @@ def _score(
     model: Any, tokenizer: Any, loaded: Loaded, asking: Asking, say: Callable[[str], None]
 ) -> tuple[list[Result], list[str]]:
     with confined(loaded.name, allows_code=loaded.allows_code, is_private=loaded.is_private) as counts:
-        asked: Any = HFLM(model, backend="causal", tokenizer=tokenizer, max_length=asking.context)
+        asked = cast("Any", HFLM)(model, backend="causal", tokenizer=tokenizer, max_length=asking.context)
         asked.set_cache_hook(_Progress(loaded, say))
         random.seed(DEFAULT_RANDOM_SEED)
         np.random.seed(DEFAULT_OTHER_SEED)
