@@ -63,7 +63,7 @@ class Conversations:
 
     @property
     def sentences(self) -> list[str]:
-        """What the context does to long conversations."""
+        """Warnings that count the conversations that are cut or skipped."""
         remedy = f"the run's context is {self._length:,} tokens: shorten them, or found a run with longer sequences"
         return [f"{line} of {self.count:,}; {remedy}" for line in self._long.nameless_lines]
 
@@ -85,7 +85,7 @@ class Conversations:
 
 
 def too_long(folder: Path, length: int) -> list[str]:
-    """What a context of `length` tokens does to the conversations of a corpus. Raises DataError."""
+    """Warnings on a corpus's conversations that exceed a context of `length` tokens. Raises DataError."""
     corpus = read_manifest(folder)
     shards = [folder / shard.name for shard in corpus.shards if shard.targets]
     found = Conversations(shards, length, 0, lru_cache(1)(piece_at))

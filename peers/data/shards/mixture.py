@@ -32,7 +32,7 @@ class Mixture:
 
     @property
     def sentences(self) -> list[str]:
-        """What is cut or left out, as far as shards were drawn from."""
+        """Warnings on data that is cut or skipped, in the shards drawn from so far."""
         return [sentence for text in self._shares for sentence in text.sentences]
 
     def _offered_shares(self) -> dict[ProvidedText, float]:

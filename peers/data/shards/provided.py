@@ -41,7 +41,7 @@ class ProvidedText:
 
     def __init__(self, scratch: Path, training: Training, seed: int) -> None:
         self.sentences: list[str] = []
-        """What is cut or left out, of the first shards in which anything is."""
+        """Warnings on data that is cut or skipped. They come from the first shards that have any."""
         self._scratch = scratch
         self._training = training
         self._seed = seed

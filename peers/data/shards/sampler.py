@@ -75,7 +75,7 @@ class PackedSampler:
         others = [path for path in shards if path not in plain]
         self._conversations = Conversations(others, sequence_length, seed, self._piece_of)
         self.sentences = self._conversations.sentences
-        """What is cut or left out."""
+        """Warnings on data that is cut or skipped."""
         tokens = int(self._ends_S[-1]) if opened else 0
         self._of_text = max(1, tokens // sequence_length - 1) if tokens > sequence_length else 0
         """An epoch's sequences of plain text."""
