@@ -71,6 +71,8 @@ def export(
         with ended_by_signals(), wanted.disk_errors(), Doing() as doing, hidden_beside(out, "tapestry export") as new:
             fetcher = Fetcher(scratch=new, identity=identity, say=doing.say, warn=warn, check=wanted.check)
             verified = fetcher.base(found, round_number)
+            if form != "peft":
+                fetcher.frozen(found, verified)
             wanted.write(verified, new, doing.say)
     except KeyboardInterrupt:
         if out.exists():

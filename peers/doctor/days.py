@@ -21,7 +21,7 @@ def days(charter: Charter, others: Company, link_bps: float | None = None) -> li
     for check, is_dialable in (("a day behind NAT", False), ("a day if dialable", True)) * charter.is_clocked:
         company = others.joined(trains=True, is_dialable=is_dialable)
         place = Place(charter=charter, company=company, is_dialable=is_dialable, link_bps=link_bps or HOME_BPS)
-        found.append(good(check, f"{place.among}, {place.daily(charter.training.round_seconds).sentence}"))
+        found.append(good(check, f"{place.among}, {place.daily(charter.training.round_seconds).sentence}{place.once}"))
     return found
 
 

@@ -63,6 +63,7 @@ def open_model(text: str, round_number: int | None, fetcher: Fetcher) -> Opened:
         run = verified.run
         files = files_of(verified.state, run.charter.model)
         if run.charter.model.is_adapter:
+            fetcher.frozen(source, verified)
             fetcher.say("loading the frozen weights")
             model = on_frozen(run.charter.model, verified.base_N, frozen_of(verified.state, run.charter.model), files)
         else:

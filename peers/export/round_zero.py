@@ -70,7 +70,9 @@ def _way_to_frozen(opened: Opened, run: Run, given: str | None, fetcher: Fetcher
     elif (source := read_source(given)) is None:
         frozen = require_frozen(locate.resolve(given).folder, model)
     else:
-        frozen = frozen_of(fetcher.base(source, None).state, model)
+        verified = fetcher.base(source, None)
+        fetcher.frozen(source, verified)
+        frozen = frozen_of(verified.state, model)
 
     def load() -> None:
         opened.model = on_frozen(model, zero_N, frozen, opened.tokenizer)

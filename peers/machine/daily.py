@@ -71,7 +71,7 @@ class Company(msgspec.Struct, frozen=True, kw_only=True):
         return Company(trainers=trainers, auxiliary=auxiliary, dialable=max(least, self.dialable + is_dialable))
 
 
-class Daily(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class Daily(msgspec.Struct, frozen=True, kw_only=True):
     """Bytes a day."""
 
     growth_bytes: int
@@ -79,15 +79,12 @@ class Daily(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     written_bytes: int
     traffic_bytes: int
     """In both directions."""
-    frozen_bytes: int = 0
-    """Frozen weights, which come on the first day only."""
 
     @property
     def sentence(self) -> str:
-        once = f"; the frozen weights add up to {in_bytes(self.frozen_bytes)} to each, once" * bool(self.frozen_bytes)
         return (
             f"in 24 hours its disk grows by about {in_bytes(self.growth_bytes)} and takes "
-            f"{in_bytes(self.written_bytes)} of writes, and its traffic is {in_bytes(self.traffic_bytes)}{once}"
+            f"{in_bytes(self.written_bytes)} of writes, and its traffic is {in_bytes(self.traffic_bytes)}"
         )
 
 
@@ -114,6 +111,12 @@ class Place:
         return f"among {self.company.seats} peers, {self.company.dialable} of them dialable"
 
     @property
+    def once(self) -> str:
+        """Goes on from a day's sentence, in a run with frozen weights."""
+        size_bytes = self.choices.has_trainer * self.charter.model.adapter.frozen_bytes
+        return f"; on the first day the frozen weights add up to {in_bytes(size_bytes)} to each" if size_bytes else ""
+
+    @property
     def round_bytes(self) -> tuple[float, float]:
         """Sent and received in one all-reduce."""
         return self._reduced(self.owned)
@@ -135,7 +138,6 @@ class Place:
             growth_bytes=round(rounds * growth),
             written_bytes=round(rounds * written),
             traffic_bytes=round(rounds * traffic),
-            frozen_bytes=self.choices.has_trainer * self.charter.model.adapter.frozen_bytes,
         )
 
     @cached_property

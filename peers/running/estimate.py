@@ -94,7 +94,7 @@ def _use(charter: Charter, found: Found, planned: Planned) -> list[str]:
     if round_s := _round_s(charter.training, found, transfer_s):
         day, voting = place.daily(round_s), replace(place, votes=True).daily(round_s)
         more = f"; if it comes to vote, the disk grows by {in_bytes(voting.growth_bytes)}" if voting != day else ""
-        said.append(day.sentence + more)
+        said.append(day.sentence + place.once + more)
     if not is_dialable:
         return [*said, "it owns no chunks of the all-reduce, since nobody can dial it"]
     share = (

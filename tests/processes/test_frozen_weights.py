@@ -8,12 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from peers.export.source import Fetcher
 from peers.models.files import frozen_of
 from peers.running.supervisor import OUTPUT
 from swarm import events
 from swarm.charter import files
-from swarm.net.invite import decode
 from tests.long import LAB, LONG
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import write_data
@@ -85,7 +83,11 @@ def test_a_command_gets_the_weights_from_a_plain_node_through_the_invite(
 ) -> None:
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     start(("--plain", "--adopt", (tmp_path / "model").rename(tmp_path / "moved")), ("--no-trainer",)).kill()
-    invite, fetcher = decode((tmp_path / "b/invite").read_text()), Fetcher(scratch=tmp_path, say=print, warn=print)
-    base = fetcher.base(invite, 0)
-    fetcher.frozen(invite, base)
-    assert frozen_of(base.state, base.run.charter.model).is_relative_to(tmp_path / "cache")
+    invite = (tmp_path / "b/invite").read_text()
+    tapestry("export", invite, "--out", tmp_path / "adapter", "--format", "peft", "--round", 0)
+    assert not (tmp_path / "cache/tapestry/frozen").exists()
+    tapestry("sample", invite, "The river", "--round", 0)
+    (kept,) = (tmp_path / "cache/tapestry/frozen").glob("*/config.json")
+    kept.unlink()
+    tapestry("export", invite, "--out", tmp_path / "merged", "--round", 0)
+    assert kept.exists() and list((tmp_path / "merged").glob("*.safetensors"))
