@@ -439,6 +439,23 @@ def conversations() -> Rows:
     yield f"Source: {_origin(name)}."
 
 
+def merge_memory() -> Rows:
+    yield "layers", "parameters", "weights in bf16", "peak memory"
+    for each in _read("adapters/merging.json")["peaks"]:
+        sizes = (in_bytes(2 * each["parameters"]), in_bytes(each["peak_bytes"]))
+        yield each["layers"], f"{each['parameters'] / 1e9:.1f} B", *sizes
+
+
+def merge_rounding() -> Rows:
+    found = _read("adapters/merging.json")["rounding"]
+    yield "steps", "frozen model", "with the adapter", "merged to bf16", "share of the fall that is lost"
+    for each in found["points"]:
+        losses = (found["frozen"], each["adapter"], each["merged"])
+        lost = (each["merged"] - each["adapter"]) / (found["frozen"] - each["adapter"])
+        yield each["steps"], *(f"{loss:.4f}" for loss in losses), f"{100 * lost:.1f} %"
+    yield f"Nats for each of {found['targets']} held-out answer tokens. Source: {_origin('adapters/merging.json')}."
+
+
 def _markdown(given: Rows) -> str:
     try:
         header, *lines = given

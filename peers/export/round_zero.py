@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from peers.export.opened import Opened, frozen_from_hub
+from peers.export.opened import Opened, find_frozen
 from peers.export.source import Fetcher, read_source
 from peers.models import hub, locate
 from peers.models.adapter_folder import on_frozen
@@ -64,7 +64,7 @@ def _way_to_frozen(opened: Opened, run: Run, given: str | None, fetcher: Fetcher
     fetcher.say("looking for the frozen model, which is round 0")
     if given is None:
         try:
-            frozen = frozen_from_hub(model)
+            frozen = find_frozen(model)
         except TapestryError as error:
             return f"round 0 is not scored ({error}): give --round0 with the frozen model, a state folder or an invite"
     elif (source := read_source(given)) is None:

@@ -72,10 +72,15 @@ def in_cache(model: Model) -> Path | None:
 
 def places(state: Path, model: Model) -> list[Path]:
     """The folders in which commands look for the weights. The last one takes their downloads."""
-    own = kept = state / frozen.FOLDER_NAME
-    with suppress(RuntimeError):  # a user without a home folder
-        kept = Unix("tapestry").user_cache_path / frozen.FOLDER_NAME / model.adapter.frozen_digest
-    return [*filter(None, (own, in_cache(model))), kept]
+    own = state / frozen.FOLDER_NAME
+    return [*filter(None, (own, in_cache(model))), downloaded(model) or own]
+
+
+def downloaded(model: Model) -> Path | None:
+    """The place of commands' downloads in this user's cache; None without a home folder."""
+    with suppress(RuntimeError):
+        return Unix("tapestry").user_cache_path / frozen.FOLDER_NAME / model.adapter.frozen_digest
+    return None
 
 
 def check(folder: CorpusFolder, count: Count) -> list[str]:

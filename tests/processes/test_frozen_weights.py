@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from peers.lineage.base import verify_base
+from peers.models.adapter_folder import is_adapter_of
 from peers.models.files import frozen_of
 from peers.running.supervisor import OUTPUT
 from swarm import events
@@ -54,6 +56,7 @@ def test_a_peer_gets_the_weights_from_the_bootstrap_node_and_trains(start: Start
     model = files.read(peer.state / "charter.toml").charter.model
     for state in (peer.state, tmp_path / "b"):
         assert frozen_of(state, model) == state / "frozen"
+    assert is_adapter_of(peer.state / "shared-base", model, verify_base(peer.state, None).base_N)
 
 
 @LAB
@@ -91,3 +94,6 @@ def test_a_command_gets_the_weights_from_a_plain_node_through_the_invite(
     kept.unlink()
     tapestry("export", invite, "--out", tmp_path / "merged", "--round", 0)
     assert kept.exists() and list((tmp_path / "merged").glob("*.safetensors"))
+    (tmp_path / "held.txt").write_text("The old river holds a small bright stone.")
+    scored = json.loads(tapestry("eval", tmp_path / "merged", "--text", tmp_path / "held.txt", "--json"))
+    assert scored["loss"] == pytest.approx(scored["round0"]["loss"], rel=1e-3)

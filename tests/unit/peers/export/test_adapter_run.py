@@ -1,6 +1,7 @@
 """Every command that reads a Shared Base, in a run whose base is an adapter."""
 
 import json
+import random
 import shutil
 from pathlib import Path
 
@@ -68,6 +69,7 @@ def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The place of the frozen model in an empty Hugging Face cache, on a machine without a network."""
     monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "hub"))
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     return tmp_path / "hub" / "models--acme--loom" / "snapshots" / ORIGIN.partition("@")[2]
 
 
@@ -136,8 +138,9 @@ def test_every_source_scores_and_writes_the_same_beside_the_frozen_model(
 
 
 def test_missing_or_other_frozen_weights_are_named_with_a_remedy(
-    state: Path, adapter: Path, merged: Path, text: Path, tmp_path: Path
+    state: Path, bare: Path, adapter: Path, merged: Path, text: Path, tmp_path: Path
 ) -> None:
+    assert "through the run's invite" in tapestry("export", bare, "--out", tmp_path / "out", code=1)
     assert "as base_model_name_or_path" in tapestry("sample", adapter, "the", code=1)
     assert "give --round0 with the frozen model" in told("eval", merged, "--text", text)["warnings"][0]
     assert told("eval", merged, "--text", text, "--round0", state)["round0"]
@@ -174,13 +177,16 @@ def test_lineage_names_the_frozen_model_its_licence_and_the_relation(
     assert f"{relation}; {FROZEN_DIGEST} {digest}" in (tmp_path / "spdx").read_text()
 
 
-def test_a_peer_scores_audits_and_leaves_with_its_adapter(state: Path, merged: Path, key: Path, tmp_path: Path) -> None:
+def test_a_peer_scores_audits_and_leaves_with_its_adapter(
+    state: Path, merged: Path, key: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     own, bundle, restored = shutil.copytree(state, tmp_path / "state"), tmp_path / "bundle", tmp_path / "restored"
     data = labelled(tmp_path / "data", ("held", "open", "de", '"evaluation"'))
     tapestry("lineage", "sign", "--state", own, "--identity", key, "--data", data)
     assert "held-out de" in tapestry("lineage", "show", own)
     tapestry("audit", "canaries", "--out", tmp_path / "canaries", "--count", 1)
     asked = ("--canaries", tmp_path / "canaries", "--references", 3, "--threshold-bits", 2)
+    monkeypatch.setattr(random, "SystemRandom", lambda: random.Random(0))  # the same references twice
     exposed = CliRunner().invoke(app, [*map(str, ("audit", "extraction", own / "shared-base", *asked)), "--json"])
     of_merged = CliRunner().invoke(app, [*map(str, ("audit", "extraction", merged, *asked)), "--json"])
     assert json.loads(exposed.stdout) == json.loads(of_merged.stdout)
