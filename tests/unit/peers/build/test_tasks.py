@@ -5,11 +5,13 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from typer.testing import CliRunner
 
 from peers.build.card import model_card
 from peers.build.limits import judge
 from peers.build.recipe import read_recipe
 from peers.build.record import Evaluation, Limits, TaskLimits, TaskScore, read_record
+from peers.cli.app import app
 from swarm.errors import DataError
 from swarm.sandbox.levels import NONE
 from tests.long import LAB
@@ -117,14 +119,15 @@ def test_a_stage_is_scored_on_a_task_in_the_sandbox(build: Path, member: Member)
 @LAB
 def test_a_task_refuses_a_stage_and_stays_in_the_gate(build: Path) -> None:
     def run(more: str, code: int) -> str:
-        return " ".join(
-            tapestry("run", build, "--recipe", recipe_with(build.parent, "data/exam.jsonl", more), code=code).split()
-        )
+        recipe = recipe_with(build.parent, "data/exam.jsonl", more)
+        result = CliRunner().invoke(app, ["build", "run", str(build), "--recipe", str(recipe)])
+        assert result.exit_code == code, result.output
+        return " ".join(result.stderr.split())
 
     said = run('metric = "f1"', 1)
     assert "take acc or acc_norm" in said and "step" not in said
     assert "at least 1.5 is needed" in run("at_least = 1.5", 1) and read_record(build).result is None
-    run("at_most = 1.0", 0)
+    assert "standard" in run("at_most = 1.0", 0), "the table of tasks"
     assert json.loads(tapestry("evaluate", build, "--json"))["evaluation"]["tasks"][0]["name"] == "exam"
     tapestry("cpt", build, "--data", OWN, "--steps", 2, "--sequence-length", 64)
     first, second = (each.evaluation.tasks[0] for each in read_record(build).stages)
