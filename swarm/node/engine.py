@@ -239,12 +239,15 @@ class Engine:
         """
         if self._following.is_stale:
             await self.come_up()
+        self._context.last_round = max_rounds
         if not self.run_info.charter.is_clocked:
             if trainer is None:
                 raise UsageError("every peer of this run needs a trainer: its charter has no training.round_seconds")
             await self._train(trainer, max_rounds)
+            if ending.ends_as_planned(self._context):
+                self._enter("finished")
             return
-        self._is_running, self._context.last_round = True, max_rounds
+        self._is_running = True
         try:
             if trainer is None:
                 await first_of(self._assist(max_rounds), keep_polling(self._context))

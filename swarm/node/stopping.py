@@ -90,7 +90,7 @@ class Stopping:
                 rounds.cancel()
                 await asyncio.gather(rounds, return_exceptions=True)
                 await self._end_training(link.stop(engine.head, reason, TRAINER_STOP_LIMIT_S), listening)
-            if ended and ended.is_final:
+            if (ended and ended.is_final) or ending.ends_as_planned(engine.ctx):
                 await self.unless_asked(ending.stay(engine.ctx), watching)
         finally:
             for task in tasks:

@@ -82,7 +82,7 @@ class Context:
     leaves_from: int | None = None
     """The open round in which this peer began to hand over its vote."""
     last_round: int | None = None
-    """The round after which this peer of a clocked run stops."""
+    """The round after which this peer stops."""
     timer: Timer = field(init=False)
     book: DeadlineBook = field(default_factory=DeadlineBook)
     vectors: Recycler = field(default_factory=Recycler)

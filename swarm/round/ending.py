@@ -21,6 +21,12 @@ def is_over(ctx: Context) -> bool:
     return 0 < ctx.head.rules.last_round <= ctx.head.round and not ctx.is_restart_due
 
 
+def ends_as_planned(ctx: Context) -> bool:
+    """Whether `--max-rounds` has stopped this peer in the last of the charter's `--rounds`. All others end there too."""
+    decay, has_clock = ctx.run.charter.lr_decay, ctx.run.charter.is_clocked
+    return not has_clock and ctx.head.round == ctx.last_round == decay.from_round + decay.rounds - 1
+
+
 async def until_taken_back(ctx: Context) -> None:
     """Returns when founders restart a run that is over."""
     while is_over(ctx):

@@ -39,7 +39,7 @@ def sealed_join(ctx: Context, ballot: wire.Ballot, offer: Offer | None) -> wire.
             privacy=None if offer is None or offer.receipt is None else offer.receipt.spent,
             is_auxiliary=ctx.is_auxiliary,
             is_part_time=ctx.is_part_time and ctx.run.charter.is_clocked,
-            leaves=ctx.is_leaving or ctx.round == ctx.last_round,
+            leaves=ctx.is_leaving or (ctx.run.charter.is_clocked and ctx.round == ctx.last_round),
             held_out=held_out,
             held_out_age=held_out_age,
         )
