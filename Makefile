@@ -105,10 +105,7 @@ soak: setup #: real peers for ten minutes, somebody joining or killed every seco
 partitions: setup #: a real swarm of five on two sides of a cable that is cut for several rounds
 	$(BIN)/python -m tests.lab.partitions
 
-fullrace: setup #: four peers on shaped links race hivemind.Optimizer to a held-out loss, at two link speeds (twelve minutes)
-	$(BIN)/python -m tests.lab.race --out benchmarks/results/race.json
-
-disk: setup #: a trainer and auxiliary peers whose disks fill up in the middle of their rounds, in a mount namespace
+fulldisk: setup #: a trainer and auxiliary peers whose disks fill up in the middle of their rounds, in a mount namespace
 	$(BIN)/python -m tests.lab.fulldisk
 
 rollback: setup #: the public run of `bench home` goes back, and 48 PCs download the old state at once (two minutes)
@@ -163,6 +160,9 @@ friends: setup #: a server with one open port and three PCs behind NAT take turn
 
 race: setup #: four peers on shaped links race hivemind.Optimizer to a held-out loss, at two link speeds (twelve minutes)
 	$(BIN)/python -m tests.lab.race --out benchmarks/results/race.json
+
+consortium: setup #: the tutorial's run in a container, on Slurm and behind a proxy, beside plain peft (40 minutes of one core)
+	$(BIN)/python -m tests.lab.consortium --out benchmarks/results/adapters/consortium.json
 
 disk: setup #: real peers' growth on disk, writes and traffic, beside what `join` states and `bench home` simulates
 	$(BIN)/python -m tests.lab.disk --out benchmarks/results/home/disk.json
