@@ -368,6 +368,25 @@ def faults() -> Rows:
     yield from (f"- {_origin(name)}" for name in names)
 
 
+def consortium() -> Rows:
+    name = "adapters/consortium.json"
+    made = _read(name)
+    peers, training = made["run"]["peers"], made["recipe"]["training"]
+    tokens = sum(peer["tokens"] for peer in peers.values())
+    steps = made["run"]["rounds"] * training["inner_steps"]
+    ours = {"tokens": tokens, "steps": steps, "batch": f"{len(peers)} x {training['batch_size']}"}
+    yield "training", "tokens", "steps", "sequences a step", *peers, "all answers"
+    for kind, one in sorted(made["models"].items(), key=lambda item: -item[1]["loss"]["all"]):
+        one = one | ours if kind == "shared" else one
+        sizes = (f"{one.get('tokens', 0):,}", one.get("steps", 0), one.get("batch", ""))
+        yield kind, *sizes, *(f"{one['loss'][member]:.3f}" for member in (*peers, "all"))
+    yield (
+        f"Pooled text lowers the loss by {made['pooled_fall']:.1%}, and the shared adapter reaches "
+        f"{made['share_of_pooled_fall']:.1%} of that fall. Source: {_origin(name)}.\n"
+    )
+    yield from (f"- {bar[0].upper()}{bar[1:]}: {_verdict(is_met)}." for bar, is_met in made["bars"].items())
+
+
 def lengths() -> Rows:
     name = "faults/lengths.json"
     made = _read(name)

@@ -1,0 +1,128 @@
+"""`python -m tests.lab.consortium`: the tutorial's run on three imitated machines, beside plain peft.
+
+Each finished part is kept in `--folder`, and the same command goes on from there. Exit code 1 if a bar is missed.
+"""
+
+import argparse
+import multiprocessing
+import os
+import shlex
+import sys
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+from typing import Any
+
+from benchmarks.document import to_json
+from benchmarks.machine import fingerprint
+from benchmarks.wan.privilege import become_root_of_a_user_namespace
+from swarm.charter import files
+from tests.lab.consortium import plain, shared
+from tests.lab.consortium.conversations import MEMBERS, fetch_conversations, write_rows
+from tests.lab.consortium.parts import kept
+from tests.lab.consortium.tutorial import MODEL, Tutorial
+
+_CORES = 2
+
+
+def measure(folder: Path, model: str, rounds: int | None, scored: int, pooled_batches: list[int]) -> dict[str, Any]:
+    changed: dict[str, object] = {"--adopt": model, "--max-tokens": 10**6}
+    tutorial = Tutorial(changed | ({"--rounds": rounds, "--max-rounds": rounds} if rounds else {}))
+    os.chdir(folder)
+    run = kept(folder / "swarm.json", shared.train, tutorial, model)
+    os.chdir(folder / tutorial.folder)
+    charter, texts = files.read(Path("charter.toml")).charter, fetch_conversations()
+    held_out = {name: each.held_out[:scored] for name, each in texts.items()}
+    for member in MEMBERS:  # so that `tapestry eval` scores the same answers
+        write_rows(Path("text/held-out", member.name), member, held_out[member.name])
+    tokens, batch = {name: peer["tokens"] for name, peer in run["peers"].items()}, charter.training.batch_size
+    pooled = [pair for each in texts.values() for pair in each.train]
+    rivals = {f"pooled x {times}": (pooled, sum(tokens.values()), times * batch) for times in pooled_batches}
+    rivals |= {f"{name} alone": (each.train, tokens[name], batch) for name, each in texts.items()}
+    with ProcessPoolExecutor(_CORES, multiprocessing.get_context("spawn")) as pool:
+
+        def begin(name: str, *work: Any) -> Any:
+            return pool.submit(kept, folder / f"{name}.json", *work)
+
+        used = begin("commands", shared.use, tutorial)
+        parts = {name: begin(name, plain.tuned, model, charter, *each, held_out) for name, each in rivals.items()}
+        parts["open model"] = begin("open model", plain.scored, model, held_out)
+        commands = used.result()
+        parts["shared"] = begin("shared", plain.scored, "model", held_out)
+        models = {name: part.result() for name, part in parts.items()}
+    training = charter.training
+    return {
+        "origin": charter.model.origin,
+        "recipe": {"adapter": charter.model.adapter, "training": training, "decay": charter.lr_decay}
+        | {"outer": charter.outer, "aggregation": charter.aggregation},
+        "conversations": {name: {"train": len(each.train), "scored": scored} for name, each in texts.items()},
+        "plain_dtype": str(plain.DTYPE),
+        "run": run,
+        "commands": commands,
+        "models": models,
+    } | _falls(models)
+
+
+def _falls(models: dict[str, Any]) -> dict[str, float]:
+    loss = {name: each["loss"]["all"] for name, each in models.items()}
+    first, pooled = loss["open model"], min(each for name, each in loss.items() if name.startswith("pooled"))
+    return {"pooled_fall": 1 - pooled / first, "share_of_pooled_fall": (first - loss["shared"]) / (first - pooled)}
+
+
+def bars(result: dict[str, Any]) -> dict[str, bool]:
+    models, run, ours = result["models"], result["run"], result["commands"]["eval"]
+    peers, loss, first = run["peers"], models["shared"]["loss"], MEMBERS[0].name
+    frozen_bytes = result["recipe"]["adapter"].frozen_bytes
+    return {
+        "the shared adapter beats each member alone": all(
+            loss["all"] < models[f"{name} alone"]["loss"]["all"] for name in peers
+        ),
+        "it reaches 90 % of pooled peft's fall": result["share_of_pooled_fall"] >= 0.9,
+        "that fall is at least a tenth": result["pooled_fall"] >= 0.1,
+        "`tapestry eval` counts the same tokens, and agrees within 1 %": ours["tokens"]
+        == models["shared"]["answer_tokens"][first]
+        and abs(ours["loss"] / loss[first] - 1) <= 0.01,
+        "one peer trains in NF4": sum("in NF4" in peer["trainer"] for peer in peers.values()) == 1,
+        "a peer gets the frozen weights from peers": any(
+            peer["file_bytes_from_peers"] >= frozen_bytes for peer in peers.values()
+        ),
+        "all ledgers verify": all(peer["ledger_verifies"] for peer in peers.values()),
+        "all peers hold the exported digest": not run["forks"]
+        and {peer["state_digest"] for peer in peers.values()} == {result["commands"]["export"]["state_digest"]},
+    }
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, allow_abbrev=False)
+    parser.add_argument("--model", default=MODEL, help="a Hugging Face id, or a folder")
+    parser.add_argument("--rounds", type=int, help="the tutorial's if left out")
+    parser.add_argument("--scored", type=int, default=100, help="held-out conversations of each member")
+    parser.add_argument(
+        "--pooled-batches", type=int, nargs="+", default=[3], help="in batches of a peer; the best one counts"
+    )
+    parser.add_argument("--folder", type=Path, default=Path("out/consortium"), help="keeps the run and its parts")
+    parser.add_argument("--out", type=Path, help="a file for the result")
+    options = parser.parse_args()
+    become_root_of_a_user_namespace()
+    model = str(Path(options.model).absolute()) if Path(options.model).is_dir() else options.model
+    folder, out = options.folder.absolute(), options.out and options.out.absolute()
+    words = ["--model", options.model, "--scored", str(options.scored)]
+    words += ["--rounds", str(options.rounds)] if options.rounds else []
+    folder.mkdir(parents=True, exist_ok=True)
+    noted = folder / "options.txt"
+    if noted.exists() and noted.read_text() != shlex.join(words):
+        parser.error(f"{folder} has parts with other options: delete it, or give another --folder")
+    noted.write_text(shlex.join(words))
+    words += ["--pooled-batches", *map(str, options.pooled_batches)]
+    result = {"command": shlex.join(["python", "-m", "tests.lab.consortium", *words]), "machine": fingerprint()}
+    result |= measure(folder, model, options.rounds, options.scored, options.pooled_batches)
+    met = bars(result)
+    text = to_json(result | {"bars": met})
+    print(text)
+    if out:
+        out.parent.mkdir(exist_ok=True)
+        out.write_text(text + "\n")
+    return 0 if all(met.values()) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,73 @@
+"""The members' machines, as imitations: Docker's system call filter, the Slurm job script without Slurm, and squid.
+
+Each machine has a network namespace and a home folder, with its own text and peer key only. Paris alone has the open
+model. The others get the frozen weights from peers.
+"""
+
+import shutil
+import subprocess
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from huggingface_hub.constants import HF_HUB_CACHE
+
+from benchmarks.wan.topology import Host, Topology
+from tests.hosts import table
+from tests.lab.consortium.tutorial import PATH, value_of
+from tests.lab.proxy.world import CAMPUS, ON_443, OPEN, SERVER, WITH_LOGIN, Network
+from tests.processes.processes import COMMAND, Peer
+from tests.processes.test_slurm import SCRIPT, Job
+
+_CLUSTER = OPEN + 1
+TOPOLOGY = Topology(hosts=(Host(rate_bps=10**9),) * (_CLUSTER + 1), round_trip_s=0.03)
+IMITATIONS = {"berlin": "container", "paris": "Slurm", "madrid": "proxy"}
+HOMES = Path("machines")
+_LOW_PORTS = "echo 0 > /proc/sys/net/ipv4/ip_unprivileged_port_start"
+"""As Docker sets it."""
+
+
+class Institutions:
+    """`stack` ends the network and all that was started. Screens stay in the home folders."""
+
+    def __init__(self, stack: ExitStack, model: str) -> None:
+        self._adopt = ("--adopt", model) if Path(model).is_dir() else ()
+        shutil.rmtree(HOMES, ignore_errors=True)
+        HOMES.mkdir()
+        self._stack, self._network = stack, Network(HOMES.absolute(), stack, TOPOLOGY, walled=[CAMPUS])
+
+    def start(self, name: str, command: str, words: Sequence[str]) -> Peer:
+        home = (HOMES / name).absolute()
+        home.mkdir()
+        peer = self._bootstrap(home, words) if command == "bootstrap" else self._join(home, words)
+        self._stack.callback(lambda: (home / "screen.txt").write_text(peer.stdout + peer.stderr))
+        self._stack.callback(peer.kill)
+        return peer
+
+    def _bootstrap(self, home: Path, words: Sequence[str]) -> Peer:
+        for file in ("charter.toml", "charter.state0.safetensors"):
+            shutil.copy(file, home)
+        return Peer(home / "state", *words, *ON_443, by="bootstrap", command=(*self._at(SERVER, home), *COMMAND))
+
+    def _join(self, home: Path, words: Sequence[str]) -> Peer:
+        shutil.copytree(value_of("--data", words), home / value_of("--data", words))
+        for file in (value_of("--identity", words), value_of("--passport", words)):
+            (home / file).parent.mkdir(exist_ok=True)
+            shutil.copy(file, home / file)
+        state = home / value_of("--state", words)
+        match IMITATIONS[home.name]:
+            case "container":
+                subprocess.run((*self._network.on(OPEN), "sh", "-c", _LOW_PORTS), check=True)
+                inside = (*self._at(OPEN, home), *table.on("docker", home), *COMMAND)
+                on_cpu = ("--device", "cpu")  # the imitation has the files of a GPU
+                return Job(state, "join", *words, *ON_443, *on_cpu, command=inside)
+            case "Slurm":
+                named = (f"PATH={PATH}", "SLURM_JOB_ID=1", f"HF_HUB_CACHE={HF_HUB_CACHE}")
+                return Job(state, *words, *self._adopt, command=(*self._at(_CLUSTER, home), *named, str(SCRIPT)))
+            case _:
+                inside = (*self._at(CAMPUS, home), WITH_LOGIN, *COMMAND)
+                return Job(state, "join", *words, "--frozen", "nf4", command=inside)
+
+    def _at(self, host: int, home: Path) -> tuple[str, ...]:
+        """Variables may follow these words."""
+        return self._network.on(host, f"--chdir={home}", f"HOME={home}", f"HF_HUB_CACHE={home / 'hub'}")

@@ -1,0 +1,59 @@
+"""The shared run: the tutorial's lines on the members' machines, and the facts that its peers leave."""
+
+import shutil
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from peers.lineage.base import verify_base
+from swarm import events
+from tests.lab.consortium.machines import IMITATIONS, Institutions
+from tests.lab.consortium.tutorial import Tutorial
+from tests.processes.processes import Peer, digests_of, in_process
+
+
+def train(tutorial: Tutorial, model: str) -> dict[str, Any]:
+    """Begins anew in the current folder, and changes into the tutorial's."""
+    shutil.rmtree(tutorial.folder, ignore_errors=True)
+    tutorial.prepare()
+    with ExitStack() as stack:
+        peers = tutorial.train(Institutions(stack, model).start)
+    for name, peer in peers.items():
+        Path(name, "state").symlink_to(peer.state)  # the tutorial's later lines look there
+    digests = digests_of(*peers.values())
+    commits = [event for peer in peers.values() for event in peer.happened(events.RoundCommitted)]
+    return {
+        "rounds": max(digests),
+        "forks": sum(len(found) > 1 for found in digests.values()),
+        "sums_crossed_borders": sorted({event.crossed for event in commits}),
+        "peers": {name: {"imitation": IMITATIONS[name]} | _facts(peer, peers) for name, peer in peers.items()},
+    }
+
+
+def use(tutorial: Tutorial) -> dict[str, Any]:
+    """The tutorial's last lines, and those of their fields that name no path."""
+    shutil.rmtree("model", ignore_errors=True)
+    said = tutorial.use()
+    fields = {"export": ("round", "state_digest"), "eval": ("loss", "round0", "tokens"), "sample": ("prompt", "text")}
+    return {command: {name: said[command][name] for name in names} for command, names in fields.items()}
+
+
+def _facts(peer: Peer, peers: dict[str, Peer]) -> dict[str, Any]:
+    others = [each for each in peers.values() if each is not peer]
+    counted = {
+        event.round for each in others for event in each.happened(events.RoundCommitted) if peer.id in event.trained
+    }
+    made = {event.round: event.tokens for event in peer.happened(events.UpdateReady)}
+    witnesses = [f"--witness={each.state}" for each in others]
+    sent = (entry for each in others for entry in each.ledger() if entry["peer"] == peer.id)
+    return {
+        "region": peer.happened(events.NodeStarted)[-1].region,
+        "reachable": peer.happened(events.Reachable)[-1].how,
+        "sandbox": peer.happened(events.TrainerReady)[-1].isolation,
+        "trainer": peer.happened(events.TrainerSetUp)[0].reason,
+        "file_bytes_from_peers": sum(entry["bytes"] for entry in sent if entry["kind"] == "corpus"),
+        "tokens": sum(tokens for number, tokens in made.items() if number in counted),
+        "late_updates": len(peer.happened(events.UpdateLate)),
+        "state_digest": verify_base(peer.state, None).mark.state_digest.hex(),
+        "ledger_verifies": in_process("audit", "verify", peer.state, *witnesses).returncode == 0,
+    }

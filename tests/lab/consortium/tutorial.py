@@ -1,0 +1,96 @@
+"""Reads the commands of docs/tutorial.md, and types them in the current folder."""
+
+import os
+import re
+import shlex
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from tests.processes.processes import ENVIRONMENT, Peer, done, entrance_of, wait_for
+
+ROOT = Path(__file__).parents[3]
+PAGE = ROOT / "docs/tutorial.md"
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+PATH = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+_LIMIT_S = 7200.0
+
+Start = Callable[[str, str, Sequence[str]], Peer]
+"""Starts a command with its words, on the machine of a member or of the `bootstrap` node."""
+
+
+class Tutorial:
+    """The page's lines in three parts. `changed` gives options other values, such as another model to `--adopt`."""
+
+    def __init__(self, changed: Mapping[str, object]) -> None:
+        text = "".join(re.findall(r"```console\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)).replace("\\\n", "")
+        for option, value in changed.items():
+            text, count = re.subn(rf"(?<={option} )\S+", shlex.quote(str(value)), text)
+            assert count, f"the tutorial has no {option}"
+        lines = [" ".join(line.split()[1:]) for line in text.splitlines() if line.startswith("$ ")]
+        lasting = [at for at, line in enumerate(lines) if re.match(r"tapestry (bootstrap|join) ", line)]
+        first, end = lasting[0], lasting[-1] + 1
+        self._before, self._training, self._after = lines[:first], lines[first:end], lines[end:]
+
+    @property
+    def folder(self) -> str:
+        """The folder in which the page works."""
+        return next(line.removeprefix("cd ") for line in self._before if line.startswith("cd "))
+
+    def prepare(self) -> None:
+        """From the text to the passports. Changes into `folder`."""
+        _type(self._before)
+
+    def train(self, start: Start) -> dict[str, Peer]:
+        """Returns the members' peers once they have ended."""
+        entrance, *joins = (shlex.split(line)[1:] for line in self._training)
+        node = start("bootstrap", entrance[0], [*entrance[1:], "--json"])
+        invite = entrance_of(node)["invite"]
+        peers: dict[str, Peer] = {}
+        for command, *words in joins:
+            name = Path(value_of("--data", words)).name
+            peers[name] = start(name, command, [invite if word == "INVITE" else word for word in words])
+        shown = 0
+
+        def have_ended() -> bool:
+            nonlocal shown
+            for name, peer in peers.items():
+                assert not peer.process.poll(), f"{name}: {peer.stdout}{peer.stderr}"
+            if (newest := max(peer.round for peer in peers.values())) > shown:
+                print(f"round {(shown := newest)}", file=sys.stderr, flush=True)
+            return all(peer.process.returncode == 0 for peer in peers.values())
+
+        wait_for("the peers' end", have_ended, _LIMIT_S)
+        assert node.end(signal.SIGINT) == 0, node.stderr
+        return peers
+
+    def use(self) -> dict[str, Any]:
+        """From the export on. Returns the commands' documents by their names."""
+        return _type(self._after)
+
+
+def value_of(option: str, words: Sequence[str]) -> str:
+    return words[words.index(option) + 1]
+
+
+def _type(lines: Sequence[str]) -> dict[str, Any]:
+    """Bash only expands the words of a single `tapestry` command. It runs in this process, which has torch already."""
+    documents: dict[str, Any] = {}
+    for line in lines:
+        print("$", line, file=sys.stderr, flush=True)
+        program, *words = shlex.split(line)
+        if program == "cd":
+            os.chdir(*words)
+        elif program == "tapestry":
+            documents[words[0]] = done(*_bash(line.replace("tapestry", r"printf '%s\n'", 1)).splitlines())
+        else:
+            _bash(line)
+    return documents
+
+
+def _bash(line: str) -> str:
+    environment = ENVIRONMENT | {"PATH": PATH, "PYTHONPATH": str(ROOT)}
+    return subprocess.check_output(("bash", "-e", "-c", line), env=environment, text=True)

@@ -1,0 +1,64 @@
+"""The lines of docs/tutorial.md, on one machine."""
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from swarm import events
+from tests.lab.consortium.tutorial import PAGE, Tutorial
+from tests.long import LAB
+from tests.processes.conftest import LOOPBACK
+from tests.processes.processes import Peer, digests_of, done
+from tests.unit.peers.models.architectures import make_model
+
+Follow = Callable[[dict[str, object]], dict[str, Any]]
+
+
+@pytest.fixture
+def follow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Follow]:
+    """Types all lines, with other values for some options. Returns the documents of the last ones."""
+
+    def start(name: str, command: str, words: Sequence[str]) -> Peer:
+        peer = Peer(Path(name, "state").absolute(), *words, "--listen", LOOPBACK, by=command)
+        stack.callback(peer.kill)
+        return peer
+
+    def follow(changed: dict[str, object]) -> dict[str, Any]:
+        tutorial = Tutorial(changed)
+        tutorial.prepare()
+        peers = tutorial.train(start).values()
+        said = tutorial.use()
+        assert digests_of(*peers)[said["export"]["round"]] == {said["export"]["state_digest"]}
+        commits = [event for peer in peers for event in peer.happened(events.RoundCommitted)]
+        assert {(len(event.trained), event.crossed) for event in commits} == {(3, "masked")}
+        assert {peer.round for peer in peers} == {said["export"]["round"]}
+        assert not any(peer.happened(events.RunEnded) for peer in peers), "`--max-rounds` is no broken finish"
+        return said
+
+    monkeypatch.chdir(tmp_path)
+    with ExitStack() as stack:
+        yield follow
+
+
+@pytest.mark.timeout(900)
+def test_the_lines_tune_a_tiny_model(follow: Follow, tmp_path: Path) -> None:
+    said = follow({"--adopt": make_model("llama", tmp_path / "tiny"), "--rounds": 2, "--max-rounds": 2})
+    before = done("eval", tmp_path / "tiny", "--text=text/held-out/berlin", "--jurisdiction=DE", "--max-tokens=4096")
+    assert said["eval"]["loss"] < before["loss"] - 0.05 and said["eval"]["tokens"] == before["tokens"]
+    assert said["sample"]["chat"] and said["sample"]["tokens"]
+    shown = re.findall(r"```toml\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)
+    assert shown == [Path("text/berlin/policy.toml").read_text()]
+
+
+@LAB
+@pytest.mark.timeout(7200)
+def test_the_lines_give_a_model_that_answers(follow: Follow) -> None:
+    said = follow({})
+    assert said["eval"]["change_percent"] <= -10
+    words = set(re.findall(r"\w+", said["sample"]["text"].lower()))
+    assert words & {"der", "die", "das", "den", "ein", "eine", "und", "wird", "von", "aus"}, said["sample"]["text"]
+    assert "Paris" in done("sample", "model", "What is the capital of France?", "--greedy")["text"]
