@@ -22,7 +22,7 @@ def is_over(ctx: Context) -> bool:
 
 
 def ends_as_planned(ctx: Context) -> bool:
-    """Whether `--max-rounds` has stopped this peer in the last of the charter's `--rounds`. All others end there too."""
+    """Whether this peer has stopped in the last planned round of a run without a clock. The others end there too."""
     decay, has_clock = ctx.run.charter.lr_decay, ctx.run.charter.is_clocked
     return not has_clock and ctx.head.round == ctx.last_round == decay.from_round + decay.rounds - 1
 
