@@ -7,6 +7,7 @@ import json
 import re
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from statistics import mean
 from typing import Any
 
 import msgspec
@@ -426,6 +427,22 @@ def sizes() -> Rows:
         others = (f"{n / 1e9:.0f} GB" for n in (needs.memory_bytes, needs.disk_bytes))
         yield f"{row.parameters / 1e9:.1f} billion", row.like, *gpus, *others, f"{FRAGMENTS * needs.round_s(1e8):.0f} s"
     yield f"Source of the tracker's column: {_origin(name, 'benchmarks/results')}."
+
+
+def factors() -> Rows:
+    name = "adapters/factors.json"
+    made = _read(name)
+    before, rows = made["before"], made["results"]
+    best = min(mean(row["losses"]) for row in rows if row["is_pooled"])
+    yield "training", "held-out loss, by seed", "share of the best pooled fall", "error of the mean of factors"
+    for row in rows:
+        losses, error = ", ".join(f"{loss:.3f}" for loss in row["losses"]), mean(row["errors"])
+        share = (before - mean(row["losses"])) / (before - best)
+        yield row["name"], losses, f"{share:.0%}", f"{error:.1%}" if error > 1e-4 else "none"
+    sizes = (
+        f"rank {made['rank']}, rate {made['rate']:g}, {made['steps']} steps of {made['batch']} conversations a member"
+    )
+    yield f"Nats an answer token; {before:.3f} before. Simulated with {sizes}. Source: {_origin(name)}."
 
 
 def page() -> Rows:

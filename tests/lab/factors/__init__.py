@@ -1,1 +1,1 @@
-"""What it costs to average the factors of LoRA adapters instead of their products: `make lab NAME=factors`."""
+"""Measures the cost of averaging the factors of LoRA adapters, not their products: `make lab NAME=factors`."""

@@ -19,7 +19,7 @@ class Factors(NamedTuple):
 
 
 def mean_of_factors(members: list[Factors]) -> Factors:
-    """What an all-reduce of the flat vector gives (FedIT, arXiv 2305.05644)."""
+    """The result of an all-reduce of the flat vector (FedIT, arXiv 2305.05644)."""
     return Factors(*(torch.stack(each).mean(0) for each in zip(*members, strict=True)))
 
 
