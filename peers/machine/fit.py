@@ -68,7 +68,7 @@ def compare(needs: Needs, room: Room) -> tuple[Comparison, ...]:
         remedy = "put --state on a larger disk, or keep fewer --checkpoints"
         found.append(Comparison("disk", needs.disk_bytes, room.disk_bytes, remedy))
     if room.link_bps is not None:
-        remedy = "take part where the link is faster; a charter made by this release waits for slower ones"
+        remedy = "try again while nothing else uses the link, or take part where it is faster"
         found.append(Comparison(LINK, needs.least_link_bps, room.link_bps, remedy))
     return tuple(found)
 

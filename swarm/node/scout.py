@@ -19,6 +19,7 @@ from swarm import events, growing
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Reason, Refused
 from swarm.charter.documents import write_document
+from swarm.charter.manifest import MEASURED_DEADLINES
 from swarm.clock import unix_s
 from swarm.errors import CharterError, NetworkError, PassportError, ProtocolError
 from swarm.identity.key import Identity
@@ -191,7 +192,11 @@ async def _ask_passport(caller: Caller, peer: PeerId) -> wire.PassportIs | wire.
 async def _link(caller: Caller, peers: Sequence[PeerId]) -> Carried:
     """The best rates that this machine's link has reached each way; zeros if no peer could try it."""
     best = Carried(0.0, 0.0)
-    for peer in peers[:_MOST_TRIED]:
+    tried = list(peers[:_MOST_TRIED])
+    for number, peer in enumerate(tried * 2):
+        # One stall of either machine looks like a link that is too slow for the run, and would turn the peer away.
+        if number >= len(tried) and not 0 < min(best.up_bps, best.down_bps) < MEASURED_DEADLINES.slowest_bps:
+            break
         found = await try_link(caller, peer)
         if found is not None:
             best = Carried(max(best.up_bps, found.up_bps), max(best.down_bps, found.down_bps))

@@ -1,0 +1,25 @@
+"""A newcomer tries its link again before it believes a rate that would turn it away."""
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from swarm.net.link_trial import Carried
+from swarm.node import scout
+
+
+@pytest.mark.parametrize(
+    ("mbits", "believed", "trials"), [((1.5, 900), 900, 2), ((1.5, 1), 1.5, 2), ((15, 900), 15, 1)]
+)
+def test_a_stall_is_no_slow_link(
+    monkeypatch: pytest.MonkeyPatch, mbits: tuple[float, ...], believed: float, trials: int
+) -> None:
+    left = list(mbits)
+
+    async def try_link(*_: Any) -> Carried:
+        return Carried(1e6 * left.pop(0), 1e9)
+
+    monkeypatch.setattr(scout, "try_link", try_link)
+    assert asyncio.run(scout._link(None, ["node"])).up_bps == 1e6 * believed
+    assert len(mbits) - len(left) == trials
