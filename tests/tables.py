@@ -492,6 +492,31 @@ def merge_rounding() -> Rows:
     yield f"Nats for each of {found['targets']} held-out answer tokens. Source: {_origin('adapters/merging.json')}."
 
 
+def privacy() -> Rows:
+    document = _read(name := "adapters/privacy.json")
+    before, plain, *_ = rows = document["rows"]
+    yield "", "noise", "epsilon spent", "by dp-accounting: RDP, PLD", "held-out loss", "share of the plain fall"
+    for row in rows:
+        terms = "", "", ""
+        if "spent" in row:
+            most = max(row["spent"], key=lambda each: each["epsilon"])
+            theirs = f"{most['dp_accounting_rdp']:.2f}, {most['dp_accounting_pld']:.2f}"
+            terms = row["noise_multiplier"], f"{most['epsilon']:.2f}", theirs
+        share = (before["loss"] - row["loss"]) / (before["loss"] - plain["loss"])
+        yield row["name"], *terms, f"{row['loss']:.3f}", f"{100 * share:.0f} %"
+    records = ", ".join(f"{count:,}" for count in document["records"].values())
+    errors = [error for row in rows for error in row.get("errors_of_secure_means", ())]
+    yield (
+        f"The unit is a {document['unit']}, and the members have {records} of them. Delta is {document['delta']:g}. "
+        f"Each member makes {document['steps']} steps in {document['rounds']} rounds, with a batch of "
+        f"{document['batch_size']} and a rate of {document['inner_lr']:g}."
+    )
+    yield f"The loss is in nats for each token of {document['held_out']} held-out answers."
+    yield "Epsilon is the highest of the three members'."
+    yield f"Secure means lie {100 * min(errors):.1f} to {100 * max(errors):.1f} % from the true ones."
+    yield f"Source: {_origin(name)}."
+
+
 def _markdown(given: Rows) -> str:
     try:
         header, *lines = given
