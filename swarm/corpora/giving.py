@@ -25,6 +25,8 @@ _REMEMBERED = 256
 _PIECES_AT_ONCE = 64
 _READING_S = 20.0
 """A guest waits so long while a file is checked. Then it is told to come again, before it takes this peer for lost."""
+_Stamp = tuple[int, int, int]
+"""A file's inode, and the times of its last changes."""
 
 
 class Giver:
@@ -35,7 +37,7 @@ class Giver:
         self._say = say
         self._guests = Guests(MAX_GUESTS, upload)
         self._folders: dict[str, CorpusFolder] = {}
-        self._digests: dict[tuple[str, int], asyncio.Task[bytes | None]] = {}
+        self._digests: dict[tuple[str, int, _Stamp], asyncio.Task[bytes | None]] = {}
         self._reading = asyncio.Lock()
 
     def offer(self, folder: CorpusFolder) -> None:
@@ -103,19 +105,20 @@ class Giver:
         """The digests of a file's pieces; None if the file is not here or differs from the contents.
 
         A file is read once for all guests, and to its end if they leave: gigabytes may take longer than they wait.
+        It is read again only after a change: it may be a link to a user's file.
         """
-        key = folder.digest, number
-        if not folder.has(number):
-            self._digests.pop(key, None)
+        try:
+            found = (folder.path / folder.files[number].name).stat()
+        except OSError:
             return None
+        if found.st_size != folder.files[number].bytes:
+            return None
+        key = folder.digest, number, (found.st_ino, found.st_mtime_ns, found.st_ctime_ns)
         if key not in self._digests:
             if len(self._digests) >= _REMEMBERED:
                 del self._digests[next(iter(self._digests))]
             self._digests[key] = asyncio.create_task(self._read(folder, number))
-        digests = await asyncio.shield(self._digests[key])
-        if digests is None:
-            self._digests.pop(key, None)  # it may be mended
-        return digests
+        return await asyncio.shield(self._digests[key])
 
     async def _read(self, folder: CorpusFolder, number: int) -> bytes | None:
         file = folder.files[number]
@@ -127,6 +130,8 @@ class Giver:
                 while part := await asyncio.to_thread(piece_digests, islice(pieces, _PIECES_AT_ONCE)):
                     parts.append(part)
         except OSError as error:
+            # The cause may pass without a change of the file.
+            self._digests = {key: task for key, task in self._digests.items() if key[:2] != (folder.digest, number)}
             self._say(f"{path} cannot be read ({error.strerror}): nobody gets it from here")
             return None
         if file_digest(digests := b"".join(parts)) != file.digest:

@@ -1,8 +1,10 @@
 """Frozen weights come from several donors, in bounded memory, and only as the charter names them."""
 
 import asyncio
+import os
 import shutil
 import tracemalloc
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import cast
@@ -151,3 +153,25 @@ def test_a_small_disk_is_named_before_any_download(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=10**9, free=PIECE_BYTES))
     with pytest.raises(StateError, match=r"the frozen weights need .* make room there"):
         run_virtual(download.run([]))
+
+
+def test_a_donor_reads_a_file_once_after_each_change(tmp_path: Path) -> None:
+    download, liars = Download(tmp_path, 100), set[PeerId]()
+    given = download.copy("donor")
+
+    def change(at_s: int) -> None:
+        flip(given.path / FIRST)
+        os.utime(given.path / FIRST, (at_s, at_s))  # virtual time passes within one tick of the disk's clock
+
+    async def scenario() -> None:
+        donors = [await download.town.add(1, given)]
+        fetch = partial(frozen.fetch, download.town.caller(), donors, download.folder, liars, download.town.report, id)
+        assert await fetch()
+        (download.folder.path / FIRST).unlink()
+        change(1)
+        assert not await fetch() and not await fetch()
+        assert not liars and len(download.town.said) == 1
+        change(2)
+        assert await fetch()
+
+    run_virtual(scenario())
