@@ -30,8 +30,10 @@ def point_to_frozen(charter: Path, model: Model, typed: Path | None, state: Path
     folder = frozen.folder_in(state, model.adapter)
     adopted = typed and resolve(typed).folder
     for source in filter(None, (adopted, noted_place(charter, folder.digest), frozen_files.in_cache(model))):
+        # The typed folder replaces an earlier one, whose files may have changed.
+        numbers = frozen_files.not_from(source, folder) if source is adopted else frozen.lacking(folder)
         with shown_reading(source) as progress:
-            faults = frozen_files.point_to(source, folder, progress)
+            faults = frozen_files.point_to(source, folder, numbers, progress)
         if faults and source is adopted:
             raise frozen_files.other_weights(faults[0], model)
         if faults:

@@ -2,7 +2,7 @@
 
 import fcntl
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,7 +13,8 @@ from swarm.charter.manifest import Model
 from swarm.corpora import frozen
 from swarm.corpora.contents import CONTENTS_NAME, File, digest_of, file_digest, piece_digests, pieces_of
 from swarm.corpora.folder import CorpusFolder
-from swarm.errors import ModelError
+from swarm.errors import ModelError, StateError
+from swarm.printable import printable
 from swarm.state.disk import told
 
 MISSING = "is missing"
@@ -87,9 +88,10 @@ def check(folder: CorpusFolder, count: Count) -> list[str]:
     """Leaves only the charter's files in a peer's folder, and unfinished ones. Returns the faults of removed ones.
 
     Raises:
-        StateError: the disk refuses.
+        StateError: the disk refuses, or the folder is the user's own.
     """
     faults: list[str] = []
+    _require_own(folder)
     CorpusFolder.begin(folder.path, folder.encoded)
     files = {file.name: file for file in folder.files}
     known = {CONTENTS_NAME, *(folder.part(number).name for number in range(len(files)))}
@@ -106,25 +108,50 @@ def check(folder: CorpusFolder, count: Count) -> list[str]:
     return faults
 
 
+def _require_own(folder: CorpusFolder) -> None:
+    """A user may link, mount or move a model's folder to this place. `check` would delete its other files."""
+    with told(folder.path):
+        names = {path.name for path in folder.path.glob("[!.]*") if not path.is_dir()}
+    other = {name for name in names if not name.startswith(CONTENTS_NAME)} - {file.name for file in folder.files}
+    if other and CONTENTS_NAME not in names:
+        raise StateError(
+            f"{folder.path} holds {printable(min(other))}, and this folder is only for checked frozen weights: put "
+            "that model elsewhere, and name it to the peer with --adopt"
+        )
+
+
 def take(source: Path, folder: CorpusFolder, count: Count) -> list[str]:
     """Takes the files that a peer's folder lacks from a model folder. Returns the faults of those that it refuses.
 
     Raises:
         StateError: the disk refuses, or has no room for a copy.
     """
-    return _each(source, folder, count, _share)
+    return _each(source, folder, frozen.lacking(folder), count, _share)
 
 
-def point_to(source: Path, folder: CorpusFolder, count: Count) -> list[str]:
-    """As `take`, with symbolic links: a bootstrap node has no sandbox, and may have no room for a copy."""
-    return _each(source, folder, count, _point)
+def point_to(source: Path, folder: CorpusFolder, numbers: Sequence[int], count: Count) -> list[str]:
+    """As `take` for some files, with symbolic links: a bootstrap node has no sandbox, and may lack room for copies."""
+    return _each(source, folder, numbers, count, _point)
+
+
+def not_from(source: Path, folder: CorpusFolder) -> list[int]:
+    """The places of the files that are missing, or are links to another folder than `source`."""
+    return [
+        number
+        for number, link in enumerate(folder.path / file.name for file in folder.files)
+        if not folder.has(number) or (link.is_symlink() and link.readlink() != (source / link.name).absolute())
+    ]
 
 
 def _each(
-    source: Path, folder: CorpusFolder, count: Count, put: Callable[[Path, CorpusFolder, int, Count], None]
+    source: Path,
+    folder: CorpusFolder,
+    numbers: Sequence[int],
+    count: Count,
+    put: Callable[[Path, CorpusFolder, int, Count], None],
 ) -> list[str]:
     faults: list[str] = []
-    for number in frozen.lacking(folder):
+    for number in numbers:
         file = folder.files[number]
         if fault := fault_of(source / file.name, file, count):
             faults.append(fault)

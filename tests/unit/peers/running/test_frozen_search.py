@@ -11,14 +11,15 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
+from peers.cli.bootstrap_frozen import point_to_frozen
 from peers.export.frozen_source import provide
 from peers.models import frozen_files, frozen_hub
 from peers.models.files import frozen_of
 from peers.running.frozen_search import Search
-from swarm.corpora import desk, frozen
+from swarm.corpora import desk, frozen, model_files
 from swarm.corpora.contents import PIECE_BYTES
 from swarm.corpora.folder import CorpusFolder
-from swarm.errors import ModelError, NetworkError
+from swarm.errors import ModelError, NetworkError, StateError
 from swarm.node.config import NodeConfig
 from tests.unit.corpora.weights import FIRST, FIRST_BYTES, SECOND, files_in, flip, make_state, make_weights
 from tests.unit.peers.models.stand_in_hub import COMMIT, REPO, Hub, stand_in_hub
@@ -207,3 +208,29 @@ def test_estimates_leave_out_what_the_machine_has(machine: Machine) -> None:
     assert frozen_files.here_bytes(machine.state, None, machine.model) == (0, 0)
     machine.fill_cache()
     assert frozen_files.here_bytes(machine.state, None, machine.model) == (machine.model.adapter.frozen_bytes,) * 2
+
+
+def test_a_model_folder_in_place_of_the_peers_own_is_left_as_it_is(machine: Machine) -> None:
+    (machine.weights / "tokenizer.json").write_text("{}")
+    machine.fill_cache()
+    shutil.rmtree(machine.folder.path)
+    machine.folder.path.symlink_to(machine.snapshot)
+    with pytest.raises(StateError, match=r"holds tokenizer.json.*--adopt"):
+        machine.start()
+    assert files_in(machine.snapshot) == files_in(machine.weights)
+
+
+def test_a_bootstrap_node_takes_the_typed_folder_in_place_of_an_earlier_one(
+    machine: Machine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def start(adopted: Path | None) -> bool:
+        return point_to_frozen(tmp_path / "charter.toml", machine.model, adopted, machine.state, id)
+
+    monkeypatch.setattr(model_files, "verified", lambda *_: True)
+    earlier = shutil.copytree(machine.weights, tmp_path / "earlier")
+    assert start(earlier)
+    flip(earlier / FIRST)
+    assert start(machine.weights) and machine.is_whole
+    with pytest.raises(ModelError, match=f"{earlier / FIRST} has other content"):
+        start(earlier)
+    assert start(None) and machine.is_whole
