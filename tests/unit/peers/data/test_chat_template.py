@@ -194,3 +194,12 @@ def test_turns_that_a_template_refuses_are_counted_without_their_text(tmp_path: 
 def test_a_template_beyond_its_limits_is_named(tmp_path: Path, template: str, cause: str) -> None:
     with pytest.raises(ModelError, match=cause):
         Model(chat_tokenizer(tmp_path, template)).encode(turns("a", "b"))
+
+
+def test_the_manuals_template_for_any_model_begins_with_bos(tmp_path: Path) -> None:
+    manual = (Path(__file__).parents[4] / "docs/data.md").read_text()
+    template = ChatTemplate(chat_tokenizer(tmp_path, manual.split("```jinja\n")[1].split("```")[0], bos=True))
+    turns = ({"role": "user", "content": "what"}, {"role": "assistant", "content": "here"})
+    tokens = template.encode(Conversation(turns, (1,)), 99)
+    assert tokens is not None and tokens.ids[0] == template.prompt(turns[:1])[0] == 1
+    assert tokens.ids[-2] == template.end_of_turn() == 0 and tokens.is_target[-2:] == [True, False]
