@@ -116,7 +116,7 @@ def _require_own(folder: CorpusFolder) -> None:
     if other and CONTENTS_NAME not in names:
         raise StateError(
             f"{folder.path} holds {printable(min(other))}, and this folder is only for checked frozen weights: put "
-            "that model elsewhere, and name it to the peer with --adopt"
+            "that model elsewhere, and give it to `tapestry peer --adopt`"
         )
 
 
