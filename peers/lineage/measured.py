@@ -74,7 +74,7 @@ def held_out_text(data: Path, policy: Path | None) -> tuple[Sequence[LabelledFil
 def held_out(
     run: Run, base_N: np.ndarray, folder: Path, *, state: Path, files: Sequence[LabelledFile], remarks: Remarks
 ) -> tuple[Measure, ...]:
-    """Bits per byte of a base on the files of `held_out_text`, by language.
+    """Bits per byte of a base on the files of `held_out_text`, by language. The answers of conversations count apart.
 
     Args:
         folder: a model folder of the run, for the tokenizer and the adopted buffers.
@@ -86,7 +86,10 @@ def held_out(
         ModelError: the tokenizer is not that of the run, or the frozen weights are missing.
     """
     from peers.data.formats.rows import as_text
+    from peers.data.gather import DataFile
+    from peers.data.shards.chat_files import has_conversations
     from peers.models.adapter_folder import on_frozen
+    from peers.models.chat_scoring import bits_per_answer_byte, first_answers
     from peers.models.files import frozen_of
     from peers.models.reading import read_as
     from peers.models.weights import around, buffers_of, load_model
@@ -100,20 +103,26 @@ def held_out(
         model = around(run.charter.model.config_json, base_N, buffers)
     tokenizer = str(folder) if run.charter.model.tokenizer_digest else ""
     reading = read_as(run.charter.model, model.config, tokenizer, bos=run.charter.training.bos)
-    found: list[Measure] = []
+    length, bits = run.charter.training.sequence_length, dict[str, float]()
+    fields = {str(file.path): file.dataset.field for file in files}
+    encodings = {str(file.path): file.dataset.encoding for file in files}
+    quotings: dict[str, Quoting] = {str(file.path): file.dataset.quoting for file in files}
     with TemporaryDirectory() as scratch:
         for language in sorted({file.dataset.language for file in files}):
-            fields = {str(file.path): file.dataset.field for file in files}
-            encodings = {str(file.path): file.dataset.encoding for file in files}
-            quotings: dict[str, Quoting] = {str(file.path): file.dataset.quoting for file in files}
-            paths = [file.path for file in files if file.dataset.language == language]
-            texts = as_text(paths, fields, Path(scratch), encodings, quotings, remarks)
-            scorer = reading.scorer(texts, run.charter.training.sequence_length)
-            bits = math.nan if scorer is None else scorer(model)
-            if not math.isfinite(bits):
-                raise DataError(f"the model gives no finite score on held-out text in {language!r}")
-            found.append(Measure(name=f"held-out {language}", value=bits, unit="bits per byte"))
-    return tuple(found)
+            sources = {file.path: DataFile.of(file) for file in files if file.dataset.language == language}
+            chats = {path: source for path, source in sources.items() if has_conversations(source)}
+            if paths := [path for path in sources if path not in chats]:
+                scorer = reading.scorer(as_text(paths, fields, Path(scratch), encodings, quotings, remarks), length)
+                bits[f"held-out {language}"] = math.nan if scorer is None else scorer(model)
+            if chats:
+                pieces = first_answers(list(chats.values()), reading, length)
+                if not pieces:
+                    raise DataError(f"no held-out conversation in {language!r} has an answer within {length:,} tokens")
+                total = sum(bits_per_answer_byte(model, each) * each.size_bytes for each in pieces)
+                bits[f"held-out answers {language}"] = total / sum(each.size_bytes for each in pieces)
+    if broken := [name for name, value in bits.items() if not math.isfinite(value)]:
+        raise DataError(f"the model gives no finite score on {broken[0]!r}")
+    return tuple(Measure(name=name, value=value, unit="bits per byte") for name, value in bits.items())
 
 
 def _is_for_this(dataset: Dataset) -> bool:

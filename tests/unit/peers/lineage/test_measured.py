@@ -3,24 +3,25 @@
 import json
 from pathlib import Path
 
-import msgspec
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from peers.data.formats.remarks import Remarks
 from peers.lineage.measured import held_out, held_out_text
 from peers.models.model import initial_state
 from swarm.charter.manifest import Model, Nesterov, Reduce
-from swarm.errors import UsageError
+from swarm.errors import DataError, UsageError
 from swarm.state.run import Run
 from tests.processes.papers import MODEL
 from tests.simulation import make_charter
+from tests.unit.peers.data.test_packed_conversations import numbered, turns, write
 from tests.unit.peers.lineage.folders import write_policy
 
 _DATASET = """
 [[dataset]]
 name = "{name}"
-files = ["{name}.txt"]
+files = ["{name}.*"]
 label = "{label}"
 residency = "DE"
 licence = "CC0-1.0"
@@ -52,7 +53,7 @@ def base() -> tuple[Run, np.ndarray]:
         schema_digest=state0.schema_digest,
         state_digest=state0.state_digest,
     )
-    return Run(msgspec.structs.replace(charter, model=model)), state0.base
+    return Run(replace(charter, model=model)), state0.base
 
 
 def test_every_language_that_is_for_evaluation_alone_is_scored(base: tuple[Run, np.ndarray], tmp_path: Path) -> None:
@@ -82,3 +83,17 @@ def test_without_anything_to_score_on_it_is_said(base: tuple[Run, np.ndarray], t
         held_out_text(data, None)
     with pytest.raises(UsageError, match="bring the model themselves"):
         held_out(Run(make_charter(3)), base_N, tmp_path, state=tmp_path, files=(), remarks=Remarks())
+
+
+def test_the_answers_of_conversations_are_scored_beside_text(base: tuple[Run, np.ndarray], tmp_path: Path) -> None:
+    run, base_N = base
+    run = Run(replace(run.charter, training=replace(run.charter.training, sequence_length=64)))
+    data = labelled(tmp_path / "data", ("german", "open", "de", '"evaluation"'))
+    write(data / "german.jsonl", numbered(3))
+    files, _ = held_out_text(data, None)
+    found = held_out(run, base_N, tmp_path, state=tmp_path, files=files, remarks=Remarks())
+    assert [each.name for each in found] == ["held-out de", "held-out answers de"]
+    assert all(7 < each.value < 9 for each in found)
+    write(data / "german.jsonl", [turns("?" * 200, "!")])
+    with pytest.raises(DataError, match="has an answer within 64 tokens"):
+        held_out(run, base_N, tmp_path, state=tmp_path, files=files, remarks=Remarks())
