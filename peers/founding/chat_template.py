@@ -1,13 +1,16 @@
 """Gives an adopted model the chat template of `--chat-template`. The model's own folder stays as it is."""
 
+import json
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
 from peers.data.chat import ChatTemplate, Conversation
 from peers.data.chat.source import TEMPLATE_NAME, read_source, text_of
 from peers.data.tokenizer import put_tokenizer, tokenizer_digest_of
 from peers.models import locate
+from peers.models.files import GENERATION_NAME
 from swarm.errors import ModelError, UsageError
 
 _ANY_LENGTH = 2**20
@@ -40,12 +43,24 @@ def given_template(model: Path, typed: Path) -> Given:
         (folder / TEMPLATE_NAME).write_bytes(text.encode())
         try:
             template = ChatTemplate(folder)
-            ends_answers = template.encode(_TRIAL, _ANY_LENGTH) is not None and template.end_of_turn() is not None
+            end = None if template.encode(_TRIAL, _ANY_LENGTH) is None else template.end_of_turn()
         except ModelError as error:
             raise UsageError(f"--chat-template {typed}: {error}".replace(name, str(model))) from None
-        if not ends_answers:
+        if end is None:
             raise UsageError(
                 f"--chat-template: {typed} ends an answer with no special token of {model}, so the model could never "
                 "stop: give a template that writes {{ eos_token }} behind each answer"
             )
-        return Given({TEMPLATE_NAME: text.encode()}, tokenizer_digest_of(folder))
+        files = {TEMPLATE_NAME: text.encode(), GENERATION_NAME: _stopping_at(end, tokenizer)}
+        return Given(files, tokenizer_digest_of(folder))
+
+
+def _stopping_at(end: int, model: Path) -> bytes:
+    """The model's generation settings with one more token that ends the text. Raises ModelError."""
+    from peers.models.weights import generation_settings  # imports torch
+
+    settings: Any = generation_settings(model)
+    fields: dict[str, Any] = {} if settings is None else settings.to_diff_dict()
+    named = fields.get("eos_token_id")
+    ends = dict.fromkeys([*(named if isinstance(named, list) else [named]), end])
+    return json.dumps(fields | {"eos_token_id": [token for token in ends if token is not None]}, indent=2).encode()

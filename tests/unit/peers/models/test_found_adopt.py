@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from peers.data.chat import ChatTemplate
 from peers.data.chat.source import read_source
 from peers.data.places import noted_place
 from peers.data.shards.layout import Shard
@@ -156,6 +157,8 @@ def test_a_given_chat_template_becomes_a_model_file() -> None:
     folder = files_of(Path("state"), model)
     assert folder is not None and tokenizer_digest_of(folder) == model.tokenizer_digest
     assert read_source(folder).template == template != read_source(Path("model")).template
+    stops = json.loads((folder / "generation_config.json").read_bytes())["eos_token_id"]
+    assert ChatTemplate(folder).end_of_turn() in stops and EOS in stops
     assert given_template(Path("model"), folder).tokenizer_digest == model.tokenizer_digest
 
 
