@@ -16,18 +16,20 @@ from benchmarks.home.report import FIGURES, shown
 from benchmarks.scaling import continued_report
 from benchmarks.scaling import report as scaling_report
 from benchmarks.train_report import with_spread
-from peers.machine.needs import DRIVER_BYTES
+from peers.machine.needs import DRIVER_BYTES, Choices, needs_of
 from peers.terminal.figures import in_bytes
+from tests.lab.adapter_memory import cases as adapter_cases
 from tests.lab.race.verdict import PATCHED
 from tests.lab.sizes.rows import FRAGMENTS, ROWS
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "benchmarks/results"
-PAGES = (ROOT / "README.md", ROOT / "docs/performance.md")
+PAGES = (ROOT / "README.md", ROOT / "docs/performance.md", ROOT / "docs/adapters.md")
 _LOSS_BAR_PERCENT = 1.5
 _COMPUTE_BARS = {"1b-100mbit": 0.97, "7b-1gbit": 0.95}
 _STEPS_BAR = 1.5
 _TRAIN_BAR = 0.97
+_FORMS = {"bf16": "bf16", "nf4": "NF4"}
 _HEADLINE = "allreduce/4x128.json"
 
 Rows = Iterator[Sequence[object] | str]
@@ -443,6 +445,51 @@ def factors() -> Rows:
         f"rank {made['rank']}, rate {made['rate']:g}, {made['steps']} steps of {made['batch']} conversations a member"
     )
     yield f"Nats an answer token; {before:.3f} before. Simulated with {sizes}. Source: {_origin(name)}."
+
+
+def adapter_cards() -> Rows:
+    yield "card", *(row.like for row in adapter_cases.HELD)
+    for size_gb in (8, 12, 16, 24, 48):
+        card = Choices(on_accelerator=True, device_bytes=size_gb * 10**9)
+        found = (needs_of(adapter_cases.Case(row, "bf16").charter, card) for row in adapter_cases.HELD)
+        forms = (_FORMS[str(each.frozen)] if each.accelerator_bytes <= card.device_bytes else "no" for each in found)
+        yield f"{size_gb} GB", *forms
+
+
+def adapter_tracked() -> Rows:
+    name = "adapters/memory.json"
+    yield (
+        "frozen weights",
+        "products",
+        "GPU memory by the tracker",
+        "predicted",
+        "memory, predicted",
+        "bar: 12 and 16 GB",
+    )
+    for case, found in zip(adapter_cases.TRACKED, _read(name)["tracked"], strict=True):
+        needs, gpu_bytes = case.needs(), found["tracked_bytes"] + DRIVER_BYTES
+        is_met = gpu_bytes <= adapter_cases.GPU_BAR_BYTES and needs.memory_bytes <= adapter_cases.MEMORY_BAR_BYTES
+        sizes = (f"{n / 1e9:.1f} GB" for n in (gpu_bytes, needs.accelerator_bytes, needs.memory_bytes))
+        yield _FORMS[case.form], case.precision, *sizes, _verdict(is_met) if case.form == "nf4" else "for larger cards"
+
+
+def adapter_peaks() -> Rows:
+    name = "adapters/memory.json"
+    document, rows = _read(name), {row.like: row for row in adapter_cases.MEASURED}
+    yield "like", "process", "until loaded", "peak", "predicted", "file-backed besides"
+    for founder in document["founder"]:
+        like, peak = founder["like"], founder["peak"]
+        yield like, "`found --lora`", "", f"{peak['own_bytes'] / 1e9:.2f} GB", "", f"{peak['file_bytes'] / 1e9:.2f} GB"
+        for found in (each for each in document["trainer"] if each["like"] == like):
+            needs = adapter_cases.Case(rows[like], found["form"], found["precision"]).needs(on_accelerator=False)
+            sizes = (
+                found["loading"]["own_bytes"],
+                found["step"]["own_bytes"],
+                needs.trainer_bytes,
+                found["step"]["file_bytes"],
+            )
+            yield like, f"trainer, {_FORMS[found['form']]}", *(f"{n / 1e9:.2f} GB" for n in sizes)
+    yield f"Source of both tables: {_origin(name)}."
 
 
 def page() -> Rows:

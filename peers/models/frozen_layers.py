@@ -40,11 +40,14 @@ class FrozenConv1D(Conv1D):
         return _affine(self, x, is_transposed=False)
 
 
+_FROZEN: dict[type, Any] = {nn.Linear: FrozenLinear, Conv1D: FrozenConv1D}
+
+
 def convert_by_layer(model: nn.Module) -> None:
     """Gives a model's layers the passes above. Their names and weights stay."""
     for module in model.modules():
-        if type(module) in (nn.Linear, Conv1D):
-            module.__class__ = FrozenLinear if type(module) is nn.Linear else FrozenConv1D
+        if (frozen := _FROZEN.get(type(module))) is not None:
+            module.__class__ = frozen
             module.register_buffer("scales", None, persistent=False)
         elif isinstance(module, nn.Embedding):
             module.register_forward_hook(_in_float32)

@@ -89,7 +89,7 @@ class Bypass:
 def _logits_of(model: Any) -> Logits | None:
     """None if the model does anything else to its head's products."""
     head = getattr(model, "get_output_embeddings", lambda: None)()
-    if type(head) not in (nn.Linear, FrozenLinear):
+    if head is None or type(head) not in (nn.Linear, FrozenLinear):
         return None
     try:
         return outside_of_modes(lambda: _measure(model, head))

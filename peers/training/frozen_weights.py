@@ -5,11 +5,12 @@ from typing import Any
 import torch
 
 from peers.machine.accelerator import Device, Form, Precision
-from peers.machine.device import NoMemoryError, release_memory
+from peers.machine.device import NoMemoryError, cause_of, is_out_of_memory, release_memory
 from peers.machine.needs import Holding
 from peers.models.frozen import place
 from peers.training.attempts import require
 from swarm.diloco.ranks import ALONE, Ranks
+from swarm.errors import DeviceError
 
 _SPARE = 1 / 32
 """A share of the device that 16-bit weights leave free. A layer's NF4 codes need room before its weights are freed."""
@@ -68,5 +69,13 @@ class FrozenWeights:
     def _place(self) -> None:
         spare_bytes = round(_SPARE * self._device.memory_bytes) if self._may_step_down else 0
         spare = torch.empty(spare_bytes, dtype=torch.uint8, device=self._device.kind)
-        place(self._model, self._device.kind, self.form)
+        try:
+            place(self._model, self._device.kind, self.form)
+        except RuntimeError as error:
+            if self.form != "nf4" or is_out_of_memory(error):
+                raise
+            raise DeviceError(
+                f"bitsandbytes' NF4 does not work on {self._device.name} ({cause_of(error)}): give --frozen bf16 if "
+                "that fits, or take another --device"
+            ) from None
         del spare

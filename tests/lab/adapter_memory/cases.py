@@ -1,6 +1,7 @@
 """Llamas of real sizes with an adapter on all linear layers, and their predicted needs. Imports no torch."""
 
 from dataclasses import dataclass
+from dataclasses import replace as changed
 
 from msgspec.structs import replace
 
@@ -47,3 +48,6 @@ class Case:
 
 TRACKED = (Case(LARGE, "nf4"), Case(LARGE, "nf4", "fp32"), Case(LARGE, "bf16"))
 MEASURED = (SMALL, MIDDLE)
+_QWEN = changed(LARGE, like="Qwen3-14B", words=151936, width=5120, inner_width=17408, layers=40, heads=40)
+HELD = (MIDDLE, ROWS[2], LARGE, _QWEN, changed(_QWEN, like="Qwen3-32B", inner_width=25600, layers=64, heads=64))
+"""The models of the table of cards."""

@@ -1,4 +1,4 @@
-"""What an adapter run needs of a machine, and the form of the frozen weights that a peer takes."""
+"""An adapter run's needs of a machine, and the form of the frozen weights that a peer takes."""
 
 import json
 from dataclasses import replace

@@ -3,14 +3,17 @@
 import copy
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from peers.machine.accelerator import Form
+from peers.machine.accelerator import Form, cpu
+from peers.machine.needs import Holding
 from peers.models import frozen, frozen_layers
 from peers.models.adapter import add_adapter, targets_in
 from peers.models.frozen import adapted, load_frozen, place
@@ -19,8 +22,10 @@ from peers.models.nf4 import dequantised
 from peers.models.trial import try_step
 from peers.models.weights import load_model
 from peers.training.accumulation import computes_activations_twice
-from swarm.charter.manifest import Adapter
-from swarm.errors import ModelError
+from peers.training.frozen_weights import FrozenWeights
+from peers.training.step import InnerStep, StepOptions
+from swarm.charter.manifest import Adapter, Training
+from swarm.errors import DeviceError, ModelError
 from swarm.vector.flatten import trained_parameters
 from tests.long import LAB
 from tests.unit.peers.models.architectures import CONFIGS, make_model
@@ -132,6 +137,26 @@ def test_a_cut_file_is_named(tmp_path: Path) -> None:
     path.write_bytes(path.read_bytes()[:-10])
     with pytest.raises(ModelError, match=r"model\.safetensors is damaged"):
         load_frozen(tmp_path)
+
+
+def test_a_device_without_nf4_gets_a_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("peers.models.nf4._OPERATORS", Mock(quantize_4bit=Mock(side_effect=RuntimeError("no kernel"))))
+    with pytest.raises(DeviceError, match=r"\(no kernel\): give --frozen bf16"):
+        FrozenWeights(
+            load_frozen(make_checkpoint(tmp_path)), Holding("nf4", "fp32", computes_twice=False), cpu()
+        ).place()
+
+
+@LAB
+@pytest.mark.parametrize("name", ["llama", "mixtral"])
+def test_a_step_goes_on_after_compiling(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="aot_eager"))
+    model = frozen.mapped(tmp_path, adapter_for(make_model(name, tmp_path)))
+    weights = FrozenWeights(model, Holding("nf4", "fp32", computes_twice=False), cpu())
+    step = InnerStep(model, Training(batch_size=2, sequence_length=12), cpu(), StepOptions(frozen=weights))
+    outcome = step.compile()
+    assert name != "llama" or "cannot" not in outcome, outcome
+    assert step(TOKENS_BL) > step(TOKENS_BL)
 
 
 @LAB
