@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from peers.cli import charter_new
+from peers.cli import charter_draft, charter_new
 from peers.data.places import note_places
 from peers.founding import corpora, first_model, recipe, settings
 from peers.founding.corpora import Named
@@ -57,7 +57,7 @@ def write_papers(folder: Path, founder: Identity, plan: Plan, say: Callable[[str
     return charter
 
 
-def _draft(folder: Path, founder: Identity, plan: Plan) -> charter_new.Draft:
+def _draft(folder: Path, founder: Identity, plan: Plan) -> charter_draft.Draft:
     """The charter as far as it is known without the weights."""
     node, opening = Identity.generate(), Identity.generate()
     node.save(folder / BOOTSTRAP_KEY_NAME)
@@ -66,7 +66,7 @@ def _draft(folder: Path, founder: Identity, plan: Plan) -> charter_new.Draft:
     smallest = folder / "model.json"
     smallest.write_bytes(msgspec.json.encode(first_model.config_of(first_model.SHAPES[-1], 1)))
     codes = (*all_codes(), UNNAMED_JURISDICTION)  # the place of the bootstrap node is not known yet
-    draft = charter_new.draft(
+    draft = charter_draft.draft(
         folder / CHARTER_NAME,
         name=plan.name,
         region=[f"world={','.join(codes)}"],

@@ -18,9 +18,9 @@ _READERS = ("export", "sample", "eval")
 _AMENDING = ("run set", "run ban", "run finish", "run sign")
 _PEERS = ("join", "peer", "bootstrap")
 NEVER_PRINTED: dict[str, tuple[str, ...]] = {
-    "peers.cli.charter_new._model": ("found",),  # `found` shares exactly the corpora that it is given
-    "peers.cli.charter_new._shared": ("found",),
-    "peers.cli.charter_new.draft": ("found",),  # `found` names its founders
+    "peers.cli.charter_draft._model": ("found",),  # `found` shares exactly the corpora that it is given
+    "peers.cli.charter_draft._shared": ("found",),
+    "peers.cli.charter_draft.draft": ("found",),  # `found` names its founders
     "peers.data.shards.chat_files.ConversationsError": ("join", "peer"),  # they only catch it
     "peers.founding.secure.refuse_contradictions": ("found",),  # it has no secure sums
     "peers.machine.accelerator.devices_to_use": ("build evaluate", "build rebase"),  # they ask for one rank
