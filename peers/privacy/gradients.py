@@ -11,6 +11,7 @@ The divisor is the expected batch, a constant: the size that was drawn is privat
 Shapes: a record has T tokens (peers.data.masks); gradients are flat, with N elements.
 """
 
+import secrets
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -28,6 +29,7 @@ _ROUNDING = 1 - 2.0**-16
 _BLOCK = 128
 """Squares summed in float32. In any order of additions, their norm is off by less than a third of that distance."""
 _CHECKED_TOKENS = 9
+_SEED_BITS = 63
 
 
 class PerSample:
@@ -50,6 +52,8 @@ class PerSample:
 
     def of_one(self, tokens_T: Tokens) -> Tensor:
         """The gradient of one record's mean loss, float32 [N]."""
+        # From one known seed, a record would shift the dropout of all later ones, and so move the sum beyond the bound.
+        torch.manual_seed(secrets.randbits(_SEED_BITS))
         loss = self._loss(self._model, torch.from_numpy(tokens_T[None]).to(self._parameters[0].device))
         gradients = torch.autograd.grad(loss, self._parameters, materialize_grads=True)
         return torch.cat([gradient.flatten() for gradient in gradients]).float()

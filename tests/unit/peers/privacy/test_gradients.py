@@ -1,6 +1,7 @@
 """Per-sample gradients, clipping and noise, against those of `transformers`' own loss; private steps."""
 
 import json
+import secrets
 from pathlib import Path
 
 import numpy as np
@@ -90,6 +91,23 @@ def test_no_single_sample_moves_the_sum_by_more_than_the_bound(per_sample: PerSa
     with_all = per_sample.clipped_sum(batch(5), max_norm).astype(np.float64)
     without_last = per_sample.clipped_sum(batch(5)[:4], max_norm).astype(np.float64)
     assert np.linalg.norm(with_all - without_last) <= max_norm * (1 + 1e-5)
+
+
+def test_no_record_changes_the_dropout_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    model = model_of(GPT2 | {"resid_pdrop": 0.5})
+    per_sample, rows = PerSample(model, loss_of_one(model)), batch(12)
+
+    def sum_from(first: int) -> np.ndarray:
+        torch.manual_seed(0)  # as in a trainer that has just built its model
+        return per_sample.clipped_sum(rows[first:], 0.1).astype(np.float64)
+
+    def with_seeds_by_record(first: int) -> np.ndarray:
+        seeds = iter(range(first, len(rows)))
+        monkeypatch.setattr(secrets, "randbits", lambda _: next(seeds))
+        return sum_from(first)
+
+    is_known = np.array_equal(sum_from(0), sum_from(0))
+    assert np.linalg.norm(with_seeds_by_record(0) - with_seeds_by_record(1)) <= 0.1 and not is_known
 
 
 def test_the_bound_holds_for_millions_of_equal_values(per_sample: PerSample, monkeypatch: pytest.MonkeyPatch) -> None:
