@@ -14,9 +14,10 @@ from huggingface_hub import constants
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from peers.models import hub
+from peers.models.lora import Lora
 from tests.long import LAB, LONG
 from tests.unit.peers.build.ground import Member
-from tests.unit.peers.export.ground import ORIGIN, told
+from tests.unit.peers.export.ground import ORIGIN, make_adopted, told
 from tests.unit.peers.leaving.test_bundle import tapestry
 
 pytestmark = LONG  # the harness takes seconds to import
@@ -34,6 +35,8 @@ doc_to_text: "{{question}}"
 doc_to_choice: choices
 doc_to_target: answer
 """
+LIKELIHOOD = "output_type: loglikelihood\ndoc_to_choice: null\ndoc_to_target: ' {{choices[0]}}'\n"
+WRITING = "output_type: generate_until\ngeneration_kwargs: {max_gen_toks: 3}\n"
 
 
 def write_rows(path: Path, rows: list[Any]) -> Path:
@@ -84,8 +87,7 @@ def test_questions_and_yaml_get_the_scores_of_plain_transformers(
 ) -> None:
     monkeypatch.setattr(hub, "cached", {ORIGIN: checkpoint}.get)
     monkeypatch.setattr(socket.socket, "connect", lambda *_: pytest.fail("a local task has used the network"))
-    likelihood = "output_type: loglikelihood\ndoc_to_choice: null\ndoc_to_target: ' {{choices[0]}}'\n"
-    found = told("eval", exported, "--tasks", f"{exam}, {described(exam, likelihood)}")
+    found = told("eval", exported, "--tasks", f"{exam}, {described(exam, LIKELIHOOD)}")
     by_name = {(each["task"], each["metric"]): each for each in found["tasks"]}
     accuracy, perplexity = by_name["exam", "acc"], by_name["quiz", "perplexity"]
     for folder, right, first in (
@@ -100,6 +102,24 @@ def test_questions_and_yaml_get_the_scores_of_plain_transformers(
     assert not cache.exists() and sorted(path.name for path in exam.parent.iterdir()) == ["exam.jsonl", "quiz.yaml"]
 
 
+def test_an_adapter_gets_the_scores_of_its_merge_beside_the_frozen_model(
+    checkpoint: Path, exam: Path, tmp_path: Path
+) -> None:
+    state = make_adopted(tmp_path / "state", checkpoint, Lora(2))
+    tapestry("export", state, "--out", tmp_path / "merged", "--dtype", "float32")
+    tapestry("export", state, "--out", tmp_path / "adapter", "--format", "peft")
+    config = tmp_path / "adapter" / "adapter_config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | {"base_model_name_or_path": str(checkpoint)}))
+    wanted = [torch.tensor(plain_losses(each))[:, 0].mean().exp().item() for each in (tmp_path / "merged", checkpoint)]
+    assert wanted[0] != pytest.approx(wanted[1], rel=1e-3)
+
+    for source in (state, config.parent):
+        first = told("eval", source, "--tasks", described(exam, LIKELIHOOD))["tasks"][0]
+        assert [first["value"], first["round0"]["value"]] == pytest.approx(wanted, rel=1e-4)
+    (written,) = told("eval", state, "--tasks", described(exam, WRITING), "--chat", "--limit", 1)["tasks"]
+    assert written["metric"] == "exact_match" and written["round0"]
+
+
 def test_options_reach_the_harness_and_the_table(of_bytes: Path, exported: Path, exam: Path) -> None:
     words = ("eval", of_bytes, "--tasks", exam.parent, "--limit", 4, "--num-fewshot")
     found = told(*words, 5, "--text", exam, "--field", "question")
@@ -108,8 +128,7 @@ def test_options_reach_the_harness_and_the_table(of_bytes: Path, exported: Path,
     assert "5 examples to show" in tapestry(*words, 6, code=1)
     heading, first = tapestry(*words, 0).splitlines()[1:3]
     assert heading.split()[-5:] == ["round", "0", "round", "2", "change"] and first.count("±") == 2
-    writing = "output_type: generate_until\ngeneration_kwargs: {max_gen_toks: 3}\n"
-    (written,) = told("eval", of_bytes, "--tasks", described(exam, writing), "--chat", "--limit", 2)["tasks"]
+    (written,) = told("eval", of_bytes, "--tasks", described(exam, WRITING), "--chat", "--limit", 2)["tasks"]
     assert (written["metric"], written["examples"]) == ("exact_match", 2)
     assert "--tasks" in tapestry("eval", of_bytes, code=2) and "--tasks" in tapestry(
         *words[:2], "--text", exam, "--chat", code=2
