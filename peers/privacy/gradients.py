@@ -44,8 +44,9 @@ class PerSample:
 
     def require_no_memory_of_records(self) -> None:
         """Raises ModelError if a pass changes a buffer, as batch norm does: it would carry a record to the next one."""
+        self.of_one(np.arange(_CHECKED_TOKENS))  # LongRoPE sets its buffer anew for each length
         before = {name: buffer.clone() for name, buffer in self._model.named_buffers()}
-        self.of_one(np.arange(_CHECKED_TOKENS))
+        self.of_one(np.arange(_CHECKED_TOKENS) + _CHECKED_TOKENS)
         for name, buffer in self._model.named_buffers():
             if name not in before or not torch.equal(buffer, before[name]):
                 raise ModelError(f'privacy = "dp" cannot train this model: no noise protects its buffer {name}')

@@ -158,6 +158,16 @@ def test_a_model_that_keeps_statistics_of_records_is_refused() -> None:
     PerSample(Normed(nn.Identity()), causal_loss).require_no_memory_of_records()
 
 
+def test_frequencies_that_follow_the_length_are_no_statistics() -> None:
+    factors = {"short_factor": [1.0] * 4, "long_factor": [2.0] * 4, "original_max_position_embeddings": 12}
+    model = model_of(LLAMA | {"rope_parameters": {"rope_type": "longrope", "factor": 2.0, **factors}})
+    per_sample = PerSample(model, loss_of_one(model))
+    short = model.get_buffer("model.rotary_emb.inv_freq").clone()
+    per_sample.of_one(np.arange(20))
+    assert not torch.equal(model.get_buffer("model.rotary_emb.inv_freq"), short)
+    per_sample.require_no_memory_of_records()
+
+
 def steps_on(folder: Path, model: nn.Module, text: bytes, **changes: object) -> PrivateSteps:
     (folder / "a.txt").write_bytes(text)
     wanted: dict[str, object] = {"epsilon": 8.0, "delta": 1e-6, "noise_multiplier": 1.0, "max_grad_norm": 1.0}
