@@ -46,7 +46,8 @@ _FROZEN: dict[type, Any] = {nn.Linear: FrozenLinear, Conv1D: FrozenConv1D}
 def convert_by_layer(model: nn.Module) -> None:
     """Gives a model's layers the passes above. Their names and weights stay."""
     for module in model.modules():
-        if (frozen := _FROZEN.get(type(module))) is not None:
+        kind = nn.Linear if type(module).__name__ == "FalconLinear" else type(module)  # it computes the same
+        if (frozen := _FROZEN.get(kind)) is not None:
             module.__class__ = frozen
             module.register_buffer("scales", None, persistent=False)
         elif isinstance(module, nn.Embedding):

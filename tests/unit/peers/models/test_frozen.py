@@ -85,6 +85,14 @@ def test_loss_and_gradients_are_those_of_peft_in_float32(name: str, form: Form, 
     try_step(adapted(tmp_path, adapter, form).eval(), 8)
 
 
+def test_falcon_s_own_linear_layers_take_nf4(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(CONFIGS, "falcon", CONFIGS["gpt_neox"] | {"bias": True})
+    adapter = adapter_for(make_model("falcon", tmp_path))
+    model = adapted(tmp_path, adapter, "nf4")
+    assert sum(each.dtype == torch.uint8 for each in model.parameters()) == 8
+    torch.testing.assert_close(gradients_of(model), gradients_of(in_float32(tmp_path, adapter, model)))
+
+
 @pytest.mark.parametrize("form", ["bf16", "nf4"])
 @pytest.mark.parametrize("name", ["llama", "mixtral"])
 def test_autograd_keeps_no_converted_weights(name: str, form: Form, tmp_path: Path) -> None:
