@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from swarm.charter.manifest import Charter, SecureSum
-from swarm.errors import UsageError
+from swarm.errors import CharterError
 
 NO_CLOCK = "secure sums need waiting trainers, so --round-seconds is not used: a round is due after --inner-steps"
 _FIRST_SHARE = 0.5
@@ -13,7 +13,7 @@ _FLOOR_SHARE = 1 / 8
 
 
 def refuse_contradictions(*, weights: str, waits: bool | None, fragments: int | None, quorum: str | None) -> None:
-    """Raises UsageError for typed options that secure sums cannot follow."""
+    """Raises CharterError for typed options that secure sums cannot follow."""
     for is_typed, option, why in (
         (weights == "tokens", "--weights tokens", "they have uniform weights, since token counts do not fit 16 bits"),
         (waits is False, "--no-wait", "their trainers wait for each round"),
@@ -21,7 +21,7 @@ def refuse_contradictions(*, weights: str, waits: bool | None, fragments: int | 
         (quorum == "committee", "--quorum committee", "a majority commits their rounds"),
     ):
         if is_typed:
-            raise UsageError(f"{option} does not go with secure sums: {why}. Leave it out")
+            raise CharterError(f"{option} does not go with secure sums: {why}. Leave it out")
 
 
 def with_ranges(charter: Charter) -> Charter:
