@@ -83,7 +83,7 @@ Founder = Annotated[
 Genesis = Annotated[
     list[str], typer.Option(metavar="MEMBER=PEERID", help="A peer that votes in round 1. Repeat for each.")
 ]
-Member = Annotated[list[str] | None, typer.Option(metavar="NAME=KEYID", help="A member, and its key. Repeat for each.")]
+Member = Annotated[list[str] | None, typer.Option(metavar="NAME=KEYID", help="A member and its key. Repeatable.")]
 Config = Annotated[Path | None, typer.Option(metavar="FILE", help="A transformers config (JSON) of any causal LM.")]
 Adopt = Annotated[
     Path | None,
@@ -101,7 +101,7 @@ Lora = Annotated[
 ]
 ChatTemplate = Annotated[
     Path | None,
-    typer.Option(metavar="FILE_OR_MODEL", help="A chat template for --adopt: a Jinja file, or another model's."),
+    typer.Option(metavar="FILE_OR_MODEL", help="For --adopt: a Jinja file, or a model's."),
 ]
 LoraTargets = Annotated[
     list[str] | None,
@@ -111,7 +111,7 @@ Corpus = Annotated[
     list[Path] | None,
     typer.Option(
         metavar="DIR",
-        help="Made by `tapestry corpus pack`: its tokens are the run's, not bytes.",
+        help="From `tapestry corpus pack`: its tokens are the run's.",
     ),
 ]
 Share = Annotated[

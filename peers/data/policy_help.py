@@ -14,7 +14,6 @@ from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, Dataset, read_
 from swarm.sovereignty.reasons import Reason
 from swarm.written import NotTextError, as_text
 
-_MOST_OPENED = 20
 _COMMENTS = {
     "label": "  # open | controlled | sovereign | private",
     "residency": "  # whose law applies: a two-letter ISO 3166 code such as DE",
@@ -26,24 +25,7 @@ _COMMENTS = {
 
 def suggested_policy(folder: Path, jurisdiction: str | None) -> str:
     """A policy that labels all data files of a folder, as strictly as rounds allow. Raises as `data_patterns`."""
-    return policy_text(data_patterns(folder), jurisdiction) + _about_conversations(folder)
-
-
-def _about_conversations(folder: Path) -> str:
-    """A comment for a policy, if one of a folder's first files holds conversations."""
-    from peers.data.chat_census import hides_conversations
-    from peers.data.gather import DataFile
-    from peers.data.shards.chat_files import has_conversations
-
-    listed = list_folder(folder, enter_hidden=False).files[:_MOST_OPENED]
-    files = [DataFile(path=bytes(file.path)) for file in listed if not card_word(file.path.name)]
-    if any(map(hides_conversations, files)):
-        return '\n# field = "messages"  # reads the conversation in each row, and not its field text'
-    return (
-        "\n# conversations need no further key: a peer learns their answers"
-        if any(map(has_conversations, files))
-        else ""
-    )
+    return policy_text(data_patterns(folder), jurisdiction)
 
 
 def data_patterns(folder: Path) -> tuple[str, ...]:

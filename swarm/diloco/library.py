@@ -28,7 +28,6 @@ from typing import TYPE_CHECKING, Self
 from swarm.charter import files, signing
 from swarm.charter.signing import SignedCharter
 from swarm.clock import process_s
-from swarm.corpora import desk, model_files
 from swarm.diloco.given import FirstRanksNode, GivenNode, is_given
 from swarm.diloco.interrupts import Interrupts
 from swarm.diloco.ranks import ALONE, Ranks, ranks_here
@@ -138,6 +137,8 @@ class Swarm:
             UsageError: the run has adopted no model folder.
             NetworkError: the node process has ended.
         """
+        from swarm.corpora import desk, model_files  # numpy
+
         if not self.charter.model.files_digest:
             raise UsageError("this run has adopted no model folder, so it has no such files: bring your own")
         self.wait_until(partial(desk.has_model_files, self.state / SCRATCH_NAME))

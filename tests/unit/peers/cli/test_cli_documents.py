@@ -306,7 +306,7 @@ def test_every_key_that_an_option_sets_is_one_of_the_charter_and_the_other_way_r
     assert {*charter_options.OPTIONS} <= known
     typed = {each.opts[0] for each in get_command(app).commands["charter"].commands["new"].params}  # pyright: ignore
     no_single_key = {"out", "--adopt", "--corpus", "--open", "--mixed", "--seed", "--json"}
-    no_single_key |= {"--link-mbit", "--phase-seconds"}
+    no_single_key |= {"--link-mbit", "--phase-seconds", "--chat-template"}
     assert {*charter_options.OPTIONS.values()} == typed - no_single_key
 
 

@@ -1,4 +1,4 @@
-"""`tapestry data show` and the suggested policy on files of conversations."""
+"""`tapestry data show` on files of conversations."""
 
 import json
 from pathlib import Path
@@ -46,6 +46,5 @@ def test_a_field_of_text_beside_a_conversation_is_pointed_out(tmp_path: Path) ->
     policy = suggested_policy(tmp_path, "DE")
     (tmp_path / "policy.toml").write_text(policy)
     assert 'set field = "messages"' in run("data", "show", tmp_path)[0]
-    (tmp_path / "policy.toml").write_text(policy.replace("# field", "field"))
+    (tmp_path / "policy.toml").write_text(policy + '\nfield = "messages"')
     assert run("data", "show", tmp_path, "--text")[0] == "user: 1\nassistant: 2\n\n"
-    assert "conversations need no further key" in suggested_policy(fill(tmp_path / "b", {"a.jsonl": CHATS}), "DE")

@@ -106,7 +106,7 @@ def larger_tokenizer(folder: Path) -> None:
     ("spoil", "cause"),
     [
         (pickle_weights, "only pickled weights.*save_pretrained"),
-        (cut_weights, "damaged.*get them again"),
+        (cut_weights, "00003.safetensors is damaged.*get it again"),
         (lambda folder: (folder / "adapter_config.json").write_text("{}"), "merge it"),
         (lambda folder: (folder / "generation_config.json").write_text("{"), "mend it, or delete it"),
         (drop_weights, "no safetensors file"),
