@@ -28,6 +28,10 @@ BESIDE = Nesterov(lr=1.4, momentum=0.0)
 """Outer step for trainers that go on: momentum and delay work against each other (`tapestry bench curves`)."""
 PRETRAINED = Nesterov(lr=1.0, momentum=0.0)
 """Outer step for an adopted model: the plain mean, which never goes further from its weights than the peers did."""
+ADAPTER = Nesterov(lr=1.4, momentum=0.0)
+"""Outer step for the adapter of several members. Their texts differ, so the mean of their updates is short."""
+_CONSORTIUM = 3
+"""The fewest members for that step."""
 
 
 @dataclass(frozen=True)
@@ -55,7 +59,9 @@ def paced(charter: Charter, wish: Wish) -> tuple[Charter, str]:
         return (run.part_bytes_total + run.encoded_bytes_total) * 8 / (wish.link_mbit * 1e6)
 
     if charter.model.checkpoint_digest and charter.training.mode == "diloco" and not wish.sets_outer:
-        charter, wish = msgspec.structs.replace(charter, outer=PRETRAINED), replace(wish, sets_outer=True)
+        is_consortium = charter.model.is_adapter and len(charter.members) >= _CONSORTIUM and not charter.is_clocked
+        outer = ADAPTER if is_consortium else PRETRAINED
+        charter, wish = msgspec.structs.replace(charter, outer=outer), replace(wish, sets_outer=True)
     run, phase_s = Run(charter), wish.phase_s
     if charter.is_clocked:
         phase_s = charter.training.round_seconds * (wish.fragments or usual_fragments(charter))
