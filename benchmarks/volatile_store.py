@@ -8,6 +8,7 @@ from itertools import accumulate
 
 import numpy as np
 
+from swarm.state.chunk_stores import ChunkStores
 from swarm.vector.bounds import Buffer
 
 
@@ -20,6 +21,7 @@ class VolatileStore:
     kept_rounds = 1
 
     def __init__(self) -> None:
+        self.chunks = ChunkStores()
         self._acceptor: bytes | None = None
         self._records: dict[int, bytes] = {}
         self._results: tuple[int, bytes, dict[int, Buffer]] = (0, b"", {})

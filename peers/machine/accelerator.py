@@ -20,6 +20,8 @@ Form = Literal["bf16", "nf4"]
 """How a device holds the frozen weights of an adapter run. "bf16" also stands for a float16 checkpoint's own bits."""
 Frozen = Literal["auto", "bf16", "nf4"]
 """A form, or the one that fits."""
+Rung = Literal["float32", "lean", "streamed"]
+"""How a trainer holds all weights. Each rung needs less of a device than the one before it, and is slower."""
 PREFERRED: tuple[Precision, ...] = ("bf16", "fp16", "fp32")
 """bf16 has float32's range and needs no loss scaling, fp16 does; float32 works everywhere."""
 

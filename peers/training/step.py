@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 
 from torch import Tensor
 
-from peers.machine.accelerator import Device, Precision
+from peers.machine.accelerator import Device, Precision, Rung
 from peers.machine.device import NoMemoryError
 from peers.machine.device_memory import keep_within_free
 from peers.machine.needs import cpu_micro_batch
@@ -53,6 +53,7 @@ class StepOptions:
     ranks: Ranks = ALONE
     is_cut: bool = False
     """Whether each rank gets a part of the model (FSDP) instead of all of it."""
+    rung: Rung = "float32"
     inner_state: States = "full"
     precision: Precision | None = None
     """By default the device's own choice."""

@@ -13,6 +13,7 @@ from swarm.sovereignty.dispatch import protections_of
 from swarm.sovereignty.gate import Gate, InForce
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.privacy import Budget
+from swarm.state.chunk_stores import ChunkStores
 from swarm.state.disk import told
 from swarm.state.history import History
 from swarm.state.run import Run
@@ -21,7 +22,8 @@ from swarm.state.store import DiskStore
 
 def open_store(config: NodeConfig) -> DiskStore:
     """Opens this peer's state folder as the settings say. Raises StateError."""
-    return DiskStore(Path(config.state), kept_snapshots=config.checkpoints, archive=config.archive)
+    chunks = ChunkStores(config.placement, Path(config.state))
+    return DiskStore(Path(config.state), kept_snapshots=config.checkpoints, archive=config.archive, chunks=chunks)
 
 
 def history(config: NodeConfig, run: Run, store: DiskStore, sink: Callable[[events.AnyEvent], None]) -> History | None:

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Sequence
 
 import numpy as np
 
+from swarm.state.chunk_stores import ChunkStores
 from swarm.state.run import KEPT_ROUNDS
 from swarm.state.store import KEPT_SNAPSHOTS, oldest_kept
 from swarm.vector.bounds import Buffer
@@ -16,6 +17,7 @@ class MemoryStore:
     keeps_zero = False
 
     def __init__(self) -> None:
+        self.chunks = ChunkStores()
         self.kept_rounds, self.kept_snapshots = KEPT_ROUNDS, KEPT_SNAPSHOTS
         self._residual: bytes | None = None
         self._spent = 0

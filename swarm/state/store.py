@@ -30,6 +30,7 @@ import numpy as np
 
 from swarm.charter.epochs import MAX_DOCUMENT_BYTES
 from swarm.errors import StateError
+from swarm.state.chunk_stores import ChunkStores
 from swarm.state.disk import half_written, read_file, remove_half_written, replace_files, require_room, told, write_file
 from swarm.state.run import KEPT_ROUNDS
 from swarm.state.tensors import read_vectors, safetensors_parts
@@ -48,6 +49,8 @@ _OWNER_ONLY = 0o600
 class Store(Protocol):
     """Durable storage of one peer in one run. `save_*` return once a crash can no longer lose the data."""
 
+    chunks: ChunkStores
+    """Where the peer's large vectors lie while it runs. Unlike all else here, they end with the process."""
     keeps_residual: bool
     """Whether `save_residual` is worth the work of encoding one."""
     kept_rounds: int
@@ -132,6 +135,7 @@ class DiskStore:
         kept_snapshots: int = KEPT_SNAPSHOTS,
         archive: bool = False,
         read_only: bool = False,
+        chunks: ChunkStores | None = None,
     ) -> None:
         """Opens or makes the folder. With `read_only` nothing in it changes, since its peer may be at work.
 
@@ -143,6 +147,7 @@ class DiskStore:
         """
         assert kept_snapshots >= 1, kept_snapshots
         self.folder = folder
+        self.chunks = chunks or ChunkStores()
         self.kept_rounds = KEPT_ROUNDS
         self.kept_snapshots = kept_snapshots
         self._archive = archive

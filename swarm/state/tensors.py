@@ -5,17 +5,22 @@ event loop for seconds. The format is a length, a JSON header and the vectors' b
 """
 
 import json
+import os
 import struct
+import weakref
 from collections.abc import Iterator, Mapping
-from io import FileIO
 from pathlib import Path
 
 import msgspec
 import numpy as np
 
+from swarm.errors import StateError
+from swarm.state.disk import told
 from swarm.vector.bounds import Buffer
+from swarm.vector.digest import chunk_bytes
+from swarm.vector.grid import Readable, Vector
 
-_PIECE_BYTES = 4 * 1024 * 1024
+_PIECE_ELEMENTS = 2**20
 _ALIGNMENT = 8
 _LENGTH = struct.Struct("<Q")
 _MAX_HEADER_BYTES = 2**20
@@ -27,28 +32,52 @@ class _Entry(msgspec.Struct, forbid_unknown_fields=True):
     data_offsets: tuple[int, int]
 
 
-def safetensors_parts(vectors: Mapping[str, np.ndarray]) -> Iterator[Buffer]:
-    """The file's bytes, with the vectors in the order of the mapping; each is float32 [N] and contiguous.
+def safetensors_parts(vectors: Mapping[str, Readable]) -> Iterator[Buffer]:
+    """The file's bytes, with the vectors in the order of the mapping; each is float32 [N].
 
     The vectors must not change until the last part was taken, since their memory is read on the way.
     """
     header: dict[str, object] = {}
     end = 0
     for name, vector_N in vectors.items():
-        assert vector_N.dtype == np.dtype("<f4") and vector_N.ndim == 1 and vector_N.flags.c_contiguous, vector_N.dtype
-        header[name] = {"dtype": "F32", "shape": [vector_N.size], "data_offsets": [end, end + vector_N.nbytes]}
-        end += vector_N.nbytes
+        assert vector_N[:0].dtype == np.float32 and vector_N[:0].ndim == 1, name
+        header[name] = {"dtype": "F32", "shape": [vector_N.size], "data_offsets": [end, end + 4 * vector_N.size]}
+        end += 4 * vector_N.size
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % _ALIGNMENT)
     yield _LENGTH.pack(len(text)) + text
     for vector_N in vectors.values():
-        data = vector_N.data.cast("B")
-        for start in range(0, len(data), _PIECE_BYTES):
-            yield data[start : start + _PIECE_BYTES]
+        for start in range(0, vector_N.size, _PIECE_ELEMENTS):
+            yield chunk_bytes(vector_N[start : start + _PIECE_ELEMENTS])
 
 
-def read_vectors(path: Path) -> dict[str, np.ndarray]:
-    """The vectors of such a file by name, float32 [N].
+class FileVector:
+    """A `Readable` in a safetensors file. Slices are copies. It can be read after the file is removed or replaced."""
+
+    def __init__(self, path: Path, fd: int, begin: int, size: int) -> None:
+        self._path, self._fd, self._begin, self._size = path, os.dup(fd), begin, size
+        weakref.finalize(self, os.close, self._fd)
+
+    @property
+    def size(self) -> int:
+        return self._size
+
+    def __getitem__(self, part: slice, /) -> Vector:
+        """Raises StateError if the file cannot be read."""
+        start, stop, step = part.indices(self._size)
+        assert step == 1, part
+        values_n = np.empty(max(0, stop - start), np.float32)
+        left, offset = values_n.data.cast("B"), self._begin + 4 * start
+        with told(self._path):
+            while left:
+                if not (count := os.preadv(self._fd, [left], offset)):
+                    raise StateError(f"{self._path} ends too early")
+                left, offset = left[count:], offset + count
+        return values_n
+
+
+def open_vectors(path: Path) -> dict[str, FileVector]:
+    """The vectors of such a file by name, float32 [N]. Only the header is read.
 
     Raises:
         OSError: the file cannot be read.
@@ -63,23 +92,20 @@ def read_vectors(path: Path) -> dict[str, np.ndarray]:
             entries = msgspec.json.decode(file.read(length), type=dict[str, _Entry])
         except msgspec.DecodeError as error:
             raise ValueError(f"{path} has a header that is none: {error}") from None
-        begin, size = _LENGTH.size + length, path.stat().st_size
+        begin, size = _LENGTH.size + length, os.fstat(file.fileno()).st_size
         if begin + max((entry.data_offsets[1] for entry in entries.values()), default=0) != size:
             raise ValueError(f"{path} has not the length that its header says")
-        return {name: _read(file, begin, entry) for name, entry in entries.items()}
+        return {name: FileVector(path, file.fileno(), *_place(begin, entry)) for name, entry in entries.items()}
 
 
-def _read(file: FileIO, begin: int, entry: _Entry) -> np.ndarray:
+def read_vectors(path: Path) -> dict[str, np.ndarray]:
+    """As `open_vectors`, but whole in memory."""
+    return {name: vector_N[:] for name, vector_N in open_vectors(path).items()}
+
+
+def _place(begin: int, entry: _Entry) -> tuple[int, int]:
+    """A vector's first byte in the file, and its elements."""
     first, end = entry.data_offsets
-    elements = entry.shape[0]
-    if entry.dtype != "F32" or not 0 <= first <= end or end - first != 4 * elements:
+    if entry.dtype != "F32" or not 0 <= first <= end or end - first != 4 * entry.shape[0]:
         raise ValueError("a tensor that is no vector of float32")
-    vector_N = np.empty(elements, "<f4")
-    left = vector_N.data.cast("B")
-    file.seek(begin + first)
-    while left:
-        count = file.readinto(left)
-        if not count:
-            raise ValueError("a safetensors file that ends too early")
-        left = left[count:]
-    return vector_N
+    return begin + first, entry.shape[0]

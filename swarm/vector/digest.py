@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 from blake3 import blake3
 
-from swarm.vector.grid import Grid, Vector
+from swarm.vector.grid import Grid, Readable, Vector
 from swarm.vector.turns import Turns
 
 DIGEST_BYTES = 32
@@ -50,11 +50,11 @@ def state_leaf(vector: int, chunk: int, data: Buffer) -> bytes:
     return _LEAF_HEAD.pack(vector, chunk, memoryview(data).nbytes) + chunk_digest(data)
 
 
-def state_leaves(grid: Grid, base_N: Vector, state_VN: Sequence[Vector]) -> tuple[bytes, ...]:
+def state_leaves(grid: Grid, base_N: Readable, state_VN: Sequence[Readable]) -> tuple[bytes, ...]:
     """Every leaf of the state: (vector, chunk) is at `vector * grid.chunks + chunk`, the base is vector 0."""
     vectors = (base_N, *state_VN)
     for vector_N in vectors:
-        assert vector_N.shape == (grid.elements,), (vector_N.shape, grid.elements)
+        assert vector_N.size == grid.elements, (vector_N.size, grid.elements)
     return tuple(
         state_leaf(vector, chunk, chunk_bytes(vector_N[grid.bounds(chunk)]))
         for vector, vector_N in enumerate(vectors)
@@ -62,7 +62,7 @@ def state_leaves(grid: Grid, base_N: Vector, state_VN: Sequence[Vector]) -> tupl
     )
 
 
-async def leaves_by_turns(grid: Grid, vectors: Sequence[Vector]) -> tuple[bytes, ...]:
+async def leaves_by_turns(grid: Grid, vectors: Sequence[Readable]) -> tuple[bytes, ...]:
     """As `state_leaves` for (base, *state), but lets other tasks run between chunks."""
     leaves: list[bytes] = []
     others = Turns()
@@ -78,7 +78,7 @@ def root_of_state(leaves: Sequence[bytes]) -> bytes:
     return merkle_root(leaves)
 
 
-def state_digest(grid: Grid, base_N: Vector, state_VN: Sequence[Vector]) -> bytes:
+def state_digest(grid: Grid, base_N: Readable, state_VN: Sequence[Readable]) -> bytes:
     """The 32-byte digest of base and outer-optimiser state, each of shape (grid.elements,)."""
     return root_of_state(state_leaves(grid, base_N, state_VN))
 

@@ -5,6 +5,7 @@ of a block.
 """
 
 from dataclasses import dataclass
+from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -12,6 +13,23 @@ import numpy.typing as npt
 Vector = npt.NDArray[np.float32]
 """A flat, C-contiguous float32 array."""
 _TILE_ELEMENTS = 32_768
+
+
+class Readable(Protocol):
+    """A float32 vector that may be too large for memory: an array, a vector in a chunk store, or one in a file."""
+
+    @property
+    def size(self) -> int: ...
+
+    def __getitem__(self, part: slice, /) -> Vector:
+        """Some elements, as a view or as a copy."""
+        ...
+
+
+class Writable(Readable, Protocol):
+    """Such a vector that can be changed. It may round what it gets, and a slice may be a copy: always write it back."""
+
+    def __setitem__(self, part: slice, values_n: Vector, /) -> None: ...
 
 
 @dataclass(frozen=True)

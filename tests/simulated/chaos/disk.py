@@ -13,6 +13,7 @@ import msgspec
 import numpy as np
 
 from swarm.round.acceptor import AcceptorState
+from swarm.state.chunk_stores import ChunkStores
 from swarm.state.memory_store import MemoryStore
 
 
@@ -33,6 +34,7 @@ class Mount:
     keeps_residual = True
 
     def __init__(self, disk: Disk, write_s: Callable[[], float], on_write: Callable[[], None]) -> None:
+        self.chunks = ChunkStores()
         self._disk = disk
         self._write_s = write_s
         self._on_write = on_write

@@ -1,0 +1,190 @@
+"""Keeps the chunks of large vectors, in memory or in a file, with copy-on-write between their versions.
+
+    old = store.zeros(chunks)
+    new = old.pin()                         both name the same slots, and nothing is copied
+    with new.writing(3, size) as data: ...  chunk 3 of `new` gets a slot of its own; `old` stays as it is
+    old.release()                           slots that no other version names are free again
+
+A version is a table from chunks to slots. A chunk that no other version has is written in place. Code that reads a
+version while other tasks run takes its own `pin`. The arrays that `read` gives are good until that pin is released.
+
+The store survives no crash, and need not: a restart takes a checkpoint and replays the rounds after it.
+"""
+
+import heapq
+import threading
+import weakref
+from array import array
+from collections import deque
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import Self
+
+import numpy as np
+
+from swarm.vector.slots import Backing, Bytes, Slots
+
+_ZEROS = -1
+"""In a table: a chunk that was never written."""
+
+
+class ChunkStore:
+    """Slots for chunks of at most `slot_bytes`. Threads may share a store, but no version that one of them writes."""
+
+    def __init__(self, slot_bytes: int, backing: Backing = Backing()) -> None:
+        """Raises StateError if the folder takes no file."""
+        self.slots = Slots(slot_bytes, backing)
+        self._users: list[int] = []
+        """For each slot, the number of versions that name it."""
+        self._spare: list[int] = []
+        """Free slots that still take room. They are used first: fresh pages cost more than the arithmetic on them."""
+        self._empty: list[int] = []
+        """A heap of the other free slots."""
+        self._forgotten: deque[array[int]] = deque()
+        """Tables of versions that ended without `release`. A finaliser may run anywhere, so it takes no lock."""
+        self._lock = threading.Lock()
+        self.zeros_n: Bytes = np.zeros(slot_bytes, np.uint8)
+        self.zeros_n.flags.writeable = False
+
+    def zeros(self, chunks: int) -> "Version":
+        """A new version, which takes no room yet."""
+        return Version(self, array("i", [_ZEROS]) * chunks)
+
+    def borrow(self, table: bytes) -> "Version":
+        """Reads the version that another process has pinned in the same backing, and named by its `Version.table`."""
+        return Version(self, array("i", table), is_borrowed=True)
+
+    @property
+    def used_slots(self) -> int:
+        with self._lock:
+            self._collect()
+            return len(self._users) - len(self._spare) - len(self._empty)
+
+    @property
+    def spare_slots(self) -> int:
+        return len(self._spare)
+
+    def trim(self, spare_slots: int, at_most: int = 2**31) -> bool:
+        """Returns the room of at most so many free slots to the system. True if more than `spare_slots` are left."""
+        with self._lock:
+            self._collect()
+            for _ in range(min(at_most, len(self._spare) - spare_slots)):
+                self.slots.discard(slot := self._spare.pop())
+                heapq.heappush(self._empty, slot)
+            return len(self._spare) > spare_slots
+
+    # --- for versions -------------------------------------------------------------------------------------------------
+
+    def share(self, table: "array[int]") -> None:
+        with self._lock:
+            for slot in table:
+                if slot != _ZEROS:
+                    self._users[slot] += 1
+
+    def give_back(self, table: "array[int]") -> None:
+        with self._lock:
+            self._give_back(table)
+
+    def forget(self, table: "array[int]") -> None:
+        self._forgotten.append(table)
+
+    def slot_to_write(self, slot: int) -> int:
+        """The same slot if one version alone names it, and else a free one."""
+        with self._lock:
+            self._collect()
+            if slot != _ZEROS and self._users[slot] == 1:
+                return slot
+            if self._spare or self._empty:
+                slot = self._spare.pop() if self._spare else heapq.heappop(self._empty)
+                self._users[slot] = 1
+                return slot
+            self._users.append(1)
+            return len(self._users) - 1
+
+    def _collect(self) -> None:
+        while self._forgotten:
+            self._give_back(self._forgotten.popleft())
+
+    def _give_back(self, table: "array[int]") -> None:
+        for slot in table:
+            if slot != _ZEROS:
+                self._users[slot] -= 1
+                if not self._users[slot]:
+                    self._spare.append(slot)
+
+
+class Version:
+    """The chunks of one vector, as bytes. Release it like a file: the garbage collector does so only late."""
+
+    def __init__(self, store: ChunkStore, table: "array[int]", *, is_borrowed: bool = False) -> None:
+        self.store = store
+        self._table: array[int] | None = table
+        self._end = None if is_borrowed else weakref.finalize(self, store.forget, table)
+        if self._end is not None:
+            self._end.atexit = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+    @property
+    def table(self) -> bytes:
+        """For `ChunkStore.borrow` in another process."""
+        return self._slots.tobytes()
+
+    @property
+    def is_released(self) -> bool:
+        return self._table is None
+
+    def is_written(self, chunk: int) -> bool:
+        return self._slots[chunk] != _ZEROS
+
+    def read(self, chunk: int) -> Bytes:
+        """The chunk's whole slot, without a copy. Never write to it."""
+        slot = self._slots[chunk]
+        return self.store.zeros_n if slot == _ZEROS else self.store.slots.read(slot)
+
+    @contextmanager
+    def writing(self, chunk: int, size_bytes: int) -> Generator[Bytes]:
+        """Gives room for a chunk's new bytes, with arbitrary content. That may be the very array that `read` gave.
+
+        Raises:
+            StateError: the disk refuses. Other versions stay as they are; this one is of no further use.
+        """
+        assert self._end is not None, "a borrowed version is only read"
+        table = self._slots
+        slot = self.store.slot_to_write(before := table[chunk])
+        table[chunk] = slot
+        try:
+            with self.store.slots.writing(slot, size_bytes) as data:
+                yield data
+        finally:
+            if slot != before:  # only now: the caller may read the old chunk while it writes the new one
+                self.store.give_back(array("i", [before]))
+
+    def clear(self, chunk: int) -> None:
+        """Makes a chunk zeros, which take no room."""
+        table = self._slots
+        before, table[chunk] = table[chunk], _ZEROS
+        self.store.give_back(array("i", [before]))
+
+    def pin(self) -> "Version":
+        """Another version with the same content. Writes to either one leave the other as it is."""
+        table = self._slots[:]
+        if self._end is not None:
+            self.store.share(table)
+        return Version(self.store, table, is_borrowed=self._end is None)
+
+    def release(self) -> None:
+        """Ends this version. A second call does nothing."""
+        table, self._table = self._table, None
+        if table is not None and self._end is not None:
+            self._end.detach()
+            self.store.give_back(table)
+
+    @property
+    def _slots(self) -> "array[int]":
+        assert self._table is not None, "this version was released"
+        return self._table

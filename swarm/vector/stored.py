@@ -1,0 +1,91 @@
+"""A float32 vector whose chunks lie in a chunk store."""
+
+from collections.abc import Generator
+from contextlib import contextmanager
+from typing import Self
+
+import numpy as np
+
+from swarm.vector.chunk_store import ChunkStore, Version
+from swarm.vector.grid import Grid, Readable, Vector
+from swarm.vector.turns import Turns
+
+
+def slot_bytes(grid: Grid) -> int:
+    """The size of slots for the float32 chunks of a grid."""
+    return 4 * grid.length(0)
+
+
+class StoredVector:
+    """A `Readable`. A slice within one chunk is a view, which is good until `release`; any other slice is a copy."""
+
+    def __init__(self, grid: Grid, version: Version) -> None:
+        self.grid, self.version = grid, version
+
+    @classmethod
+    def zeros(cls, grid: Grid, store: ChunkStore | None = None) -> Self:
+        """By default in a store of its own, in memory."""
+        return cls(grid, (store or ChunkStore(slot_bytes(grid))).zeros(grid.chunks))
+
+    @classmethod
+    def of(cls, grid: Grid, values_N: Readable, store: ChunkStore | None = None) -> Self:
+        """A copy of a vector. Raises StateError."""
+        stored = cls.zeros(grid, store)
+        for chunk in range(grid.chunks):
+            stored.write(chunk, values_N[grid.bounds(chunk)])
+        return stored
+
+    @classmethod
+    async def by_turns(cls, grid: Grid, values_N: Readable, store: ChunkStore) -> Self:
+        """As `of`, but other tasks run between chunks. A vector that lies in this store is only pinned."""
+        if isinstance(values_N, StoredVector) and values_N.version.store is store and values_N.grid == grid:
+            return cls(grid, values_N.version.pin())
+        with cls.zeros(grid, store) as stored:
+            others = Turns()
+            for chunk in range(grid.chunks):
+                stored.write(chunk, values_N[grid.bounds(chunk)])
+                await others.after(grid.length(chunk))
+            return stored.pin()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+    @property
+    def size(self) -> int:
+        return self.grid.elements
+
+    def __getitem__(self, part: slice, /) -> Vector:
+        start, stop, step = part.indices(self.size)
+        assert step == 1, part
+        if stop <= start:
+            return np.empty(0, np.float32)
+        length = self.grid.chunk_elements
+        pieces = [
+            self.chunk(chunk)[max(0, start - chunk * length) : stop - chunk * length]
+            for chunk in range(start // length, (stop - 1) // length + 1)
+        ]
+        return pieces[0] if len(pieces) == 1 else np.concatenate(pieces)
+
+    def chunk(self, chunk: int) -> Vector:
+        """A chunk, float32 [n], without a copy. Never write to it."""
+        return self.version.read(chunk)[: 4 * self.grid.length(chunk)].view(np.float32)
+
+    @contextmanager
+    def writing(self, chunk: int) -> Generator[Vector]:
+        """As `Version.writing`, with float32 [n]."""
+        with self.version.writing(chunk, 4 * self.grid.length(chunk)) as data:
+            yield data.view(np.float32)
+
+    def write(self, chunk: int, values_n: Vector) -> None:
+        """Raises StateError."""
+        with self.writing(chunk) as into_n:
+            np.copyto(into_n, values_n, casting="no")
+
+    def pin(self) -> Self:
+        return type(self)(self.grid, self.version.pin())
+
+    def release(self) -> None:
+        self.version.release()
