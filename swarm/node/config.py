@@ -8,7 +8,7 @@ from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.policy import DpRules
-from swarm.state.placement import Placement
+from swarm.state.placement import IN_MEMORY, Placement
 
 ANY_PORT = ("/ip4/0.0.0.0/tcp/0",)
 """A TCP port that stays the same for a peer, on every interface, for IPv4 and IPv6."""
@@ -86,7 +86,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """An auxiliary peer's disk space for older checkpoints; None for a share of the free space."""
     archive: bool = False
     """Whether the committed means of all rounds stay on disk, and state 0."""
-    placement: Placement = Placement()
+    placement: Placement = IN_MEMORY
     """Which large vectors lie in files."""
     upload_bps: int = 0
     """Bits per second that this peer may send in rounds and to newcomers; 0 for no limit."""

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Literal
 
-from swarm.state.placement import Placement
+from swarm.state.placement import IN_MEMORY, Placement
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.slots import Backing
 
@@ -14,7 +14,7 @@ class ChunkStores:
     """One store for each kind of vector. By default all lie in this process's own memory."""
 
     def __init__(
-        self, placement: Placement = Placement(), folder: Path | None = None, bases: ChunkStore | None = None
+        self, placement: Placement = IN_MEMORY, folder: Path | None = None, bases: ChunkStore | None = None
     ) -> None:
         """`bases` is the store that a trainer reads too, if there is a trainer."""
         assert folder is not None or "files" not in (placement.state, placement.residual), placement

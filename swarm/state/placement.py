@@ -16,3 +16,6 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """In int8. An auxiliary peer's losses from quantising lie there too."""
     update: Medium = "memory"
     """The update of a round's fragment: float32 in memory, bfloat16 in a file."""
+
+
+IN_MEMORY = Placement()

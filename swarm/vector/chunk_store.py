@@ -22,7 +22,7 @@ from typing import Self
 
 import numpy as np
 
-from swarm.vector.slots import Backing, Bytes, Slots
+from swarm.vector.slots import PRIVATE, Backing, Bytes, Slots
 
 _ZEROS = -1
 """In a table: a chunk that was never written."""
@@ -31,7 +31,7 @@ _ZEROS = -1
 class ChunkStore:
     """Slots for chunks of at most `slot_bytes`. Threads may share a store, but no version that one of them writes."""
 
-    def __init__(self, slot_bytes: int, backing: Backing = Backing()) -> None:
+    def __init__(self, slot_bytes: int, backing: Backing = PRIVATE) -> None:
         """Raises StateError if the folder takes no file."""
         self.slots = Slots(slot_bytes, backing)
         self._users: list[int] = []

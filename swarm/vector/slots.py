@@ -7,6 +7,7 @@ is written with `pwrite`: through a mapping, a full disk would end the process w
 import mmap
 import os
 import tempfile
+import threading
 import weakref
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
@@ -27,7 +28,7 @@ _ALIGNMENT = 64
 
 @dataclass(frozen=True)
 class Backing:
-    """The place of some slots. The default is this process's own memory."""
+    """The place of some slots."""
 
     fd: int = -1
     """Of shared memory or of a file. Whoever opened it closes it; slots keep a copy."""
@@ -37,15 +38,20 @@ class Backing:
     """Where the first slot lies in `fd`; a multiple of `mmap.ALLOCATIONGRANULARITY`."""
 
 
+PRIVATE = Backing()
+"""This process's own memory."""
+
+
 class Slots:
     """Several processes may open the same shared memory or file. All but the writer only read slots that it names."""
 
-    def __init__(self, slot_bytes: int, backing: Backing = Backing()) -> None:
+    def __init__(self, slot_bytes: int, backing: Backing = PRIVATE) -> None:
         """Raises StateError if the folder takes no file."""
         self.slot_bytes = slot_bytes
         self._stride = _rounded_up(slot_bytes, _ALIGNMENT)
         self._folder, self._offset = backing.folder, backing.offset
         self._segments: dict[int, tuple[mmap.mmap, Bytes]] = {}
+        self._mapping = threading.Lock()
         self._fd = -1
         if backing.fd >= 0 or backing.folder is not None:
             with self._told():
@@ -74,6 +80,7 @@ class Slots:
         data = np.empty(size_bytes, np.uint8)
         yield data
         segment, start = self._find(slot)
+        self._segment(segment)  # only the writer lengthens the file: a reader that did could cut it short
         with self._told():
             write_all(self._fd, data.data, self._start_of(segment) + start)
 
@@ -99,7 +106,7 @@ class Slots:
 
     def _segment(self, segment: int) -> tuple[mmap.mmap, Bytes]:
         if (found := self._segments.get(segment)) is None:
-            with self._told():
+            with self._mapping, self._told():
                 memory = self._map(self._start_of(segment), self._size_of(segment))
             found = self._segments.setdefault(segment, (memory, np.frombuffer(memory, np.uint8)))
         return found
@@ -116,9 +123,8 @@ class Slots:
         try:
             yield
         except OSError as error:
-            raise StateError(
-                f"cannot write the model's chunks to {self._folder or 'memory'}: {error.strerror}"
-            ) from error
+            where = self._folder or "memory"
+            raise StateError(f"cannot write the model's chunks to {where}: {error.strerror}") from error
 
 
 def nameless_file(folder: Path | None) -> int:
