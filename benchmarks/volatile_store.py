@@ -6,10 +6,10 @@ Vectors and results are kept by reference. So the figures hold no `fsync`, and m
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
 
-import numpy as np
-
 from swarm.state.chunk_stores import ChunkStores
 from swarm.vector.bounds import Buffer
+from swarm.vector.grid import Readable
+from swarm.vector.stored import StoredVector
 
 
 class VolatileStore:
@@ -25,7 +25,7 @@ class VolatileStore:
         self._acceptor: bytes | None = None
         self._records: dict[int, bytes] = {}
         self._results: tuple[int, bytes, dict[int, Buffer]] = (0, b"", {})
-        self._snapshot: tuple[int, tuple[np.ndarray, ...]] | None = None
+        self._snapshot: tuple[int, tuple[Readable, ...]] | None = None
 
     def load_acceptor(self) -> bytes | None:
         return self._acceptor
@@ -67,18 +67,19 @@ class VolatileStore:
         """Drops the results of the round before. On a disk they would take no memory."""
         self._results = (0, b"", {})
 
-    async def save_snapshot(self, round_number: int, vectors: Sequence[np.ndarray]) -> None:
-        self._snapshot = (round_number, tuple(vectors))  # a head's vectors are never changed in place
+    async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
+        pinned = (vector_N.pin() if isinstance(vector_N, StoredVector) else vector_N for vector_N in vectors)
+        self._snapshot = (round_number, tuple(pinned))
 
     def snapshots(self) -> Sequence[int]:
         return [] if self._snapshot is None else [self._snapshot[0]]
 
-    def load_snapshot(self, round_number: int) -> tuple[np.ndarray, ...] | None:
+    def load_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         if self._snapshot is None or self._snapshot[0] != round_number:
             return None
         return self._snapshot[1]
 
-    async def fetch_snapshot(self, round_number: int) -> tuple[np.ndarray, ...] | None:
+    async def fetch_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         return self.load_snapshot(round_number)
 
     async def save_residual(self, parts: Iterable[Buffer]) -> None:

@@ -7,8 +7,6 @@ import asyncio
 import math
 from collections.abc import Callable, Iterable, Sequence
 
-import numpy as np
-
 from benchmarks.home.scale import Scale, pass_s
 from peers.machine.daily import PAGE_BYTES
 from peers.machine.needs import Choices, inner_state_bytes
@@ -18,6 +16,7 @@ from swarm.state import saves
 from swarm.state.memory_store import MemoryStore
 from swarm.state.partial import Partial, Partials
 from swarm.vector.bounds import Buffer
+from swarm.vector.grid import Readable
 
 _SYNC_S = 0.01
 
@@ -54,13 +53,13 @@ class Disk(MemoryStore):
         await self._write(sum(map(len, results)) * self._scale.times)
         await super().save_results(round_number, digest, results)
 
-    async def save_snapshot(self, round_number: int, vectors: Sequence[np.ndarray]) -> None:
-        await self._write(sum(vector.nbytes for vector in vectors) * self._scale.times)
+    async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
+        await self._write(sum(4 * vector_N.size for vector_N in vectors) * self._scale.times)
         await super().save_snapshot(round_number, vectors)
 
-    async def fetch_snapshot(self, round_number: int) -> tuple[np.ndarray, ...] | None:
+    async def fetch_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         vectors = await super().fetch_snapshot(round_number)
-        await asyncio.sleep(pass_s(sum(vector.nbytes for vector in vectors or ()) * self._scale.times))
+        await asyncio.sleep(pass_s(sum(4 * vector_N.size for vector_N in vectors or ()) * self._scale.times))
         return vectors
 
     async def save_residual(self, parts: Iterable[Buffer]) -> None:

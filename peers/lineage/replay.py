@@ -103,9 +103,9 @@ def _checkpoint(run: Run, store: DiskStore, mark: Mark) -> Head | None:
     if vectors is None and mark.round not in store.snapshots():
         return None  # the folder's peer has just replaced the checkpoint with a newer one
     is_whole = vectors is not None and len(vectors) == 1 + run.rule.vectors
-    if vectors is None or not is_whole or any(each.shape != (run.grid.elements,) for each in vectors):
+    if vectors is None or not is_whole or any(each.size != run.grid.elements for each in vectors):
         raise LineageError(f"the checkpoint of round {mark.round} in {store.folder} cannot be read")
-    base_N, *outer_VN = (np.ascontiguousarray(each, np.float32) for each in vectors)
+    base_N, *outer_VN = (each[:] for each in vectors)
     if state_digest(run.grid, base_N, outer_VN) != mark.state_digest:
         raise LineageError(f"the checkpoint of round {mark.round} in {store.folder} is not the state its quorum signed")
     vectors = StateVectors(base_N, *outer_VN)

@@ -11,8 +11,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-import numpy as np
-
 from swarm import events
 from swarm.charter.restart import Restart
 from swarm.clock import monotonic_s
@@ -35,6 +33,7 @@ from swarm.state.restarts import ballot_term, read_restarts
 from swarm.state.restorer import Restorer
 from swarm.state.store import Store
 from swarm.state.survey import survey
+from swarm.vector.grid import Readable
 
 COMPARE_EVERY_S = 2.0
 _COMPARED_AT_ONCE = 2
@@ -55,7 +54,7 @@ class _Staged(MemoryStore):
         """The rules of a record may follow from those before the fork."""
         return (self._shared if round_number <= self._until else super()).load_record(round_number)
 
-    async def save_snapshot(self, round_number: int, vectors: Sequence[np.ndarray]) -> None:
+    async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
         """Keeps none: the new head has the state, and a copy may not fit into memory."""
 
 

@@ -184,7 +184,8 @@ class Donor:
         if round_number == head.round and head.leaves:
             return _Held(vectors, head.leaves, monotonic_s())
         if round_number != head.round:
-            vectors = await self._store.fetch_snapshot(round_number)
+            found = await self._store.fetch_snapshot(round_number)
+            vectors = found and tuple(vector_N[:] for vector_N in found)
         if vectors is None:
             return None
         grid = self._run.grid

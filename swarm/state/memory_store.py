@@ -8,6 +8,7 @@ from swarm.state.chunk_stores import ChunkStores
 from swarm.state.run import KEPT_ROUNDS
 from swarm.state.store import KEPT_SNAPSHOTS, oldest_kept
 from swarm.vector.bounds import Buffer
+from swarm.vector.grid import Readable
 
 
 class MemoryStore:
@@ -26,7 +27,7 @@ class MemoryStore:
         self._documents: dict[str, bytes] = {}
         self._records: dict[int, bytes] = {}
         self._results: dict[tuple[int, bytes], bytes] = {}
-        self._snapshots: dict[int, tuple[np.ndarray, ...]] = {}
+        self._snapshots: dict[int, tuple[Readable, ...]] = {}
 
     def load_acceptor(self) -> bytes | None:
         return self._acceptor
@@ -69,8 +70,8 @@ class MemoryStore:
         data = self._results.get((round_number, digest))
         return None if data is None else data[offset : offset + length]
 
-    async def save_snapshot(self, round_number: int, vectors: Sequence[np.ndarray]) -> None:
-        self._snapshots[round_number] = tuple(vector.copy() for vector in vectors)
+    async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
+        self._snapshots[round_number] = tuple(np.array(vector_N[:]) for vector_N in vectors)
         for old in self.snapshots()[self.kept_snapshots :]:
             if old or not self.keeps_zero:
                 del self._snapshots[old]
@@ -78,10 +79,10 @@ class MemoryStore:
     def snapshots(self) -> Sequence[int]:
         return sorted(self._snapshots, reverse=True)
 
-    def load_snapshot(self, round_number: int) -> tuple[np.ndarray, ...] | None:
+    def load_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         return self._snapshots.get(round_number)
 
-    async def fetch_snapshot(self, round_number: int) -> tuple[np.ndarray, ...] | None:
+    async def fetch_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         return self.load_snapshot(round_number)
 
     def set_aside_snapshot(self, round_number: int) -> None:

@@ -77,7 +77,7 @@ class Restorer:
         if self._checked.get(number) == files:
             return True
         vectors = await store.fetch_snapshot(number) or ()
-        is_whole = [vector.shape for vector in vectors] == [(run.grid.elements,)] * (1 + run.rule.vectors)
+        is_whole = [vector.size for vector in vectors] == [run.grid.elements] * (1 + run.rule.vectors)
         if is_whole and root_of_state(await leaves_by_turns(run.grid, vectors)) == wanted:
             kept = set(store.snapshots())
             self._checked = {each: seen for each, seen in self._checked.items() if each in kept} | {number: files}

@@ -66,8 +66,9 @@ async def _head_at(run: Run, store: Store, round_number: int) -> Head | None:
     vectors = await store.fetch_snapshot(round_number)
     if vectors is None or len(vectors) != 1 + run.rule.vectors:
         return None
-    if any(vector.shape != (run.grid.elements,) or vector.dtype != np.float32 for vector in vectors):
+    if any(vector.size != run.grid.elements for vector in vectors):
         return None
+    vectors = tuple(vector[:] for vector in vectors)
     if round_number == 0:
         zero = Head.genesis(run, vectors[0])
         leaves = await leaves_by_turns(run.grid, (zero.base_N, *zero.outer_VN))

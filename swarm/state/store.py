@@ -26,15 +26,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Protocol
 
-import numpy as np
-
 from swarm.charter.epochs import MAX_DOCUMENT_BYTES
 from swarm.errors import StateError
 from swarm.state.chunk_stores import ChunkStores
 from swarm.state.disk import half_written, read_file, remove_half_written, replace_files, require_room, told, write_file
 from swarm.state.run import KEPT_ROUNDS
-from swarm.state.tensors import read_vectors, safetensors_parts
+from swarm.state.tensors import open_vectors, safetensors_parts
 from swarm.vector.bounds import Buffer
+from swarm.vector.grid import Readable
 
 KEPT_SNAPSHOTS = 2
 """The newest, and the one before it in case the newest is damaged."""
@@ -81,13 +80,19 @@ class Store(Protocol):
         """Bytes of one chunk of a saved value, or None if it is not here."""
         ...
 
-    async def save_snapshot(self, round_number: int, vectors: Sequence[np.ndarray]) -> None: ...
+    async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
+        """Reads the vectors piece by piece. They must not change until this returns."""
+        ...
+
     def snapshots(self) -> Sequence[int]:
         """Rounds with a snapshot, newest first."""
         ...
 
-    def load_snapshot(self, round_number: int) -> tuple[np.ndarray, ...] | None: ...
-    async def fetch_snapshot(self, round_number: int) -> tuple[np.ndarray, ...] | None:
+    def load_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
+        """Opens a snapshot, which stays readable if it is removed. Reading it may raise StateError."""
+        ...
+
+    async def fetch_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         """As `load_snapshot`, without holding up the event loop."""
         ...
 
@@ -235,10 +240,10 @@ class DiskStore:
             return None
         return data if len(data) == length else None
 
-    async def save_snapshot(self, round_number: int, vectors: Sequence[np.ndarray]) -> None:
+    async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
         tensors = {_vector_name(number): vector for number, vector in enumerate(vectors)}
         path = self.folder / "snapshots" / _name(round_number)
-        require_room(path, sum(vector.nbytes for vector in vectors))
+        require_room(path, sum(4 * vector_N.size for vector_N in vectors))
         await write_file(path, safetensors_parts(tensors))
         await asyncio.to_thread(self._remove_old_snapshots)
 
@@ -252,14 +257,14 @@ class DiskStore:
     def snapshots(self) -> Sequence[int]:
         return snapshot_rounds(self.folder)
 
-    def load_snapshot(self, round_number: int) -> tuple[np.ndarray, ...] | None:
+    def load_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         try:
-            tensors = read_vectors(self.folder / "snapshots" / _name(round_number))
+            tensors = open_vectors(self.folder / "snapshots" / _name(round_number))
             return tuple(tensors[_vector_name(number)] for number in range(len(tensors)))
         except (OSError, ValueError, KeyError):
             return None
 
-    async def fetch_snapshot(self, round_number: int) -> tuple[np.ndarray, ...] | None:
+    async def fetch_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         return await asyncio.to_thread(self.load_snapshot, round_number)
 
     def set_aside_snapshot(self, round_number: int) -> None:

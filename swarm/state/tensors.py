@@ -98,11 +98,6 @@ def open_vectors(path: Path) -> dict[str, FileVector]:
         return {name: FileVector(path, file.fileno(), *_place(begin, entry)) for name, entry in entries.items()}
 
 
-def read_vectors(path: Path) -> dict[str, np.ndarray]:
-    """As `open_vectors`, but whole in memory."""
-    return {name: vector_N[:] for name, vector_N in open_vectors(path).items()}
-
-
 def _place(begin: int, entry: _Entry) -> tuple[int, int]:
     """A vector's first byte in the file, and its elements."""
     first, end = entry.data_offsets

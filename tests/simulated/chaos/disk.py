@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 import msgspec
-import numpy as np
 
 from swarm.round.acceptor import AcceptorState
 from swarm.state.chunk_stores import ChunkStores
 from swarm.state.memory_store import MemoryStore
+from swarm.vector.grid import Readable
 
 
 @dataclass
@@ -102,18 +102,18 @@ class Mount:
     def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:
         return self._disk.files.load_result(round_number, digest, offset, length)
 
-    async def save_snapshot(self, round_number: int, vectors: Sequence[np.ndarray]) -> None:
-        await self._before(sum(vector_N.nbytes for vector_N in vectors))
+    async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
+        await self._before(sum(4 * vector_N.size for vector_N in vectors))
         await self._disk.files.save_snapshot(round_number, vectors)
         self._after()
 
     def snapshots(self) -> Sequence[int]:
         return self._disk.files.snapshots()
 
-    def load_snapshot(self, round_number: int) -> tuple[np.ndarray, ...] | None:
+    def load_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         return self._disk.files.load_snapshot(round_number)
 
-    async def fetch_snapshot(self, round_number: int) -> tuple[np.ndarray, ...] | None:
+    async def fetch_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         return self.load_snapshot(round_number)
 
     async def save_residual(self, parts: Iterable[bytes]) -> None:

@@ -50,7 +50,7 @@ def test_what_was_saved_comes_back(store: Store) -> None:
     assert store.load_result(7, bytes(32), 3, 2) is None
     loaded = store.load_snapshot(7)
     assert loaded is not None
-    assert all(np.array_equal(a, b) and a.dtype == b.dtype for a, b in zip(loaded, VECTORS, strict=True))
+    assert all(np.array_equal(a[:], b) and a[:].dtype == b.dtype for a, b in zip(loaded, VECTORS, strict=True))
 
 
 def test_old_results_and_snapshots_go_records_stay(store: Store) -> None:
@@ -175,7 +175,7 @@ def test_a_damaged_snapshot_is_none_or_vectors_never_an_error(tmp_path: Path, cu
     data[flip % len(data)] ^= 1
     path.write_bytes(data[:cut] if cut < len(data) else data)
     loaded = store.load_snapshot(1)
-    assert loaded is None or all(isinstance(vector, np.ndarray) for vector in loaded)
+    assert loaded is None or all(vector[:].shape == (vector.size,) for vector in loaded)
 
 
 def test_a_write_that_was_cancelled_does_not_spoil_the_one_after_it(

@@ -1,25 +1,27 @@
 """Vectors in safetensors files: the library reads our files, and our code reads the library's."""
 
+from collections.abc import Mapping
 from pathlib import Path
 
 import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
 
-from swarm.state.tensors import read_vectors, safetensors_parts
+from swarm.state.tensors import open_vectors, safetensors_parts
+from swarm.vector.grid import Readable
 
 VECTORS = {"base": np.arange(1000, dtype=np.float32), "outer.0": np.linspace(-1, 1, 1000, dtype=np.float32)}
 
 
-def same(found: dict[str, np.ndarray]) -> bool:
-    return found.keys() == VECTORS.keys() and all(np.array_equal(found[name], VECTORS[name]) for name in VECTORS)
+def same(found: Mapping[str, Readable]) -> bool:
+    return found.keys() == VECTORS.keys() and all(np.array_equal(found[name][:], VECTORS[name]) for name in VECTORS)
 
 
 def test_both_ways(tmp_path: Path) -> None:
     ours, theirs = tmp_path / "ours", tmp_path / "theirs"
     ours.write_bytes(b"".join(safetensors_parts(VECTORS)))
     save_file(VECTORS, theirs)
-    assert same(load_file(ours)) and same(read_vectors(ours)) and same(read_vectors(theirs))
+    assert same(load_file(ours)) and same(open_vectors(ours)) and same(open_vectors(theirs))
 
 
 @pytest.mark.parametrize("damage", ["empty", "short", "long", "header", "dtype", "shape", "length"])
@@ -36,4 +38,4 @@ def test_what_is_damaged_is_refused(damage: str, tmp_path: Path) -> None:
     }[damage]
     (tmp_path / "file").write_bytes(bad)
     with pytest.raises(ValueError, match=r"safetensors|header|length|float32"):
-        read_vectors(tmp_path / "file")
+        open_vectors(tmp_path / "file")
