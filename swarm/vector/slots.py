@@ -54,7 +54,7 @@ class Slots:
         self._mapping = threading.Lock()
         self._fd = -1
         if backing.fd >= 0 or backing.folder is not None:
-            with self._told():
+            with told(self._folder):
                 self._fd = os.dup(backing.fd) if backing.fd >= 0 else nameless_file(backing.folder)
             weakref.finalize(self, os.close, self._fd)
 
@@ -81,7 +81,7 @@ class Slots:
         yield data
         segment, start = self._find(slot)
         self._segment(segment)  # only the writer lengthens the file: a reader that did could cut it short
-        with self._told():
+        with told(self._folder):
             write_all(self._fd, data.data, self._start_of(segment) + start)
 
     def discard(self, slot: int) -> None:
@@ -106,7 +106,7 @@ class Slots:
 
     def _segment(self, segment: int) -> tuple[mmap.mmap, Bytes]:
         if (found := self._segments.get(segment)) is None:
-            with self._mapping, self._told():
+            with self._mapping, told(self._folder):
                 memory = self._map(self._start_of(segment), self._size_of(segment))
             found = self._segments.setdefault(segment, (memory, np.frombuffer(memory, np.uint8)))
         return found
@@ -118,13 +118,14 @@ class Slots:
             os.ftruncate(self._fd, start + size_bytes)
         return mmap.mmap(self._fd, size_bytes, offset=start)
 
-    @contextmanager
-    def _told(self) -> Generator[None]:
-        try:
-            yield
-        except OSError as error:
-            where = self._folder or "memory"
-            raise StateError(f"cannot write the model's chunks to {where}: {error.strerror}") from error
+
+@contextmanager
+def told(folder: Path | None) -> Generator[None]:
+    """Turns an error of a nameless file, or of memory, into a StateError."""
+    try:
+        yield
+    except OSError as error:
+        raise StateError(f"cannot write the model's chunks to {folder or 'memory'}: {error.strerror}") from error
 
 
 def nameless_file(folder: Path | None) -> int:
