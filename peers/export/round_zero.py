@@ -25,6 +25,7 @@ from swarm.node.way_in import in_turn
 from swarm.state.resume import read_state_zero, state_zero
 from swarm.state.run import Run
 from swarm.state.store import snapshot_rounds
+from swarm.vector.grid import Readable
 
 _STATE0_NAME = f"{Path(CHARTER_NAME).stem}.state0.safetensors"
 """In the folder that `tapestry found` makes."""
@@ -46,7 +47,7 @@ def way_to_round_zero(opened: Opened, run: Run, given: str | None, fetcher: Fetc
     return zero_N if isinstance(zero_N, str) else partial(_load, opened, zero_N)
 
 
-def _load(opened: Opened, base_N: np.ndarray) -> None:
+def _load(opened: Opened, base_N: Readable) -> None:
     try:
         load_vector(opened.model, base_N)
     except ValueError:
@@ -80,7 +81,7 @@ def _way_to_frozen(opened: Opened, run: Run, given: str | None, fetcher: Fetcher
     return load
 
 
-def _find(run: Run, source: Path | Invite | None, fetcher: Fetcher) -> np.ndarray | str:
+def _find(run: Run, source: Path | Invite | None, fetcher: Fetcher) -> Readable | str:
     """The base of round 0, float32 [N], or a sentence that says why it cannot be had."""
     causes: list[str] = []
     for place, get in _places(run, source, fetcher):
@@ -93,7 +94,7 @@ def _find(run: Run, source: Path | Invite | None, fetcher: Fetcher) -> np.ndarra
     return f"round 0 is not scored ({cause}): {REMEDY}"
 
 
-def _given(run: Run, text: str, fetcher: Fetcher) -> np.ndarray:
+def _given(run: Run, text: str, fetcher: Fetcher) -> Readable:
     """The base of round 0 from the place that the user names, float32 [N]. Raises TapestryError."""
     file = next(filter(os.path.isfile, (Path(text), Path(text, _STATE0_NAME))), None)
     source = read_source(text)
@@ -106,7 +107,7 @@ def _given(run: Run, text: str, fetcher: Fetcher) -> np.ndarray:
     return _verified(run, base_N, f"--round0 {text}")
 
 
-def _places(run: Run, source: Path | Invite | None, fetcher: Fetcher) -> Iterator[tuple[str, Callable[[], np.ndarray]]]:
+def _places(run: Run, source: Path | Invite | None, fetcher: Fetcher) -> Iterator[tuple[str, Callable[[], Readable]]]:
     """Ways to round 0 with their names, those without a download first."""
     model = run.charter.model
     if isinstance(source, Path) and 0 in snapshot_rounds(source):
@@ -131,7 +132,7 @@ def _peers_met(run: Run, state: Path) -> Invite:
     return Invite(run.id, tuple(str(each) for addresses in in_turn(book.ways(), 0).values() for each in addresses))
 
 
-def _verified(run: Run, base_N: np.ndarray | None, place: str) -> np.ndarray:
+def _verified(run: Run, base_N: Readable | None, place: str) -> Readable:
     if base_N is None or state_zero(run, base_N) is None:
         raise ModelError(f"{place} gives other weights than those that the run began with")
     return base_N

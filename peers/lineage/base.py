@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
-import numpy as np
 
 from peers.data.digests import refuse_pickles, weights_digest
 from peers.lineage.history import CHARTER_NAME, Step, last_record, read_run, walk
@@ -23,6 +22,7 @@ from swarm.state.chain import Mark
 from swarm.state.run import Run
 from swarm.state.shared_base import EXPORT
 from swarm.state.store import snapshot_rounds
+from swarm.vector.grid import Readable
 
 _TRIES = 20
 _LONGEST = ("max_position_embeddings", "n_positions")
@@ -35,7 +35,7 @@ class Verified:
 
     run: Run
     mark: Mark
-    base_N: np.ndarray
+    base_N: Readable
     """Float32 [N]."""
     state: Path
     """The state folder that proves it, or the folder with the charter and the files from a visit."""
@@ -72,7 +72,7 @@ def verify_base(source: Path, round_number: int | None) -> Verified:
     return Verified(run, mark, base_N, state)
 
 
-def proven_base(run: Run, state: Path, round_number: int | None) -> tuple[list[Step], np.ndarray]:
+def proven_base(run: Run, state: Path, round_number: int | None) -> tuple[list[Step], Readable]:
     """The verified rounds up to one (None: the last), and their base, float32 [N]. Raises as `verify_base`.
 
     A running peer removes files meanwhile. So a failure counts only if the folder has not changed.

@@ -11,8 +11,6 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
-import numpy as np
-
 from peers.data.accounting import Accounting, accounting_of
 from peers.data.formats.remarks import Remarks
 from peers.lineage.history import Step
@@ -26,6 +24,7 @@ from swarm.sovereignty.policy import Dataset, Quoting, find_policy, read_policy
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.state.quality import tally_of
 from swarm.state.run import Run
+from swarm.vector.grid import Readable
 
 ACCEPTING = "members that accepted it on held-out data of their own"
 REJECTING = "members that rejected it on held-out data of their own"
@@ -72,7 +71,7 @@ def held_out_text(data: Path, policy: Path | None) -> tuple[Sequence[LabelledFil
 
 
 def held_out(
-    run: Run, base_N: np.ndarray, folder: Path, *, state: Path, files: Sequence[LabelledFile], remarks: Remarks
+    run: Run, base_N: Readable, folder: Path, *, state: Path, files: Sequence[LabelledFile], remarks: Remarks
 ) -> tuple[Measure, ...]:
     """Bits per byte of a base on the files of `held_out_text`, by language. The answers of conversations count apart.
 

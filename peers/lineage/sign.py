@@ -9,8 +9,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-import numpy as np
-
 from peers.data.tokenizer import has_tokenizer
 from peers.lineage import dsse, statement
 from peers.lineage.base import proven_base
@@ -30,8 +28,9 @@ from swarm.state.chain import Mark
 from swarm.state.disk import replace_file
 from swarm.state.run import Run
 from swarm.state.shared_base import EXPORT, set_aside
+from swarm.vector.grid import Readable
 
-Measuring = Callable[[Run, np.ndarray, Path], tuple[Measure, ...]]
+Measuring = Callable[[Run, Readable, Path], tuple[Measure, ...]]
 """Scores a base, float32 [N], with its model folder."""
 
 
@@ -138,14 +137,14 @@ def write_statement(folder: Path, lineage: Lineage, identity: Identity) -> Signe
     return Signed(file, made)
 
 
-def _is_written(run: Run, base_N: np.ndarray, state: Path, folder: Path) -> bool:
+def _is_written(run: Run, base_N: Readable, state: Path, folder: Path) -> bool:
     """Whether a model folder holds this base, with the run's tokenizer and buffers."""
     if not (folder.is_dir() and holds_base(folder, run, base_N, state)):
         return False
     return has_tokenizer(folder, run.charter.model.tokenizer_digest) and has_buffers(folder, run, state)
 
 
-def _write(run: Run, base_N: np.ndarray, state: Path, folder: Path) -> None:
+def _write(run: Run, base_N: Readable, state: Path, folder: Path) -> None:
     """Writes the base as a model folder. An older folder is set aside once the new one is whole."""
     beside = folder.with_name(f"{folder.name}.new")
     shutil.rmtree(beside, ignore_errors=True)

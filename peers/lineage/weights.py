@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-import numpy as np
 from safetensors import SafetensorError
 
 from peers.lineage.statement import FrozenRelation
@@ -18,6 +17,7 @@ from swarm.errors import LineageError, ModelError
 from swarm.state.disk import replace_file
 from swarm.state.run import Run
 from swarm.state.tensors import safetensors_parts
+from swarm.vector.grid import Readable
 
 if TYPE_CHECKING:
     import torch
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 BASE_NAME = "base.safetensors"
 
 
-def holds_base(folder: Path, run: Run, base_N: np.ndarray, state: Path) -> bool:
+def holds_base(folder: Path, run: Run, base_N: Readable, state: Path) -> bool:
     """Whether a folder's weights are this base of a run: as they are, or as an adapter's merge.
 
     Raises:
@@ -51,7 +51,7 @@ def frozen_relation(folder: Path, run: Run) -> FrozenRelation:
     return "adapter" if (folder / ADAPTER_CONFIG_NAME).exists() else "merge"
 
 
-def is_base(folder: Path, base_N: np.ndarray) -> bool:
+def is_base(folder: Path, base_N: Readable) -> bool:
     """Whether a folder's weights are exactly this base, cast to the dtype that the folder holds them in.
 
     Raises:
@@ -86,7 +86,7 @@ def has_buffers(folder: Path, run: Run, state: Path) -> bool:
     return all(name in held and held[name].equal(tensor) for name, tensor in adopted.items())
 
 
-def write_model(run: Run, base_N: np.ndarray, state: Path, folder: Path, dtype: Dtype = "float32") -> None:
+def write_model(run: Run, base_N: Readable, state: Path, folder: Path, dtype: Dtype = "float32") -> None:
     """Writes a base as a new model folder, with the tokenizer and all other files of the run's model.
 
     An adapter is written alone, in float32.
@@ -130,7 +130,7 @@ def _stored(folder: Path) -> dict[str, "torch.Tensor"]:
     return {name: tensor for name, tensor in named.items() if tensor.is_floating_point()}
 
 
-def _are_base(named: Mapping[str, "torch.Tensor"], base_N: np.ndarray, dtypes: set["torch.dtype"]) -> bool:
+def _are_base(named: Mapping[str, "torch.Tensor"], base_N: Readable, dtypes: set["torch.dtype"]) -> bool:
     """Whether each tensor has the bits of its part of the base, after a cast to one of the dtypes."""
     import torch
 

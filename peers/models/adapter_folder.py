@@ -22,6 +22,7 @@ from peers.models.weights import save_tensors, weightless, with_settings
 from swarm.charter.manifest import Model
 from swarm.errors import ModelError
 from swarm.vector.flatten import gather, named_parameters, schema, schema_digest
+from swarm.vector.grid import Readable
 
 _PREFIX = "base_model.model."
 """A `PeftModel` holds the model under this name."""
@@ -39,7 +40,7 @@ def hollow(model: Model) -> Any:
     return made
 
 
-def put_adapter(made: Any, model: Model, base_N: np.ndarray) -> Any:
+def put_adapter(made: Any, model: Model, base_N: Readable) -> Any:
     """Adds the run's adapter with the factors of a base to a hollow model, and returns that. Raises ModelError."""
     add_adapter(made, model.adapter)
     if schema_digest(schema(vector_parameters(made).items())) != model.schema_digest:
@@ -50,14 +51,14 @@ def put_adapter(made: Any, model: Model, base_N: np.ndarray) -> Any:
     return made
 
 
-def on_frozen(model: Model, base_N: np.ndarray, frozen: Path, files: Path | None) -> Any:
+def on_frozen(model: Model, base_N: Readable, frozen: Path, files: Path | None) -> Any:
     """A run's model as a trainer holds it, in evaluation mode, with the generation settings among its files."""
     made = adapted(frozen, model.adapter)
     load_vector(made, base_N)
     return with_settings(made, files).eval()
 
 
-def save_adapter(model: Model, base_N: np.ndarray, files: Path | None, folder: Path) -> None:
+def save_adapter(model: Model, base_N: Readable, files: Path | None, folder: Path) -> None:
     """Writes the factors in float32, with all of the model's files. Raises OSError or ModelError."""
     config, factors = _in_peft_terms(model, base_N)
     folder.mkdir(parents=True, exist_ok=True)
@@ -84,10 +85,10 @@ def read_adapter(folder: Path, model: Model) -> np.ndarray | None:
     return base_N
 
 
-def is_adapter_of(folder: Path, model: Model, base_N: np.ndarray) -> bool:
+def is_adapter_of(folder: Path, model: Model, base_N: Readable) -> bool:
     """Whether a folder has exactly the factors of a base, with the run's rank, scale and layers."""
     found_N = read_adapter(folder, model)
-    return found_N is not None and np.array_equal(found_N, base_N)
+    return found_N is not None and np.array_equal(found_N, base_N[: base_N.size])
 
 
 def frozen_named_in(folder: Path) -> str:
@@ -112,7 +113,7 @@ def _config_in(folder: Path) -> dict[str, Any]:
         return {}
 
 
-def _in_peft_terms(model: Model, base_N: np.ndarray) -> tuple[dict[str, Any], dict[str, Tensor]]:
+def _in_peft_terms(model: Model, base_N: Readable) -> tuple[dict[str, Any], dict[str, Tensor]]:
     """Config and tensors as peft saves them. Unused settings are left out, since older readers refuse them."""
     made = put_adapter(hollow(model), model, base_N)
 

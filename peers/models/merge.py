@@ -12,7 +12,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 import torch
 import transformers.core_model_loading as loading
 from safetensors import SafetensorError, safe_open
@@ -25,6 +24,7 @@ from peers.models.hub import INDEX_NAME, WEIGHTS_NAME, weight_names
 from peers.models.weights import save_tensors, write_config
 from swarm.charter.manifest import Dtype, Model
 from swarm.errors import ModelError
+from swarm.vector.grid import Readable
 
 _SHARD_BYTES = 2**29
 """A shard is in memory until it is written."""
@@ -36,7 +36,7 @@ Read = Callable[[], Tensor]
 
 def save_merged(
     model: Model,
-    base_N: np.ndarray,
+    base_N: Readable,
     frozen: Path,
     files: Path | None,
     folder: Path,
@@ -75,7 +75,7 @@ def save_merged(
         put_files(files, folder)
 
 
-def is_merge_of(folder: Path, model: Model, base_N: np.ndarray, frozen: Path) -> bool:
+def is_merge_of(folder: Path, model: Model, base_N: Readable, frozen: Path) -> bool:
     """Whether a folder's weights are the merge of a base, up to one rounding. Raises ModelError."""
     try:
         stored = _readers(folder)
@@ -96,7 +96,7 @@ def _is_rounded(found: Tensor, exact: Tensor) -> bool:
     return bool((((exact - error).to(found.dtype) <= found) & (found <= (exact + error).to(found.dtype))).all())
 
 
-def _merged(model: Model, base_N: np.ndarray, frozen: Path, dtype: torch.dtype | None) -> Iterator[tuple[str, Tensor]]:
+def _merged(model: Model, base_N: Readable, frozen: Path, dtype: torch.dtype | None) -> Iterator[tuple[str, Tensor]]:
     """The merged tensors under their names in files, in `dtype` or else each in its own."""
     made, stored = hollow(model), _readers(frozen)
     rules, known = get_model_conversion_mapping(made), made.state_dict()

@@ -6,6 +6,7 @@ their names (swarm.vector.flatten). A member's own checkpoint is adopted in the 
 
 import json
 import sys
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -26,8 +27,11 @@ from swarm.corpora.model_files import Files, as_tensors
 from swarm.errors import ModelError, StateError, UsageError
 from swarm.state.run import outer_rule
 from swarm.vector.digest import state_digest
-from swarm.vector.flatten import elements, gather, named_parameters, scatter, schema, schema_digest, trained_parameters
-from swarm.vector.grid import Grid
+from swarm.vector.flatten import elements, gather, named_parameters, places, schema, schema_digest, trained_parameters
+from swarm.vector.grid import Grid, Readable
+
+PIECE_ELEMENTS = 2**22
+"""So much of a base is read at once."""
 
 
 @dataclass(frozen=True)
@@ -117,9 +121,26 @@ def write_state0(path: Path, base_N: np.ndarray, files: Files | None = None) -> 
         raise StateError(f"cannot write {path}: {first_line(error)}") from None
 
 
-def load_vector(model: PreTrainedModel, vector_N: np.ndarray) -> None:
+def load_vector(model: PreTrainedModel, vector_N: Readable) -> None:
     """Puts a flat base into a model. Raises ValueError if the base is another model's."""
-    scatter(vector_N, vector_parameters(model))
+    named = vector_parameters(model)
+    require_length(named, vector_N)
+    for place in places(named):
+        read_into(place.tensor, vector_N, place.start)
+
+
+def require_length(named: Mapping[str, torch.Tensor], vector_N: Readable) -> None:
+    """Raises ValueError unless the vector has as many elements as the tensors together."""
+    if vector_N.size != (due := sum(tensor.numel() for tensor in named.values())):
+        raise ValueError(f"the parameters have {due} elements, the vector has {vector_N.size}")
+
+
+def read_into(tensor: torch.Tensor, vector_N: Readable, start: int) -> torch.Tensor:
+    """Fills a contiguous tensor of any dtype with the elements from `start` on, piece by piece. Returns it."""
+    for piece_n in tensor.detach().view(-1).split(PIECE_ELEMENTS):
+        piece_n.copy_(torch.tensor(vector_N[start : start + len(piece_n)]))
+        start += len(piece_n)
+    return tensor
 
 
 def _state0(named: dict[str, torch.Tensor], outer: Outer, reduce: Reduce) -> State0:

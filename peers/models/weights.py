@@ -21,10 +21,11 @@ from transformers.utils import logging as transformers_logging
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, GENERATION_NAME, put_files
 from peers.models.hub import CONFIG_NAME, weight_names
 from peers.models.mapped import forget_pages, mapped_tensors
-from peers.models.model import build, first_line
+from peers.models.model import build, first_line, read_into, require_length
 from swarm.charter.manifest import Dtype, Model
 from swarm.errors import ModelError
-from swarm.vector.flatten import check_length, gather, named_parameters, places
+from swarm.vector.flatten import gather, named_parameters, places
+from swarm.vector.grid import Readable
 
 
 def load_model(folder: Path) -> Any:
@@ -121,22 +122,28 @@ def weightless() -> Generator[None]:
         nn.Module.register_parameter = register
 
 
-def around(config_json: str, base_N: np.ndarray, buffers: Mapping[str, Tensor]) -> Any:
-    """A model in evaluation mode whose parameters are views of a base. Raises ValueError for another model's base."""
+def around(config_json: str, base_N: Readable, buffers: Mapping[str, Tensor]) -> Any:
+    """A model in evaluation mode. Its parameters are views of an array, and a copy of any other base.
+
+    Raises:
+        ValueError: the base is another model's.
+    """
     with weightless():
         model: Any = build(config_json)
     named = named_parameters(model)
-    check_length(named, base_N)
-    base_N = base_N if base_N.flags.writeable else base_N.copy()  # torch has no read-only tensors
+    require_length(named, base_N)
     for place in places(named):
-        piece = torch.from_numpy(base_N[place.start : place.stop])
+        if isinstance(base_N, np.ndarray) and base_N.flags.writeable:  # torch has no read-only tensors
+            piece = torch.from_numpy(base_N[place.start : place.stop])
+        else:
+            piece = read_into(torch.empty(place.stop - place.start), base_N, place.start)
         view = nn.Parameter(piece.view(place.whole.shape), place.whole.requires_grad)
         torch.utils.swap_tensors(place.whole, view)  # in place, so that tied parameters stay tied
     model.load_state_dict(buffers, strict=False)
     return model.eval()
 
 
-def model_with(model: Model, base_N: np.ndarray, files: Path | None) -> Any:
+def model_with(model: Model, base_N: Readable, files: Path | None) -> Any:
     """A run's model around a base, with the buffers and generation settings of its verified files."""
     return with_settings(around(model.config_json, base_N, adopted_buffers(model, files)), files)
 
@@ -157,7 +164,7 @@ def generation_settings(folder: Path) -> GenerationConfig | None:
         raise ModelError(f"{folder / GENERATION_NAME} holds no settings in UTF-8 JSON: mend it, or delete it") from None
 
 
-def save_model(model: Model, base_N: np.ndarray, files: Path | None, folder: Path, dtype: Dtype = "float32") -> None:
+def save_model(model: Model, base_N: Readable, files: Path | None, folder: Path, dtype: Dtype = "float32") -> None:
     """Writes a base as a folder that `transformers` loads, with all of the model's files. Raises OSError."""
     transformers_logging.disable_progress_bar()
     made = around(model.config_json, base_N, adopted_buffers(model, files))
