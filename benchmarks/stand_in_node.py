@@ -7,13 +7,18 @@ from types import TracebackType
 from typing import Any, Self
 
 import msgspec
+import numpy as np
 
+from swarm.charter.manifest import Reduce
 from swarm.diloco.parameters import shared_parameters
 from swarm.node.link import TrainerEnd
-from swarm.node.messages import Base, FromNode, FromTrainer, Stop, TrainerHello, UpdateMade
+from swarm.node.messages import Base, FromTrainer, Stop, TrainerHello, UpdateMade
 from swarm.node.shared import SharedVectors
 from swarm.node.spawn import make_shared_fd
 from swarm.vector.flatten import elements, gather, schema
+from swarm.vector.fragments import Fragments
+from swarm.vector.grid import Grid
+from swarm.vector.stored import StoredVector
 
 _FROM_TRAINER = msgspec.json.Decoder(FromTrainer)
 
@@ -30,9 +35,11 @@ class StandInNode:
         self.trainer = TrainerEnd(theirs)
         count = elements(schema(named.items()))
         descriptor = make_shared_fd()
-        self.shared = SharedVectors(descriptor, count)
+        self.shared = SharedVectors.lay_out(descriptor, Fragments(Grid(count, Reduce().chunk_elements)))
         os.close(descriptor)  # it is mapped
-        gather(named, self.shared.base_N)
+        base_N = np.empty(count, np.float32)
+        gather(named, base_N)
+        self._base_N = StoredVector.of(self.shared.grid, base_N, self.shared.bases)
         self._thread = threading.Thread(target=self._play)
 
     def __enter__(self) -> Self:
@@ -62,5 +69,6 @@ class StandInNode:
                     case _:
                         continue
 
-    def _send(self, message: FromNode) -> None:
+    def _send(self, message: Base | Stop) -> None:
+        message = msgspec.structs.replace(message, table=self._base_N.version.table)
         self._socket.sendall(msgspec.json.encode(message) + b"\n")

@@ -4,7 +4,6 @@
 seconds hold no disk and no digest of two vectors.
 """
 
-import asyncio
 import os
 
 import msgspec
@@ -12,42 +11,19 @@ import numpy as np
 import torch
 
 from benchmarks.tapestry_peer import Card, Peer, bench_charter, meet
-from benchmarks.tapestry_worker import TapestryWorker, VectorTrainer
+from benchmarks.tapestry_worker import TapestryWorker
 from benchmarks.worker import RoundFigures, Seat, Worker
 from swarm.charter.manifest import Charter, Nesterov
 from swarm.charter.needs import stated
 from swarm.clock import unix_s
-from swarm.node.bases import Bases
 from swarm.node.heap import keep_freed_chunks
 from swarm.node.shared import SharedVectors
 from swarm.node.spawn import make_shared_fd
-from swarm.node.trainer import Update
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.head import Head
+from swarm.state.chunk_stores import ChunkStores
 from swarm.state.store import DiskStore
-from swarm.state.vectors import StateVectors
 from swarm.vector.digest import state_digest
-from swarm.vector.grid import Grid, Vector
-
-
-class SharingTrainer(VectorTrainer):
-    """A trainer that reads each base from the memory which it shares with its node."""
-
-    def __init__(self, shared: SharedVectors) -> None:
-        super().__init__()
-        self._bases = Bases(shared)
-        self._giving: asyncio.Task[None] | None = None
-
-    def begin(
-        self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
-    ) -> "asyncio.Future[Update]":
-        self._giving = asyncio.create_task(self._give(head.vectors, head.base_N))
-        return super().begin(head, seconds, keeps=keeps, is_fresh=is_fresh)
-
-    async def _give(self, vectors: StateVectors, base_N: Vector) -> None:
-        place, there_N = await self._bases.lend(base_N)
-        vectors.move_base(base_N, there_N)
-        self._bases.take_back(place)
+from swarm.vector.grid import Grid
 
 
 class StoredWorker(TapestryWorker):
@@ -56,15 +32,12 @@ class StoredWorker(TapestryWorker):
     async def prepare(self, seat: Seat) -> None:
         torch.set_num_threads(1)
         keep_freed_chunks()
-        descriptor = make_shared_fd()
-        shared = SharedVectors(descriptor, seat.vector.numel())
-        os.close(descriptor)  # it is mapped
-        self._trainer = SharingTrainer(shared)
         footing = await meet(seat, _charter)
-        fragments = footing.run.fragments
-        update_elements = max(fragments.grid(fragment).elements for fragment in range(fragments.count))
-        seat.vector.data = torch.from_numpy(shared.update_N[:update_elements])
-        store = DiskStore(seat.rendezvous.folder / f"state-{seat.rank}")
+        descriptor = make_shared_fd()
+        shared = SharedVectors.lay_out(descriptor, footing.run.fragments)
+        os.close(descriptor)  # it is mapped
+        seat.vector.data = torch.from_numpy(shared.update_F[:])
+        store = DiskStore(seat.rendezvous.folder / f"state-{seat.rank}", chunks=ChunkStores(bases=shared.bases))
         zeros_N = np.zeros(footing.run.grid.elements, np.float32)
         await store.save_snapshot(0, (zeros_N, zeros_N))
         del zeros_N

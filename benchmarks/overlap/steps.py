@@ -81,7 +81,7 @@ def main() -> None:
     charter = files.decode_toml(end.await_charter()).charter
     model, clock = StandIn(parameters), StepClock(clock_fd)
     inner = torch.optim.SGD(model.parameters(), lr=1.0)  # without gradients it leaves the weights alone
-    vectors = SharedVectors(vectors_fd, parameters)
+    vectors = SharedVectors(vectors_fd)
     optimizer = SwarmOptimizer(model, inner, end, vectors, charter.training, charter.reduce.chunk_elements)
     began_s = process_s()
     while not optimizer.is_finished:

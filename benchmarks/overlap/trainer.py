@@ -10,6 +10,7 @@ from benchmarks.overlap.rows import Played
 from swarm.node.link import NodeEnd
 from swarm.node.shared import SharedVectors
 from swarm.node.spawn import make_shared_fd
+from swarm.state.run import Run
 
 
 class StandInTrainer:
@@ -24,12 +25,12 @@ class StandInTrainer:
         self._step_s = step_s
 
     @classmethod
-    async def start(cls, played: Played, charter_bytes: bytes, schema_digest: str) -> "StandInTrainer":
+    async def start(cls, played: Played, run: Run, charter_bytes: bytes) -> "StandInTrainer":
         """Starts the process; the engine may run once `link.hello` is there."""
         ours, theirs = socket.socketpair()
         vectors_fd, clock_fd = make_shared_fd(), make_shared_fd()
         os.ftruncate(clock_fd, steps.StepClock.BYTES)
-        shared = SharedVectors(vectors_fd, played.parameters)
+        shared = SharedVectors.lay_out(vectors_fd, run.fragments)
         clock = steps.StepClock(clock_fd)
         fds = (theirs.fileno(), vectors_fd, clock_fd)
         process = subprocess.Popen(  # noqa: ASYNC220 - nothing else is on this loop yet
@@ -39,6 +40,7 @@ class StandInTrainer:
         theirs.close()
         os.close(vectors_fd)
         os.close(clock_fd)
+        schema_digest = run.charter.model.schema_digest
         link = await NodeEnd.open(ours.detach(), shared, charter_bytes.decode(), schema_digest, lambda _: None)
         return cls(link, process, clock, played.step_s)
 

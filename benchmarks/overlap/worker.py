@@ -16,6 +16,7 @@ from swarm import events
 from swarm.clock import process_s
 from swarm.node.engine import Engine
 from swarm.node.heap import keep_freed_chunks
+from swarm.state.chunk_stores import ChunkStores
 
 _Found = TypeVar("_Found")
 
@@ -38,8 +39,9 @@ class OverlapWorker:
         self._commits = asyncio.Queue[CommitFigures]()
         self._footing = await meet(seat, lambda _, cards, __: charter_for(played, cards))
         run = self._footing.run
-        self._trainer = await StandInTrainer.start(played, self._footing.charter_bytes, run.charter.model.schema_digest)
+        self._trainer = await StandInTrainer.start(played, run, self._footing.charter_bytes)
         store = VolatileStore()
+        store.chunks = ChunkStores(bases=self._trainer.link.shared.bases)
         vectors = 1 + run.rule.vectors
         await store.save_snapshot(0, tuple(np.zeros(played.parameters, np.float32) for _ in range(vectors)))
         self._engine = self._footing.engine(store, self._watch, self._footing.transport)

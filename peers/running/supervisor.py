@@ -8,7 +8,6 @@ import math
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
@@ -167,7 +166,7 @@ class Peer:
         """
         assert self._scout is not None, "its sockets are the trainer's too"
         if self.settings.has_trainer:
-            self._trainer = self._start_trainer(self._scout.control, self._scout.shared_fd)
+            self._trainer = self._start_trainer(self._scout)
 
     def abandon(self) -> None:
         """Ends a trainer that `begin` has started, if `run` has not taken it over."""
@@ -192,7 +191,7 @@ class Peer:
         with NodeProcess(self.settings, self._training.hidden, self._training.required, self._scout) as node:
             trainer, self._trainer = self._trainer, None
             if trainer is None and self.settings.has_trainer:
-                trainer = self._start_trainer(node.control, node.shared_fd)
+                trainer = self._start_trainer(node)
             # The trainer holds its end now. Ours must close, so that the node sees the trainer's death.
             node.release_control()
             try:
@@ -268,9 +267,9 @@ class Peer:
                 self._search.end()
             self._search = Search(self.settings, model, adopted)
 
-    def _start_trainer(self, control: socket.socket, shared_fd: int) -> subprocess.Popen[bytes]:
+    def _start_trainer(self, node: NodeProcess | ScoutProcess) -> subprocess.Popen[bytes]:
         """Starts the trainer at once: its imports take seconds. Then it waits until the node has the charter."""
-        control_fd = control.fileno()
+        control_fd, shared_fd, file_fd = node.control.fileno(), node.shared_fd, node.file_fd
         try:
             scratch = Scratch(Path(self.settings.state))
             # A folder that is missing at the start stays hidden from the trainer.
@@ -286,6 +285,7 @@ class Peer:
         config = TrainerConfig(
             control_fd=control_fd,
             shared_fd=shared_fd,
+            file_fd=file_fd,
             data="" if self._training.command else str(hand_over(self._training.given, scratch.path.absolute())),
             packed=str(self._training.packed or ""),
             provided=self._training.data is None,
@@ -305,7 +305,7 @@ class Peer:
         built_in = [sys.executable, "-P", "-m", "peers.training.trainer", msgspec.json.encode(config).decode()]
         command = [*self._training.command] or built_in
         if ranks > 1:
-            launch = Launch(ranks=ranks, threads=threads, control_fd=control_fd, shared_fd=shared_fd)
+            launch = Launch(ranks=ranks, threads=threads, control_fd=control_fd, shared_fd=shared_fd, file_fd=file_fd)
             launcher = [sys.executable, "-P", "-m", "peers.training.launcher"]
             command = [*launcher, msgspec.json.encode(launch).decode(), *command]
         with (scratch.path / OUTPUT).open("a+b") as output:
@@ -314,6 +314,7 @@ class Peer:
                 command,
                 control_fd=control_fd,
                 shared_fd=shared_fd,
+                file_fd=file_fd,
                 programs=(str(Path(__file__).parents[1]), *program(self._training.command)),
                 data=self._training.readable(Path(self.settings.state)),
                 scratch=scratch,

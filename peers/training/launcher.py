@@ -49,6 +49,7 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     control_fd: int
     """The first rank's socket to the node."""
     shared_fd: int
+    file_fd: int = -1
 
 
 @dataclass
@@ -147,12 +148,13 @@ def _start(launch: Launch, number: int, command: Sequence[str], port: int, board
     environment.pop(CONTROL_VARIABLE, None)
     if is_first:
         environment[CONTROL_VARIABLE] = str(launch.control_fd)
+    inherited = (launch.shared_fd, launch.file_fd, board_fd, launch.control_fd if is_first else -1)
     process = subprocess.Popen(
         command,
         env=environment,
         stdin=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
-        pass_fds=(launch.shared_fd, board_fd, *((launch.control_fd,) if is_first else ())),
+        pass_fds=[each for each in inherited if each >= 0],
     )
     assert process.stderr is not None
     return _Rank(number, process, LastWords(process.stderr))

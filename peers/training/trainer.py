@@ -36,6 +36,7 @@ class TrainerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The trainer ends with this process; 0 if the launcher sees to that."""
     control_fd: int
     shared_fd: int
+    file_fd: int = -1
     data: str
     """A file that lists the files to train on and to score on (peers.data.handover)."""
     packed: str
@@ -186,7 +187,7 @@ def train(config: TrainerConfig) -> None:
         frozen=weights,
         device=device,
         end=end,
-        shared=SharedVectors(config.shared_fd, charter.model.parameters),
+        shared=SharedVectors(config.shared_fd, config.file_fd),
         score=score if held_out or answers else None,
         scratch=scratch,
         ranks=ranks,

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from swarm import events
 from swarm.errors import NetworkError, UsageError
-from swarm.sandbox.start import CONTROL_VARIABLE, SCRATCH_VARIABLE, SHARED_VARIABLE
+from swarm.sandbox.start import CONTROL_VARIABLE, FILE_VARIABLE, SCRATCH_VARIABLE, SHARED_VARIABLE
 
 _TORCHRUN = "TORCHELASTIC_RUN_ID"
 """`torchrun` sets this variable for the processes that it starts."""
@@ -23,6 +23,7 @@ class GivenNode:
         """Takes the descriptors named in the environment. Raises UsageError when they are missing or cannot be used."""
         try:
             self.shared_fd = int(os.environ.pop(SHARED_VARIABLE))
+            self.file_fd = int(os.environ.pop(FILE_VARIABLE, "-1"))
             control_fd = os.environ.pop(CONTROL_VARIABLE, "")
             self.control = socket.socket(fileno=int(control_fd)) if control_fd else None
             """The first rank's socket to the node; None for the other ranks."""
@@ -50,10 +51,11 @@ class FirstRanksNode:
 
     control = None
 
-    def __init__(self, process: int, shared_fd: int) -> None:
-        """Opens the memory that a process shares with its node. Raises NetworkError if the process has ended."""
+    def __init__(self, process: int, shared_fd: int, file_fd: int) -> None:
+        """Opens the vectors that a process shares with its node. Raises NetworkError if the process has ended."""
         try:
             self.shared_fd = os.open(f"/proc/{process}/fd/{shared_fd}", os.O_RDWR)
+            self.file_fd = os.open(f"/proc/{process}/fd/{file_fd}", os.O_RDWR) if file_fd >= 0 else -1
         except OSError as error:
             raise NetworkError(f"the first rank's vectors cannot be opened: {error.strerror}") from None
 

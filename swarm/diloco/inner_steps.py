@@ -7,34 +7,42 @@
     a new base B    z becomes B + (z - y), and y becomes B: steps since the last update stay on top of it
 
 Where a round averages one fragment of the model, this happens to that fragment alone. y takes memory only where it is
-not the base. A model in bfloat16 holds the base rounded. The loop did not make that rounding, so y has it too.
+not the base. Weights in bfloat16, with or without a correction, hold the base rounded. The loop did not make that
+rounding, so y has it too: weights that no step has moved give an update of exactly zero.
 
-Where several ranks train the model, each does this for its own part of the weights.
+Where several ranks train the model, each does this for its own part of the weights. All goes piece by piece.
 
-Shapes: N elements of all parameters, F of a fragment.
+Shapes: N elements of all parameters, F of a fragment, n of a piece.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
 
 import numpy as np
-import torch
 
 from swarm.errors import ModelError
-from swarm.vector import staged
-from swarm.vector.flatten import Place, put, take
+from swarm.vector.flatten import Piece, Place, put, read_pieces, write_pieces
 from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid, Vector
+from swarm.vector.grid import Grid, Readable, Vector, Writable
+from swarm.vector.halved import Halves, halved, widened
 
-_HOLD_THE_BASE = (torch.float32, torch.float64)
-"""Types that hold a float32 value exactly."""
-_SLICE = 2**20
+
+@dataclass(frozen=True)
+class _Moved:
+    """y of a fragment as base - y, in half the memory. Its rounding stays in z - y, and goes into the next update."""
+
+    by_F: Halves
+
+
+_Begun = Vector | _Moved | None
+"""y of a fragment: its values [F], its distance from the base, or None if it is the base."""
 
 
 class InnerSteps:
     """The weights of one model, or of a part of it, between two updates."""
 
-    def __init__(self, weights: Sequence[Place], base_N: Vector, fragments: Fragments | None = None) -> None:
-        """`base_N` lies in shared memory, as every base does for as long as it is needed here.
+    def __init__(self, weights: Sequence[Place], base_N: Readable, fragments: Fragments | None = None) -> None:
+        """Each base stays as it is until the call that takes the next one has returned.
 
         Raises:
             ModelError: a parameter's memory cannot be cut into fragments.
@@ -42,119 +50,117 @@ class InnerSteps:
         self._weights = weights
         self._base_N = base_N
         self._fragments = fragments or Fragments(Grid(base_N.size, base_N.size))
-        self._begun: dict[int, Vector] = {}
-        """y of each fragment, [F], where it is not the one in `base_N`."""
+        self._begun: dict[int, _Begun] = {}
         self._at_rest: int | None = None
         """The fragment of the last update, until another step follows: its y is z."""
-        self._spare: Vector | None = None
+        self._spare: _Begun = None
         """Memory of a discarded y, to be used again."""
-        self._holds_the_base = all(place.tensor.dtype in _HOLD_THE_BASE for place in weights)
         scattered = [place.name for place in weights if not place.tensor.is_contiguous()]
         if scattered and self._fragments.count > 1:
             raise ModelError(f"{scattered[0]} does not lie in one piece: call .contiguous() on it before run.wrap")
 
-    def begin(self, base_N: Vector) -> None:
+    def begin(self, base_N: Readable) -> None:
         """Loads a base into the model: z and y become the base."""
         put(base_N, self._weights)
         self._base_N, self._at_rest = base_N, None
         self._begun.clear()
 
-    def follow(self, base_N: Vector, changed: Iterable[int], scratch_N: Vector) -> None:
+    def follow(self, base_N: Readable, changed: Iterable[int]) -> None:
         """Takes a new base, in which some fragments have changed. Steps since their last updates stay on top of it."""
+        # Plain 16-bit weights would lose steps in their rounding, so their y keeps the difference.
+        is_coarse = any(place.tensor.itemsize < 4 and not place.is_corrected for place in self._weights)
         for fragment in changed:
-            begun_F, scratch_F = self._begun.pop(fragment, None), self._read(fragment, scratch_N)
-            next_F = None if self._holds_the_base else self._memory(begun_F, scratch_F.size)
-            for place, there, here in self._parts(fragment):
-                if fragment == self._at_rest:
-                    made_n = np.zeros_like(scratch_F[here])
-                else:
-                    made_n = self._begun_n(place, begun_F, there, here) - scratch_F[here]
-                scratch_F[here] = self._as_held(place, base_N[there] - made_n)
-                if next_F is not None:
-                    np.add(scratch_F[here], made_n, out=next_F[here])
-            self._write(fragment, scratch_F)
+            begun = self._begun.pop(fragment, None)
+            if fragment == self._at_rest:
+                write_pieces((piece, base_N[piece.there]) for piece in self._pieces(fragment))
+                continue
+            next_F = self._memory(begun) if is_coarse else None
+            write_pieces(self._on_top(base_N, fragment, begun, next_F))
             if next_F is not None:
                 self._begun[fragment] = next_F
-            elif begun_F is not None:
-                self._spare = begun_F
+            elif begun is not None:
+                self._spare = begun
         self._base_N, self._at_rest = base_N, None
+
+    def _on_top(self, base_N: Readable, fragment: int, y: _Begun, next_y: _Begun) -> Iterator[tuple[Piece, Vector]]:
+        """The next z of each piece."""
+        for piece, z_n in read_pieces(self._pieces(fragment)):
+            made_n = self._y(y, piece) - z_n
+            next_n = piece.place.as_held(base_N[piece.there]) - made_n
+            if isinstance(next_y, np.ndarray):
+                next_n = piece.place.as_held(next_n)
+                np.add(next_n, made_n, out=next_y[self._here(piece)])
+            yield piece, next_n
 
     def go_on(self) -> None:
         """Prepares for more steps after an update, without another base."""
         if self._at_rest is not None:
             fragment, self._at_rest = self._at_rest, None
-            self._begun[fragment] = self._read(fragment, self._memory(None, self._fragments.grid(fragment).elements))
+            y = self._begun[fragment] = self._memory(None)
+            for piece, z_n in read_pieces(self._pieces(fragment)):
+                self._set_y(y, piece, z_n)
 
-    def take_update(self, fragment: int, out_N: Vector, *, goes_on: bool) -> None:
-        """Writes y - z into the first elements of `out_N`. If more steps follow at once, y becomes z."""
-        out_F, begun_F = self._read(fragment, out_N), self._begun.pop(fragment, None)
-        next_F = self._memory(begun_F, out_F.size) if goes_on else None
-        for place, there, here in self._parts(fragment):
-            made_n = self._begun_n(place, begun_F, there, here) - out_F[here]
-            if next_F is not None:
-                next_F[here] = out_F[here]
-            out_F[here] = made_n
-        if next_F is not None:
-            self._begun[fragment] = next_F
+    def take_update(self, fragment: int, out_F: Writable, *, goes_on: bool) -> None:
+        """Writes y - z into the first elements of `out_F`. If more steps follow at once, y becomes z."""
+        y = self._begun.pop(fragment, None)
+        next_y = self._memory(y) if goes_on else None
+        for piece, z_n in read_pieces(self._pieces(fragment)):
+            y_n = self._y(y, piece)
+            if next_y is y and isinstance(y, np.ndarray):
+                y_n = y_n.copy()  # the next line writes over it
+            out_F[self._here(piece)] = y_n - self._set_y(next_y, piece, z_n)
+        if goes_on:
+            self._begun[fragment] = next_y
         self._at_rest = None if goes_on else fragment
 
     def first_changed(self) -> str | None:
         """The name of the first tensor that is not what `begin` made it; None if all are."""
-        for place in self._weights:
-            piece = torch.from_numpy(self._base_N[place.start : place.stop]).view(place.tensor.shape)
-            if not torch.equal(piece.to(place.tensor.dtype), place.tensor.cpu()):  # a device may have no room
-                return place.name
+        pieces = (piece for place in self._weights for piece in place.pieces())
+        for piece, z_n in read_pieces(pieces):
+            if not np.array_equal(z_n, self._y(None, piece)):
+                return piece.place.name
         return None
 
-    def _memory(self, used_F: Vector | None, elements: int) -> Vector:
-        """Memory for another y, [F]: that of an earlier one, if there is any."""
-        spare_F, self._spare = (self._spare, None) if used_F is None else (used_F, self._spare)
-        return np.empty(elements, np.float32) if spare_F is None or spare_F.size != elements else spare_F
+    # --- y ------------------------------------------------------------------------------------------------------------
 
-    def _begun_n(self, place: Place, begun_F: Vector | None, there: slice, here: slice) -> Vector:
-        """y of one slice of a fragment."""
-        return self._as_held(place, self._base_N[there]) if begun_F is None else begun_F[here]
+    def _y(self, y: _Begun, piece: Piece) -> Vector:
+        """y of a piece. It may be a view."""
+        if isinstance(y, np.ndarray):
+            y_n = y[self._here(piece)]
+            # The weights may have got their corrections since, and were rounded then.
+            return piece.place.as_held(y_n) if piece.place.is_corrected else y_n
+        base_n = piece.place.as_held(self._base_N[piece.there])
+        return base_n if y is None else base_n - widened(y.by_F[self._here(piece)])
 
-    def _as_held(self, place: Place, values: Vector) -> Vector:
-        """The values as the model's type holds them."""
-        dtype = place.tensor.dtype
-        return values if dtype in _HOLD_THE_BASE else torch.from_numpy(values).to(dtype).float().numpy()
+    def _set_y(self, y: _Begun, piece: Piece, z_n: Vector) -> Vector:
+        """Makes y of a piece z, as nearly as its form allows. Returns the new y."""
+        if isinstance(y, _Moved):
+            base_n = self._y(None, piece)
+            by_n = y.by_F[self._here(piece)] = halved(base_n - z_n)
+            return base_n - widened(by_n)
+        if y is not None:
+            y[self._here(piece)] = z_n
+        return z_n
+
+    def _memory(self, used: _Begun) -> Vector | _Moved:
+        """Memory for another y: that of an earlier one, if there is any."""
+        spare, self._spare = (self._spare, None) if used is None else (used, self._spare)
+        elements = self._fragments.grid(0).elements
+        if any(place.is_corrected for place in self._weights):
+            return spare if isinstance(spare, _Moved) else _Moved(np.empty(elements, np.uint16))
+        return spare if isinstance(spare, np.ndarray) else np.empty(elements, np.float32)
 
     # --- places -------------------------------------------------------------------------------------------------------
 
-    def _read(self, fragment: int, into_N: Vector) -> Vector:
-        """The weights of a fragment, [F], in the first elements of `into_N`."""
-        if self._fragments.count == 1:
-            take(self._weights, into_N)
-            return into_N
-        into_F = into_N[: self._fragments.grid(fragment).elements]
-        staged.download(self._pairs(fragment, into_F))
-        return into_F
+    def _pieces(self, fragment: int) -> Iterator[Piece]:
+        """Cuts a fragment into pieces of one tensor and one chunk each."""
+        length, count = self._fragments.whole.chunk_elements, self._fragments.count
+        for place in self._weights:
+            yield from (piece for piece in place.pieces(length) if piece.there.start // length % count == fragment)
 
-    def _write(self, fragment: int, from_F: Vector) -> None:
-        if self._fragments.count == 1:
-            put(from_F, self._weights)
-        else:
-            with torch.no_grad():
-                staged.upload(self._pairs(fragment, from_F))
-
-    def _pairs(self, fragment: int, vector_F: Vector) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-        """Pieces of the model, each with its place in a fragment's vector."""
-        for place, there, here in self._parts(fragment):
-            flat = place.tensor.view(-1)
-            yield flat[there.start - place.start : there.stop - place.start], torch.from_numpy(vector_F[here])
-
-    def _parts(self, fragment: int) -> Iterator[tuple[Place, slice, slice]]:
-        """Cuts a fragment into slices of one tensor each: their places in the whole vector, and in the fragment's."""
-        first = 0
-        for there, here in self._fragments.places(fragment):
-            while first < len(self._weights) and self._weights[first].stop <= there.start:
-                first += 1
-            for number in range(first, len(self._weights)):
-                place = self._weights[number]
-                if place.start >= there.stop:
-                    break
-                stop = min(place.stop, there.stop)
-                for start in range(max(place.start, there.start), stop, _SLICE):
-                    end, shift = min(start + _SLICE, stop), here.start - there.start
-                    yield place, slice(start, end), slice(start + shift, end + shift)
+    def _here(self, piece: Piece) -> slice:
+        """A piece's elements in its fragment's vector."""
+        length, there = self._fragments.whole.chunk_elements, piece.there
+        chunk, within = divmod(there.start, length)
+        start = chunk // self._fragments.count * length + within
+        return slice(start, start + there.stop - there.start)

@@ -120,7 +120,7 @@ class Swarm:
         named = vector_in(model, charter.model)
         if charter.model.is_adapter:
             check_frozen(unwrapped(model), read_file(self.model_files() / SKETCH_NAME) or b"", charter.model.origin)
-        shared = SharedVectors(self._node.shared_fd, charter.model.parameters)
+        shared = SharedVectors(self._node.shared_fd, self._node.file_fd, self.state)
         end = RankedEnd(first, self._ranks) if first is None or self._ranks.count > 1 else first
         self._optimizer = SwarmOptimizer(
             model, optimizer, end, shared, charter.training, charter.reduce.chunk_elements, self._ranks, named
@@ -194,8 +194,14 @@ class Swarm:
         return happened
 
     def where(self) -> bytes:
-        """The process id, descriptor, state folder and charter with which other ranks find this one's node."""
-        words = (str(os.getpid()), str(self._node.shared_fd), str(self.state), files.encode_toml(self._signed))
+        """The process id, descriptors, state folder and charter with which other ranks find this one's node."""
+        words = (
+            os.getpid(),
+            self._node.shared_fd,
+            self._node.file_fd,
+            str(self.state),
+            files.encode_toml(self._signed),
+        )
         return json.dumps(words).encode()
 
     def close(self) -> None:
@@ -333,8 +339,8 @@ def _join_first_rank(ranks: Ranks) -> Swarm:
     where = ranks.tell(lambda: b"")
     if not where:
         raise NetworkError("the first rank could not join: its error says why")
-    process, shared_fd, state, charter = json.loads(where)
-    return Swarm(FirstRanksNode(int(process), int(shared_fd)), files.decode_toml(charter), ranks, Path(state))
+    process, shared_fd, file_fd, state, charter = json.loads(where)
+    return Swarm(FirstRanksNode(process, shared_fd, file_fd), files.decode_toml(charter), ranks, Path(state))
 
 
 def _require_label_in(folder: Path, policy: str) -> None:

@@ -22,6 +22,7 @@ from torch import nn
 from swarm.charter.manifest import RateDecay, Reduce, Training
 from swarm.clock import process_s
 from swarm.diloco.inner_steps import InnerSteps
+from swarm.diloco.looking import holding
 from swarm.diloco.parameters import forget_gathered, shared_parameters
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.diloco.token_count import TokenCount
@@ -46,7 +47,8 @@ from swarm.node.shared import SharedVectors
 from swarm.sovereignty.privacy import Receipt
 from swarm.vector.flatten import check_length, gather, places, put, schema, schema_digest
 from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid, Vector
+from swarm.vector.grid import Grid, Readable
+from swarm.vector.stored import StoredVector
 
 _REPORT_EVERY_S = 0.5
 T = TypeVar("T")
@@ -94,9 +96,9 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._end = end
         self._shared = shared
         self._training = training
-        self._gradient_N = np.zeros_like(shared.update_N) if training.mode == "gradient" else None
-        self._fragments = Fragments(Grid(shared.base_N.size, chunk_elements), training.fragments)
-        self._base_N = shared.base_N
+        self._gradient_N = np.zeros(shared.grid.elements, np.float32) if training.mode == "gradient" else None
+        self._fragments = Fragments(Grid(shared.grid.elements, chunk_elements), training.fragments)
+        self._base_N = StoredVector.zeros(shared.grid, shared.bases)
         """The newest base that the node has given."""
         self._inner_steps = InnerSteps(ours, self._base_N, self._fragments)
         self._round = 0
@@ -149,8 +151,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         return self._round
 
     @property
-    def base_N(self) -> Vector:
-        """The newest Shared Base, in memory that the next rounds write to."""
+    def base_N(self) -> Readable:
+        """The newest Shared Base. It can be read until the optimizer takes the next one."""
         return self._base_N
 
     @property
@@ -183,8 +185,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
     def of_base(self, look: Callable[[nn.Module], T]) -> T | None:
         """Calls `look` with the newest Shared Base in the model, without the steps on top of it.
 
-        Returns None while a next round may write to the base. In a run with fragments, it also does so until all of
-        them have changed.
+        Returns None once the base's update is handed over. In a run with fragments, it also does so until all of them
+        have changed.
         """
         if self._steps == 0 and self._fragments.count == 1:
             try:
@@ -192,7 +194,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             finally:
                 forget_gathered(self._model)
         if not self._is_awaited or self._fragments.of_round(self._round):
-            return None  # the next round may write to the base by now, or it has changed in part
+            return None  # a newer base is on its way, or this one has changed in part
         return self._with_base(self._base_N, look)
 
     def report(self, *, tokens: int, loss: float | SupportsFloat) -> None:
@@ -344,11 +346,12 @@ class SwarmOptimizer(torch.optim.Optimizer):
 
     def _hand_over(self) -> None:
         """Hands the update over; then waits for the next base, if the charter says so."""
-        update_N, goes_on = self._shared.update_N, not self._training.waits
+        update_F, goes_on = self._shared.update_F, not self._training.waits
         if self._gradient_N is None:
-            self._inner_steps.take_update(self._fragments.of_round(self._round), update_N, goes_on=goes_on)
+            self._inner_steps.take_update(self._fragments.of_round(self._round), update_F, goes_on=goes_on)
         else:
-            np.divide(self._gradient_N, np.float32(max(1, self._steps)), out=update_N)
+            self._gradient_N /= np.float32(max(1, self._steps))
+            update_F[:] = self._gradient_N
         per_s = self._tokens / max(process_s() - self._began_s, 1e-6)
         made = UpdateMade(
             self._round,
@@ -395,10 +398,10 @@ class SwarmOptimizer(torch.optim.Optimizer):
                 self._end.send(Released())
             case Finish(round_number):
                 self._is_called = round_number == self._round
-            case Score(number, place):
-                self._end.send(self._scored(number, self._shared.base(place)))
+            case Score(number, table):
+                self._end.send(self._scored(number, self._shared.base(table)))
             case Stop():
-                self._base_N = self._shared.base(message.place)
+                self._base_N = self._shared.base(message.table)
                 forget_gathered(self._model)
                 put(self._base_N, self._weights)
                 self.is_finished = True
@@ -406,7 +409,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             case _:
                 pass  # the message crossed one of ours on its way
 
-    def _scored(self, number: int, base_N: Vector) -> Scored:
+    def _scored(self, number: int, base_N: Readable) -> Scored:
         """The loss of a base."""
         pieces: tuple[float, ...] = ()
         if self.score_pieces_with is not None:
@@ -421,34 +424,26 @@ class SwarmOptimizer(torch.optim.Optimizer):
             return Scored(number, None, has_diverged=True)
         return Scored(number, loss, pieces=pieces)
 
-    def _with_base(self, base_N: Vector, look: Callable[[nn.Module], T]) -> T:
-        """Calls `look` with the weights of a base in the model, and then restores the model's own."""
-        # Kept on the CPU: an accelerator may have no room for the model twice.
-        local = [place.tensor.to("cpu", copy=True) for place in self._weights]
-        put(base_N, self._weights)
-        forget_gathered(self._model)
-        try:
+    def _with_base(self, base_N: Readable, look: Callable[[nn.Module], T]) -> T:
+        with holding(self._model, self._weights, base_N):
             return look(self._model)
-        finally:
-            forget_gathered(self._model)
-            for place, before in zip(self._weights, local, strict=True):
-                place.tensor.copy_(before)
 
     def _follow(self, base: Base) -> None:
         """Takes a new base. Hands the update over at once if the steps that stay on top of it are enough."""
         if base.is_fresh:
             self.state.clear()
-        self._base_N = self._shared.base(base.place)
+        self._base_N = self._shared.base(base.table)
         check_length(self._named, self._base_N)
         forget_gathered(self._model)
         has_begun = self._steps > 0 or (self._round > 0 and self._fragments.count > 1)
         if base.keeps and has_begun and self._gradient_N is None:
             changed = self._fragments.changed(self._round, base.round - 1)
-            self._inner_steps.follow(self._base_N, changed, self._shared.update_N)
+            self._inner_steps.follow(self._base_N, changed)
             self._ranks.copy(place.tensor for place in self._copied)
         else:
             self._inner_steps.begin(self._base_N)
             put(self._base_N, () if self._ranks.is_first else self._copied)
+        self._ranks.wait()  # the first rank's next message lets the node drop the older base
         if not (base.keeps and self._steps):
             self._start_counting()
         self._round, self._seconds, self.lr_decay = base.round, base.seconds, base.lr_decay

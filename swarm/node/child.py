@@ -4,6 +4,7 @@ import os
 import socket
 import subprocess
 import sys
+import tempfile
 import threading
 from collections.abc import Sequence
 from concurrent.futures import Future
@@ -31,18 +32,22 @@ class Become(msgspec.Struct, frozen=True, tag=True):
 
 
 class Child:
-    """A process that can become a node. `control` and `shared_fd` belong to that node's trainer."""
+    """A process that can become a node. `control`, `shared_fd` and `file_fd` belong to that node's trainer."""
 
     def __init__(self, settings: NodeConfig, data: Sequence[Path], shared_fd: int) -> None:
         """The process can open the files that `settings` name, and must not be able to open the folders `data`."""
         temporary = sandbox.temporary_folder()
-        with suppress(OSError):  # the node itself says what is wrong with it
+        self.file_fd = -1
+        with suppress(OSError):  # the node itself says what is wrong with the folder
             Path(settings.state).mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryFile(dir=settings.state) as file:
+                self.file_fd = os.dup(file.fileno())
         self.sandbox = sandbox.build(settings, temporary, data)
         self.control, node_end = socket.socketpair()
         self.shared_fd = shared_fd
         self._is_node = False
         inherited = {"control_fd": node_end.fileno(), "shared_fd": shared_fd, "lock_fd": settings.lock_fd}
+        inherited["file_fd"] = self.file_fd
         self._filled_in = {**inherited, "parent_pid": os.getpid(), "sandbox": self.sandbox.sentence}
         config = msgspec.json.encode(msgspec.structs.replace(settings, **self._filled_in)).decode()
         ruleset = self.sandbox.ruleset
@@ -94,4 +99,11 @@ class Child:
             with suppress(BrokenPipeError), self.process:
                 self.process.kill()
             self.control.close()
-            os.close(self.shared_fd)
+            self.close_vectors()
+
+    def close_vectors(self) -> None:
+        """Closes this process's descriptors of the shared vectors: they keep gigabytes of memory or disk."""
+        descriptors, self.shared_fd, self.file_fd = (self.shared_fd, self.file_fd), -1, -1
+        for descriptor in descriptors:
+            if descriptor >= 0:
+                os.close(descriptor)

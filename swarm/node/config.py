@@ -100,4 +100,6 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     lock_fd: int = -1
     """The state folder's lock, if the program that starts the node holds it; otherwise the node locks the folder."""
     shared_fd: int = -1
-    """Shared vectors."""
+    """Memory for the vectors that the trainer shares."""
+    file_fd: int = -1
+    """A nameless file in the state folder, for those of them that lie in files."""

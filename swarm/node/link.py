@@ -2,10 +2,9 @@
 
 The trainer's side is synchronous (`TrainerEnd`), the node's is asyncio (`NodeEnd`). Access to the vectors:
 
-  a base     only the node writes it. The trainer reads the one that the latest `Base` names until it has followed
-             another one. A committed round may change the part of a base that it averages, in place. It does so only
-             after the trainer has handed over its update of that round (`NodeEnd.reads`)
-  update_N   the trainer's from `Base` to its `UpdateMade`; then the node's until the next `Base`
+  a base     only the node writes it. The node pins each base that a message names, until the trainer has followed a
+             newer one or has scored it
+  update_F   the trainer's from `Base` to its `UpdateMade`; then the node's until the next `Base`
 """
 
 import asyncio
@@ -13,14 +12,12 @@ import math
 import select
 import socket
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 
 import msgspec
-import numpy as np
 
 from swarm.clock import process_s
 from swarm.errors import ModelError, NetworkError
-from swarm.node.bases import Bases
 from swarm.node.control import ControlSocket
 from swarm.node.messages import (
     MAX_REPORT_BYTES,
@@ -49,9 +46,9 @@ from swarm.node.spending import Private
 from swarm.node.trainer import Update
 from swarm.round.scorer import Losses
 from swarm.state.head import Head
-from swarm.state.vectors import StateVectors
 from swarm.vector import turns
-from swarm.vector.grid import Vector
+from swarm.vector.grid import Readable
+from swarm.vector.stored import StoredVector
 
 _READ_BYTES = 64 * 1024
 _PLAN_IS_DONE = (
@@ -133,7 +130,7 @@ class NodeEnd:
     ) -> None:
         self._private = private
         self._control = control
-        self._shared = shared
+        self.shared = shared
         self._schema_digest = schema_digest
         self._on_message = on_message
         self._update: asyncio.Future[Update] | None = None
@@ -141,18 +138,15 @@ class NodeEnd:
         self._asked = 0
         """How many bases the trainer was asked to score."""
         self._score: asyncio.Future[Losses | None] | None = None
-        self._bases = Bases(shared)
-        self._given: list[int] = []
-        """Places of the newest base, and of older ones that the trainer may still follow from."""
-        self._handed_over = 0
-        """The round of the last update since the newest base; 0 if there is none."""
+        self._given: list[StoredVector] = []
+        """Pins of the newest base, and of older ones that the trainer may still follow from."""
         self._is_free = asyncio.Event()
         """Set while the trainer makes no step for a base."""
         self._is_free.set()
         self._releases = 0
         """`Release` messages that are not answered yet: only the last answer sets the trainer free."""
         self._giving: asyncio.Task[None] | None = None
-        """The task that writes a base, which takes a while."""
+        """The task that gives a base, which may take a while."""
         self._told_plan = 0
         """The planned tokens whose end was reported."""
         self.tokens_at: Callable[[int, bytes], int] = lambda round_number, digest: 0
@@ -197,13 +191,12 @@ class NodeEnd:
                         )
                     self.hello.set_result(message)
                 case UpdateMade():
-                    self._handed_over = message.round
                     if not self._releases:
                         self._is_free.set()
                     if self._update is not None and not self._update.done():
                         self._update.set_result(
                             Update(
-                                self._shared.update_N,
+                                self.shared.update_F,
                                 message.tokens,
                                 message.tokens_per_s,
                                 message.step_s,
@@ -213,6 +206,7 @@ class NodeEnd:
                 case Released():
                     self._releases = max(0, self._releases - 1)
                     if not self._releases:
+                        self._drop_older_bases()  # a trainer that waits for memory reports nothing else
                         self._is_free.set()
                 case Scored(number, loss, has_diverged, pieces) if number == self._asked:
                     if self._score is not None and not self._score.done():
@@ -220,8 +214,7 @@ class NodeEnd:
                 case _:
                     pass
             if isinstance(message, Progress | UpdateMade) and message.round == self._round:
-                while len(self._given) > 1:
-                    self._bases.take_back(self._given.pop(0))  # the trainer has followed the newest by now
+                self._drop_older_bases()
             self._on_message(message)
 
     async def _withhold(self, message: FromTrainer, private: Private) -> FromTrainer:
@@ -230,43 +223,50 @@ class NodeEnd:
             receipt = await private.spending.confirm(message.receipt)
             private.spending.begin()
             if receipt is None:
-                await turns.clear(self._shared.update_N)  # else the residual would carry it into the next update
+                await turns.clear(self.shared.update_F)  # else the residual would carry it into the next update
             message = msgspec.structs.replace(message, receipt=receipt)
         return withheld(message, private.step_tokens)
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
     ) -> "asyncio.Future[Update]":
-        self._round, self._handed_over = head.round + 1, 0
+        self._round = head.round + 1
         self._update = asyncio.get_running_loop().create_future()
         charter = head.rules.charter
         since_s = None if seconds is None or charter.training.waits else process_s()
         rate = charter.training.inner_lr if head.rules.epoch else None
         order = Base(self._round, seconds, head.rules.lr_decay, keeps, is_fresh, since_s=since_s, inner_lr=rate)
         record = head.record_digest if charter.lr_decay.tokens or charter.is_clocked else None
-        self._giving = asyncio.create_task(self._give_base(order, record, head.vectors, head.base_N))
+        self._giving = asyncio.create_task(self._give_base(order, record, _pinned(head.base_N)))
         return self._update
 
-    async def _give_base(self, order: Base, record: bytes | None, vectors: StateVectors, base_N: Vector) -> None:
+    async def _give_base(self, order: Base, record: bytes | None, pinned: AbstractContextManager[Readable]) -> None:
         """`record` is the digest of the base's record, if the schedule follows tokens."""
-        if record is not None:  # in a thread, since a newcomer's first count reads all records
-            tokens = await asyncio.to_thread(self.tokens_at, order.round - 1, record)
-            order = msgspec.structs.replace(order, tokens=tokens)
-            if self._told_plan < order.lr_decay.tokens <= tokens:
-                self._told_plan = order.lr_decay.tokens
-                self._on_message(Warned(_PLAN_IS_DONE))
-        await self._give(order, vectors, base_N)
+        with pinned as base_N:
+            if record is not None:  # in a thread, since a newcomer's first count reads all records
+                tokens = await asyncio.to_thread(self.tokens_at, order.round - 1, record)
+                order = msgspec.structs.replace(order, tokens=tokens)
+                if self._told_plan < order.lr_decay.tokens <= tokens:
+                    self._told_plan = order.lr_decay.tokens
+                    self._on_message(Warned(_PLAN_IS_DONE))
+            await self._give(order, base_N)
 
-    async def _give(self, order: Base | Stop, vectors: StateVectors, base_N: Vector) -> None:
-        place, there_N = await self._bases.lend(base_N)
-        vectors.move_base(base_N, there_N)
-        self._given.append(place)
+    async def _give(self, order: Base | Stop, base_N: Readable) -> None:
+        self._given.append(given := await self._share(base_N))
         self._is_free.clear()
         self._control.grant()
-        self._write(msgspec.structs.replace(order, place=place))
+        self._write(msgspec.structs.replace(order, table=given.version.table))
+
+    async def _share(self, base_N: Readable) -> StoredVector:
+        """A pin in the shared store. A peer's own heads lie there already."""
+        return await StoredVector.by_turns(self.shared.grid, base_N, self.shared.bases)
+
+    def _drop_older_bases(self) -> None:
+        while len(self._given) > 1:
+            self._given.pop(0).release()
 
     def reads(self, round_number: int) -> bool:
-        return self._handed_over != round_number
+        return False
 
     async def release(self) -> None:
         if self._giving is not None:
@@ -293,30 +293,30 @@ class NodeEnd:
         elif self._update is not None and not self._update.done():
             self._write(order)
 
-    async def score(self, base_N: np.ndarray) -> Losses | None:
+    async def score(self, base_N: Readable) -> Losses | None:
         """The loss of a base on the trainer's held-out data, or on pieces of it; infinite if it is no finite number.
 
         None if the trainer has no such data. A trainer at work scores between two steps.
         """
         self._asked += 1
         number = self._asked
-        place, _ = await self._bases.lend(base_N)
-        score = self._score = asyncio.get_running_loop().create_future()
-        self._control.grant()
-        self._write(Score(number, place))
-        try:
+        # A trainer may still read after a cancelled call has released the base. Its answer is then ignored.
+        with await self._share(base_N) as given:
+            score = self._score = asyncio.get_running_loop().create_future()
+            self._control.grant()
+            self._write(Score(number, given.version.table))
             return await score
-        finally:
-            # A trainer may still read this place after a cancelled call. Its answer is then ignored.
-            self._bases.take_back(place)
 
     async def stop(self, head: Head, reason: str, limit_s: float) -> None:
         """Hands the trainer the final base, if the trainer lets go of the old one within `limit_s`."""
-        base_N = head.base_N
-        with suppress(TimeoutError):
+        with _pinned(head.base_N) as base_N, suppress(TimeoutError):
             async with asyncio.timeout(limit_s):
                 await self.release()
-                await self._give(Stop(head.round, reason), head.vectors, base_N)
+                await self._give(Stop(head.round, reason), base_N)
 
     def _write(self, message: FromNode) -> None:
         self._control.write(msgspec.json.encode(message) + b"\n")
+
+
+def _pinned(base_N: Readable) -> AbstractContextManager[Readable]:
+    return base_N.pin() if isinstance(base_N, StoredVector) else nullcontext(base_N)

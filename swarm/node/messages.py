@@ -128,7 +128,7 @@ class Begin(Message, frozen=True):
 
 
 class Base(Message, frozen=True):
-    """Train for a round, from the base at a place of the shared memory."""
+    """Train for a round, from a base in the shared chunk store."""
 
     round: int
     seconds: float | None = None
@@ -139,7 +139,8 @@ class Base(Message, frozen=True):
     """Whether steps since the last update stay on top of the base, and go into the next update."""
     is_fresh: bool = False
     """Whether the inner optimizer forgets its state."""
-    place: int = 0
+    table: bytes = b""
+    """Names the base (`SharedVectors.base`)."""
     tokens: int = 0
     """Tokens on record before this round, if the schedule follows them."""
     since_s: float | None = None
@@ -157,10 +158,10 @@ class GoOn(Message, frozen=True):
 
 
 class Score(Message, frozen=True):
-    """Score the base at a place; the trainer's own weights stay what they were."""
+    """Score a base; the trainer's own weights stay what they were."""
 
     number: int
-    place: int = 0
+    table: bytes = b""
 
 
 class Finish(Message, frozen=True):
@@ -170,11 +171,11 @@ class Finish(Message, frozen=True):
 
 
 class Stop(Message, frozen=True):
-    """The node is done; the Shared Base of `round` committed rounds lies at a place."""
+    """The node is done; `table` names the Shared Base of `round` committed rounds."""
 
     round: int
     reason: str
-    place: int = 0
+    table: bytes = b""
 
 
 FromTrainer = (

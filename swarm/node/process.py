@@ -22,7 +22,6 @@ from multiaddr import Multiaddr
 from swarm import events
 from swarm.charter import restart as restarts
 from swarm.charter.documents import read_document
-from swarm.charter.manifest import Charter
 from swarm.charter.passport import Passport, SignedPassport
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import process_began_s, process_s, unix_s
@@ -149,7 +148,7 @@ class Node:
         provided.begin(self._config, charter)
         papers.follow(self._config)
         passport = papers.passport(self._run_at_start, outlasts_run=self._hosting is not None)
-        link = await self._link(charter, charter_bytes) if self._config.has_trainer else None
+        link = await self._link(run, charter_bytes) if self._config.has_trainer else None
         self._sink(
             events.CharterReady(
                 path=str(self._state / "charter.toml"),
@@ -158,14 +157,16 @@ class Node:
                 trust=papers.trust,
             )
         )
-        engine = await self._engine(network, run, passport, charter_bytes)
+        store = session.open_store(self._config, None if link is None else link.shared.bases)
+        engine = await self._engine(network, run, passport, charter_bytes, store)
         self._engine_for_progress = self._reports.engine = engine
         return engine, link
 
-    async def _link(self, charter: Charter, charter_bytes: bytes) -> NodeEnd:
+    async def _link(self, run: Run, charter_bytes: bytes) -> NodeEnd:
+        config, charter = self._config, run.charter
         return await NodeEnd.open(
-            self._config.control_fd,
-            SharedVectors(self._config.shared_fd, charter.model.parameters),
+            config.control_fd,
+            SharedVectors.lay_out(config.shared_fd, run.fragments, config.placement, config.file_fd, self._state),
             charter_bytes.decode(),
             charter.model.schema_digest,
             self._reports,
@@ -189,8 +190,10 @@ class Node:
             is_warning = not self._entries and bool(transport.obstacle(self._joins))
             self._sink(events.Note(text=told, is_warning=is_warning, holds_up="" if self._entries else "peer"))
 
-    async def _engine(self, network: Network, run: Run, passport: SignedPassport, charter_bytes: bytes) -> Engine:
-        transport, store = network.transport, session.open_store(self._config)
+    async def _engine(
+        self, network: Network, run: Run, passport: SignedPassport, charter_bytes: bytes, store: DiskStore
+    ) -> Engine:
+        transport = network.transport
         await adopt_state_zero(self._config, run, store, self._say)
         seeds = [peer_of(address) for address in self._entries]
 

@@ -18,11 +18,12 @@ from swarm.state.disk import told
 from swarm.state.history import History
 from swarm.state.run import Run
 from swarm.state.store import DiskStore
+from swarm.vector.chunk_store import ChunkStore
 
 
-def open_store(config: NodeConfig) -> DiskStore:
-    """Opens this peer's state folder as the settings say. Raises StateError."""
-    chunks = ChunkStores(config.placement, Path(config.state))
+def open_store(config: NodeConfig, bases: ChunkStore | None = None) -> DiskStore:
+    """Opens this peer's state folder as the settings say. A trainer shares `bases`. Raises StateError."""
+    chunks = ChunkStores(config.placement, Path(config.state), bases)
     return DiskStore(Path(config.state), kept_snapshots=config.checkpoints, archive=config.archive, chunks=chunks)
 
 

@@ -37,7 +37,7 @@ CUT_OFF = events.Note(
 
 
 class NodeProcess:
-    """A running node. `control` and `shared_fd` belong to its trainer; `next_event` returns its events."""
+    """A running node. `control`, `shared_fd` and `file_fd` belong to its trainer; `next_event` returns its events."""
 
     def __init__(
         self, settings: NodeConfig, data: Sequence[Path] = (), required: str = levels.NONE, scout: Child | None = None
@@ -58,7 +58,8 @@ class NodeProcess:
                 child.close()
             cause = levels.refusal(levels.NAMESPACES, child.sandbox.sentence, required)
             raise PolicyError(cause, Reason.ISOLATION_TOO_LOW)
-        self.control, self.shared_fd = child.control, child.shared_fd
+        self.control, self.shared_fd, self.file_fd = child.control, child.shared_fd, child.file_fd
+        self._child = child
         self._process = child.become(settings)
         self._events: queue.Queue[events.Stamped | None] = queue.Queue()
         self._errors = bytearray()
@@ -130,6 +131,7 @@ class NodeProcess:
                 self._process.kill()
             with suppress(subprocess.TimeoutExpired):
                 self._process.wait(_TICK_S)
+        self._child.close_vectors()
 
     def __enter__(self) -> Self:
         return self

@@ -15,7 +15,7 @@ class Spec(NamedTuple):
     control_fd: int
     """Socket to the node."""
     shared_fd: int
-    """Shared vectors."""
+    """Shared vectors in memory."""
     run: tuple[str, ...]
     """Folders and files that may be read and executed."""
     read: tuple[str, ...]
@@ -34,10 +34,12 @@ class Spec(NamedTuple):
     """Layers above this level are left out."""
     has_driver: bool
     """Whether the program starts an accelerator's driver, which needs a little more at the lower levels."""
+    file_fd: int = -1
+    """Shared vectors in a file, if the program has any."""
 
     @property
-    def descriptors(self) -> tuple[int, int]:
-        return self.control_fd, self.shared_fd
+    def descriptors(self) -> tuple[int, ...]:
+        return tuple(each for each in (self.control_fd, self.shared_fd, self.file_fd) if each >= 0)
 
     def encode(self) -> bytes:
         return json.dumps(self._asdict()).encode()

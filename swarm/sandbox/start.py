@@ -13,6 +13,7 @@ from swarm.sandbox.levels import CONFINED, NONE
 from swarm.sandbox.spec import Spec
 
 CONTROL_VARIABLE, SHARED_VARIABLE = "TAPESTRY_CONTROL_FD", "TAPESTRY_SHARED_FD"
+FILE_VARIABLE = "TAPESTRY_FILE_FD"
 """These variables tell a script in which `swarm.join` is called that it runs as a peer's trainer."""
 SCRATCH_VARIABLE = "TAPESTRY_SCRATCH"
 """Names the one folder that a sandboxed script can write."""
@@ -62,6 +63,7 @@ def start_sandboxed(
     has_driver: bool = False,
     own: Sequence[Path] = (),
     withheld: Collection[str] = (),
+    file_fd: int = -1,
 ) -> subprocess.Popen[bytes]:
     """Starts a command that sees its data, programs and scratch folder, and nothing else.
 
@@ -71,7 +73,7 @@ def start_sandboxed(
     Args:
         command: the program and its arguments.
         control_fd: its end of the socket to the node.
-        shared_fd: the shared vectors.
+        shared_fd: the shared vectors in memory.
         programs: folders and files it may execute, besides Python's.
         data: folders and files it may read.
         scratch: where it may write.
@@ -82,6 +84,7 @@ def start_sandboxed(
         has_driver: whether it starts an accelerator's driver.
         own: other folders that it may write.
         withheld: variables that it does not get of this process's environment.
+        file_fd: the shared vectors in a file.
     """
     spec = Spec(
         parent_pid=os.getpid(),
@@ -97,6 +100,7 @@ def start_sandboxed(
         required=required,
         highest=highest,
         has_driver=has_driver,
+        file_fd=file_fd,
     )
     # A proxy's address may hold a password.
     withheld = {*withheld, *(name for name in os.environ if name.lower().endswith("_proxy"))}
@@ -106,6 +110,7 @@ def start_sandboxed(
         **{name: str(scratch.path.absolute() / "cache" / folder) for name, folder in _CACHES.items()},
         CONTROL_VARIABLE: str(control_fd),
         SHARED_VARIABLE: str(shared_fd),
+        FILE_VARIABLE: str(file_fd),
         SCRATCH_VARIABLE: str(scratch.path.absolute()),
     }
     process = subprocess.Popen(
@@ -114,7 +119,7 @@ def start_sandboxed(
         stdout=output,
         stderr=errors,
         env=environment,
-        pass_fds=(control_fd, shared_fd),
+        pass_fds=spec.descriptors,
     )
     assert process.stdin is not None
     with process.stdin as pipe:

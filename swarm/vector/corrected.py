@@ -8,8 +8,11 @@ the value rounded to nearest. Only integer operations are used: every device giv
 A parameter carries its correction as an attribute. Read and write such a parameter with `values` and `assign`.
 """
 
+import numpy as np
 import torch
 from torch import Tensor
+
+from swarm.vector.grid import Vector
 
 _ATTRIBUTE = "bf16_correction"
 _NAN = 0x7FC00000
@@ -23,10 +26,18 @@ def split(values: Tensor) -> tuple[Tensor, Tensor]:
     return bits.add_(0x80).bitwise_right_shift_(8).to(torch.int16).view(torch.bfloat16), correction
 
 
-def join(rounded: Tensor, correction: Tensor) -> Tensor:
+def join(weights: Tensor, correction: Tensor) -> Tensor:
     """The float32 values of what `split` gave."""
-    bits = rounded.view(torch.int16).to(torch.int32).bitwise_left_shift_(8)
+    bits = weights.view(torch.int16).to(torch.int32).bitwise_left_shift_(8)
     return bits.add_(correction).bitwise_left_shift_(8).view(torch.float32)
+
+
+def rounded(values_n: Vector) -> Vector:
+    """The same as `join(*split(values))`, for an array."""
+    bits_n = np.minimum(values_n.view(np.int32), _NAN)
+    bits_n += 0x80
+    bits_n &= -0x100
+    return bits_n.view(np.float32)
 
 
 def correction_of(parameter: Tensor) -> Tensor | None:
@@ -50,6 +61,6 @@ def assign(parameter: Tensor, new: Tensor, part: slice = slice(None)) -> None:
     """Sets some of a corrected parameter's flattened weights from flat float32 values on any device."""
     correction = correction_of(parameter)
     assert correction is not None
-    rounded, rest = split(new)
-    parameter.detach().view(-1)[part].copy_(rounded)
+    weights, rest = split(new)
+    parameter.detach().view(-1)[part].copy_(weights)
     correction.view(-1)[part].copy_(rest)

@@ -6,19 +6,21 @@ Parameters are ordered by name, so the order follows from the schema alone.
 import hashlib
 import json
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
 
 from swarm.errors import ModelError
-from swarm.vector import staged
-from swarm.vector.grid import Vector
+from swarm.vector import corrected, staged
+from swarm.vector.grid import Readable, Vector, Writable
 
 Schema = tuple[tuple[str, tuple[int, ...]], ...]
 """(name, shape) of every parameter, sorted by name."""
+_PIECE_ELEMENTS = 2**20
+_WINDOW_ELEMENTS = 2**23
 
 
 def named_parameters(module: nn.Module) -> dict[str, torch.Tensor]:
@@ -78,6 +80,51 @@ class Place:
         whole: Any = self.whole.detach()
         return whole.to_local() if self.is_shard else whole
 
+    @property
+    def is_corrected(self) -> bool:
+        """Whether the tensor has a correction now (`swarm.vector.corrected`)."""
+        return corrected.correction_of(self.whole) is not None
+
+    def as_held(self, values_n: Vector) -> Vector:
+        """Float32 values as this tensor would hold them."""
+        if self.is_corrected:
+            return corrected.rounded(values_n)
+        dtype = self.whole.dtype
+        return values_n if dtype.itemsize >= 4 else _as_tensor(values_n).to(dtype).float().numpy()
+
+    def pieces(self, chunk_elements: int = _PIECE_ELEMENTS) -> Iterator["Piece"]:
+        """Small pieces, none of which crosses the end of a chunk. A tensor that is not contiguous is one piece."""
+        start = self.start
+        is_contiguous = self.tensor.is_contiguous()
+        while start < self.stop:
+            chunk_end = (start // chunk_elements + 1) * chunk_elements
+            stop = min(self.stop, chunk_end, start + _PIECE_ELEMENTS) if is_contiguous else self.stop
+            yield Piece(self, slice(start, stop))
+            start = stop
+
+
+class Piece(NamedTuple):
+    """Some neighbouring elements of a tensor."""
+
+    place: Place
+    there: slice
+    """In the flat vector."""
+
+    @property
+    def size(self) -> int:
+        return self.there.stop - self.there.start
+
+    @property
+    def inside(self) -> slice:
+        """In the flattened tensor."""
+        return slice(self.there.start - self.place.start, self.there.stop - self.place.start)
+
+    @property
+    def tensor(self) -> torch.Tensor:
+        """A view of the elements; flat, if the tensor is contiguous."""
+        tensor = self.place.tensor
+        return tensor.view(-1)[self.inside] if tensor.is_contiguous() else tensor
+
 
 def places(named: Mapping[str, torch.Tensor]) -> list[Place]:
     """Places of tensors in the flat vector, in order of their names.
@@ -119,7 +166,7 @@ def gather(named: Mapping[str, torch.Tensor], out_N: Vector) -> None:
     take(places(named), out_N)
 
 
-def scatter(vector_N: Vector, named: Mapping[str, torch.Tensor]) -> None:
+def scatter(vector_N: Readable, named: Mapping[str, torch.Tensor]) -> None:
     """Copies the vector into tensors of any device and floating dtype, in place and outside of autograd.
 
     Raises:
@@ -129,40 +176,71 @@ def scatter(vector_N: Vector, named: Mapping[str, torch.Tensor]) -> None:
     put(vector_N, places(named))
 
 
-def take(from_places: Iterable[Place], out_N: Vector) -> None:
+def take(from_places: Iterable[Place], out_N: Writable) -> None:
     """Copies tensors to their places in `out_N`."""
-    travelling: list[tuple[torch.Tensor, torch.Tensor]] = []
-    for place in from_places:
-        here = torch.from_numpy(out_N[place.start : place.stop]).view(place.tensor.shape)
-        if _travels(place.tensor):
-            travelling.append((place.tensor, here))
-        else:
-            here.copy_(place.tensor)
-    staged.download(travelling)
+    for piece, values_n in read_pieces(piece for place in from_places for piece in place.pieces()):
+        out_N[piece.there] = values_n
 
 
-def put(vector_N: Vector, into_places: Iterable[Place]) -> None:
+def put(vector_N: Readable, into_places: Iterable[Place]) -> None:
     """Copies the vector's elements at these places into their tensors."""
-    travelling: list[tuple[torch.Tensor, torch.Tensor]] = []
-    with torch.no_grad():
-        for place in into_places:
-            piece = vector_N[place.start : place.stop]
-            # torch has no read-only tensors, and warns if it gets such memory
-            source = torch.from_numpy(piece if piece.flags.writeable else piece.copy()).view(place.tensor.shape)
-            if _travels(place.tensor):
-                travelling.append((place.tensor, source))
+    write_pieces((piece, vector_N[piece.there]) for place in into_places for piece in place.pieces())
+
+
+def read_pieces(pieces: Iterable[Piece]) -> Iterator[tuple[Piece, Vector]]:
+    """Each piece with its values, float32 [n]. They may be a view of the tensor."""
+    for window in _windows(pieces):
+        travelling = {number: torch.empty(piece.size) for number, piece in enumerate(window) if _travels(piece.place)}
+        staged.download(((window[number].tensor, here) for number, here in travelling.items()), _PIECE_ELEMENTS)
+        for number, piece in enumerate(window):
+            if piece.place.is_corrected:
+                found = corrected.values(piece.place.whole, piece.inside)
             else:
-                place.tensor.copy_(source)
-        staged.upload(travelling)
+                found = travelling.get(number, piece.tensor)
+            yield piece, found.to("cpu").float().reshape(-1).numpy()
 
 
-def _travels(tensor: torch.Tensor) -> bool:
-    """Whether a tensor lies on an accelerator, in one piece."""
-    return tensor.device.type != "cpu" and tensor.is_contiguous()
+def write_pieces(pieces: Iterable[tuple[Piece, Vector]]) -> None:
+    """Sets pieces to their values, float32 [n], outside of autograd."""
+
+    def travelling() -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        for piece, values_n in pieces:
+            source = _as_tensor(values_n)
+            if piece.place.is_corrected:
+                corrected.assign(piece.place.whole, source.to(piece.place.tensor.device), piece.inside)
+            elif _travels(piece.place):
+                yield piece.tensor, source
+            else:
+                piece.tensor.copy_(source.view(piece.tensor.shape))
+
+    staged.upload(travelling(), _PIECE_ELEMENTS)
 
 
-def check_length(named: Mapping[str, torch.Tensor], vector_N: Vector) -> None:
+def _windows(pieces: Iterable[Piece]) -> Iterator[list[Piece]]:
+    """Groups of pieces that are fetched from a device together."""
+    window: list[Piece] = []
+    elements = 0
+    for piece in pieces:
+        window.append(piece)
+        if (elements := elements + piece.size) >= _WINDOW_ELEMENTS:
+            yield window
+            window, elements = [], 0
+    yield window
+
+
+def _as_tensor(values_n: Vector) -> torch.Tensor:
+    # torch has no read-only tensors, and warns if it gets such memory
+    return torch.from_numpy(values_n if values_n.flags.writeable else values_n.copy())
+
+
+def _travels(place: Place) -> bool:
+    """Whether a plain tensor lies on an accelerator, in one piece."""
+    tensor = place.tensor
+    return tensor.device.type != "cpu" and tensor.is_contiguous() and not place.is_corrected
+
+
+def check_length(named: Mapping[str, torch.Tensor], vector_N: Readable) -> None:
     """Raises ValueError unless the vector has as many elements as the tensors together."""
     due = sum(tensor.numel() for tensor in named.values())
-    if vector_N.shape != (due,):
-        raise ValueError(f"the parameters have {due} elements, the vector has shape {vector_N.shape}")
+    if vector_N.size != due or vector_N[:0].ndim != 1:
+        raise ValueError(f"the parameters have {due} elements, the vector has {vector_N.size}")

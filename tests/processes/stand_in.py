@@ -17,7 +17,7 @@ from swarm.net.lifeline import ignore_stop_signals
 from swarm.node import messages
 from swarm.node.link import TrainerEnd
 from swarm.node.shared import SharedVectors
-from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
+from swarm.sandbox.start import CONTROL_VARIABLE, FILE_VARIABLE, SHARED_VARIABLE
 
 STEPS_S = 0.4
 """Well below the shortest deadline of a round, so that built-in trainers wait for it."""
@@ -27,7 +27,7 @@ LOSS = 5.0
 def train(node: TrainerEnd) -> None:
     charter = files.decode_toml(node.await_charter()).charter
     training, random = charter.training, np.random.default_rng()
-    update_N = SharedVectors(int(os.environ[SHARED_VARIABLE]), charter.model.parameters).update_N
+    update_F = SharedVectors(int(os.environ[SHARED_VARIABLE]), int(os.environ[FILE_VARIABLE])).update_F
     steps = training.round_steps
     tokens = steps * training.batch_size * training.sequence_length
     node.send(messages.TrainerHello(charter.model.schema_digest))
@@ -37,7 +37,7 @@ def train(node: TrainerEnd) -> None:
             case messages.Base(round=awaited):
                 node.send(messages.Progress(awaited, steps, LOSS, tokens, tokens / STEPS_S))
             case None:
-                update_N[:] = random.normal(0.0, training.inner_lr, update_N.size)
+                update_F[:] = random.normal(0.0, training.inner_lr, update_F.size).astype(np.float32)
                 node.send(messages.UpdateMade(awaited, tokens, LOSS, steps, tokens / STEPS_S, STEPS_S / steps))
                 awaited = 0
             case messages.Release():

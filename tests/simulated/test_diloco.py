@@ -55,7 +55,7 @@ class Learning(FakeTrainer):
         update_N = np.empty(ELEMENTS, np.float32)
         for step in range(STEPS):
             if head.round and step == self._delay_steps:
-                self._weights.follow(head.base_N.copy(), [self._fragments.of_round(head.round)], update_N)
+                self._weights.follow(head.base_N.copy(), [self._fragments.of_round(head.round)])
             for _ in range(self._speed):
                 self._inner_step()
         self._weights.take_update(self._fragments.of_round(head.round + 1), update_N, goes_on=self._delay_steps > 0)

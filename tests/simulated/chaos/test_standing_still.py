@@ -20,12 +20,15 @@ from swarm.charter.manifest import RateDecay, Reduce
 from swarm.clock import thread_cpu_s
 from swarm.node.control import ControlSocket
 from swarm.node.link import NodeEnd
-from swarm.node.messages import MAX_REPORT_BYTES
+from swarm.node.messages import MAX_REPORT_BYTES, read_order
 from swarm.node.shared import SharedVectors
 from swarm.node.trainer import Update
 from swarm.state.head import Head
 from swarm.state.vectors import StateVectors
 from swarm.vector.bounds import Buffer
+from swarm.vector.fragments import Fragments
+from swarm.vector.grid import Grid
+from swarm.vector.stored import StoredVector
 from tests.memo import memoised
 from tests.simulation import REGIONS, FakeTrainer, Simulation, make_charter
 
@@ -111,9 +114,9 @@ def test_a_base_goes_to_the_trainer_in_turns(tmp_path: Path) -> None:
         ours, theirs = socket.socketpair()
         theirs.setblocking(False)
         with (tmp_path / "shared").open("w+b") as file:
-            shared = SharedVectors(file.fileno(), ELEMENTS)
-        for place in range(2):
-            shared.base(place)[:] = 0  # its pages are there
+            shared = SharedVectors.lay_out(file.fileno(), Fragments(Grid(ELEMENTS, 2**18)))
+        for warm in [StoredVector.of(shared.grid, bases[0].base_N, shared.bases) for _ in range(2)]:
+            warm.release()  # its pages are there
         end = NodeEnd(ControlSocket(ours, MAX_REPORT_BYTES), shared, "", lambda message: None)
         for time, vectors in enumerate(bases, 1):  # noqa: B007 - `times` reads it
             end.begin(
@@ -126,7 +129,7 @@ def test_a_base_goes_to_the_trainer_in_turns(tmp_path: Path) -> None:
             said = b""
             while said.count(b"\n") < 2:
                 said += await asyncio.get_running_loop().sock_recv(theirs, 4096)
-            assert shared.base(len(end._given) - 1)[-1] == 1
+            assert shared.base(read_order(said.splitlines()[0]).table)[-1:] == 1
             assert said.index(b'"Base"') < said.index(b'"Finish"')
             end._is_free.set()
         theirs.close()

@@ -13,12 +13,16 @@ from torch import nn
 from swarm.charter.manifest import Training
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.node.link import TrainerEnd
-from swarm.node.messages import Base, Busy, FromNode, FromTrainer, Progress, Stop, TrainerHello, UpdateMade
+from swarm.node.messages import Base, Busy, FromNode, FromTrainer, Progress, Score, Stop, TrainerHello, UpdateMade
 from swarm.node.shared import SharedVectors
 from swarm.node.spawn import make_shared_fd
 from swarm.vector.flatten import elements, gather, named_parameters, schema
+from swarm.vector.fragments import Fragments
+from swarm.vector.grid import Grid
+from swarm.vector.stored import StoredVector
 
 _FROM_TRAINER = msgspec.json.Decoder(FromTrainer)
+_CHUNK_ELEMENTS = 1000
 
 
 def vector_of(model: nn.Module) -> np.ndarray:
@@ -38,19 +42,29 @@ class FakeNode:
         self._trainer_socket = trainer
         self._reader = self._socket.makefile("rb")
         self._shared_fd = make_shared_fd()
-        self.shared = SharedVectors(self._shared_fd, elements)
+        self.shared = SharedVectors.lay_out(self._shared_fd, Fragments(Grid(elements, _CHUNK_ELEMENTS)))
+        self.elements = elements
+        self._bases = [StoredVector.zeros(self.shared.grid, self.shared.bases)]
         self.heard: list[FromTrainer] = []
         """All messages but progress, in order."""
 
     def send(self, message: FromNode) -> None:
+        """Sends a message. One that names a base names the last that was `put`."""
+        if isinstance(message, Base | Score | Stop):
+            message = msgspec.structs.replace(message, table=self._bases[-1].version.table)
         self._socket.sendall(msgspec.json.encode(message) + b"\n")
 
+    def put(self, base_N: np.ndarray | float) -> None:
+        """Lays a base into the shared store. All earlier ones stay there."""
+        values_N = np.broadcast_to(np.asarray(base_N, np.float32), self.elements)
+        self._bases.append(StoredVector.of(self.shared.grid, values_N, self.shared.bases))
+
     def give_base(self, round_number: int, base_N: np.ndarray) -> None:
-        self.shared.base_N[:] = base_N
+        self.put(base_N)
         self.send(Base(round_number))
 
     def stop(self, base_N: np.ndarray, round_number: int) -> None:
-        self.shared.base_N[:] = base_N
+        self.put(base_N)
         self.send(Stop(round_number, "the last round is done"))
 
     def hear(self) -> FromTrainer:
@@ -64,7 +78,7 @@ class FakeNode:
     def hear_update(self) -> np.ndarray:
         """A copy of the next update, float32 [N]."""
         assert isinstance(self.hear(), UpdateMade), self.heard
-        return self.shared.update_N.copy()
+        return self.shared.update_F[:].copy()
 
     def wrap(self, model: nn.Module, inner: torch.optim.Optimizer, training: Training) -> SwarmOptimizer:
         return SwarmOptimizer(model, inner, self.trainer, self.shared, training)

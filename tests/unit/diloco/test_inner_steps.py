@@ -47,7 +47,7 @@ def test_a_checkpoint_loaded_after_wrap_is_refused_before_anything_is_handed_in(
 
     def script() -> None:
         node.hear()
-        node.give_base(1, np.full(node.shared.base_N.size, 0.1, np.float32))
+        node.give_base(1, np.full(node.elements, 0.1, np.float32))
 
     with Script(script):
         optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=0.0), training)
@@ -59,7 +59,7 @@ def test_a_checkpoint_loaded_after_wrap_is_refused_before_anything_is_handed_in(
 
 
 def test_the_optimizers_own_state_may_be_loaded_after_wrap(model: nn.Module, node: FakeNode) -> None:
-    base_N = np.full(node.shared.base_N.size, 0.1, np.float32)
+    base_N = np.full(node.elements, 0.1, np.float32)
     before = torch.optim.AdamW(model.parameters(), lr=0.05)
     one_step(model, before)
     with Script(lambda: rounds(node, base_N, 1, keep)):
@@ -71,7 +71,7 @@ def test_the_optimizers_own_state_may_be_loaded_after_wrap(model: nn.Module, nod
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32, torch.float64])
 def test_steps_that_change_nothing_are_an_update_of_zeros(model: nn.Module, node: FakeNode, dtype: torch.dtype) -> None:
-    base_N = np.random.default_rng(0).normal(size=node.shared.base_N.size).astype(np.float32)
+    base_N = np.random.default_rng(0).normal(size=node.elements).astype(np.float32)
     model.to(dtype)
     updates: list[np.ndarray] = []
     with Script(lambda: updates.extend(rounds(node, base_N, 2, keep))):
@@ -84,7 +84,7 @@ def test_steps_that_change_nothing_are_an_update_of_zeros(model: nn.Module, node
 
 
 def test_an_update_in_bfloat16_is_what_the_steps_took_away(model: nn.Module, node: FakeNode) -> None:
-    base_N = np.full(node.shared.base_N.size, 1.003, np.float32)  # 1.0 in bfloat16
+    base_N = np.full(node.elements, 1.003, np.float32)  # 1.0 in bfloat16
     model.to(torch.bfloat16)
     updates: list[np.ndarray] = []
     with Script(lambda: updates.extend(rounds(node, base_N, 1, keep))):

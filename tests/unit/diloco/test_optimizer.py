@@ -74,7 +74,7 @@ def halve(base_N: np.ndarray, update_N: np.ndarray, round_number: int) -> np.nda
 
 def test_diloco_gives_base_minus_weights_and_goes_on_from_the_new_base(model: nn.Module, node: FakeNode) -> None:
     alone = copy.deepcopy(model)
-    base_N = np.full(node.shared.base_N.size, 0.1, np.float32)
+    base_N = np.full(node.elements, 0.1, np.float32)
     updates: list[np.ndarray] = []
     with Script(lambda: updates.extend(rounds(node, base_N, 2, halve))):
         optimizer = node.wrap(model, adamw(model), DILOCO)
@@ -138,7 +138,7 @@ def test_a_round_that_ends_at_any_moment_leads_to_the_next_base(
     model: nn.Module, node: FakeNode, training: Training, steps_before: int, keeps: bool
 ) -> None:
     """Inner steps that are kept stay on top of the next base, and no step is in two updates."""
-    old_N, new_N = np.full((2, node.shared.base_N.size), [[0.125], [0.25]], np.float32)
+    old_N, new_N = np.full((2, node.elements), [[0.125], [0.25]], np.float32)
     updates: list[np.ndarray] = []
     is_so_far, is_sent = threading.Event(), threading.Event()
 
@@ -153,8 +153,8 @@ def test_a_round_that_ends_at_any_moment_leads_to_the_next_base(
             node.send(Release())
             is_sent.set()
         assert node.hear() == Released()
-        node.shared.base(1)[:] = new_N  # the trainer still needs the old base
-        node.send(Base(2, keeps=keeps, place=1))
+        node.put(new_N)
+        node.send(Base(2, keeps=keeps))
         updates.append(node.hear_update())
         node.stop(new_N, 2)
 
@@ -183,8 +183,8 @@ def test_a_round_that_ends_at_any_moment_leads_to_the_next_base(
 @pytest.mark.parametrize("waits", [True, False])
 def test_every_part_of_a_model_is_averaged_in_its_turn(model: nn.Module, node: FakeNode, waits: bool) -> None:
     """Every step takes 2 ** -5 from each weight; each part's update has the steps since its last one."""
-    fragments = Fragments(Grid(node.shared.base_N.size, 4), 3)
-    base_N = np.zeros(node.shared.base_N.size, np.float32)
+    fragments = Fragments(Grid(node.elements, 4), 3)
+    base_N = np.zeros(node.elements, np.float32)
     updates: list[tuple[int, int, np.ndarray]] = []
 
     def script() -> None:
@@ -194,11 +194,11 @@ def test_every_part_of_a_model_is_averaged_in_its_turn(model: nn.Module, node: F
             made = node.hear()
             assert isinstance(made, UpdateMade) and made.round == number
             fragment = fragments.of_round(number)
-            updates.append((fragment, made.steps, node.shared.update_N[: fragments.grid(fragment).elements].copy()))
+            updates.append((fragment, made.steps, node.shared.update_F[: fragments.grid(fragment).elements].copy()))
             for there, _ in fragments.places(fragment):
                 base_N[there] = number
             if number < 9:
-                node.shared.base_N[:] = base_N
+                node.put(base_N)
                 node.send(Base(number + 1, keeps=True))
         node.stop(base_N, 9)
 
@@ -224,7 +224,7 @@ def test_who_does_not_wait_has_every_step_in_one_update_whatever_bases_come(
     model: nn.Module, node: FakeNode, dtype: torch.dtype
 ) -> None:
     """Step i takes 2 ** -i from one weight, and bases come in the middle of it."""
-    bases = [np.full(node.shared.base_N.size, value, np.float32) for value in (1.0, 2.0, 4.0, 8.0)]
+    bases = [np.full(node.elements, value, np.float32) for value in (1.0, 2.0, 4.0, 8.0)]
     updates: list[np.ndarray] = []
     beside: list[float] = []
 
@@ -234,7 +234,7 @@ def test_who_does_not_wait_has_every_step_in_one_update_whatever_bases_come(
         for number, base_N in enumerate(bases[1:], 2):
             updates.append(node.hear_update())
             assert go_on.acquire(timeout=60)
-            node.shared.base_N[:] = base_N
+            node.put(base_N)
             node.send(Base(number, keeps=True))
         updates.append(node.hear_update())
         node.stop(bases[-1], 4)
@@ -263,7 +263,7 @@ def test_who_does_not_wait_has_every_step_in_one_update_whatever_bases_come(
 
 
 def test_a_stop_between_steps_leaves_the_shared_base(model: nn.Module, node: FakeNode) -> None:
-    final_N = np.full(node.shared.base_N.size, 0.3, np.float32)
+    final_N = np.full(node.elements, 0.3, np.float32)
 
     def script() -> None:
         node.hear()
@@ -285,7 +285,7 @@ def test_a_dead_node_is_a_network_error_with_a_sentence(model: nn.Module, node: 
     def script() -> None:
         node.hear()
         if moment != "handshake":
-            node.give_base(1, np.zeros_like(node.shared.base_N))
+            node.give_base(1, np.zeros(node.elements, np.float32))
         if moment == "update":
             node.hear()
         node.die()
@@ -396,7 +396,7 @@ def test_wrong_sizes_are_noticed_before_anything_is_shared(node: FakeNode) -> No
 
     def script() -> None:
         node.hear()
-        node.give_base(1, np.zeros_like(node.shared.base_N))
+        node.give_base(1, np.zeros(node.elements, np.float32))
 
     with pytest.raises(ValueError, match="elements"), Script(script):
         node.wrap(other, adamw(other), DILOCO)
@@ -413,10 +413,10 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 def timed_rounds(node: FakeNode, seconds: list[float]) -> None:
     node.hear()
     for number, planned_s in enumerate(seconds, 1):
-        node.shared.base_N[:] = 0
+        node.put(0)
         node.send(Base(number, planned_s))
         assert isinstance(node.hear(), UpdateMade)
-    node.stop(node.shared.base_N, len(seconds))
+    node.stop(np.zeros(node.elements, np.float32), len(seconds))
 
 
 @pytest.mark.parametrize("training", [DILOCO, GRADIENT], ids=["diloco", "gradient"])
@@ -466,12 +466,12 @@ def test_a_loop_that_cuts_its_last_step_to_what_is_left_wastes_less_than_its_sma
 def test_what_there_is_is_handed_over_when_the_node_asks(model: nn.Module, node: FakeNode) -> None:
     def script() -> None:
         node.hear()
-        node.shared.base_N[:] = 0
+        node.put(0)
         node.send(Base(1, 3600.0))
         node.send(Finish(1))
         node.hear()
         node.send(Finish(1))  # crosses the update on its way
-        node.stop(node.shared.base_N, 1)
+        node.stop(np.zeros(node.elements, np.float32), 1)
 
     with Script(script):
         optimizer = node.wrap(model, adamw(model), DILOCO)
@@ -484,8 +484,8 @@ def test_what_there_is_is_handed_over_when_the_node_asks(model: nn.Module, node:
 
 def test_a_waiting_trainer_scores_a_base_and_keeps_its_own_weights(model: nn.Module, node: FakeNode) -> None:
     """Scoring leaves the weights as they were, bit for bit; otherwise the next update would be another."""
-    base_N = np.full(node.shared.base_N.size, 0.1, np.float32)
-    candidate_N = np.full(node.shared.base_N.size, 0.2, np.float32)
+    base_N = np.full(node.elements, 0.1, np.float32)
+    candidate_N = np.full(node.elements, 0.2, np.float32)
     answers: list[object] = []
     updates: list[np.ndarray] = []
 
@@ -494,7 +494,7 @@ def test_a_waiting_trainer_scores_a_base_and_keeps_its_own_weights(model: nn.Mod
         node.give_base(1, base_N)
         updates.append(node.hear_update())
         for number in (1, 2, 3):
-            node.shared.base_N[:] = candidate_N
+            node.put(candidate_N)
             node.send(Score(number))
             answers.append(node.hear())
         node.give_base(2, base_N)
@@ -525,7 +525,7 @@ def test_who_is_sent_on_makes_steps_for_the_next_round_and_scores_between_them(
 
     The memory of that update stays unchanged until the next base.
     """
-    base_N = np.full(node.shared.base_N.size, 0.1, np.float32)
+    base_N = np.full(node.elements, 0.1, np.float32)
     updates: list[np.ndarray] = []
     scored: list[object] = []
     made = threading.Event()
@@ -536,11 +536,11 @@ def test_who_is_sent_on_makes_steps_for_the_next_round_and_scores_between_them(
         updates.append(node.hear_update())
         node.send(GoOn())
         made.wait(30)
-        node.shared.base_N[:] = 7.0
+        node.put(7.0)
         node.send(Score(1))
         scored.append(node.hear())
-        updates.append(node.shared.update_N.copy())
-        node.shared.base_N[:] = base_N
+        updates.append(node.shared.update_F[:].copy())
+        node.put(base_N)
         node.send(Base(2, keeps=True))
         updates.append(node.hear_update())
         node.stop(base_N, 1)
@@ -568,7 +568,7 @@ def test_who_is_sent_on_makes_steps_for_the_next_round_and_scores_between_them(
 
 
 def test_who_sits_out_beside_an_update_waits_for_a_word(model: nn.Module, node: FakeNode) -> None:
-    base_N = np.full(node.shared.base_N.size, 0.1, np.float32)
+    base_N = np.full(node.elements, 0.1, np.float32)
 
     def script() -> None:
         assert isinstance(node.hear(), TrainerHello)
@@ -590,7 +590,7 @@ def test_who_sits_out_beside_an_update_waits_for_a_word(model: nn.Module, node: 
 def test_scoring_needs_no_room_for_the_model_twice(
     model: nn.Module, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    base_N = np.full(node.shared.base_N.size, 0.1, np.float32)
+    base_N = np.full(node.elements, 0.1, np.float32)
     to, kept = torch.Tensor.to, []
 
     def watched(tensor: torch.Tensor, *args: object, **options: object) -> torch.Tensor:
@@ -623,7 +623,7 @@ def test_scoring_needs_no_room_for_the_model_twice(
 
 
 def test_a_trainer_without_held_out_data_says_so(model: nn.Module, node: FakeNode) -> None:
-    base_N = np.zeros(node.shared.base_N.size, np.float32)
+    base_N = np.zeros(node.elements, np.float32)
 
     def script() -> None:
         node.hear()
@@ -638,7 +638,7 @@ def test_a_trainer_without_held_out_data_says_so(model: nn.Module, node: FakeNod
 
 
 def test_who_sits_out_makes_no_step_and_follows(model: nn.Module, node: FakeNode) -> None:
-    base_N = np.full(node.shared.base_N.size, 0.1, np.float32)
+    base_N = np.full(node.elements, 0.1, np.float32)
     with Script(lambda: rounds(node, base_N, 2, lambda base_N, update_N, _: base_N + 1)):
         optimizer = node.wrap(model, adamw(model), DILOCO)
         optimizer.receipt = lambda steps: Receipt(SPENT, steps)
@@ -654,11 +654,11 @@ def test_who_sits_out_makes_no_step_and_follows(model: nn.Module, node: FakeNode
 
 @pytest.mark.parametrize("late", [Finish(1), Release()])
 def test_who_sits_out_still_listens(model: nn.Module, node: FakeNode, late: Finish | Release) -> None:
-    base_N = np.full(node.shared.base_N.size, 0.1, np.float32)
+    base_N = np.full(node.elements, 0.1, np.float32)
 
     def script() -> None:
         assert isinstance(node.hear(), TrainerHello)
-        node.shared.base_N[:] = base_N
+        node.put(base_N)
         node.send(Base(1, 3600.0))
         node.send(late)
         assert isinstance(node.hear(), UpdateMade if isinstance(late, Finish) else Released)

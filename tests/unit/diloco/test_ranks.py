@@ -53,7 +53,7 @@ def converse(node: FakeNode, training: Training) -> list[np.ndarray]:
     updates: list[np.ndarray] = []
     assert isinstance(node.hear(), TrainerHello)
     for number in range(1, ROUNDS + 1):
-        node.shared.base_N[:] = base_N
+        node.put(base_N)
         node.send(Base(number, keeps=number > 1))
         fragment = fragments.of_round(number)
         updates.append(node.hear_update()[: fragments.grid(fragment).elements])

@@ -14,6 +14,8 @@ from swarm.node.messages import Base, FromTrainer, Warned
 from swarm.node.shared import SharedVectors
 from swarm.node.spawn import make_shared_fd
 from swarm.state.run import Run
+from swarm.vector.fragments import Fragments
+from swarm.vector.grid import Grid
 from tests.governing import changed
 from tests.unit.state.samples import small_charter, zero_head
 
@@ -24,13 +26,13 @@ def test_the_rules_of_the_head_count_and_not_those_of_the_first_charter(decay: R
         ours, theirs = socket.socketpair()
         trainer, head = TrainerEnd(theirs), zero_head(Run(small_charter()))
         charter = msgspec.structs.replace(head.rules.charter, lr_decay=decay)
-        shared = SharedVectors(make_shared_fd(), head.base_N.size)
+        shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
         end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", lambda _: None)
         end.tokens_at = lambda round_number, digest: 70
         end.begin(replace(head, rules=replace(head.rules, charter=charter)))
         trainer.await_charter()
         try:
-            return await asyncio.to_thread(trainer.receive)
+            return msgspec.structs.replace(await asyncio.to_thread(trainer.receive), table=b"")
         finally:
             theirs.close()
 
@@ -44,13 +46,13 @@ def test_the_trainer_gets_an_amended_rate_and_the_end_of_the_plan_is_reported() 
         ours, theirs = socket.socketpair()
         trainer, head = TrainerEnd(theirs), zero_head(Run(small_charter()))
         charter = changed(head.rules.charter, training={"inner_lr": 0.5}, lr_decay={"tokens": 60})
-        shared = SharedVectors(make_shared_fd(), head.base_N.size)
+        shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
         end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", said.append)
         end.tokens_at = lambda round_number, digest: 70
         end.begin(replace(head, rules=replace(head.rules, charter=charter, in_force=RulesId(1))))
         trainer.await_charter()
         with theirs:
-            return await asyncio.to_thread(trainer.receive)
+            return msgspec.structs.replace(await asyncio.to_thread(trainer.receive), table=b"")
 
     assert asyncio.run(heard()) == Base(1, None, RateDecay(tokens=60), tokens=70, inner_lr=0.5)
     (warned,) = said

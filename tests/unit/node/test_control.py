@@ -19,6 +19,8 @@ from swarm.node.messages import MAX_REPORT_BYTES, Begin, Confined, Progress, Tra
 from swarm.node.shared import SharedVectors
 from swarm.node.spawn import make_shared_fd
 from swarm.sandbox import levels
+from swarm.vector.fragments import Fragments
+from swarm.vector.grid import Grid
 
 LIMIT_S = 20.0
 
@@ -128,7 +130,7 @@ def listen(*lines: bytes) -> tuple[list[Any], str]:
 
     async def run() -> None:
         node, trainer = socket.socketpair()
-        shared = SharedVectors(make_shared_fd(), 4)
+        shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(4, 64)))
         end = await NodeEnd.open(node.detach(), shared, "the charter", "digest", heard.append)
         assert msgspec.json.decode(trainer.recv(100), type=Begin).charter == "the charter"
         trainer.sendall(b"".join(line + b"\n" for line in lines))

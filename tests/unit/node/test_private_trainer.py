@@ -25,6 +25,8 @@ from swarm.state.records import Record
 from swarm.state.roster import read_join
 from swarm.state.run import Run
 from swarm.state.stated import newest_spending
+from swarm.vector.fragments import Fragments
+from swarm.vector.grid import Grid
 from tests.simulation import peer_identity
 from tests.unit.state.samples import MadeRound, ballot_led_by, join_of, make_chain, small_charter, zero_head
 
@@ -118,14 +120,14 @@ def test_an_update_without_a_good_receipt_reaches_nobody(tmp_path: Path) -> None
     async def updates() -> list[tuple[Update, float]]:
         ours, theirs = socket.socketpair()
         head = zero_head(Run(small_charter()))
-        shared = SharedVectors(make_shared_fd(), head.base_N.size)
+        shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
         private = Private(Spending(tmp_path, lambda _: None), STEP_TOKENS)
         end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", heard.append, private)
         listening = asyncio.create_task(end.listen())
         found: list[tuple[Update, float]] = []
         for given in (receipt(10), None, receipt(9), receipt(16)):
             future = end.begin(head)
-            shared.update_N[:] = 2.0
+            shared.update_F[:] = 2.0
             made = UpdateMade(head.round + 1, 999, 0.5, 3, 77.0, receipt=given)
             theirs.sendall(msgspec.json.encode(made) + b"\n")
             update = await asyncio.wait_for(future, 10)

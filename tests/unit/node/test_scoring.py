@@ -14,6 +14,8 @@ from swarm.node.shared import SharedVectors
 from swarm.node.spawn import make_shared_fd
 from swarm.state.run import Run
 from swarm.state.vectors import StateVectors
+from swarm.vector.fragments import Fragments
+from swarm.vector.grid import Grid
 from tests.unit.state.samples import small_charter, zero_head
 
 HEAD = zero_head(Run(small_charter()))
@@ -42,7 +44,7 @@ class Trainer:
 def play(scene: Callable[[Trainer], Awaitable[None]]) -> None:
     async def main() -> None:
         ours, theirs = socket.socketpair()
-        shared = SharedVectors(make_shared_fd(), HEAD.base_N.size)
+        shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(HEAD.base_N.size, 64)))
         end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", lambda _: None)
         trainer = Trainer(theirs, end, shared)
         listening = asyncio.create_task(end.listen())
@@ -66,9 +68,9 @@ def test_a_trainer_at_work_scores_between_two_steps_and_its_update_is_still_want
         assert isinstance(given, Base)
         scoring = asks(trainer)
         asked = await trainer.hears()
-        assert isinstance(asked, Score) and asked.place != given.place
-        assert np.array_equal(trainer.shared.base(asked.place), CANDIDATE_N)
-        assert np.array_equal(trainer.shared.base(given.place), HEAD.base_N), "the trainer still reads it"
+        assert isinstance(asked, Score) and asked.table != given.table
+        assert np.array_equal(trainer.shared.base(asked.table)[:], CANDIDATE_N)
+        assert np.array_equal(trainer.shared.base(given.table)[:], HEAD.base_N), "the trainer still reads it"
         trainer.say(UpdateMade(1, 7, None, 2))  # it was on its way
         assert (await update).tokens == 7
         trainer.say(Scored(1, 0.5))
@@ -101,8 +103,8 @@ def test_what_is_scored_stays_though_a_base_is_given_meanwhile() -> None:
         trainer.end.begin(following)
         given = await trainer.hears()
         assert isinstance(given, Base)
-        assert np.array_equal(trainer.shared.base(asked.place), CANDIDATE_N)
-        assert np.array_equal(trainer.shared.base(given.place), following.base_N)
+        assert np.array_equal(trainer.shared.base(asked.table)[:], CANDIDATE_N)
+        assert np.array_equal(trainer.shared.base(given.table)[:], following.base_N)
         trainer.say(Scored(1, 0.25))
         assert await scoring == 0.25
 

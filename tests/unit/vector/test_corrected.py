@@ -2,16 +2,17 @@
 
 import torch
 
-from swarm.vector.corrected import join, split
+from swarm.vector.corrected import join, rounded, split
 
 
 def test_values_keep_sixteen_bits_and_their_rounded_part_is_the_nearest() -> None:
     random = torch.Generator().manual_seed(0)
     values = torch.randn(200_000, generator=random) * 10 ** torch.linspace(-20, 20, 200_000)
-    rounded, correction = split(values)
-    held = join(rounded, correction)
+    weights, correction = split(values)
+    held = join(weights, correction)
+    assert torch.equal(torch.from_numpy(rounded(values.numpy())), held)
     assert ((held - values).abs() <= values.abs() * 2**-16).all()
-    assert ((rounded.float() - held).abs() <= (held.bfloat16().float() - held).abs()).all()
+    assert ((weights.float() - held).abs() <= (held.bfloat16().float() - held).abs()).all()
     assert torch.equal(join(*split(held)), held)
 
 

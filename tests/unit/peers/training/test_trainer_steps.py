@@ -56,7 +56,7 @@ class Node(FakeNode):
     decay: RateDecay
 
     def give_base(self, round_number: int, base_N: np.ndarray) -> None:
-        self.shared.base_N[:] = base_N
+        self.put(base_N)
         self.send(Base(round_number, lr_decay=self.decay))
 
     def hear(self) -> FromTrainer:
