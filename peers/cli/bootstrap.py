@@ -10,7 +10,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from peers.cli.output import JsonFlag, show
-from peers.running.options import ANNOUNCE_HELP, CHECKPOINT_DISK_HELP, FORWARD_HELP, checkpoint_bytes
+from peers.running.options import (
+    ANNOUNCE_HELP,
+    CHECKPOINT_DISK_HELP,
+    FORWARD_HELP,
+    MEMORY_HELP,
+    checkpoint_bytes,
+    memory_limit_bytes,
+)
 from swarm.node.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, IDENTITY_NAME, INVITE_NAME
 
 if TYPE_CHECKING:
@@ -59,6 +66,7 @@ def bootstrap(
         typer.Option(metavar="INVITE", help="Invite or multiaddr of a peer with the model, if the state was lost."),
     ] = None,
     checkpoint_disk: Annotated[float | None, typer.Option(metavar="GB", help=CHECKPOINT_DISK_HELP)] = None,
+    memory_gb: Annotated[float | None, typer.Option(metavar="GB", help=MEMORY_HELP)] = None,
     plain: Annotated[bool, typer.Option("--plain", help="Only let peers in: keep no model, and do not vote.")] = False,
     anyway: Annotated[
         bool, typer.Option("--anyway", help="Be an auxiliary peer even on a small machine, or with a new state folder.")
@@ -102,7 +110,7 @@ def bootstrap(
     leave_imports_out_of_collections()
     address = parse_listen_address(listen)
     chosen = parse_announced(announce or ())
-    budget_bytes = checkpoint_bytes(checkpoint_disk)
+    budget_bytes, granted_bytes = checkpoint_bytes(checkpoint_disk), memory_limit_bytes(memory_gb)
     signed = files.read(charter)
     folder = state or place_of(signed.charter)
     folder.mkdir(parents=True, exist_ok=True)
@@ -117,7 +125,16 @@ def bootstrap(
         _log(me, event)
 
     joins = ways_in(join or (), run.id).addresses
-    start = Start(path=charter, charter=run.charter, me=me, state=folder, plain=plain, anyway=anyway, joins=bool(join))
+    start = Start(
+        path=charter,
+        charter=run.charter,
+        me=me,
+        state=folder,
+        plain=plain,
+        anyway=anyway,
+        joins=bool(join),
+        granted_bytes=granted_bytes,
+    )
     is_peer = is_auxiliary(start, _say)
     if (join or budget_bytes is not None) and not is_peer:
         option = "--join" if join else "--checkpoint-disk"
@@ -175,6 +192,7 @@ def bootstrap(
             run_id=run.id,
             has_trainer=False,
             checkpoint_bytes=budget_bytes,
+            placement=start.needs.placement,
             lock_fd=lock_fd,
         )
         with outlasting_output():

@@ -2,12 +2,13 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 from peers.machine.accelerator import cpu
 from peers.machine.fit import Fit, compare
-from peers.machine.needs import Choices, needs_of
-from peers.machine.resources import room_here
+from peers.machine.needs import Choices, Needs, needs_of
+from peers.machine.resources import Room, room_here
 from swarm.charter.manifest import Charter
 from swarm.errors import DeviceError, StateError, UsageError
 from swarm.identity.peer_id import PeerId
@@ -35,6 +36,16 @@ class Start:
     anyway: bool = False
     joins: bool = False
     """Whether the node was given the address of a peer."""
+    granted_bytes: int | None = None
+    """The value of `--memory-gb`."""
+
+    @cached_property
+    def room(self) -> Room:
+        return room_here(self.state, cpu(), self.granted_bytes)
+
+    @cached_property
+    def needs(self) -> Needs:
+        return needs_of(self.charter, Choices(has_trainer=False, memory_bytes=self.room.planned_bytes))
 
 
 def has_lost_state(start: Start) -> bool:
@@ -63,7 +74,7 @@ def is_auxiliary(start: Start, warn: Callable[[str], None]) -> bool:
             f"this run has begun, and {start.state} holds nothing of it: give --state with the node's earlier folder, "
             "or --join with the address of a running peer. If nobody has trained yet, --anyway begins at round 0"
         )
-    found = compare(needs_of(start.charter, Choices(has_trainer=False)), room_here(start.state, cpu()))
+    found = compare(start.needs, start.room)
     short = "; ".join(each.sentence for each in found if each.fit is Fit.TOO_SMALL)
     if short and not start.anyway:
         cause = f"{short}: move {start.path.parent} and {start.state} to a larger machine, or try --anyway"

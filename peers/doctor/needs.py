@@ -34,7 +34,7 @@ def needs(
         device_bytes=device.memory_bytes,
         checkpoints=checkpoints,
         has_bf16="bf16" in device.precisions,
-        memory_bytes=room.memory_bytes or device.memory_bytes,
+        memory_bytes=room.planned_bytes or cpu().memory_bytes,
     )
     found = needs_of(files.read(charter).charter, choices)
     held = [] if found.frozen is None else [good("frozen weights", frozen_in_words(found.frozen))]

@@ -6,7 +6,7 @@ from enum import StrEnum
 from pathlib import Path
 
 from peers.machine.accelerator import Form
-from peers.machine.needs import DRIVER_BYTES, Choices, Needs, needs_of
+from peers.machine.needs import DRIVER_BYTES, Choices, Needs, needs_of, rungs_for
 from peers.machine.resources import Room
 from peers.terminal.figures import in_bytes, in_mbit_s
 from swarm.charter import files
@@ -17,7 +17,7 @@ _TOO_LITTLE = 0.85
 """Share of the need below which a peer cannot work: the needs are right within 15 %."""
 _TIGHT = 1.1
 """Below so many times the need, other programs may take memory or disk that a peer counts on."""
-LINK = "link speed"
+LINK, GRANTED = "link speed", "memory"
 REFERENCE_BPS = 100e6
 """The speed assumed for a link whose speed is unknown."""
 
@@ -49,19 +49,15 @@ class Comparison:
     @property
     def sentence(self) -> str:
         needed, there = map(in_mbit_s if self.what == LINK else in_bytes, (self.needed, self.there))
-        return f"the run needs {needed} of {self.what}, and this machine has {there}"
+        whose = "--memory-gb allows" if self.what == GRANTED else "this machine has"
+        return f"the run needs {needed} of {self.what}, and {whose} {there}"
 
 
 def compare(needs: Needs, room: Room) -> tuple[Comparison, ...]:
     """Compares everything that this machine reports."""
     found: list[Comparison] = []
     if room.memory_bytes is not None:
-        remedy = (
-            "raise the limit of this container or service (`docker run --memory`, MemoryMax=)"
-            if room.is_limited
-            else "end other programs, or take a machine with more memory"
-        )
-        found.append(Comparison("free memory", needs.memory_bytes, room.memory_bytes, remedy))
+        found.append(_of_memory(needs, room, room.memory_bytes))
     if needs.accelerator_bytes and room.accelerator_bytes is not None:
         found.append(_of_accelerator(needs, room.accelerator_bytes, room.accelerator_free_bytes))
     if room.disk_bytes is not None:
@@ -71,6 +67,17 @@ def compare(needs: Needs, room: Room) -> tuple[Comparison, ...]:
         remedy = "try again while nothing else uses the link, or take part where it is faster"
         found.append(Comparison(LINK, needs.least_link_bps, room.link_bps, remedy))
     return tuple(found)
+
+
+def _of_memory(needs: Needs, room: Room, there_bytes: int) -> Comparison:
+    if room.is_granted:  # the user's limit is a promise, so it has no tolerance
+        return Comparison(GRANTED, needs.memory_bytes, there_bytes, "raise --memory-gb", least_share=1)
+    remedy = (
+        "raise the limit of this container or service (`docker run --memory`, MemoryMax=)"
+        if room.is_limited
+        else "end other programs, or take a machine with more memory"
+    )
+    return Comparison("free memory", needs.memory_bytes, there_bytes, remedy)
 
 
 def _of_accelerator(needs: Needs, total_bytes: int, free_bytes: int | None) -> Comparison:
@@ -119,6 +126,7 @@ def check_fit(charter: Path, planned: Planned) -> list[str]:
         rules = files.read(charter).charter
     except CharterError:
         return []  # the node reports the error
+    _check_rung(rules, planned.choices)
     needs = planned.needs(rules)
     if 0 < planned.upload_bps < needs.least_link_bps:
         least = in_mbit_s(needs.least_link_bps)
@@ -134,6 +142,19 @@ def check_fit(charter: Path, planned: Planned) -> list[str]:
     tight = (each for each in found if each.fit is Fit.TIGHT)
     said = [each.sentence + (", which is tight" if each.least_share else f": {each.remedy}") for each in tight]
     return short + said + _without_effect(planned.choices, is_adapter=rules.model.is_adapter)
+
+
+def _check_rung(charter: Charter, choices: Choices) -> None:
+    if choices.rung == "auto" or choices.rung in rungs_for(charter, choices):
+        return
+    why = "passes layers through an accelerator, and the CPU trains here"
+    if charter.model.is_adapter:
+        why = "is for runs that train all weights, and this one trains an adapter"
+    elif charter.training.mode != "diloco":
+        why = f"is for runs in mode diloco, and this one is in mode {charter.training.mode}"
+    elif choices.is_private:
+        why = "does not work with differential privacy, which the policy demands"
+    raise UsageError(f"--rung {choices.rung} {why}: leave it out")
 
 
 def _without_effect(choices: Choices, *, is_adapter: bool) -> list[str]:

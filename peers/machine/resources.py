@@ -4,7 +4,7 @@ Asks the kernel and never torch: a peer measures before anything slow is importe
 """
 
 import shutil
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import psutil
@@ -23,6 +23,10 @@ class Room:
     memory_bytes: int | None
     is_limited: bool = False
     """Whether the limit of a container or a service decides."""
+    is_granted: bool = False
+    """Whether `--memory-gb` decides."""
+    swap_bytes: int = 0
+    """The part of `memory_bytes` that is swap space."""
     accelerator_bytes: int | None = None
     """Memory of the smallest accelerator that will train; None if the CPU trains."""
     accelerator_free_bytes: int | None = None
@@ -32,13 +36,16 @@ class Room:
     link_bps: float | None = None
     """The rated speed of the network interface; the link behind it may be slower."""
 
+    @property
+    def planned_bytes(self) -> int:
+        """The memory that a peer plans with; 0 if unknown. Vectors in swap space would be files, only slower."""
+        return 0 if self.memory_bytes is None else max(1, self.memory_bytes - self.swap_bytes)
 
-def room_here(state: Path, device: Device) -> Room:
-    """The room for a peer with this state folder that trains on this device."""
-    free_bytes, is_limited = _memory()
-    return Room(
-        memory_bytes=free_bytes,
-        is_limited=is_limited,
+
+def room_here(state: Path, device: Device, granted_bytes: int | None = None) -> Room:
+    """The room for a peer with this state folder that trains on this device, and may take so much memory."""
+    return replace(
+        _memory(granted_bytes),
         accelerator_bytes=None if device.kind == "cpu" else device.memory_bytes,
         accelerator_free_bytes=device.free_bytes,
         disk_bytes=_disk(state),
@@ -46,13 +53,19 @@ def room_here(state: Path, device: Device) -> Room:
     )
 
 
-def _memory() -> tuple[int | None, bool]:
+def _memory(granted_bytes: int | None) -> Room:
     try:
         memory = cgroup.memory()
         free_bytes = memory.free_bytes(psutil.swap_memory().free)
     except OSError:
-        return None, False
-    return free_bytes, free_bytes == memory.left_bytes
+        return Room(memory_bytes=granted_bytes, is_granted=granted_bytes is not None)
+    most_bytes = min(free_bytes, granted_bytes or free_bytes)
+    return Room(
+        memory_bytes=most_bytes,
+        is_limited=most_bytes == memory.left_bytes,
+        is_granted=most_bytes == granted_bytes,
+        swap_bytes=max(0, most_bytes - memory.free_bytes()),
+    )
 
 
 def _disk(state: Path) -> int | None:

@@ -125,6 +125,21 @@ def least_sharded_bytes(shape: Shape, length: int, ranks: int) -> int:
     return round(max(in_passes, at_end))
 
 
+def least_lean_bytes(shape: Shape, length: int) -> int:
+    """The same on the lean rung, whose weights need no cast, and whose gradients and activations are bf16."""
+    inputs = HALF_BYTES * length * shape.layers * shape.width
+    of_head = HALF_BYTES * shape.of_embedding
+    waiting, at_end = (of_head, 3 * of_head) if shape.is_tied else (0, of_head)
+    in_layer = HALF_BYTES * length * shape.kept_by_layer
+    return max(inputs + of_head + piece_bytes(shape, length), inputs + waiting + in_layer, at_end)
+
+
+def least_streamed_bytes(shape: Shape, length: int) -> int:
+    """All that the device holds on the streamed rung: a layer with its gradient, and the next one on its way."""
+    largest = max(shape.of_layer, shape.of_embedding)
+    return least_lean_bytes(shape, length) + 3 * HALF_BYTES * largest
+
+
 def muon_bytes(largest: int, total: int) -> int:
     """For Muon's step on matrices of `total` elements, of which the largest has `largest`. The passes are over then."""
     return FLOAT_BYTES * _MUON_COPIES * max(largest, min(total, MUON_STACK_ELEMENTS))

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from peers.data.policy_help import faults, policy_text, unlabelled
-from peers.running.options import Options, checkpoint_bytes, sandbox_level
+from peers.running.options import Options, checkpoint_bytes, memory_limit_bytes, sandbox_level
 from peers.running.public_name import typed_name
 from swarm.charter import passport as passports
 from swarm.charter import restart
@@ -26,7 +26,7 @@ from swarm.sovereignty.policy import POLICY_NAME
 
 _OF_TRAINERS = (
     *("data", "policy", "seed", "data_disk", "sink"),
-    *("trainer", "device", "devices", "split", "inner_state", "frozen", "threads", "sandbox"),
+    *("trainer", "device", "devices", "rung", "split", "inner_state", "frozen", "threads", "sandbox"),
 )
 
 
@@ -38,6 +38,8 @@ def check_ready(typed: Options) -> list[str]:
     """
     _check_no_trainer(typed)
     typed_name(typed.name)
+    memory_limit_bytes(typed.memory_gb)
+    _check_rung(typed)
     causes = [*_addresses(typed), *_papers(typed), *_data(typed)]
     if not causes:
         script_words(typed.trainer)
@@ -62,6 +64,19 @@ def _check_no_trainer(typed: Options) -> None:
         raise UsageError(f"--no-trainer trains nothing: leave out {given}")
     if checkpoint_bytes(typed.checkpoint_disk) is not None and not typed.no_trainer:
         raise UsageError("--checkpoint-disk is for an auxiliary peer: add --no-trainer, or keep more --checkpoints")
+
+
+def _check_rung(typed: Options) -> None:
+    if typed.rung == "auto":
+        return
+    if typed.trainer:
+        raise UsageError("--rung is for the built-in trainer: your script holds its model as it likes")
+    if typed.rung != "float32" and typed.split == "parts":
+        raise UsageError(f"--split parts shards float32 weights: leave it out, or --rung {typed.rung}")
+    if typed.rung == "streamed" and typed.device == "cpu":
+        raise UsageError("--rung streamed passes layers through an accelerator: on a CPU, lean takes least memory")
+    if typed.rung == "streamed" and (typed.devices or 1) > 1:
+        raise UsageError("--rung streamed uses one accelerator: leave out --devices")
 
 
 def _check_together(typed: Options) -> list[str]:

@@ -13,7 +13,7 @@ from peers.data.gather import DataFile
 from peers.data.handover import Given
 from peers.data.progress import shown_progress
 from peers.data.shards.own import place_for
-from peers.machine.accelerator import Device, devices_to_use
+from peers.machine.accelerator import Device, cpu, devices_to_use
 from peers.machine.discovery import find
 from peers.machine.fit import Planned
 from peers.machine.needs import Choices
@@ -22,14 +22,16 @@ from peers.machine.sandbox_level import HIGHEST, Allowed, choose_level
 from peers.models.frozen_files import here_bytes
 from peers.models.locate import resolve
 from peers.running.checks import script_words
-from peers.running.options import Options, checkpoint_bytes, sandbox_level
+from peers.running.options import Options, checkpoint_bytes, memory_limit_bytes, sandbox_level
 from peers.running.screen import Screen
 from peers.running.sinks import parse_sink
 from peers.running.supervisor import Training
+from swarm.charter import files
 from swarm.clock import process_began_s, unix_s
-from swarm.errors import PolicyError
+from swarm.errors import CharterError, PolicyError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.node.config import ANY_PORT, NodeConfig
+from swarm.node.paths import CHARTER_NAME
 from swarm.sandbox.places import program
 from swarm.sovereignty.attestation import Refused, attest
 from swarm.sovereignty.labels import Label
@@ -77,7 +79,7 @@ def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[T
     # The trials see folders of the same file systems as the trainer: some of them allow no overlay.
     shown = [*filter(None, (options.data, adopted)), options.folder, *map(Path, program(command))]
     device = find("cpu" if options.no_trainer else options.device, shown)
-    ranks = devices_to_use(device, options.devices, is_own_script=bool(command))
+    ranks = devices_to_use(device, 1 if options.rung == "streamed" else options.devices, is_own_script=bool(command))
     is_private = text is not None and text.dp is not None
     sandbox = HIGHEST
     if not options.no_trainer:
@@ -86,7 +88,7 @@ def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[T
     if is_private and ranks > 1:
         sandbox = replace(sandbox, fewer=f"differential privacy trains on one device, not on {ranks}")
     ranks = sandbox.ranks
-    room = room_here(options.folder, device)
+    room = room_here(options.folder, device, memory_limit_bytes(options.memory_gb))
     training = Training(
         given=Given(trained=()),
         data=options.data and options.data.absolute(),
@@ -94,10 +96,11 @@ def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[T
         threads=options.threads,
         device=device.kind,
         devices=ranks,
+        rung=options.rung,
         split=options.split,
         inner_state=options.inner_state,
         frozen=options.frozen,
-        memory_bytes=room.memory_bytes or device.memory_bytes,
+        memory_bytes=room.planned_bytes or cpu().memory_bytes,
         adopted=adopted,
         command=command,
         sandbox=sandbox,
@@ -107,6 +110,8 @@ def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[T
         on_accelerator=device.kind != "cpu",
         split=options.split,
         device_bytes=device.memory_bytes,
+        rung=options.rung,
+        is_private=is_private,
         has_trainer=not options.no_trainer,
         own_trainer=bool(command),
         inner_state=options.inner_state,
@@ -120,6 +125,18 @@ def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[T
         room=room, choices=choices, upload_bps=options.upload_bps, anyway=options.anyway, frozen_here=here
     )
     return training, device, planned
+
+
+def placed(node: NodeConfig, training: Training, planned: Planned) -> tuple[NodeConfig, Training]:
+    """Both settings for the charter in the state folder. They stay as they are without a readable one."""
+    try:
+        charter = files.read(Path(node.state) / CHARTER_NAME).charter
+    except (CharterError, UsageError):
+        return node, training  # the node fetches it, or reports the error
+    needs = planned.needs(charter)
+    if needs.rung == "streamed" and training.devices > 1:
+        training = replace(training, devices=1, rung="streamed")
+    return msgspec.structs.replace(node, placement=needs.placement), training
 
 
 class OwnText:

@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 
 ANNOUNCE_HELP = "Name, address or multiaddr for others to dial, such as a router's that forwards the port. Repeatable."
 CHECKPOINT_DISK_HELP = "An auxiliary peer's disk space for older checkpoints; a third of the free space if left out."
-_MOST_DISK_GB = 1e6
+_MOST_DISK_GB = _MOST_MEMORY_GB = 1e6
+_LEAST_MEMORY_GB = 0.1
+MEMORY_HELP = "The most memory to take; what is free if left out. Vectors that do not fit lie in files."
 FORWARD_HELP = "Ask the router to forward the port to this machine while it runs, by NAT-PMP or UPnP."
 _LEVELS = ", ".join(map(levels.typed, levels.LADDER))
 SANDBOX_HELP = f"Level of the trainer's sandbox: {_LEVELS}. The highest that works if left out."
@@ -75,6 +77,12 @@ class Options:
         Literal["auto", "cpu", "cuda", "mps", "xpu"], _trainer("auto takes the accelerator, if there is one.")
     ] = "auto"
     devices: Annotated[int | None, _trainer("Ranks, one a device; all accelerators if left out.", min=1, max=64)] = None
+    rung: Annotated[
+        Literal["auto", "float32", "lean", "streamed"],
+        _trainer(
+            "lean: bf16 weights, 8-bit states; streamed: layers pass through the GPU; auto: the fastest that fits."
+        ),
+    ] = "auto"
     split: Annotated[
         Literal["auto", "whole", "parts"], _trainer("whole: a replica on each rank; parts: FSDP; auto: FSDP if needed.")
     ] = "auto"
@@ -92,6 +100,7 @@ class Options:
     hours: Annotated[str | None, _limits("Train at these local hours only, such as 22-7.", metavar="FROM-TO")] = None
     max_rounds: Annotated[int | None, _limits("Stop when the Shared Base has reached this round.", min=1)] = None
     upload_limit: Annotated[float | None, _limits("Send no faster than this.", metavar="MBIT/S", min=0.1)] = None
+    memory_gb: Annotated[float | None, _limits(MEMORY_HELP, metavar="GB")] = None
     anyway: Annotated[bool, _limits("Start even if this machine is too small for the run.", "--anyway")] = False
 
     listen: Annotated[list[str] | None, _network("Multiaddr to listen on; one lasting TCP port if left out.")] = None
@@ -146,4 +155,11 @@ def checkpoint_bytes(typed_gb: float | None) -> int | None:
     """The value of `--checkpoint-disk`. Raises UsageError."""
     if typed_gb is not None and not 0 <= typed_gb <= _MOST_DISK_GB:
         raise UsageError(f"--checkpoint-disk {typed_gb:g}: give 0 to {_MOST_DISK_GB:,.0f} GB")
+    return None if typed_gb is None else round(typed_gb * 1e9)
+
+
+def memory_limit_bytes(typed_gb: float | None) -> int | None:
+    """The value of `--memory-gb`. Raises UsageError."""
+    if typed_gb is not None and not _LEAST_MEMORY_GB <= typed_gb <= _MOST_MEMORY_GB:
+        raise UsageError(f"--memory-gb {typed_gb:g}: give {_LEAST_MEMORY_GB:g} to {_MOST_MEMORY_GB:,.0f} GB")
     return None if typed_gb is None else round(typed_gb * 1e9)

@@ -26,6 +26,10 @@ from swarm.node.signals import stop_on_signals
 from swarm.node.state_lock import StateLock
 
 
+class _PlannedAnewError(Exception):
+    """The charter, which the node has just fetched, calls for other settings than the peer was started with."""
+
+
 def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.Stamped], None]]) -> Path | None:
     """Returns the folder of the exported Shared Base, if any. Raises a TapestryError that names the remedy."""
     state, charter = options.folder, options.folder / CHARTER_NAME
@@ -36,11 +40,18 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
 
     def see(stamped: events.Stamped) -> None:
         nonlocal is_compared
+        is_outdated = False
         if isinstance(stamped.event, events.CharterReady) and not is_compared:  # before the model is downloaded
             is_compared = True
             screen.warn(check_fit(charter, planned))
+            is_outdated = configs.placed(node, training, planned) != (node, training)
         for listener in listeners:
             listener(stamped)
+        if is_outdated:
+            raise _PlannedAnewError
+
+    def another() -> supervisor.Peer:
+        return supervisor.Peer(replace(node, began_s=process_s()), training, see)
 
     with state_folders.lock(state) if options.invited else StateLock(state) as lock, ExitStack() as early:
         pausing.begin(state, hours)
@@ -71,6 +82,11 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
             node, training = text.add_to(node, training, screen)
         if training.adopted and has_weights(training.adopted) and _trains_all_weights(node, training.hidden):
             bring(training.adopted, state, screen.say)
+        ranks = training.devices
+        node, training = configs.placed(node, training, planned)
+        if first is not None and training.devices != ranks:  # its trainer has begun on all devices
+            early.close()
+            first = scout = None
         first = first or supervisor.Peer(node, training, see, scout)
         first.settings = node
         stop_on_signals(schedule.stop)
@@ -78,7 +94,10 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
             early.close()  # scout and trainer hold memory that a resting machine should free
             first = None
         with screen:
-            return schedule.run(first, lambda: supervisor.Peer(replace(node, began_s=process_s()), training, see))
+            with suppress(_PlannedAnewError):
+                return schedule.run(first, another)
+            node, training = configs.placed(node, training, planned)
+            return schedule.run(None, another)
 
 
 def _trains_all_weights(node: NodeConfig, hidden: Sequence[Path]) -> bool:

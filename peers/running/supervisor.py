@@ -20,7 +20,7 @@ import msgspec
 from peers.data.handover import Given, ReadSoFar, clear, hand_over, remarks_for_owner
 from peers.data.tokenizer import keep_tokenizer
 from peers.lineage.subjects import STATEMENT_NAME
-from peers.machine.accelerator import Choice, Frozen, Split
+from peers.machine.accelerator import Choice, Frozen, Rung, Split
 from peers.machine.sandbox_level import HIGHEST, Chosen
 from peers.running.frozen_search import Search
 from peers.terminal.figures import in_bytes
@@ -82,6 +82,7 @@ class Training:
     device: Choice = "auto"
     devices: int = 1
     """Devices of that kind; each gets a rank of the trainer."""
+    rung: Rung | Literal["auto"] = "auto"
     split: Split = "auto"
     """Whether each device has the whole model or a part."""
     inner_state: Literal["full", "8bit"] = "full"
@@ -89,7 +90,7 @@ class Training:
     frozen: Frozen = "auto"
     """The form of an adapter run's frozen weights."""
     memory_bytes: int = 0
-    """The machine's free memory before the peer's processes started."""
+    """The machine's memory that the peer may take."""
     adopted: Path | None = None
     """The checkpoint folder that the run began from. The trainer and the state folder need its tokenizer."""
     required: str = NONE
@@ -295,6 +296,7 @@ class Peer:
             threads=threads,
             device=self._training.device,
             inner_state=self._training.inner_state,
+            rung=self._training.rung,
             split=self._training.split,
             frozen=self._training.frozen,
             memory_bytes=self._training.memory_bytes,

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Literal, cast
 
 import msgspec
 
-from peers.machine.accelerator import Choice, Frozen, Split
+from peers.machine.accelerator import Choice, Frozen, Rung, Split
 from peers.training.launcher import NODE_GONE
 from swarm.clock import process_began_s, process_s
 from swarm.errors import DeviceError, NetworkError, TapestryError
@@ -52,12 +52,13 @@ class TrainerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     device: Choice = "auto"
     inner_state: Literal["full", "8bit"] = "full"
     """The precision of AdamW's states."""
+    rung: Rung | Literal["auto"] = "auto"
     split: Split = "auto"
     """With several ranks: each has the whole model, or a part of it."""
     frozen: Frozen = "auto"
     """The form of an adapter run's frozen weights."""
     memory_bytes: int = 0
-    """The machine's free memory before the peer started, which the sandbox hides; 0 for all of it."""
+    """The machine's memory that the peer may take, which the sandbox hides; 0 for all of it."""
     dp: DpRules | None = None
     """The rules of differential privacy, if the policy demands it."""
     scratch: str = ""
@@ -123,7 +124,10 @@ def train(config: TrainerConfig) -> None:
         devices=ranks.count,
         on_accelerator=device.kind != "cpu",
         split=config.split,
-        device_bytes=free_bytes or device.memory_bytes,
+        device_bytes=device.memory_bytes,
+        device_free_bytes=free_bytes or 0,
+        rung=config.rung,
+        is_private=config.dp is not None,
         inner_state=config.inner_state,
         frozen=config.frozen,
         has_bf16="bf16" in device.precisions,

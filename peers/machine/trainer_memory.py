@@ -1,0 +1,145 @@
+"""Predicts a trainer's memory for each way to hold a model. Pure; `needs.py` chooses among the ways."""
+
+from typing import NamedTuple
+
+from peers.machine import adapter_memory, step_memory
+from peers.machine.accelerator import Rung
+from peers.machine.choices import Choices, Holding, ranks_of
+from peers.machine.step_memory import FLOAT_BYTES, HALF_BYTES, shape_of
+from swarm.charter.manifest import Charter, QualityVotes, Recipe, Training
+
+_CPU_TOKENS = 4096
+"""Larger micro-batches make a CPU no faster."""
+_CPU_ADAPTER_TOKENS = 1024
+"""The same in an adapter run, whose models are larger."""
+_TRAINER_BYTES = 310 * 10**6
+"""A trainer with torch and transformers imported."""
+_PEFT_BYTES = 100 * 10**6
+"""peft and bitsandbytes, imported."""
+_ON_HEAP = 3.4
+"""Times the tensors of an adapter's passes that a CPU's process holds: the C library keeps freed memory."""
+_ACCELERATOR_HOST_BYTES = 2 * 10**9
+"""The machine's own memory that an accelerator's driver and libraries take."""
+DRIVER_BYTES = 10**9
+"""The memory of each accelerator that they take."""
+_CORRECTED_BYTES = 3
+"""Of a weight in bf16 with its correction."""
+
+
+class Taken(NamedTuple):
+    """A trainer's bytes at its peak."""
+
+    host_bytes: int
+    """Of the machine's memory, for all ranks."""
+    accelerator_bytes: int
+    """Of each accelerator; 0 where the CPU trains."""
+
+
+def cpu_micro_batch(training: Training, *, is_adapter: bool = False) -> int:
+    """Sequences that a CPU computes at once. The kernel kills a process that takes too much, so there is no retry."""
+    tokens = _CPU_ADAPTER_TOKENS if is_adapter else _CPU_TOKENS
+    return min(training.batch_size, max(1, tokens // training.sequence_length))
+
+
+def in_float32(charter: Charter, choices: Choices, *, is_sharded: bool) -> Taken:
+    parameters, training, shape = charter.model.parameters, charter.training, shape_of(charter.model)
+    ranks = ranks_of(charter, choices)
+    share = 1 / ranks if is_sharded else 1
+    aside = _aside_bytes(charter, FLOAT_BYTES, FLOAT_BYTES)
+    held = FLOAT_BYTES if choices.own_trainer else 2 * FLOAT_BYTES + inner_state_bytes(charter, choices)
+    if not choices.on_accelerator:
+        tokens = 0 if choices.own_trainer else training.sequence_length * cpu_micro_batch(training)
+        of_rank = _TRAINER_BYTES + round(share * (held + aside) * parameters)
+        return Taken(ranks * of_rank + step_memory.on_cpu_bytes(shape, tokens), 0)
+    # Each rank first makes a whole model in the machine's memory. Shards are made on their devices.
+    made = 0 if is_sharded else ranks * FLOAT_BYTES
+    host = ranks * (_TRAINER_BYTES + _ACCELERATOR_HOST_BYTES) + round((made + aside) * parameters)
+    if choices.own_trainer:
+        passing = 0
+    elif is_sharded:
+        passing = step_memory.least_sharded_bytes(shape, training.sequence_length, ranks)
+    else:
+        passing = step_memory.least_whole_bytes(shape, training.sequence_length)
+    if not choices.own_trainer and (training.mode, training.recipe, choices.inner_state) == (
+        "diloco",
+        Recipe(),
+        "full",
+    ):
+        passing = max(passing, round(share * FLOAT_BYTES * parameters))  # AdamW is not fused then, and copies a state
+    if not choices.own_trainer and training.recipe.optimizer == "muon":
+        passing = max(passing, step_memory.muon_bytes(shape.width * shape.inner_width, shape.layers * shape.of_layer))
+    return Taken(host, DRIVER_BYTES + round(share * held * parameters) + passing)
+
+
+def lean(charter: Charter, choices: Choices) -> Taken:
+    """Each rank has the whole model."""
+    shape, length, ranks = shape_of(charter.model), charter.training.sequence_length, ranks_of(charter, choices)
+    held, passing = _lean_bytes(charter), step_memory.least_lean_bytes(shape, length)
+    # Weights that lie in the machine's memory make room for a scored base in their own gradients.
+    aside = round(_aside_bytes(charter, HALF_BYTES * choices.on_accelerator, HALF_BYTES) * charter.model.parameters)
+    if not choices.on_accelerator:
+        return Taken(ranks * (_TRAINER_BYTES + held + aside + passing), 0)
+    return Taken(ranks * (_TRAINER_BYTES + _ACCELERATOR_HOST_BYTES + aside), DRIVER_BYTES + held + passing)
+
+
+def streamed(charter: Charter) -> Taken:
+    """One accelerator works."""
+    shape, length = shape_of(charter.model), charter.training.sequence_length
+    aside = round(_aside_bytes(charter, 0, HALF_BYTES) * charter.model.parameters)
+    host = _TRAINER_BYTES + _ACCELERATOR_HOST_BYTES + _lean_bytes(charter) + aside
+    return Taken(host, DRIVER_BYTES + step_memory.least_streamed_bytes(shape, length))
+
+
+def _lean_bytes(charter: Charter) -> int:
+    """Weights, gradients and optimizer state."""
+    states = inner_state_bytes(charter, Choices(), "lean")
+    return round((_CORRECTED_BYTES + HALF_BYTES + states) * charter.model.parameters)
+
+
+def with_adapter(charter: Charter, choices: Choices, holding: Holding) -> Taken:
+    """Each rank has the whole model. A peer's own script is taken to be as frugal."""
+    parameters, training, shape = charter.model.parameters, charter.training, shape_of(charter.model)
+    ranks = ranks_of(charter, choices)
+    held = adapter_memory.frozen_bytes(shape, holding.form)
+    held += round((2 * FLOAT_BYTES + inner_state_bytes(charter, choices)) * parameters)
+    host = _TRAINER_BYTES + _PEFT_BYTES + round(_aside_bytes(charter, FLOAT_BYTES, FLOAT_BYTES) * parameters)
+    rows = 1 if holding.computes_twice else cpu_micro_batch(training, is_adapter=True)
+    product_bytes = FLOAT_BYTES if holding.precision == "fp32" else HALF_BYTES
+    tokens = rows * training.sequence_length
+    passing = adapter_memory.passes_bytes(shape, tokens, product_bytes, computes_twice=holding.computes_twice)
+    if not choices.on_accelerator:
+        return Taken(ranks * (host + held + round(_ON_HEAP * passing)), 0)
+    # Experts are stacked in the machine's memory, since checkpoints have them one by one.
+    host += _ACCELERATOR_HOST_BYTES + HALF_BYTES * shape.of_experts
+    return Taken(ranks * host, DRIVER_BYTES + held + passing)
+
+
+def _aside_bytes(charter: Charter, scoring: int, in_flight: int) -> float:
+    """Bytes a parameter of the copies that a trainer keeps in the machine's memory.
+
+    Args:
+        scoring: bytes of each of its own weights, which it keeps while it scores a candidate base.
+        in_flight: bytes of each weight of the last update, which it keeps until that round is over.
+    """
+    training = charter.training
+    return scoring * isinstance(charter.quality, QualityVotes) + (not training.waits) * in_flight / training.fragments
+
+
+def inner_state_bytes(charter: Charter, choices: Choices, rung: Rung = "float32") -> float:
+    """Bytes a parameter that the built-in trainer's inner steps keep beside weights and gradients."""
+    if choices.own_trainer:
+        return 0
+    adamw = 2 * FLOAT_BYTES
+    if charter.training.mode == "gradient":
+        return adamw  # as many for the sum of gradients, and the gradient that is being added
+    is_muon = charter.training.recipe.optimizer == "muon"
+    if rung != "float32":
+        shape, of_layers = shape_of(charter.model), 1 if is_muon else 2
+        return of_layers + (2 * HALF_BYTES - of_layers) * shape.outside_layers / max(1, shape.parameters)
+    of_layers = FLOAT_BYTES if is_muon else 2 if choices.inner_state == "8bit" else adamw
+    if charter.model.is_adapter:
+        return of_layers
+    # Embeddings always have AdamW's 32-bit states. With Muon the head has them too, unless states are 8-bit.
+    shape = shape_of(charter.model)
+    wide = shape.outside_layers if choices.inner_state == "full" else min(shape.of_embedding, shape.parameters)
+    return of_layers + (adamw - of_layers) * wide / max(1, shape.parameters)
