@@ -27,10 +27,10 @@ from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.ranks import Ranks
 from swarm.node.messages import Busy, HeldOut
 from swarm.state import saves
-from swarm.vector.grid import Vector
+from swarm.vector.grid import Readable
 
 
-def train_on_tokens(run: Run, packed_folder: Path, seed: int, inner_state: States) -> Vector:
+def train_on_tokens(run: Run, packed_folder: Path, seed: int, inner_state: States) -> Readable:
     """Trains until the node stops, and returns the Shared Base."""
     device, training, ranks = run.device, run.charter.training, run.ranks
     packed = run.packed or _pack(run, packed_folder)

@@ -17,10 +17,10 @@ from peers.training.waiting import Waiting
 from swarm.node.messages import Busy
 from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.privacy import budget_of
-from swarm.vector.grid import Vector
+from swarm.vector.grid import Readable
 
 
-def train_on_records(run: Run, rules: DpRules, inner_state: States) -> Vector:
+def train_on_records(run: Run, rules: DpRules, inner_state: States) -> Readable:
     """Trains until the node stops, and returns the Shared Base. Raises PolicyError if the unit does not fit."""
     model, frozen, device, ranks = run.model, run.frozen, run.device, run.ranks
     run.end.send(Busy("the trainer reads your records"))

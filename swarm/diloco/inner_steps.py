@@ -86,7 +86,7 @@ class InnerSteps:
         """The next z of each piece."""
         for piece, z_n in read_pieces(self._pieces(fragment)):
             made_n = self._y(y, piece) - z_n
-            next_n = piece.place.as_held(base_N[piece.there]) - made_n
+            next_n = np.subtract(piece.place.as_held(base_N[piece.there]), made_n, dtype=np.float32)
             if isinstance(next_y, np.ndarray):
                 next_n = piece.place.as_held(next_n)
                 np.add(next_n, made_n, out=next_y[self._here(piece)])

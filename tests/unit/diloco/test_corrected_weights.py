@@ -1,0 +1,86 @@
+"""Updates of bfloat16 weights with a correction: rounding is never an update, and no step is lost or counted twice."""
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from swarm.diloco.inner_steps import InnerSteps
+from swarm.diloco.looking import holding
+from swarm.vector import corrected
+from swarm.vector.flatten import named_parameters, places
+from swarm.vector.fragments import Fragments
+from swarm.vector.grid import Grid, Vector
+from swarm.vector.stored import StoredVector
+from tests.unit.diloco.fake_node import vector_of
+
+ELEMENTS = 60 * 50 + 50
+GRID = Grid(ELEMENTS, 256)
+RATE = 3e-5
+
+
+def correct(model: nn.Linear) -> nn.Linear:
+    model.weight.data, correction = corrected.split(model.weight.detach())
+    corrected.attach(model.weight, correction)
+    return model
+
+
+def move(model: nn.Linear, step_N: Vector) -> None:
+    """Takes a step from the weights; the bias comes first in the vector."""
+    bias, weight = torch.from_numpy(step_N).split([50, 3000])
+    model.bias.data -= bias
+    if corrected.correction_of(model.weight) is None:
+        model.weight.data -= weight.view(50, 60)
+    else:
+        corrected.assign(model.weight, corrected.values(model.weight) - weight)
+
+
+def train(fragments: Fragments, rate: float, *, waits: bool, corrects_in: int = 0) -> tuple[Vector, Vector]:
+    """A swarm of one. Returns the sum of all steps, and that of all updates, once the last steps are handed over."""
+    random = np.random.default_rng(0)
+    model, base_N = nn.Linear(60, 50), random.normal(0, 0.02, ELEMENTS).astype(np.float32)
+    first_N, made_N, update_F = base_N.copy(), np.zeros_like(base_N), np.empty_like(base_N)
+    steps = InnerSteps(places(named_parameters(model if corrects_in else correct(model))), base_N, fragments)
+    steps.begin(StoredVector.of(GRID, base_N))
+
+    def step(number: int) -> None:
+        for _ in range(5 if number <= 8 else 0):
+            move(model, step_N := random.normal(0, rate, ELEMENTS).astype(np.float32))
+            np.add(made_N, step_N, out=made_N)
+
+    for number in range(1, 9 + fragments.count):
+        step(number)
+        fragment = fragments.of_round(number)
+        steps.take_update(fragment, update_F, goes_on=not waits)
+        if number == corrects_in:
+            correct(model)
+        if not waits:
+            step(number)
+        for there, here in fragments.places(fragment):
+            base_N[there] -= update_F[here]
+        steps.follow(StoredVector.of(GRID, base_N), [fragment])
+    return made_N, first_N - base_N
+
+
+CASES = pytest.mark.parametrize(("count", "waits", "corrects_in"), [(1, True, 0), (4, False, 0), (4, False, 3)])
+
+
+@CASES
+def test_weights_that_no_step_moves_give_updates_of_zero(count: int, waits: bool, corrects_in: int) -> None:
+    assert not train(Fragments(GRID, count), 0.0, waits=waits, corrects_in=corrects_in)[1].any()
+
+
+@CASES
+def test_steps_far_below_the_spacing_of_bfloat16_are_counted_once(count: int, waits: bool, corrects_in: int) -> None:
+    made_N, counted_N = train(Fragments(GRID, count), RATE, waits=waits, corrects_in=corrects_in)
+    assert np.linalg.norm(counted_N - made_N) < 0.01 * np.linalg.norm(made_N)
+
+
+@pytest.mark.parametrize("has_gradients", [False, True])
+def test_a_base_is_scored_without_a_trace_in_the_weights(has_gradients: bool) -> None:
+    model = correct(nn.Linear(60, 50))
+    model.weight.grad = torch.ones_like(model.weight) if has_gradients else None
+    before_N = vector_of(model)
+    with holding(model, places(named_parameters(model)), np.full(ELEMENTS, 0.5, np.float32)):
+        assert (model.weight == 0.5).all() and (model.bias == 0.5).all()
+    assert np.array_equal(vector_of(model), before_N)

@@ -1,0 +1,70 @@
+"""The vectors between node and trainer: both see the same in every placement, and old bases are let go."""
+
+import asyncio
+import os
+import socket
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from swarm.errors import StateError
+from swarm.node.link import NodeEnd, TrainerEnd
+from swarm.node.messages import Base, Release, Released
+from swarm.node.shared import SharedVectors
+from swarm.node.spawn import make_shared_fd
+from swarm.state.placement import Placement
+from swarm.state.run import Run
+from swarm.vector.fragments import Fragments
+from swarm.vector.grid import Grid
+from swarm.vector.stored import StoredVector
+from tests.unit.state.samples import small_charter, zero_head
+
+FRAGMENTS = Fragments(Grid(1_000_000, 50_000), 4)
+BASE_N = np.linspace(-1, 1, 1_000_000, dtype=np.float32)
+
+
+@pytest.mark.parametrize(
+    ("placement", "in_memory", "in_file"),
+    [(Placement(), 5, 0), (Placement(state="files"), 1, 4), (Placement(state="files", update="files"), 0, 4.5)],
+)
+def test_bases_and_update_lie_where_the_node_says(
+    tmp_path: Path, placement: Placement, in_memory: float, in_file: float
+) -> None:
+    """The sizes are bytes a parameter: an update in a file takes two for each element of a fragment."""
+    with open(make_shared_fd(), "rb") as memory, (tmp_path / "file").open("w+b") as file:
+        node = SharedVectors.lay_out(memory.fileno(), FRAGMENTS, placement, file.fileno(), tmp_path)
+        trainer = SharedVectors(memory.fileno(), file.fileno())
+        base = StoredVector.of(node.grid, BASE_N, node.bases)
+        trainer.update_F[:] = update_F = BASE_N[:250_000]
+        assert np.array_equal(trainer.base(base.version.table)[:], BASE_N)
+        assert np.allclose(node.update_F[:], update_F, rtol=2**-8 if placement.update == "files" else 0, atol=0)
+        taken = [os.fstat(each.fileno()).st_blocks * 512 / BASE_N.size for each in (memory, file)]
+    assert taken == pytest.approx([in_memory, in_file], abs=0.05)
+
+
+def test_a_folder_without_a_file_is_named(tmp_path: Path) -> None:
+    with open(make_shared_fd(), "rb") as memory, pytest.raises(StateError, match=str(tmp_path)):
+        SharedVectors.lay_out(memory.fileno(), FRAGMENTS, Placement(state="files"), -1, tmp_path)
+
+
+def test_a_trainer_that_makes_no_step_holds_only_the_newest_base() -> None:
+    async def main() -> None:
+        ours, theirs = socket.socketpair()
+        trainer, head = TrainerEnd(theirs), zero_head(Run(small_charter()))
+        shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
+        end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", lambda _: None)
+        listening = asyncio.create_task(end.listen())
+        trainer.await_charter()
+        for _ in range(5):
+            end.begin(head)
+            released = asyncio.create_task(end.release())
+            assert isinstance(await asyncio.to_thread(trainer.receive), Base)
+            assert await asyncio.to_thread(trainer.receive) == Release()
+            trainer.send(Released())
+            await released
+            assert shared.bases.used_slots == shared.grid.chunks
+        theirs.close()
+        await listening
+
+    asyncio.run(main())
