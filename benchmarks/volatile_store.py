@@ -85,10 +85,7 @@ class VolatileStore:
     async def save_residual(self, parts: Iterable[Buffer]) -> None:
         raise AssertionError("a residual is not kept")
 
-    def load_residual(self) -> bytes | None:
-        return None
-
-    async def fetch_residual(self) -> bytes | None:
+    def load_residual(self, offset: int, length: int) -> bytes | None:
         return None
 
     def drop_residual(self) -> None:

@@ -292,7 +292,7 @@ class Engine:
                 reason = SPENT if is_spent else TOO_OLD
                 late = events.UpdateLate(round=ctx.round, tokens=left.carried_tokens, kept=False, reason=reason)
                 self._sink(late)
-            left = LeftOver(Residual(ctx.run.fragments))
+            left = LeftOver(Residual(ctx.run.fragments, ctx.store.chunks))
         residual = left.residual
         work = self._work = Work(self._rulebook, ctx.me, trainer, residual, self._sink, left.carried_tokens)
         work.spent_round = ctx.masks.spent_before

@@ -9,16 +9,18 @@ import numpy as np
 from swarm.round.scorer import Losses
 from swarm.sovereignty.privacy import Receipt
 from swarm.state.head import Head
+from swarm.vector.grid import Writable
 
 
 @dataclass(frozen=True)
 class Update:
     """The work of inner steps since the last update: weights before minus weights after (or a mean gradient), [N].
 
-    The engine takes the float32 vector over and writes to it, until it asks the trainer to begin a round.
+    The round's fragment lies in front. The engine takes the vector over and writes to it, until it asks the trainer to
+    begin a round.
     """
 
-    update_N: np.ndarray
+    update_N: Writable
     tokens: int
     tokens_per_s: float = 0.0
     """0 if the trainer does not say."""

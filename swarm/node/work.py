@@ -23,6 +23,7 @@ from enum import Enum, auto
 
 from swarm import events
 from swarm.clock import monotonic_s
+from swarm.errors import StateError
 from swarm.identity.peer_id import PeerId
 from swarm.node.round_length import planned_s, swarm_pace
 from swarm.node.trainer import Trainer, Update
@@ -37,7 +38,7 @@ from swarm.state.roster import Roster
 from swarm.state.rulebook import Rulebook
 from swarm.state.run import Run
 from swarm.vector import turns
-from swarm.vector.grid import Vector
+from swarm.vector.grid import Readable
 
 NOT_READY = "it was not ready when the round was committed"
 NOT_IN_ROSTER = "the round's roster was closed without it"
@@ -49,6 +50,7 @@ DAMAGED = "a bit of its base had flipped"
 RESTARTED = "the round counted one from before this peer's restart"
 TAKEN_BACK = "founders have taken back the rounds that it was made on"
 LEFT = "this peer left before the next round"
+NO_ROOM = "the disk has no room for it"
 UNKNOWN = "rounds went by without this peer, and nobody can say what they counted"
 
 MOST_MISSED = 3
@@ -173,15 +175,16 @@ class Work:
             # An early join starts the leader's clock, and would make the other peers late.
             await asyncio.sleep(self._left_s() or 0.0)
         self._state, self._began_s, self._step_s = Unasked.HANDED_OVER, monotonic_s(), update.step_s
-        fragment, x_F = self._fragment(round_number), self._part(update, round_number)
-        is_void = is_clocked and update.tokens > 0 and await turns.is_zero(x_F)
+        fragment, x_F = self._fragment(round_number), update.update_N
+        is_void = (
+            is_clocked and update.tokens > 0 and await turns.is_zero(x_F, self.run.fragments.grid(fragment).elements)
+        )
         if is_void:  # it must not weigh, or earn the ownership of chunks
             text = f"round {round_number}: the trainer's steps have changed no weight, so they count for nothing"
             self._sink(events.Note(text=f"{text}. Look at its device and its script", is_warning=True))
         tokens = (0 if is_void else update.tokens) + self._carried[fragment]
         with self._adding():
-            await turns.scale(x_F, self._scale)
-            await self._residual.add_to(fragment, x_F)
+            await self._residual.add_to(fragment, x_F, self._scale)
         is_spent = round_number <= self.spent_round
         return Offer(x_F, tokens, update.tokens_per_s, update.receipt, is_spent=is_spent)
 
@@ -195,13 +198,12 @@ class Work:
         if self._steps is not Steps.KEPT:
             self._say_if_too_slow(round_number, update.step_s)
             return
-        fragment, x_F = self._fragment(round_number), self._part(update, round_number)
+        fragment, x_F = self._fragment(round_number), update.update_N
         with self._adding():
-            await turns.scale(x_F, self._scale)
-            await self._residual.add_to(fragment, x_F)
+            await self._residual.add_to(fragment, x_F, self._scale)
             self._carried[fragment] += update.tokens
             if await self._is_within(x_F, round_number):
-                await self._residual.keep(fragment, x_F)
+                await self._keep(round_number, x_F, self._carried[fragment])
             else:
                 self._drop(round_number, self._carried[fragment], TOO_LARGE)
                 self._steps = Steps.DIVERGED
@@ -316,8 +318,13 @@ class Work:
         """Settles the offer in a round whose roster has this peer's update."""
         fragment = self._fragment(decided.value.round)
         self._missed = self._carried[fragment] = 0
-        with self._residual.anew(fragment) as kept:
-            is_fit = await settle(self.run, self._me, offer, decided, reduction, kept.put)
+        try:
+            with self._residual.anew(fragment) as left:
+                is_fit = await settle(self.run, self._me, offer, decided, reduction, left)
+        except StateError as error:
+            is_fit = True  # nothing of an unfit update is written
+            text = f"round {decided.value.round}: what is left over of this peer's update is dropped: {error}"
+            self._sink(events.Note(text=text, is_warning=True))
         self._left_out = self._left_out + 1 if self._is_left_out(decided) else 0
         if self._left_out >= most_missed(self.run):
             self._left_out = 0
@@ -333,8 +340,7 @@ class Work:
         if offer is None:
             return
         if await self._is_within(offer.x_N, round_number):
-            await self._residual.keep(self._fragment(round_number), offer.x_N)
-            self._carried[self._fragment(round_number)] = offer.tokens
+            await self._keep(round_number, offer.x_N, offer.tokens)
         else:
             self._drop(round_number, offer.tokens, TOO_LARGE)
             self._steps = Steps.DIVERGED
@@ -368,10 +374,18 @@ class Work:
             self._say(round_number, offer.tokens, NOT_IN_ROSTER, kept=False)
         elif self._is_too_old:
             self._drop(round_number, offer.tokens, TOO_OLD)
-        else:
-            await self._residual.keep(self._fragment(round_number), offer.x_N)
-            self._carried[self._fragment(round_number)] = offer.tokens
+        elif await self._keep(round_number, offer.x_N, offer.tokens):
             self._say(round_number, offer.tokens, ISLAND if self._state is Unasked.ISLAND else NOT_IN_ROSTER, kept=True)
+
+    async def _keep(self, round_number: int, x_F: Readable, tokens: int) -> bool:
+        """Makes whole updates the residual of a round's fragment. False if the disk refuses, and they are dropped."""
+        try:
+            await self._residual.keep(self._fragment(round_number), x_F)
+        except StateError:
+            self._drop(round_number, tokens, NO_ROOM)
+            return False
+        self._carried[self._fragment(round_number)] = tokens
+        return True
 
     def _end_island(self, round_number: int, tokens: int) -> None:
         """Reports what becomes of steps that were made beside an offer while no round could come."""
@@ -411,10 +425,6 @@ class Work:
 
     def _fragment(self, round_number: int) -> int:
         return self.run.fragments.of_round(round_number)
-
-    def _part(self, update: Update, round_number: int) -> Vector:
-        """The elements of an update that a round averages, [F]."""
-        return update.update_N[: self.run.of_round(round_number).grid.elements]
 
     def _forget(self, round_number: int) -> None:
         self._residual.forget(self._fragment(round_number))
@@ -459,7 +469,7 @@ class Work:
             self._sink(events.RoundPlanned(round=round_number, seconds=seconds, swarm_tokens_per_s=pace))
         return seconds
 
-    async def _is_within(self, update_F: Vector, round_number: int) -> bool:
+    async def _is_within(self, update_F: Readable, round_number: int) -> bool:
         """Whether the gate would let an update out. An update that is too large would spoil the residual."""
         run = self.run.of_round(round_number)
         return await rms_by_turns(update_F, run.grid) <= run.charter.reduce.max_rms

@@ -1,20 +1,23 @@
 """Encodes this peer's update for one attempt, and keeps the losses from quantising (error feedback).
 
 `x_N` stays unchanged during a round, so every attempt encodes the same values. After the commit, `settle_chunk`
-replaces each counted chunk of `x_N` with its residual. From then on the memory belongs to the next round, even if late
+puts each counted chunk's loss into the next residual. From then on `x_N` belongs to the next round, even if late
 parts of this round are still being sent.
 """
 
+from contextlib import suppress
 from dataclasses import dataclass
 
 import numpy as np
 
+from swarm.errors import StateError
 from swarm.reduce.rounding import Rounding
 from swarm.sovereignty.permit import Permit
 from swarm.state.run import Run
+from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.codec import Codec, Encoded
 from swarm.vector.feedback import share_in
-from swarm.vector.grid import Vector
+from swarm.vector.grid import Readable, Vector
 from swarm.vector.kept import Kept
 
 
@@ -22,17 +25,18 @@ from swarm.vector.kept import Kept
 class Contribution:
     """This peer's contribution: `x_N` is update plus residual, float32 [N], the same in all attempts of a round."""
 
-    x_N: Vector
+    x_N: Readable
     permit: Permit
 
 
 class Delivery:
     """One attempt's encodings of one peer."""
 
-    def __init__(self, run: Run, contribution: Contribution | None) -> None:
+    def __init__(self, run: Run, contribution: Contribution | None, store: ChunkStore | None = None) -> None:
+        """`store` is that of the residual; by default the losses get one of their own, in memory."""
         self._run = run
         self.contribution = contribution
-        self._taken = Kept(run.grid)
+        self._taken = Kept.zeros(run.grid, store)
         """Losses from quantising the means that this peer made with its own part in them, by chunk."""
         self._means: dict[int, bytes] = {}
         """For the same chunks, the digest of the result or the bitmap of the sum."""
@@ -55,35 +59,39 @@ class Delivery:
         share_in(lost_n, own_share)
         if chunk in self._means:  # this peer quantised a sum before, and a result now: add both losses
             lost_n += self._taken.get(chunk)
-        self._taken.put(chunk, lost_n)
+        self._note_loss(chunk, lost_n)
         return data
 
     def made(self, chunk: int, mark: bytes) -> None:
         """Notes the digest of the result, or the bitmap of the sum, that `encode_mean` made."""
         self._means[chunk] = mark
 
-    def settle_chunk(self, chunk: int, *, digest: bytes, group_bitmap: bytes) -> None:
-        """Replaces a counted chunk with its residual.
+    def settle_chunk(self, chunk: int, left: Kept, *, digest: bytes, group_bitmap: bytes) -> None:
+        """Puts the residual of a counted chunk into `left`. Raises StateError.
 
         `digest` is the committed result's digest. `group_bitmap` has its contributors within this peer's group. If the
         committed mean is not the last one that this peer made, only the loss of its own part remains.
         """
         if self._means.get(chunk) in (digest, group_bitmap):
-            np.copyto(self._own(chunk), self._taken.get(chunk))
+            left.take(chunk, self._taken)
         else:
-            leave_rounding(self._run, self._own(chunk))
+            left.put(chunk, loss_of(self._run, self._own(chunk)))
 
     def close(self) -> None:
-        """Frees the memory of this attempt, after its last chunk is settled."""
-        self._taken = Kept(self._run.grid)
+        """Frees the losses of this attempt, after its last chunk is settled."""
+        self._taken.clear()
+
+    def _note_loss(self, chunk: int, lost_n: Vector) -> None:
+        with suppress(StateError):  # a full disk drops one quantising error, but other peers wait for the mean
+            self._taken.put(chunk, lost_n)
 
     def _own(self, chunk: int) -> Vector:
         assert self.contribution is not None
         return self.contribution.x_N[self._run.grid.bounds(chunk)]
 
 
-def leave_rounding(run: Run, x_n: Vector) -> None:
-    """Replaces a counted part, in place, with its loss from quantising. Encoding the part again gives that loss."""
+def loss_of(run: Run, x_n: Vector) -> Vector:
+    """The loss from quantising a part, which is encoded again for that."""
     lost_n = np.empty_like(x_n)
     run.codec.encode(x_n, lost_n)
-    np.copyto(x_n, lost_n)
+    return lost_n

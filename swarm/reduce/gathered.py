@@ -5,21 +5,26 @@ from collections.abc import Callable
 
 import numpy as np
 
-from swarm.errors import ProtocolError
+from swarm.errors import ProtocolError, StateError
 from swarm.net.wire import ChunkResult
 from swarm.state.roster import Roster, result_digest
 from swarm.state.run import Run
-from swarm.vector.recycle import Recycler
+from swarm.vector.bounds import Buffer
+from swarm.vector.slots import Backing, Slots
 
 
 class Gathered:
-    """At most one result per chunk; the first one stays. Their bytes lie in one block of memory."""
+    """At most one result per chunk; the first one stays.
 
-    def __init__(self, run: Run, roster: Roster, vectors: Recycler, on_result: Callable[[int], None]) -> None:
+    Their bytes lie in slots that no later attempt uses: a transport or a thread may read them after this one has ended.
+    """
+
+    def __init__(self, run: Run, roster: Roster, backing: Backing, on_result: Callable[[int], None]) -> None:
         """`on_result` is called with each chunk that gets its result."""
         self._run = run
         self._roster = roster
-        self._encoded = vectors.empty(-(-run.encoded_bytes_total // 4)).view(np.uint8).data
+        self._backing = backing
+        self._slots: Slots | None = None
         self._on_result = on_result
         self._results: dict[int, ChunkResult] = {}
         self._digests: dict[int, bytes] = {}
@@ -52,9 +57,7 @@ class Gathered:
         chunk = result.chunk
         assert chunk not in self._results, chunk
         digest = result_digest(result.contributors, result.data)
-        begin = chunk * self._run.encoded_bytes(0)
-        data = self._encoded[begin : begin + len(result.data)]
-        data[:] = result.data
+        data = self._copy(chunk, result.data)
         self._results[chunk], self._digests[chunk] = ChunkResult(chunk, result.contributors, data, result.made), digest
         for asker in self._askers.pop(chunk, ()):
             asker.put_nowait(chunk)
@@ -69,9 +72,18 @@ class Gathered:
             self._askers.setdefault(chunk, []).append(asker)
 
     def release(self) -> None:
-        """Forgets all results, so that the next attempt can use their memory."""
+        """Forgets all results, whose room returns to the system when nobody reads them any more."""
         self._results.clear()
-        self._encoded = memoryview(b"")
+        self._slots = None
+
+    def _copy(self, chunk: int, data: Buffer) -> memoryview:
+        try:
+            self._slots = slots = self._slots or Slots(self._run.encoded_bytes(0), self._backing)
+            with slots.writing(chunk, len(data)) as room:
+                room[:] = np.frombuffer(data, np.uint8)
+            return slots.read(chunk)[: len(data)].data
+        except StateError:  # other peers need the result. This one learns of its full disk when it saves them
+            return memoryview(bytes(data))
 
 
 def check_asked(result: ChunkResult, allowed: set[int]) -> None:

@@ -1,37 +1,44 @@
 """Error feedback for an auxiliary peer, which has no update to carry the loss from quantising its means.
 
-It keeps that loss, and adds it to the next result or sum that it makes for the same chunk. The loss is kept in memory
-only: a restart drops at most one quantising error of each chunk.
+It keeps that loss, and adds it to the next result or sum that it makes for the same chunk. The loss is never saved: a
+restart or a full disk drops at most one quantising error of each chunk.
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 import numpy as np
 
+from swarm.errors import StateError
+from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.codec import Codec, Encoded
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Vector
-from swarm.vector.int8 import Int8Block
-
-_BLOCK_ELEMENTS = 128
+from swarm.vector.kept import Kept, slot_bytes
 
 
 class Rounding:
     """One auxiliary peer's losses, in int8."""
 
-    def __init__(self) -> None:
-        self._codec = Int8Block(_BLOCK_ELEMENTS)
-        self._kept: dict[tuple[int, int], bytes] = {}
-        """Losses of committed results, by fragment and chunk."""
+    def __init__(self, fragments: Fragments, store: ChunkStore | None = None) -> None:
+        """By default in a store of its own, in memory."""
+        self._fragments = fragments
+        self._store = store or ChunkStore(slot_bytes(fragments.whole))
+        self._kept: dict[int, Kept] = {}
+        """Losses of committed results, by fragment."""
         self._fragment = 0
-        self._lost: dict[int, bytes] = {}
-        """Losses of the latest attempt's results, by chunk."""
+        self._lost = self._zeros()
+        """Losses of the latest attempt's results."""
         self.digests: dict[int, bytes] = {}
         """The digests of those results, or of the results that hold its sums."""
 
-    def begin(self, fragments: Fragments, round_number: int) -> "Rounding":
+    def begin(self, round_number: int) -> "Rounding":
         """Begins an attempt, and forgets the results of one that was not committed."""
-        self._fragment, self._lost, self.digests = fragments.of_round(round_number), {}, {}
+        self._lost.release()
+        self._fragment = self._fragments.of_round(round_number)
+        self._lost, self.digests = self._zeros(), {}
+        if self._fragment not in self._kept:
+            self._kept[self._fragment] = self._zeros()
         return self
 
     def add_loss(self, chunk: int, mean_n: Vector, share: float = 1.0) -> None:
@@ -39,20 +46,23 @@ class Rounding:
 
         `share` is the mean's weight in the round's result: below 1 for a group's sum. Losses are kept at that weight.
         """
-        kept = self._kept.get((self._fragment, chunk))
-        if kept is not None:
-            self._codec.accumulate(kept, mean_n.size, 1 / share, mean_n, is_checked=True)
+        self._kept[self._fragment].add_to(chunk, mean_n, 1 / share)
 
     def encode(self, chunk: int, mean_n: Vector, codec: Codec, share: float = 1.0) -> Encoded:
         """Encodes a mean after `add_loss`, and notes the new loss."""
         lost_n = np.empty_like(mean_n)
         data = codec.encode(mean_n, lost_n)
-        self._lost[chunk] = bytes(self._codec.encode(np.multiply(lost_n, np.float32(share), out=lost_n)))
+        with suppress(StateError):  # other peers wait for the mean
+            self._lost.put(chunk, np.multiply(lost_n, np.float32(share), out=lost_n))
         return data
 
     def settle(self, committed: Sequence[bytes]) -> None:
         """Keeps the losses of the results with these digests, by chunk."""
         for chunk, digest in enumerate(committed):
-            if self.digests.get(chunk) == digest and chunk in self._lost:
-                self._kept[self._fragment, chunk] = self._lost[chunk]
-        self._lost, self.digests = {}, {}
+            if self.digests.get(chunk) == digest:  # without a new loss, the earlier one is used up all the same
+                self._kept[self._fragment].take(chunk, self._lost)
+        self._lost.clear()
+        self.digests = {}
+
+    def _zeros(self) -> Kept:
+        return Kept.zeros(self._fragments.grid(self._fragment), self._store)

@@ -42,11 +42,11 @@ async def sums_of(ctx: Context, roster: Roster, plan: Plan, offer: Offer | None,
     if run.secure is None:
         given = await contribution(ctx, roster, plan, offer)
         open_sums = GuardedOpenSums(run, roster, ctx.judge, limits) if run.is_guarded else OpenSums(run, roster)
-        return Sums(Delivery(run, given), open_sums)
+        return Sums(Delivery(run, given, ctx.residuals), open_sums)
     masking = Masking(ctx, roster, plan)
     taken = offer if offer is not None and masking.takes(offer) else None
     given = await contribution(ctx, roster, plan, taken, masking.masked_among)
-    return MaskedSums(run, roster, given, masking.stage(taken))
+    return MaskedSums(run, roster, given, masking.stage(taken), ctx.residuals)
 
 
 async def weigh(ctx: Context, offer: Offer | None) -> None:

@@ -41,12 +41,13 @@ from swarm.state.chain import load_restarts, news_of
 from swarm.state.electorate import Electorate
 from swarm.state.head import Head
 from swarm.state.records import Value, carried_documents, kept_rules, round_of, rules_after, value_digest
+from swarm.state.residual import residual_store
 from swarm.state.restarts import ballot_term, read_restart, read_restarts
 from swarm.state.roster import Roster, is_still_admitted, read_roster
 from swarm.state.rulebook import Rulebook
 from swarm.state.run import Run
 from swarm.state.store import Store
-from swarm.vector.recycle import Recycler
+from swarm.vector.chunk_store import ChunkStore
 
 SHORT_CALL_S = 3.0
 """Limit for one small question to one peer."""
@@ -77,7 +78,7 @@ class Context:
     """Peers through which this one joined. It sends new rules to them as well, for newcomers that join there later."""
     is_part_time: bool = False
     is_auxiliary: bool = False
-    rounding: Rounding = field(default_factory=Rounding)
+    rounding: Rounding = field(init=False)
     """An auxiliary peer's error feedback."""
     leaves_from: int | None = None
     """The open round in which this peer began to hand over its vote."""
@@ -85,7 +86,6 @@ class Context:
     """The round after which this peer stops."""
     timer: Timer = field(init=False)
     book: DeadlineBook = field(default_factory=DeadlineBook)
-    vectors: Recycler = field(default_factory=Recycler)
     seats: Seats = field(default_factory=Seats)
     told_votes: ToldVotes = field(default_factory=ToldVotes)
     news: News = field(default_factory=News)
@@ -111,7 +111,7 @@ class Context:
         self.archive = Archive(self.run, self.store)
         self.passing = Passing(self.caller, self.sink)
         self.masks = Standing(self.store, self.archive)
-        self.judge = Judge(lambda text: self.sink(events.Note(text=text)), self.me)
+        self.forget_updates()
         self.suspects = Suspects(self.run.id, lambda event: self.sink(event))
         self.others = Attendance(self)
         self.has_whole_state.set()
@@ -122,6 +122,11 @@ class Context:
     def run(self) -> Run:
         """The run under the rules in force for the open round."""
         return self.rulebook.run.of_round(self.round)
+
+    @property
+    def residuals(self) -> ChunkStore:
+        """Holds the losses from quantising, beside the residual."""
+        return residual_store(self.store.chunks, self.run.fragments)
 
     @property
     def me(self) -> PeerId:
@@ -218,7 +223,8 @@ class Context:
 
     def forget_updates(self) -> None:
         """Forgets what this peer has kept of others' updates as an owner: founders have taken their rounds back."""
-        self.rounding, self.judge = Rounding(), Judge(lambda text: self.sink(events.Note(text=text)), self.me)
+        self.rounding = Rounding(self.run.fragments, self.residuals)
+        self.judge = Judge(lambda text: self.sink(events.Note(text=text)), self.me)
 
     def _set_timer(self, ended: OpenRound) -> None:
         last = self.archive.committed(self.head.round)

@@ -2,20 +2,19 @@
 
 from dataclasses import dataclass, field
 
-import numpy as np
-
 from swarm.net import wire
 from swarm.sovereignty.privacy import Receipt
 from swarm.state.head import Successor
 from swarm.state.records import Decided
+from swarm.vector.grid import Writable
 
 
 @dataclass
 class Offer:
     """A peer's input to a round: the same for all its attempts."""
 
-    x_N: np.ndarray
-    """Update plus residual, float32 [N]. Once the round is settled, this holds the new residual."""
+    x_N: Writable
+    """Update plus residual of the round's fragment. The vector may be longer: read it by the round's grid."""
     tokens: int
     tokens_per_s: float = 0.0
     receipt: Receipt | None = None

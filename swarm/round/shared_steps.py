@@ -61,7 +61,7 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None) -> 
     sums = await sums_of(ctx, roster, plan, offer, None if inspector is None else inspector.limits)
     ctx.end_reduction()
     if ctx.is_auxiliary:
-        sums.delivery.rounding = ctx.rounding.begin(run.fragments, roster.round)
+        sums.delivery.rounding = ctx.rounding.begin(roster.round)
     reduction = Reduction(
         run=ctx.run,
         roster=roster,
@@ -69,7 +69,7 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None) -> 
         caller=ctx.caller,
         gate=ctx.gate,
         sums=sums,
-        vectors=ctx.vectors,
+        backing=ctx.store.chunks.backing("results"),
         limit_s=reduce_limit_s(ctx.run, roster, plan),
         sink=ctx.sink,
         inspector=inspector,

@@ -42,7 +42,7 @@ from swarm.sovereignty.privacy import Budget, Receipt, judge
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.vector.bounds import all_fit
-from swarm.vector.grid import Grid
+from swarm.vector.grid import Grid, Readable
 from swarm.vector.turns import Turns
 
 
@@ -108,7 +108,7 @@ class Gate:
         self._held_out = held_out
         self._protections = frozenset[Privacy]()
         self._isolation = NONE
-        self._weighed: tuple[np.ndarray, float] | None = None
+        self._weighed: tuple[Readable, float] | None = None
         self._last_denied: Decision | None = None
         """The last denied aggregate, which is recorded once a round and not for every chunk."""
         self.standing = self._permit("protocol", PROTOCOL_KINDS, None)
@@ -138,14 +138,14 @@ class Gate:
         """Notes the trainer's isolation, as its launcher reported it. Until then it counts as not isolated."""
         self._isolation = level
 
-    async def weigh(self, update_N: np.ndarray, grid: Grid) -> None:
+    async def weigh(self, update_N: Readable, grid: Grid) -> None:
         """Measures an update for the judgement that follows at once, and lets the event loop go on meanwhile.
 
         An update that was not weighed is measured when it is judged.
         """
         self._weighed = update_N, await rms_by_turns(update_N, grid)
 
-    def _take_weighed(self, update_N: np.ndarray) -> float | None:
+    def _take_weighed(self, update_N: Readable) -> float | None:
         """The result of `weigh` for this update. It serves one judgement: the memory may hold another update later."""
         weighed, self._weighed = self._weighed, None
         return weighed[1] if weighed is not None and weighed[0] is update_N else None
@@ -154,7 +154,7 @@ class Gate:
         self,
         *,
         round_number: int,
-        update_N: np.ndarray,
+        update_N: Readable,
         grid: Grid,
         max_rms: float,
         recipients: Mapping[PeerId, str],
@@ -183,7 +183,7 @@ class Gate:
         return self._permit(f"update/{round_number}", frozenset({Kind.UPDATE}), frozenset(recipients), stays_in)
 
     def keep(
-        self, *, round_number: int, update_N: np.ndarray, grid: Grid, max_rms: float, receipt: Receipt | None
+        self, *, round_number: int, update_N: Readable, grid: Grid, max_rms: float, receipt: Receipt | None
     ) -> Denied | None:
         """Why this peer's own update may go to no peer at all; None if that depends on the recipients.
 
@@ -203,7 +203,7 @@ class Gate:
 
     def _refusal(
         self,
-        update_N: np.ndarray,
+        update_N: Readable,
         grid: Grid,
         max_rms: float,
         weighed_rms: float | None,
@@ -411,7 +411,7 @@ def licence_fault(bound: Restrictions, accepted: Collection[str]) -> str | None:
     return f"the data is under {' and '.join(others)}, and this run's charter accepts {', '.join(sorted(accepted))}"
 
 
-def largest_rms(update_N: np.ndarray, grid: Grid) -> float:
+def largest_rms(update_N: Readable, grid: Grid) -> float:
     """The largest root mean square of a chunk; NaN or infinity if a chunk's sum of squares is."""
     largest = 0.0
     for chunk in range(grid.chunks):
@@ -419,7 +419,7 @@ def largest_rms(update_N: np.ndarray, grid: Grid) -> float:
     return math.sqrt(largest) if largest >= 0 else math.nan
 
 
-async def rms_by_turns(update_N: np.ndarray, grid: Grid) -> float:
+async def rms_by_turns(update_N: Readable, grid: Grid) -> float:
     """As `largest_rms`, with turns for others between chunks."""
     largest, others = 0.0, Turns()
     for chunk in range(grid.chunks):

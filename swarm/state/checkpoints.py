@@ -148,12 +148,15 @@ class Checkpoints:
 
     async def left_over_at(self, head: Head) -> LeftOver:
         """The residual from when this peer last stopped; an empty one if the file does not fit `head`."""
-        nothing = LeftOver(Residual(self._run.fragments))
-        data = await self._store.fetch_residual()
-        if data is None:
+        store, fragments = self._store, self._run.fragments
+        nothing = LeftOver(Residual(fragments, store.chunks))
+        if store.load_residual(0, 0) is None:
             return nothing
-        found = await read_left_over(data, self._run.fragments)
-        cause = "its file is damaged" if found is None else ""
+        try:
+            found = await read_left_over(store.load_residual, fragments, store.chunks)
+            cause = "its file is damaged" if found is None else ""
+        except StateError as error:
+            found, cause = None, str(error)
         if found is not None and (found.round > head.round or self._may_have_been_counted(found.round, head.round)):
             cause = f"it is that of round {found.round}, and this peer is in round {head.round}"
         if found is None or cause:

@@ -26,10 +26,13 @@ class ChunkStores:
     def of(self, kind: Kind, slot_bytes: int) -> ChunkStore:
         """The store for such chunks; the same one in every call. Raises StateError."""
         if (kind, slot_bytes) not in self._stores:
-            medium = self.placement.residual if kind == "residual" else self.placement.state
-            backing = Backing(folder=self._folder if medium == "files" else None)
-            self._stores.setdefault((kind, slot_bytes), ChunkStore(slot_bytes, backing))
+            self._stores.setdefault((kind, slot_bytes), ChunkStore(slot_bytes, self.backing(kind)))
         return self._stores[kind, slot_bytes]
+
+    def backing(self, kind: Kind | Literal["results"]) -> Backing:
+        """The place for new slots. An attempt's results lie where the state does."""
+        medium = self.placement.residual if kind == "residual" else self.placement.state
+        return Backing(folder=self._folder if medium == "files" else None)
 
     @property
     def all(self) -> tuple[ChunkStore, ...]:

@@ -103,11 +103,8 @@ class MemoryStore:
     async def save_residual(self, parts: Iterable[Buffer]) -> None:
         self._residual = b"".join(parts)
 
-    def load_residual(self) -> bytes | None:
-        return self._residual
-
-    async def fetch_residual(self) -> bytes | None:
-        return self._residual
+    def load_residual(self, offset: int, length: int) -> bytes | None:
+        return None if self._residual is None else self._residual[offset : offset + length]
 
     def drop_residual(self) -> None:
         self._residual = None

@@ -114,9 +114,8 @@ class Store(Protocol):
         ...
 
     async def save_residual(self, parts: Iterable[Buffer]) -> None: ...
-    def load_residual(self) -> bytes | None: ...
-    async def fetch_residual(self) -> bytes | None:
-        """As `load_residual`, without holding up the event loop."""
+    def load_residual(self, offset: int, length: int) -> bytes | None:
+        """At most so many bytes of the saved residual; None if there is none."""
         ...
 
     def drop_residual(self) -> None: ...
@@ -293,11 +292,12 @@ class DiskStore:
         # For the owner only: unlike a base, the residual comes from this peer's data alone.
         await write_file(self.folder / "residual", parts, mode=_OWNER_ONLY)
 
-    def load_residual(self) -> bytes | None:
-        return read_file(self.folder / "residual")
-
-    async def fetch_residual(self) -> bytes | None:
-        return await asyncio.to_thread(self.load_residual)
+    def load_residual(self, offset: int, length: int) -> bytes | None:
+        path = self.folder / "residual"
+        with told(path), suppress(FileNotFoundError), path.open("rb") as file:
+            file.seek(offset)
+            return file.read(length)
+        return None
 
     async def save_spent(self, round_number: int) -> None:
         await write_file(self.folder / "spent", [str(round_number).encode()])

@@ -170,6 +170,13 @@ class Version:
         before, table[chunk] = table[chunk], _ZEROS
         self.store.give_back(array("i", [before]))
 
+    def take(self, chunk: int, other: "Version") -> None:
+        """Gives a chunk the content that it has in another version of the same store. Nothing is copied."""
+        assert other.store is self.store and self._end is not None
+        self.store.share(array("i", [slot := other._slots[chunk]]))
+        self.clear(chunk)
+        self._slots[chunk] = slot
+
     def pin(self) -> "Version":
         """Another version with the same content. Writes to either one leave the other as it is."""
         table = self._slots[:]

@@ -1,60 +1,88 @@
-"""Keeps chunks of a vector in int8: a quarter of their size, with a rounding error of about one per cent.
+"""Keeps chunks of a vector in int8, in a chunk store: a quarter of their size, with an error of about one per cent."""
 
-The codes of all chunks lie in one block of memory, in order of arrival. Separate small allocations would fragment the
-heap. The unused end of the block takes no physical memory.
-"""
+from collections.abc import Generator
+from contextlib import contextmanager
 
 import numpy as np
-import numpy.typing as npt
 
 from swarm.vector.bounds import Buffer
+from swarm.vector.chunk_store import ChunkStore, Version
 from swarm.vector.grid import Grid, Vector
 from swarm.vector.int8 import Int8Block
-from swarm.vector.recycle import Recycler
+from swarm.vector.slots import Bytes
 
-_BLOCK_ELEMENTS = 128
+CODEC = Int8Block(128)
 
 
 class Kept:
-    """Some chunks of a grid. All others are zeros."""
+    """Some chunks of a grid. All others are zeros, and so is a chunk that the disk has refused."""
 
-    def __init__(self, grid: Grid, memory: Recycler | None = None) -> None:
-        self._grid = grid
-        self._codec = Int8Block(_BLOCK_ELEMENTS)
-        self._stride = self._codec.encoded_bytes(min(grid.chunk_elements, grid.elements))
-        self._block = (memory or Recycler()).empty(-(-self._stride * grid.chunks // 4)).view(np.uint8)
-        self._places: dict[int, int] = {}
+    def __init__(self, grid: Grid, version: Version) -> None:
+        self.grid, self._version = grid, version
+
+    @classmethod
+    def zeros(cls, grid: Grid, store: ChunkStore | None = None) -> "Kept":
+        """By default in a store of its own, in memory."""
+        return cls(grid, (store or ChunkStore(slot_bytes(grid))).zeros(grid.chunks))
 
     def __contains__(self, chunk: int) -> bool:
-        return chunk in self._places
+        return self._version.is_written(chunk)
 
     def put(self, chunk: int, values_n: Vector) -> None:
-        """Keeps a chunk, float32 [n], of finite values."""
-        self._codec.encode_into(self._room(chunk), values_n)
+        """Keeps a chunk, float32 [n], of finite values. Raises StateError if the disk refuses."""
+        with self._writing(chunk) as data:
+            CODEC.encode_into(data, values_n)
 
-    def put_codes(self, chunk: int, data: Buffer) -> None:
-        """Keeps a chunk that is encoded already. Raises ProtocolError for invalid codes."""
-        self._codec.check(data, self._grid.length(chunk))
-        self._room(chunk)[:] = np.frombuffer(data, np.uint8)
+    def put_codes(self, chunk: int, codes: Buffer) -> None:
+        """As `put`, for a chunk that is encoded already. Raises ProtocolError for invalid codes."""
+        CODEC.check(codes, self.grid.length(chunk))
+        with self._writing(chunk) as data:
+            data[:] = np.frombuffer(codes, np.uint8)
+
+    def take(self, chunk: int, other: "Kept") -> None:
+        """Keeps a chunk as another vector of the same store has it. Nothing is copied."""
+        self._version.take(chunk, other._version)
 
     def add_to(self, chunk: int, values_n: Vector, factor: float = 1.0) -> None:
         """values += factor * chunk"""
-        if chunk in self._places:
-            self._codec.accumulate(self.codes(chunk), values_n.size, factor, values_n, is_checked=True)
+        if chunk in self:
+            CODEC.accumulate(self.codes(chunk), values_n.size, factor, values_n, is_checked=True)
 
     def get(self, chunk: int) -> Vector:
         """A chunk as a new array."""
-        values_n = np.zeros(self._grid.length(chunk), np.float32)
+        values_n = np.zeros(self.grid.length(chunk), np.float32)
         self.add_to(chunk, values_n)
         return values_n
 
     def codes(self, chunk: int) -> Buffer:
-        """The codes of a chunk. Those of zeros are zeros."""
-        return self._room(chunk).data if chunk in self._places else bytes(self.encoded_bytes(chunk))
+        """The codes of a chunk, until it changes or is released. Those of zeros are zeros."""
+        return self._version.read(chunk)[: self._size_of(chunk)].data
 
-    def encoded_bytes(self, chunk: int) -> int:
-        return self._codec.encoded_bytes(self._grid.length(chunk))
+    def pin(self) -> "Kept":
+        """The same chunks for another thread, which releases them."""
+        return Kept(self.grid, self._version.pin())
 
-    def _room(self, chunk: int) -> npt.NDArray[np.uint8]:
-        start = self._places.setdefault(chunk, len(self._places)) * self._stride
-        return self._block[start : start + self.encoded_bytes(chunk)]
+    def clear(self) -> None:
+        """Makes all chunks zeros."""
+        self._version.release()
+        self._version = self._version.store.zeros(self.grid.chunks)
+
+    def release(self) -> None:
+        self._version.release()
+
+    @contextmanager
+    def _writing(self, chunk: int) -> Generator[Bytes]:
+        try:
+            with self._version.writing(chunk, self._size_of(chunk)) as data:
+                yield data
+        except BaseException:
+            self._version.clear(chunk)  # the slot may hold the codes of any earlier chunk
+            raise
+
+    def _size_of(self, chunk: int) -> int:
+        return CODEC.encoded_bytes(self.grid.length(chunk))
+
+
+def slot_bytes(grid: Grid) -> int:
+    """The size of slots for the int8 chunks of a grid."""
+    return CODEC.encoded_bytes(grid.length(0))

@@ -7,7 +7,9 @@ So their passes do not change the order of events in virtual time (`benchmarks.m
 import asyncio
 from collections.abc import AsyncIterator
 
-from swarm.vector.grid import Vector
+import numpy as np
+
+from swarm.vector.grid import Readable, Vector, Writable
 
 _ELEMENTS = 2**20
 """Elements between two pauses: a few milliseconds of work."""
@@ -41,21 +43,16 @@ async def copy(into_N: Vector, from_N: Vector) -> None:
         into_N[part] = from_N[part]
 
 
-async def is_zero(vector_N: Vector) -> bool:
-    """Whether all elements are 0. The first slice nearly always tells."""
-    async for part in slices(vector_N.size):
+async def is_zero(vector_N: Readable, elements: int) -> bool:
+    """Whether the first so many elements are 0. The first slice nearly always tells."""
+    async for part in slices(elements):
         if vector_N[part].any():
             return False
     return True
 
 
-async def scale(vector_N: Vector, factor: float) -> None:
-    """Multiplies in place."""
-    async for part in slices(vector_N.size if factor != 1 else 0):
-        vector_N[part] *= factor
-
-
-async def clear(vector_N: Vector) -> None:
+async def clear(vector_N: Writable) -> None:
     """vector_N = 0"""
+    zeros_n = np.zeros(min(_ELEMENTS, vector_N.size), np.float32)
     async for part in slices(vector_N.size):
-        vector_N[part] = 0
+        vector_N[part] = zeros_n[: part.stop - part.start]

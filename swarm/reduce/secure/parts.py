@@ -4,11 +4,15 @@ Unlike in `swarm.reduce.delivery`, an owner also quantises and masks its own par
 codes. Stochastic rounding is drawn from a secret of this attempt.
 """
 
+from contextlib import suppress
+
 import numpy as np
 
+from swarm.errors import StateError
 from swarm.reduce.delivery import Contribution, Delivery
 from swarm.reduce.secure.stage import Stage
 from swarm.state.run import Run
+from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.codec import Codec, Encoded
 from swarm.vector.feedback import share_in
 from swarm.vector.grid import Vector
@@ -20,11 +24,13 @@ from swarm.vector.secure_codes import WORD, Words
 class MaskedParts(Delivery):
     """One attempt's masked parts of one peer."""
 
-    def __init__(self, run: Run, contribution: Contribution | None, stage: Stage, weight: int) -> None:
-        super().__init__(run, contribution)
+    def __init__(
+        self, run: Run, contribution: Contribution | None, stage: Stage, weight: int, store: ChunkStore
+    ) -> None:
+        super().__init__(run, contribution, store)
         self.stage = stage
         self._weight = weight
-        self._rounded = Kept(run.grid)
+        self._rounded = Kept.zeros(run.grid, store)
         """Losses from quantising this peer's own part, by chunk."""
 
     def encode_part(self, chunk: int) -> Encoded:
@@ -35,7 +41,8 @@ class MaskedParts(Delivery):
     def masked(self, chunk: int) -> Words:
         """This peer's masked part of a chunk, as words of shape (n,)."""
         codes_n, lost_n = self._codes(chunk)
-        self._rounded.put(chunk, lost_n)
+        with suppress(StateError):  # `settle_chunk` computes it again
+            self._rounded.put(chunk, lost_n)
         keys = self.stage.pair_keys(chunk)
         masked_n = mask(codes_n, self._weight, seat=self.stage.seat, pairs=keys, own=self.stage.own_key(chunk))
         return masked_n.astype(WORD, copy=False)
@@ -45,18 +52,22 @@ class MaskedParts(Delivery):
         lost_n = np.empty_like(mean_n)
         data = codec.encode(mean_n, lost_n)
         share_in(lost_n, own_share)
-        self._taken.put(chunk, lost_n + self._taken.get(chunk))
+        self._note_loss(chunk, lost_n + self._taken.get(chunk))
         return data
 
-    def settle_chunk(self, chunk: int, *, digest: bytes, group_bitmap: bytes) -> None:
+    def settle_chunk(self, chunk: int, left: Kept, *, digest: bytes, group_bitmap: bytes) -> None:
+        has_made = self._means.get(chunk) in (digest, group_bitmap)
+        if chunk in self._rounded and not has_made:
+            left.take(chunk, self._rounded)
+            return
         left_n = self._rounded.get(chunk) if chunk in self._rounded else self._codes(chunk)[1]
-        if self._means.get(chunk) in (digest, group_bitmap):
-            left_n += self._taken.get(chunk)
-        np.copyto(self._own(chunk), left_n)
+        if has_made:
+            self._taken.add_to(chunk, left_n)
+        left.put(chunk, left_n)
 
     def close(self) -> None:
         super().close()
-        self._rounded = Kept(self._run.grid)
+        self._rounded.clear()
 
     def _codes(self, chunk: int) -> tuple[Words, Vector]:
         """This peer's part of a chunk as codes, and the loss."""

@@ -14,13 +14,16 @@ from swarm.reduce.secure.stage import Stage
 from swarm.reduce.sums import Sums
 from swarm.state.roster import Roster
 from swarm.state.run import Run
+from swarm.vector.chunk_store import ChunkStore
 
 
 class MaskedSums(Sums):
     """The secure sums of one attempt, as one peer takes part in them."""
 
-    def __init__(self, run: Run, roster: Roster, contribution: Contribution | None, stage: Stage) -> None:
-        parts = MaskedParts(run, contribution, stage, roster.weights[stage.seat])
+    def __init__(
+        self, run: Run, roster: Roster, contribution: Contribution | None, stage: Stage, store: ChunkStore
+    ) -> None:
+        parts = MaskedParts(run, contribution, stage, roster.weights[stage.seat], store)
         self._masked = MaskedOpenSums(run, roster, stage, parts)
         super().__init__(parts, self._masked)
         self.stage = stage

@@ -121,11 +121,8 @@ class Mount:
         await self._disk.files.save_residual(parts)
         self._after()
 
-    def load_residual(self) -> bytes | None:
-        return self._disk.files.load_residual()
-
-    async def fetch_residual(self) -> bytes | None:
-        return self.load_residual()
+    def load_residual(self, offset: int, length: int) -> bytes | None:
+        return self._disk.files.load_residual(offset, length)
 
     def drop_residual(self) -> None:
         self._disk.files.drop_residual()

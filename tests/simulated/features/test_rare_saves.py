@@ -30,7 +30,7 @@ def test_checkpoints_keep_to_the_budget_and_a_crash_is_replayed_from_the_disk() 
         newest = pc.store.snapshots()[0]
         assert newest - pc.store.snapshots()[1] == EVERY_ROUNDS
         await until(lambda: sim.committed(2) == newest + EVERY_ROUNDS - 1)
-        assert (pc.store.snapshots()[0], pc.store.load_residual()) == (newest, None)
+        assert (pc.store.snapshots()[0], pc.store.load_residual(0, 1)) == (newest, None)
         assert server.store.snapshots()[0] - server.store.snapshots()[1] == 6, "others take old states from it"
         sim.kill(2)
         pc.seen.clear()
@@ -48,16 +48,16 @@ def test_a_clean_stop_saves_all_and_the_next_start_uses_the_residual_once() -> N
         sim = await home_run(2, behind_nat=[2])
         pc = sim.peers[2]
         await say_goodbye(sim, 2)
-        left = await read_left_over(pc.store.load_residual() or b"", sim.run_info.fragments)
+        left = await read_left_over(pc.store.load_residual, sim.run_info.fragments)
         assert left is not None and left.round == pc.store.snapshots()[0] == sim.committed(2)
         residual_N = await left.residual.values(0)
         assert residual_N.any()
         await sim.start(2, dialable=False)
-        await until(lambda: pc.store.load_residual() is None, every_s=0.01)
+        await until(lambda: pc.store.load_residual(0, 1) is None, every_s=0.01)
         assert pc.engine is not None and pc.engine._work is not None
         assert (await pc.engine._work._residual.values(0) == residual_N).all()
         await more_rounds(sim, 2)
-        assert pc.store.load_residual() is None, "a crash now finds nothing to add again"
+        assert pc.store.load_residual(0, 1) is None, "a crash now finds nothing to add again"
         await end(sim)
 
     run_virtual(main())
@@ -73,7 +73,7 @@ def test_a_node_that_leaves_waits_for_a_slow_disk() -> None:
         sim.write_s = lambda: 10.0
         await leave(pc.engine, said.append)
         assert [type(event) for event in said] == [events.LastSaveBegan]
-        assert pc.store.load_residual() and pc.store.snapshots()[0] == pc.engine.head.round
+        assert pc.store.load_residual(0, 1) and pc.store.snapshots()[0] == pc.engine.head.round
         sim.write_s = lambda: 0.0
         sim.kill(3)
         await end(sim)

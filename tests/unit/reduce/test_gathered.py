@@ -9,7 +9,7 @@ from swarm.errors import ProtocolError
 from swarm.net.wire import ChunkResult
 from swarm.reduce.gathered import Gathered, check_asked
 from swarm.state.roster import result_digest
-from swarm.vector.recycle import Recycler
+from swarm.vector.slots import PRIVATE
 from tests.unit.round.crew import RUN, roster_of
 
 ROSTER = roster_of((1, 1, 1))
@@ -23,7 +23,7 @@ def result(chunk: int, seed: int = 0, seats: tuple[int, ...] = (0, 1)) -> ChunkR
 
 def gathered() -> tuple[Gathered, list[int]]:
     heard: list[int] = []
-    return Gathered(RUN, ROSTER, Recycler(), heard.append), heard
+    return Gathered(RUN, ROSTER, PRIVATE, heard.append), heard
 
 
 def test_results_are_kept_with_their_digests() -> None:

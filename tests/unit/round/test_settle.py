@@ -11,7 +11,10 @@ from hypothesis import strategies as st
 
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.round.outcome import Offer
 from swarm.round.settle import settle
+from swarm.state.records import Decided
+from swarm.vector.kept import Kept
 from tests.long import example_count
 from tests.unit.round.crew import (
     BALLOT,
@@ -33,6 +36,28 @@ CHUNK = 0
 
 def own_loss(x_n: np.ndarray) -> np.ndarray:
     return x_n - RUN.codec.decode(RUN.codec.encode(x_n), x_n.size)
+
+
+class Exact:
+    """Takes a residual as `Kept` does, but without rounding it."""
+
+    def __init__(self) -> None:
+        self.values_N = np.zeros(RUN.grid.elements, np.float32)
+
+    def put(self, chunk: int, values_n: np.ndarray) -> None:
+        self.values_N[RUN.grid.bounds(chunk)] = values_n
+
+    def take(self, chunk: int, other: Kept) -> None:
+        self.put(chunk, other.get(chunk))
+
+
+def settle_in_place(me: PeerId, given: Offer, decided: Decided, reduction: HandReduction | None) -> None:
+    """Replaces the offer's vector with its residual. `settle` itself must not write to the offer."""
+    left = Exact()
+    assert isinstance(given.x_N, np.ndarray)
+    given.x_N.flags.writeable = False
+    asyncio.run(settle(RUN, me, given, decided, reduction, left))  # type: ignore[arg-type]
+    given.x_N = left.values_N
 
 
 def result_of(seats: set[int], data: bytes, chunk: int = CHUNK) -> wire.ChunkResult:
@@ -62,7 +87,7 @@ def test_nothing_is_lost(
     offers = [offer(update) for update in updates]
     decided, members, applied_N = reduce_by_hand(offers, counted, roster, levels)
     for seat, name in enumerate(NAMES):
-        asyncio.run(settle(RUN, name, offers[seat], decided, members[seat]))  # type: ignore[arg-type]
+        settle_in_place(name, offers[seat], decided, members[seat])
     plan = members[0].plan
     for chunk, seats in enumerate(counted):
         bounds = RUN.grid.bounds(chunk)
@@ -88,7 +113,7 @@ def test_over_many_rounds_the_error_does_not_grow(regions: tuple[str, ...]) -> N
         roster = roster_of((1,) * 6, regions, number=number)
         decided, members, mean_N = reduce_by_hand(offers, [list(range(6))] * RUN.grid.chunks, roster)
         for seat, name in enumerate(NAMES):
-            asyncio.run(settle(RUN, name, offers[seat], decided, members[seat]))  # type: ignore[arg-type]
+            settle_in_place(name, offers[seat], decided, members[seat])
         carried = [given.x_N for given in offers]
         applied_N += mean_N
         meant_N += sum(update.astype(np.float64) for update in updates) / len(NAMES)
@@ -115,7 +140,7 @@ def settled(member: HandReduction, seats: set[int], data: bytes) -> np.ndarray:
     given = offer(member.delivery.contribution.x_N)
     (kept,) = begin(THREE, [given])
     kept.delivery._taken, kept.delivery._means = member.delivery._taken, member.delivery._means
-    asyncio.run(settle(RUN, NAMES[0], given, decided, kept))  # type: ignore[arg-type]
+    settle_in_place(NAMES[0], given, decided, kept)
     return given.x_N[RUN.grid.bounds(CHUNK)]
 
 
@@ -199,7 +224,7 @@ def test_an_attempt_that_left_nothing_here_is_settled_from_the_inputs() -> None:
     later = begin(roster_of((1, 1, 1), attempt=2), given)[0]
     for reduction in (None, later):
         mine = offer(updates[0])
-        asyncio.run(settle(RUN, NAMES[0], mine, decided, reduction))  # type: ignore[arg-type]
+        settle_in_place(NAMES[0], mine, decided, reduction)
         for chunk in range(RUN.grid.chunks):
             bounds = RUN.grid.bounds(chunk)
             assert np.array_equal(mine.x_N[bounds], own_loss(updates[0][bounds]))
@@ -210,7 +235,7 @@ def test_a_peer_that_was_not_in_the_roster_carries_everything() -> None:
     updates = updates_of(1, 3)
     decided, _, _ = reduce_by_hand([offer(update) for update in updates], ALL, THREE)
     mine = offer(updates[0])
-    asyncio.run(settle(RUN, PeerId("elsewhere"), mine, decided, None))
+    settle_in_place(PeerId("elsewhere"), mine, decided, None)
     assert mine.x_N.tobytes() == updates[0].tobytes()
 
 
@@ -219,7 +244,7 @@ def test_an_update_that_was_not_offered_in_the_committed_attempt_stays_whole() -
     updates = updates_of(2, 3)
     decided, _, _ = reduce_by_hand([offer(update) for update in updates], ALL, THREE)
     mine = offer(updates[0], wire.Ballot(2, NAMES[0]))
-    asyncio.run(settle(RUN, NAMES[0], mine, decided, None))
+    settle_in_place(NAMES[0], mine, decided, None)
     assert mine.x_N.tobytes() == updates[0].tobytes()
 
 
@@ -240,7 +265,7 @@ def test_an_update_that_diverged_is_dropped_and_does_not_spoil_the_rounds_after_
         x_N = np.full(size, 0.5, np.float32)
         x_N[7] = bad
         mine = offer(x_N)
-        asyncio.run(settle(RUN, NAMES[2], mine, decided, None))
+        settle_in_place(NAMES[2], mine, decided, None)
         assert not mine.x_N.any()
 
 
@@ -251,7 +276,7 @@ def test_what_members_rejected_is_dropped_and_what_was_not_in_it_stays() -> None
     counted = [[0, 1], [1], [0, 1]]
     decided, members, _ = reduce_by_hand(offers, counted, roster)
     rejected = replace(decided, value=msgspec.structs.replace(decided.value, is_rejected=True))
-    asyncio.run(settle(RUN, roster.peers[0], offers[0], rejected, members[0]))  # pyright: ignore[reportArgumentType]
+    settle_in_place(roster.peers[0], offers[0], rejected, members[0])
     for chunk, seats in enumerate(counted):
         left_n = offers[0].x_N[RUN.grid.bounds(chunk)]
         kept_n = given[0][RUN.grid.bounds(chunk)]

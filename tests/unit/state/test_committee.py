@@ -75,12 +75,12 @@ def test_a_server_owns_half_if_proven_pcs_can_carry_the_rest(behind_nat: int, ne
 
 
 def test_an_auxiliary_peers_rounding_of_sums_and_results_counts_by_their_weight() -> None:
-    codec, rounding = make_codec("int2", 256), Rounding()
+    codec, rounding = make_codec("int2", 256), Rounding(Fragments(Grid(512, 512)))
     mean_n = np.random.default_rng(0).standard_normal(512).astype(np.float32)
     error_n = np.zeros_like(mean_n)
     for number, share in enumerate((0.2, 0.15, 1.0, 0.25) * 20, 1):
         carried_n = mean_n.copy()
-        rounding.begin(Fragments(Grid(512, 512)), number).add_loss(0, carried_n, share)
+        rounding.begin(number).add_loss(0, carried_n, share)
         data = rounding.encode(0, carried_n, codec, share)
         rounding.digests[0] = b"ours"
         rounding.settle([b"ours"])
@@ -89,12 +89,12 @@ def test_an_auxiliary_peers_rounding_of_sums_and_results_counts_by_their_weight(
 
 
 def test_an_auxiliary_peers_rounding_does_not_add_up() -> None:
-    codec, rounding = make_codec("int3", 256), Rounding()
+    codec, rounding = make_codec("int3", 256), Rounding(Fragments(Grid(512, 512)))
     mean_n = np.random.default_rng(0).standard_normal(512).astype(np.float32)
     total_n = np.zeros_like(mean_n)
     for number in range(1, 41):
         carried_n = mean_n.copy()
-        rounding.begin(Fragments(Grid(512, 512)), number).add_loss(0, carried_n)
+        rounding.begin(number).add_loss(0, carried_n)
         data = rounding.encode(0, carried_n, codec)
         rounding.digests[0] = b"ours"
         rounding.settle([b"ours" if number % 2 else b"an heir's"])

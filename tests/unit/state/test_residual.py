@@ -8,7 +8,7 @@ import blake3
 import numpy as np
 import pytest
 
-from swarm.state.residual import Residual, read_left_over
+from swarm.state.residual import ReadAt, Residual, read_left_over
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid
 from swarm.vector.kept import Kept
@@ -27,6 +27,10 @@ async def left(fragments: Fragments, values: Sequence[np.ndarray]) -> Residual:
     for fragment, x_F in enumerate(values):
         await residual.keep(fragment, x_F)
     return residual
+
+
+def file_of(data: bytes) -> ReadAt:
+    return lambda offset, length: data[offset : offset + length]
 
 
 def near(found: np.ndarray, meant: np.ndarray) -> bool:
@@ -64,7 +68,7 @@ def test_it_comes_back_from_the_disk_as_it_was_when_it_was_handed_over(count: in
             values[1][:] = 0
         parts = residual.parts(7, 300)
         await residual.keep(0, np.zeros_like(values[0]))  # the disk is slow
-        found = await read_left_over(b"".join(parts), fragments)
+        found = await read_left_over(file_of(b"".join(parts)), fragments)
         assert found is not None and (found.round, found.carried_tokens) == (7, 300)
         for fragment, x_F in enumerate(values):
             assert near(await found.residual.values(fragment), x_F)
@@ -75,13 +79,13 @@ def test_it_comes_back_from_the_disk_as_it_was_when_it_was_handed_over(count: in
 def test_a_file_of_release_0_5_has_its_fragments_one_after_the_other() -> None:
     fragments = Fragments(WHOLE, 3)
     values = values_of(fragments)
-    kept, all_N = Kept(WHOLE), np.concatenate(values)
+    kept, all_N = Kept.zeros(WHOLE), np.concatenate(values)
     for chunk in range(WHOLE.chunks):
         kept.put(chunk, all_N[WHOLE.bounds(chunk)])
     data = struct.pack("<QQ", 7, 0) + b"".join(kept.codes(chunk) for chunk in range(WHOLE.chunks))
 
     async def main() -> None:
-        found = await read_left_over(data + blake3.blake3(data).digest(), fragments)
+        found = await read_left_over(file_of(data + blake3.blake3(data).digest()), fragments)
         assert found is not None and found.round == 7
         for fragment, x_F in enumerate(values):
             assert near(await found.residual.values(fragment), x_F)
@@ -93,6 +97,6 @@ def test_a_damaged_file_is_none() -> None:
     async def main() -> None:
         data = b"".join((await left(Fragments(WHOLE), values_of(Fragments(WHOLE)))).parts(7, 0))
         for damaged in (b"", data[:-1], data[:40] + bytes([data[40] ^ 1]) + data[41:], data + b"\0"):
-            assert await read_left_over(damaged, Fragments(WHOLE)) is None
+            assert await read_left_over(file_of(damaged), Fragments(WHOLE)) is None
 
     asyncio.run(main())

@@ -11,7 +11,7 @@ GRID = Grid(700, 256)
 
 
 def test_chunks_come_back_in_any_order_and_a_later_one_replaces_the_first() -> None:
-    kept, random = Kept(GRID), np.random.default_rng(1)
+    kept, random = Kept.zeros(GRID), np.random.default_rng(1)
     values = [random.standard_normal(GRID.length(chunk)).astype(np.float32) for chunk in range(GRID.chunks)]
     for chunk in (2, 0, 1):
         kept.put(chunk, values[chunk])
@@ -21,13 +21,13 @@ def test_chunks_come_back_in_any_order_and_a_later_one_replaces_the_first() -> N
 
 
 def test_a_chunk_that_is_not_there_is_zeros() -> None:
-    kept = Kept(GRID)
+    kept = Kept.zeros(GRID)
     assert 2 not in kept and kept.get(2).tolist() == [0.0] * GRID.length(2)
 
 
 def test_codes_that_no_encoder_makes_are_refused() -> None:
-    kept = Kept(GRID)
+    kept = Kept.zeros(GRID)
     with pytest.raises(ProtocolError):
-        kept.put_codes(0, b"\xff" * kept.encoded_bytes(0))
+        kept.put_codes(0, b"\xff" * len(kept.codes(0)))
     with pytest.raises(ProtocolError):
         kept.put_codes(0, bytes(3))
