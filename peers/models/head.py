@@ -7,16 +7,18 @@ Shapes: B sequences of L tokens, D hidden values, V words.
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional
 
 from peers.models.frozen_layers import FrozenLinear
-from peers.models.torch_modes import outside_of_modes
+from peers.models.torch_modes import outside_of_modes, wide_product_dtype
 
 _TINY, _HUGE = 2.0**-20, 2.0**60
 """A soft cap leaves the first product as it is, and turns the second into the cap."""
+_WORDS_AT_ONCE = 4096
 
 
 @dataclass(frozen=True)
@@ -31,6 +33,18 @@ class Logits:
         if self.cap:
             return products.mul_(self.scale / self.cap).tanh_().mul_(self.cap)
         return products if self.scale == 1 else products.mul_(self.scale)
+
+
+class Bf16Head(nn.Linear):
+    """A head whose weight is bfloat16. For products in another type it casts a few words at a time."""
+
+    def forward(self, input: Tensor) -> Tensor:
+        dtype = wide_product_dtype(input)
+        if dtype == self.weight.dtype:
+            return super().forward(input)
+        pieces = [functional.linear(input.to(dtype), each.to(dtype)) for each in self.weight.split(_WORDS_AT_ONCE)]
+        products, bias = torch.cat(pieces, -1), cast("Tensor | None", self.bias)
+        return products if bias is None else products + bias
 
 
 def has_plain_head(model: Any) -> bool:
@@ -89,7 +103,7 @@ class Bypass:
 def _logits_of(model: Any) -> Logits | None:
     """None if the model does anything else to its head's products."""
     head = getattr(model, "get_output_embeddings", lambda: None)()
-    if head is None or type(head) not in (nn.Linear, FrozenLinear):
+    if head is None or type(head) not in (nn.Linear, FrozenLinear, Bf16Head):
         return None
     try:
         return outside_of_modes(lambda: _measure(model, head))

@@ -23,6 +23,7 @@ from peers.machine.accelerator import Device, Precision
 from peers.machine.device import DTYPES, NoMemoryError, is_out_of_memory
 from peers.machine.device_memory import Shortage, keep_within_free
 from peers.training.attempts import Failed, attempt, clean_up
+from peers.training.lean.gradients import GradientSums
 from peers.training.sharding import is_sharded
 from swarm.clock import process_s
 from swarm.diloco.ranks import ALONE, Ranks
@@ -73,6 +74,7 @@ class Accumulator:
         self._untold = ""
         """The cause of the latest change. Only the end of a search is reported: a node takes few bytes a second."""
         self._total = torch.zeros(())
+        self._sums = GradientSums(device)
 
     @property
     def setting(self) -> Setting:
@@ -161,11 +163,12 @@ class Accumulator:
         summed = 1 if is_sharded(self._model) else self.ranks.count  # FSDP takes the mean over ranks by itself
         compiled = self.compiled
         pieces = tokens_BL.to(self._device.kind, non_blocking=True).split(self.micro_batch)
-        for piece_bL, share in zip(pieces, shares, strict=True):
+        for number, (piece_bL, share) in enumerate(zip(pieces, shares, strict=True)):
             loss_of = compiled if compiled is not None and len(piece_bL) == self.micro_batch else self._loss
             with self.autocast():
                 loss = loss_of(self._model, piece_bL)
-            self.scaler.scale(loss * (share / summed).float()).backward()
+            with self._sums.adding(self._parameters or (), number):
+                self.scaler.scale(loss * (share / summed).float()).backward()
             self._total += loss.detach() * share.float()
 
     def _shrink(self, rows: int, cause: str) -> bool:

@@ -8,10 +8,12 @@
 Muon's steps are scaled to the size of AdamW's, so that one learning rate fits both (arXiv 2502.16982). A peer may
 choose bitsandbytes' 8-bit states for AdamW: they take a quarter of the memory. Embeddings keep 32-bit states, since
 rare words' moments would round to nothing beside those of frequent words (arXiv 2110.02861).
+
+A lean model gets the same recipe from `peers.training.lean`, whose states always have 8 bits.
 """
 
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable
 from typing import Any, Literal
 
 import torch
@@ -20,7 +22,13 @@ from torch import Tensor, nn
 from peers.machine.accelerator import PREFERRED
 from peers.machine.device import DTYPES, Device, probe
 from peers.models.nf4 import import_bitsandbytes
+from peers.training.lean.adamw import LeanAdamW
+from peers.training.lean.muon import LeanMuon
+from peers.training.lean.optimizer import LeanOptimizer
+from peers.training.lean.stepping import Stepping
+from peers.training.lean.weights import is_corrected, is_lean
 from peers.training.muon import Muon
+from peers.training.side_by_side import SideBySide
 from swarm.charter.manifest import Recipe, Training
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.errors import DeviceError
@@ -37,13 +45,17 @@ def inner_optimizer(
     """An optimizer of the model's parameters, with the charter's learning rate.
 
     Args:
+        states: for a float32 model.
         device: by default the model's. Ranks give the one that they agreed on, or their weights would drift apart.
+            A lean model is stepped on it, wherever the weights lie.
         ranks: those that share Muon's work. By default this process does all of it.
 
     Raises:
         DeviceError: 8-bit states do not work on the model's device.
     """
     recipe, lr = training.recipe, training.inner_lr
+    if is_lean(model):
+        return _lean(model, training, device or probe(trained(model)[0].device.type), ranks)
     if recipe == Recipe() and states == "full":
         return torch.optim.AdamW(trained(model), lr=lr, weight_decay=training.inner_weight_decay)
     matrices = _hidden_matrices(model, training) if recipe.optimizer == "muon" else []
@@ -71,31 +83,20 @@ def trained(model: nn.Module) -> list[Tensor]:
     return [each for each in model.parameters() if each.requires_grad or not is_adapted]
 
 
-class SideBySide(torch.optim.Optimizer):
-    """Several optimizers as one, each with its own parameters. They share their groups and states with this one."""
-
-    def __init__(self, parts: Sequence[torch.optim.Optimizer]) -> None:
-        super().__init__([group for part in parts for group in part.param_groups], {"lr": parts[0].defaults["lr"]})
-        self._parts = parts
-        self._share()
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        super().load_state_dict(state_dict)
-        self._share()  # torch has replaced groups and states
-
-    def _share(self) -> None:
-        groups = iter(self.param_groups)
-        for part in self._parts:
-            part.state, part.param_groups = self.state, [next(groups) for _ in part.param_groups]
-
-    def step(self, closure: Callable[[], float] | None = None) -> Any:
-        loss = None
-        if closure is not None:
-            with torch.enable_grad():
-                loss = closure()
-        for part in self._parts:
-            part.step()
-        return loss
+def _lean(model: nn.Module, training: Training, device: Device, ranks: Ranks) -> LeanOptimizer:
+    recipe, lr, stepping = training.recipe, training.inner_lr, Stepping(device)
+    matrices = _hidden_matrices(model, training) if recipe.optimizer == "muon" else []
+    apart, betas = set(map(id, matrices)), (recipe.beta1, recipe.beta2)
+    others = [each for each in trained(model) if id(each) not in apart]
+    parts: list[torch.optim.Optimizer] = []
+    if matrices:
+        settings = {"lr": lr, "weight_decay": training.inner_weight_decay, "momentum": recipe.muon_momentum}
+        parts.append(LeanMuon({"params": matrices} | settings, stepping, _type_of_products(device), ranks))
+    if groups := _groups(filter(is_corrected, others), training):
+        parts.append(LeanAdamW(groups, stepping, lr=lr, betas=betas))
+    if groups := _groups((each for each in others if not is_corrected(each)), training):
+        parts.append(_adamw(groups, lr=lr, betas=betas))
+    return LeanOptimizer(parts, stepping)
 
 
 def _type_of_products(device: Device) -> torch.dtype:

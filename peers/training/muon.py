@@ -10,9 +10,10 @@ Shapes: S matrices of R rows and C columns, R <= C.
 """
 
 import math
+from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import torch
 from torch import Tensor
@@ -28,13 +29,76 @@ _RMS = 0.2
 _foreach: Any = torch
 
 
+class _HasWeights(Protocol):
+    @property
+    def weights(self) -> Tensor: ...
+
+
+M = TypeVar("M", bound=_HasWeights)
+
+
+class MuonSteps(torch.optim.Optimizer, ABC, Generic[M]):
+    """Muon, apart from how weights and momentum are stored. M is one matrix with its gradient and its momentum."""
+
+    def __init__(self, group: dict[str, Any], dtype: torch.dtype, ranks: Ranks) -> None:
+        super().__init__([group], {key: value for key, value in group.items() if key != "params"})
+        self._dtype, self._ranks = dtype, ranks
+
+    @abstractmethod
+    def _begin(self, group: dict[str, Any]) -> tuple[list[M], list[M]]:
+        """Begins a step. Returns the matrices that all ranks step together, and those that only this one has."""
+
+    @abstractmethod
+    def _nesterov(self, stack: Sequence[M], momentum: float, *, is_own: bool) -> Tensor | None:
+        """The whole matrices that are to be orthogonalised, [S, R, C]; None in another rank's turn."""
+
+    @abstractmethod
+    def _subtract(self, stack: Sequence[M], steps_SRC: Tensor, rate: float, group: dict[str, Any]) -> None:
+        """Ends the step of a stack."""
+
+    def _computes_on(self, weights: Tensor) -> str:
+        return weights.device.type
+
+    def step(self, closure: Callable[[], float] | None = None) -> Any:
+        with torch.enable_grad():
+            loss = None if closure is None else closure()
+        for group in self.param_groups:
+            # Autocast would change the type of the products, if a loop steps inside it.
+            with torch.no_grad(), torch.autocast(self._computes_on(group["params"][0]), enabled=False):
+                for matrices, ranks in zip(self._begin(group), (self._ranks, ALONE), strict=True):
+                    stacks = _stacks(matrices)
+                    for first in range(0, len(stacks), ranks.count):
+                        self._step_turn(stacks[first : first + ranks.count], group, ranks)
+        return loss
+
+    def _step_turn(self, stacks: Sequence[Sequence[M]], group: dict[str, Any], ranks: Ranks) -> None:
+        """Steps one stack for each rank; the last ranks may have none."""
+        own_SRC: Tensor | None = None
+        for number, stack in enumerate(stacks):
+            if (ahead_SRC := self._nesterov(stack, group["momentum"], is_own=number == ranks.number)) is not None:
+                own_SRC = normalised(ahead_SRC, self._dtype)
+            del ahead_SRC
+        if own_SRC is not None:
+            own_SRC = orthogonalised(own_SRC)
+        for number, stack in enumerate(stacks):
+            rows, columns = sorted(stack[0].weights.shape)
+            if own_SRC is not None and number == ranks.number:
+                steps_SRC = own_SRC
+            else:
+                kind = self._computes_on(stack[0].weights)
+                steps_SRC = torch.empty((len(stack), rows, columns), dtype=self._dtype, device=kind)
+            stop_if_another_failed(ranks)
+            ranks.copy([steps_SRC], number)
+            self._subtract(stack, steps_SRC, group["lr"] * _RMS * math.sqrt(columns), group)
+
+
 class _Matrix(NamedTuple):
     weights: Tensor
     gradient: Tensor
     momentum: Tensor
 
 
-class Muon(torch.optim.Optimizer):
+class Muon(MuonSteps[_Matrix]):
     """For the matrices between embeddings and head. Parameters without a gradient are skipped."""
 
     def __init__(
@@ -52,22 +116,13 @@ class Muon(torch.optim.Optimizer):
             dtype: of the products; weights and momentum keep their own.
             ranks: those that have replicas or shards of the matrices. All of them step at the same time.
         """
-        super().__init__(list(matrices), {"lr": lr, "weight_decay": weight_decay, "momentum": momentum})
-        self._dtype, self._ranks = dtype, ranks
+        group = {"params": list(matrices), "lr": lr, "weight_decay": weight_decay, "momentum": momentum}
+        super().__init__(group, dtype, ranks)
 
-    def step(self, closure: Callable[[], float] | None = None) -> Any:
-        with torch.enable_grad():
-            loss = None if closure is None else closure()
-        for group in self.param_groups:
-            # Autocast would change the type of the products, if a loop steps inside it.
-            with torch.no_grad(), torch.autocast(group["params"][0].device.type, enabled=False):
-                self._step_group(group)
-        return loss
-
-    def _step_group(self, group: dict[str, Any]) -> None:
+    def _begin(self, group: dict[str, Any]) -> tuple[list[_Matrix], list[_Matrix]]:
         found = [_Matrix(each, each.grad, self._momentum_of(each)) for each in group["params"] if each.grad is not None]
         if not found:
-            return
+            return [], []
         weights, gradients, momenta = ([local(each) for each in column] for column in zip(*found, strict=True))
         _foreach._foreach_lerp_(momenta, gradients, 1 - group["momentum"])
         _foreach._foreach_mul_(weights, 1 - group["lr"] * group["weight_decay"])
@@ -79,10 +134,7 @@ class Muon(torch.optim.Optimizer):
             else:  # FSDP gives each rank whole experts
                 experts = map(_Matrix, *(local(each).unbind() for each in matrix))
                 (own if is_shard(matrix.weights) else shared).extend(experts)
-        for matrices, ranks in ((shared, self._ranks), (own, ALONE)):
-            stacks = _stacks(matrices)
-            for first in range(0, len(stacks), ranks.count):
-                self._step_turn(stacks[first : first + ranks.count], group, ranks)
+        return shared, own
 
     def _momentum_of(self, parameter: Tensor) -> Tensor:
         state = self.state[parameter]
@@ -90,26 +142,19 @@ class Muon(torch.optim.Optimizer):
             state["momentum_buffer"] = torch.zeros_like(parameter)
         return state["momentum_buffer"]
 
-    def _step_turn(self, stacks: Sequence[Sequence[_Matrix]], group: dict[str, Any], ranks: Ranks) -> None:
-        """Steps one stack for each rank; the last ranks may have none."""
-        own_SRC: Tensor | None = None
-        for number, stack in enumerate(stacks):
-            if number == ranks.number:
-                own_SRC = normalised(_nesterov(stack, group["momentum"]), self._dtype)
-            elif is_shard(stack[0].weights):
-                _nesterov(stack, group["momentum"])  # the rank whose turn it is needs this one's shards
-        if own_SRC is not None:
-            own_SRC = orthogonalised(own_SRC)
-        for number, stack in enumerate(stacks):
-            like = local(stack[0].weights)
-            rows, columns = sorted(stack[0].weights.shape)
-            if own_SRC is not None and number == ranks.number:
-                steps_SRC = own_SRC
-            else:
-                steps_SRC = like.new_empty((len(stack), rows, columns), dtype=self._dtype)
-            stop_if_another_failed(ranks)
-            ranks.copy([steps_SRC], number)
-            _add(stack, steps_SRC.to(like.dtype), -group["lr"] * _RMS * math.sqrt(columns))
+    def _nesterov(self, stack: Sequence[_Matrix], momentum: float, *, is_own: bool) -> Tensor | None:
+        if not is_own and not is_shard(stack[0].weights):  # the rank whose turn it is needs this one's shards
+            return None
+        ahead = _foreach._foreach_lerp([each.gradient for each in stack], [each.momentum for each in stack], momentum)
+        gathered = [widthwise(each, each) for each in map(whole, ahead)]
+        return torch.stack(gathered) if is_own else None
+
+    def _subtract(self, stack: Sequence[_Matrix], steps_SRC: Tensor, rate: float, group: dict[str, Any]) -> None:
+        weights = [each.weights for each in stack]
+        steps = [
+            own_part(widthwise(step, of), of) for step, of in zip(steps_SRC.to(weights[0].dtype), weights, strict=True)
+        ]
+        _foreach._foreach_add_([local(each) for each in weights], steps, alpha=-rate)
 
 
 def scratch_bytes(optimizer: torch.optim.Optimizer) -> int:
@@ -121,28 +166,17 @@ def scratch_bytes(optimizer: torch.optim.Optimizer) -> int:
     return max((muon_bytes(size, total) for size, total in by_size.items()), default=0)
 
 
-def _stacks(matrices: Sequence[_Matrix]) -> list[list[_Matrix]]:
-    by_shape: dict[tuple[int, ...], list[_Matrix]] = defaultdict(list)
+def _stacks(matrices: Sequence[M]) -> list[list[M]]:
+    by_shape: dict[tuple[int, ...], list[M]] = defaultdict(list)
     for matrix in matrices:
         by_shape[tuple(sorted(matrix.weights.shape))].append(matrix)
-    stacks: list[list[_Matrix]] = []
+    stacks: list[list[M]] = []
     for shape, equals in by_shape.items():
         most = max(1, MUON_STACK_ELEMENTS // math.prod(shape))
         stacks += [equals[first : first + most] for first in range(0, len(equals), most)]
     return stacks
 
 
-def _nesterov(stack: Sequence[_Matrix], momentum: float) -> Tensor:
-    """The whole matrices that are to be orthogonalised, [S, R, C]."""
-    ahead = _foreach._foreach_lerp([each.gradient for each in stack], [each.momentum for each in stack], momentum)
-    return torch.stack([each.mT if _is_tall(each) else each for each in map(whole, ahead)])
-
-
-def _add(stack: Sequence[_Matrix], steps_SRC: Tensor, factor: float) -> None:
-    weights = [each.weights for each in stack]
-    steps = [own_part(step.mT if _is_tall(of) else step, of) for step, of in zip(steps_SRC, weights, strict=True)]
-    _foreach._foreach_add_([local(each) for each in weights], steps, alpha=factor)
-
-
-def _is_tall(matrix: Tensor) -> bool:
-    return matrix.shape[0] > matrix.shape[1]
+def widthwise(matrix: Tensor, weights: Tensor) -> Tensor:
+    """The matrix, transposed if the weights have more rows than columns."""
+    return matrix.mT if weights.shape[0] > weights.shape[1] else matrix

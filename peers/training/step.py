@@ -30,6 +30,7 @@ from peers.training.attempts import require, require_room
 from peers.training.compiling import Compiling
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.inner_optimizer import States, inner_optimizer
+from peers.training.lean import make_lean
 from peers.training.sharding import shard
 from peers.training.updating import Updater
 from swarm.charter.manifest import Training
@@ -40,9 +41,9 @@ _PROBES_BYTES = 2**17
 T = TypeVar("T")
 
 
-def model_for(config_json: str, *, is_cut: bool = False) -> Any:
-    """A model to give to `InnerStep`; without weights if each rank is to get a part. Raises ModelError."""
-    with weightless() if is_cut else nullcontext():
+def model_for(config_json: str, *, is_cut: bool = False, rung: Rung = "float32") -> Any:
+    """A model to give to `InnerStep`; without weights unless all of it is to be float32. Raises ModelError."""
+    with weightless() if is_cut or rung != "float32" else nullcontext():
         return build(config_json)
 
 
@@ -92,7 +93,12 @@ class InnerStep:
         """This rank's sequences of each batch."""
 
         def place() -> None:
-            shard(model, device.kind, precision, ranks) if options.is_cut else model.to(device.kind)
+            if options.is_cut:
+                shard(model, device.kind, precision, ranks)
+            elif options.rung == "lean":
+                make_lean(model, device.kind)
+            else:
+                model.to(device.kind)
 
         keep_within_free(device)
         if frozen is None:
@@ -102,7 +108,9 @@ class InnerStep:
         require_room("the model", _PROBES_BYTES, device, ranks)
         model.train()
         is_short = frozen is not None and frozen.computes_twice and device.kind == "cpu"
-        if options.is_cut or is_short:  # under FSDP each micro-batch gathers the model, so few large ones are faster
+        is_widened = options.rung == "lean" and precision == "fp32"  # autograd would keep a float32 copy of the model
+        # Under FSDP each micro-batch gathers the model, so few large ones are faster.
+        if options.is_cut or is_short or is_widened:
             computes_activations_twice(model)
         self.inner = inner_optimizer(model, training, options.inner_state, device, ranks)
         loss = self._loss(router=training.router_loss)
@@ -154,8 +162,8 @@ class InnerStep:
     def _loss(self, *, router: bool) -> Loss:
         options, tokens = self.options, self.rows * self.training.sequence_length
         # A model is cut because memory is short, so none of it is spent on whole logits.
-        # Beside frozen weights it is short too.
-        is_short = options.is_cut or options.frozen is not None
+        # Beside frozen or lean weights it is short too.
+        is_short = options.is_cut or options.frozen is not None or options.rung != "float32"
         loss = loss_for(self.model, tokens, 0 if is_short else self.device.memory_bytes, router=router)
         if options.boundary is not None:
             loss = within_documents(self.model, loss, options.boundary, options.bos)

@@ -17,10 +17,12 @@ from peers.machine.accelerator import Device
 from peers.machine.device import NoMemoryError
 from peers.training.attempts import attempt, clean_up, require_room
 from peers.training.inner_optimizer import trained
+from peers.training.lean.optimizer import LeanOptimizer
 from peers.training.muon import scratch_bytes
 from peers.training.sharding import is_sharded, local, whole
 from swarm.charter.manifest import Training
 from swarm.diloco.ranks import ALONE, Ranks
+from swarm.vector.corrected import correction_of
 
 
 class Updater:
@@ -57,7 +59,8 @@ class Updater:
             return
         what = "the optimizer's state"
         self._require_room_for_muon(what, 2 * sum(local(each).nbytes for each in trained(self._model)))
-        if (failed := attempt(self._step_in_place, self._ranks)) is not None:
+        make = self._inner.make_states if isinstance(self._inner, LeanOptimizer) else self._step_in_place
+        if (failed := attempt(make, self._ranks)) is not None:
             self._inner.state.clear()
             clean_up(self._model)
             raise NoMemoryError(what, self._device, failed.cause)
@@ -71,7 +74,8 @@ class Updater:
         what, loss = "the optimizer's step", torch.zeros(()) if loss is None else loss
         self._require_room_for_muon(what, 0)
         scale = self._scaler.get_scale()
-        if (failed := attempt(lambda: self._step(loss), self._ranks)) is not None:
+        step = self._step_lean if isinstance(self._inner, LeanOptimizer) else self._step
+        if (failed := attempt(lambda: step(loss), self._ranks)) is not None:
             self._scaler.update(scale)  # or it would refuse to unscale again
             clean_up(self._model)
             self._make_replicas_equal()
@@ -106,6 +110,22 @@ class Updater:
             self._inner.step()
         self._scaler.update()
 
+    def _step_lean(self, loss: Tensor) -> None:
+        """Unscaling and clipping become one factor, so that the bfloat16 gradients are only read."""
+        norm = self._inner.gradient_norm()
+        factor = torch.ones_like(norm)
+        if self._scaler.is_enabled():
+            factor /= self._scaler.get_scale()
+            holder = torch.zeros_like(norm)
+            holder.grad = norm
+            self._scaler.unscale_(torch.optim.Optimizer([holder], {}))  # thereby the scaler learns of an overflow
+        self._is_finite = (loss.isfinite() & norm.isfinite()).detach()
+        if most := self._training.recipe.max_grad_norm:
+            factor *= (most / (norm + 1e-6)).clamp(max=1)  # as torch's clipping
+        if self._is_finite:
+            self._inner.step_with(factor)
+        self._scaler.update()
+
     def _step_in_place(self) -> None:
         """Optimizers allocate their states in their first step. This one changes nothing, and is not counted."""
         groups = self._inner.param_groups
@@ -134,5 +154,6 @@ class Updater:
             return
         for parameter in trained(self._model):
             state = self._inner.state.get(parameter, {})
-            self._ranks.copy([parameter.detach(), *(each for each in state.values() if isinstance(each, Tensor))])
+            held = (parameter.detach(), correction_of(parameter), *state.values())
+            self._ranks.copy([each for each in held if isinstance(each, Tensor)])
             state.update({key: self._ranks.agree(each) for key, each in state.items() if isinstance(each, int)})
