@@ -116,7 +116,7 @@ class InnerStep:
         loss = self._loss(router=training.router_loss)
         self.loss_of_text = self._loss(router=False) if training.router_loss else loss
         """Without a router's term."""
-        on_cpu = 1 if is_short else cpu_micro_batch(training, is_adapter=frozen is not None)
+        on_cpu = 1 if is_short or options.rung == "lean" else cpu_micro_batch(training, is_adapter=frozen is not None)
         most = min(self.rows, on_cpu) if device.kind == "cpu" else self.rows
         self.accumulator = Accumulator(model, loss, device, most, on_change, precision, ranks)
         self.updater = Updater(model, self.inner, training, device, self.accumulator.scaler, ranks)
