@@ -96,7 +96,7 @@ class Newcomer:
             ready_s=ready_s - began_s,
             state_bytes=4 * run.grid.elements * (1 + run.rule.vectors),
             received_bytes=caught.bytes_received,
-            is_right=head.round > 0 or bool(np.array_equal(head.base_N.view(np.uint32), right_N.view(np.uint32))),
+            is_right=head.round > 0 or bool(np.array_equal(head.base_N[:].view(np.uint32), right_N.view(np.uint32))),
         )
 
     async def leave(self) -> None:

@@ -7,7 +7,6 @@ residual.
 
 import asyncio
 
-import numpy as np
 import torch
 
 from benchmarks.tapestry_peer import Peer
@@ -19,6 +18,7 @@ from swarm.node.trainer import Update
 from swarm.round.context import Context
 from swarm.state.head import Head
 from swarm.state.run import Run
+from swarm.vector.grid import Readable
 
 
 class VectorTrainer:
@@ -50,11 +50,8 @@ class VectorTrainer:
     def finish(self) -> None:
         """The vector comes whole, or not at all."""
 
-    async def score(self, base_N: np.ndarray) -> float | None:
+    async def score(self, base_N: Readable) -> float | None:
         return None
-
-    def reads(self, round_number: int) -> bool:
-        return False
 
     async def release(self) -> None:
         """A round that ended without this vector is counted as incomplete."""

@@ -58,7 +58,7 @@ from swarm.state.resume import state_zero
 from swarm.state.run import Run
 from swarm.vector.digest import state_digest
 from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid
+from swarm.vector.grid import Grid, Readable
 from tests.simulated.chaos.checks import check_all
 from tests.simulated.chaos.disk import Disk, Mount
 
@@ -147,7 +147,6 @@ class FakeTrainer:
         self._has_stepped = False
         """Whether there is a step that no update has."""
         self._head: Head | None = None
-        self._handed_over = 0
         self._coming: asyncio.Future[Update] | None = None
         self.is_prompt = False
         """Whether its steps are short, so that it hands over its update at once when it is asked."""
@@ -160,7 +159,9 @@ class FakeTrainer:
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
     ) -> "asyncio.Future[Update]":
-        self._head, self._handed_over = head, 0
+        if self._head is not None:
+            self._head.release()
+        self._head = head.pin()
         coming = self._coming = asyncio.get_running_loop().create_future()
         if seconds == 0.0 or (keeps and self._has_stepped):
             self._hand_over()
@@ -182,7 +183,6 @@ class FakeTrainer:
         if self._coming is not None and not self._coming.done():
             assert self._head is not None
             self._coming.set_result(self.made(self._head))
-            self._handed_over = self._head.round + 1
             self._has_stepped = False
             if self.goes_on and not self._is_stepping:
                 self._step = asyncio.create_task(self._make_step())
@@ -190,16 +190,13 @@ class FakeTrainer:
     def made(self, head: Head) -> Update:
         """The update of a round after a head."""
         noise_N = self._random.standard_normal(head.base_N.size).astype(np.float32)
-        update_N = head.base_N * np.float32(0.1) + noise_N * np.float32(0.01)
+        update_N = head.base_N[:] * np.float32(0.1) + noise_N * np.float32(0.01)
         charter = head.rules.charter
         if charter.training.fragments > 1:  # the round's fragment goes to the front
             fragments = Fragments(Grid(update_N.size, charter.reduce.chunk_elements), charter.training.fragments)
             for there, here in fragments.places(fragments.of_round(head.round + 1)):
                 update_N[here] = update_N[there]
         return Update(update_N, 1000, step_s=self._step_s if charter.is_clocked else 0.0)
-
-    def reads(self, round_number: int) -> bool:
-        return self._handed_over != round_number
 
     async def release(self) -> None:
         is_beside = self.goes_on and not self.is_at_work
@@ -227,11 +224,11 @@ class FakeTrainer:
         if self.is_prompt:
             self._hand_over()
 
-    async def score(self, base_N: np.ndarray) -> float | None:
+    async def score(self, base_N: Readable) -> float | None:
         if self.scores is None:
             return None
         await asyncio.sleep(self.scoring_s())
-        return self.scores(base_N)
+        return self.scores(base_N[:])
 
 
 @dataclass

@@ -23,7 +23,7 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.state.archive import Archive
-from swarm.state.head import Head
+from swarm.state.resume import outer_zeros
 
 _NODE_START_S, _TRAINER_START_S = 10.0, 45.0
 """Assumed: the network's start-up, and the trainer's imports and model."""
@@ -67,7 +67,7 @@ class Machine:
     async def live(self) -> None:
         """Goes through all its stays."""
         if self._world.holds_state or self._identity.peer_id in self._run.charter.genesis.peers:
-            await self.disk.save_snapshot(0, Head.genesis(self._run, self._world.network.scale.base_N).vectors.all)
+            await self.disk.save_snapshot(0, (self._world.network.scale.base_N, *outer_zeros(self._run)))
         for stay in self.link.host.stays:
             await asyncio.sleep(stay.from_s - monotonic_s())
             await self._stay(stay)

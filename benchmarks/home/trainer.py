@@ -15,6 +15,7 @@ from swarm.net.tasks import Signal
 from swarm.node.round_length import another_fits
 from swarm.node.trainer import Update
 from swarm.state.head import Head
+from swarm.vector.grid import Readable
 
 _COPY_BYTES_PER_S = 1e9
 """Assumed rate at which a trainer takes an update off its GPU, or a base onto it. The GPU makes no step meanwhile."""
@@ -68,9 +69,6 @@ class StandIn:
         self._changed.fire()
         return update
 
-    def reads(self, round_number: int) -> bool:
-        return self._newest is None or self._newest.round != round_number or not self._newest.update.done()
-
     async def release(self) -> None:
         if self._newest is not None and not self._newest.update.done():
             self.pause()
@@ -89,7 +87,7 @@ class StandIn:
         if self._newest is not None:
             self._newest.is_called = True
 
-    async def score(self, base_N: np.ndarray) -> None:
+    async def score(self, base_N: Readable) -> None:
         return None
 
     async def run(self) -> None:

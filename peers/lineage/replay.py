@@ -16,12 +16,12 @@ from peers.lineage.history import Step
 from swarm.errors import LineageError
 from swarm.state.archive import Archive
 from swarm.state.chain import Mark
-from swarm.state.head import Head, foresee, take_step
+from swarm.state.head import Head, replay_round
 from swarm.state.resume import read_state_zero, state_zero
 from swarm.state.run import Run
 from swarm.state.store import DiskStore
-from swarm.state.vectors import StateVectors
 from swarm.vector.digest import state_digest
+from swarm.vector.stored import StoredVector
 
 
 @dataclass
@@ -78,7 +78,7 @@ async def _replay(run: Run, state: Path, steps: Iterable[Step], head: Head | Non
             checkpoint = _checkpoint(run, store, step.after)
             after = after or checkpoint
         head = after
-    found.base_N = None if head is None else head.base_N
+    found.base_N = None if head is None else head.base_N[:]
     return found
 
 
@@ -91,10 +91,9 @@ async def _outer_step(run: Run, archive: Archive, head: Head, step: Step) -> Hea
     results = archive.results(decided.value, decided.digest)
     if results is None:
         return None
-    successor = await foresee(run, head, results, decided.effective_peers)
-    if successor.state_digest != after.state_digest:
+    made = await replay_round(run, head, decided, results)
+    if made is None:
         raise LineageError(f"the means of round {after.round} do not lead to the state that its quorum signed")
-    made, _ = await take_step(run, head, successor, decided, head.vectors.hand_on(is_base_read=False))
     return replace(made, electorate=after.electorate, rules=after.rules)
 
 
@@ -108,5 +107,4 @@ def _checkpoint(run: Run, store: DiskStore, mark: Mark) -> Head | None:
     base_N, *outer_VN = (each[:] for each in vectors)
     if state_digest(run.grid, base_N, outer_VN) != mark.state_digest:
         raise LineageError(f"the checkpoint of round {mark.round} in {store.folder} is not the state its quorum signed")
-    vectors = StateVectors(base_N, *outer_VN)
-    return Head(mark.round, mark.digest, mark.electorate, vectors, mark.state_digest, mark.rules)
+    return Head.at(mark, tuple(StoredVector.of(run.grid, each) for each in (base_N, *outer_VN)))

@@ -8,6 +8,7 @@ chain, from which the peer catches up as usual.
 import asyncio
 import itertools
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -49,6 +50,7 @@ class _Staged(MemoryStore):
     def __init__(self, shared: Store, until: int) -> None:
         super().__init__()
         self._shared, self._until = shared, until
+        self.chunks = shared.chunks
 
     def load_record(self, round_number: int) -> bytes | None:
         """The rules of a record may follow from those before the fork."""
@@ -268,19 +270,27 @@ class Chains:
 
         `start` is the same point as the other chain has it: under a restart it has another electorate.
         """
+        staged = _Staged(self.ctx.store, at.round)
+        head = await self._reach(at, start, donors, staged)
+        if head is None:
+            return False
+        with head:
+            await self._take(at, start, head, staged)
+        return True
+
+    async def _reach(self, at: Mark, start: Mark, donors: Sequence[PeerId] | Choose, staged: Store) -> Head | None:
+        catching = CatchUp(self.ctx.run.whole, staged, self.caller, donors, self.partials, self.sink)
+        with await self.restorer.take(at) or nullcontext() as restored:
+            base = replace(restored, electorate=start.electorate) if restored and restored.mark == at else None
+            try:
+                return (await catching.run(base, start=start)).head
+            except NetworkError as error:
+                self._say(str(error))
+                # At the fork itself, this peer would only begin a third chain.
+                return None if base is None or start is at else base.pin()
+
+    async def _take(self, at: Mark, start: Mark, head: Head, staged: MemoryStore) -> None:
         ctx, store = self.ctx, self.ctx.store
-        staged = _Staged(store, at.round)
-        catching = CatchUp(ctx.run.whole, staged, self.caller, donors, self.partials, self.sink)
-        base = await self.restorer.take(at)
-        if base is not None:
-            base = replace(base, electorate=start.electorate) if base.mark == at else None
-        try:
-            head = (await catching.run(base, start=start)).head
-        except NetworkError as error:
-            self._say(str(error))
-            if base is None or start is at:  # at the fork itself, this peer would only begin a third chain
-                return False
-            head = base
         term = max(head.electorate.term, start.electorate.term)
         if head.round == at.round:
             head = replace(head, electorate=at.electorate)  # the next round puts the restart in force
@@ -298,9 +308,8 @@ class Chains:
             ctx.forget_updates()
         async with self.restorer.lock:
             await self._move(at, head, staged)
-        ctx.head = head
+        ctx.move_head(head.pin())
         ctx.begin_round()
-        return True
 
     async def _move(self, at: Mark, head: Head, staged: MemoryStore) -> None:
         store = self.ctx.store
@@ -317,7 +326,7 @@ class Chains:
             await store.save_record(round_number, record)
         if (carried := staged.load_restarts()) is not None:
             await store.save_restarts(carried)
-        await store.save_snapshot(head.round, (head.base_N, *head.outer_VN))
+        await store.save_snapshot(head.round, head.vectors)
 
     def _report(self, at: Mark, lost: int, weight_lost: int, weight_won: int, reason: str) -> None:
         self.sink(

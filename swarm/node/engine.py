@@ -296,7 +296,7 @@ class Engine:
         residual = left.residual
         work = self._work = Work(self._rulebook, ctx.me, trainer, residual, self._sink, left.carried_tokens)
         work.spent_round = ctx.masks.spent_before
-        ctx.trainer.scorer, ctx.trainer.reads_base = Scorer(trainer.score), trainer.reads
+        ctx.trainer.scorer = Scorer(trainer.score)
         ctx.trainer.hurry = work.hurry
         self._drop_if_taken_back(work)
         while (max_rounds is None or ctx.head.round < max_rounds) and not ending.is_over(ctx):
@@ -308,7 +308,7 @@ class Engine:
             self._presence.mine.tokens = 0
             self._enter("training")
             await self.checkpoints.keep(ctx.head, residual, work.carried_tokens)
-            self._pending = asyncio.ensure_future(self._offer(work.bring(ctx.head)))
+            self._bring(work.bring)
             opened = ctx.round
             try:
                 given = await self._round(trainer.pause)
@@ -436,9 +436,15 @@ class Engine:
         return is_sent
 
     def _start_over(self, work: Work) -> "asyncio.Future[Offer]":
-        self._pending = asyncio.ensure_future(self._offer(work.bring_anew(self.head, self._pending.result())))
+        self._bring(partial(work.bring_anew, lost=self._pending.result()))
         self._enter("training")
         return self._pending
+
+    def _bring(self, bring: Callable[[Head], Coroutine[None, None, Offer]]) -> None:
+        """Sets the trainer to work. The round may commit before it has got its base, so the head is pinned."""
+        head = self.head.pin()
+        self._pending = asyncio.ensure_future(self._offer(bring(head)))
+        self._pending.add_done_callback(lambda _: head.release())
 
     async def _offer(self, coming: Coroutine[None, None, Offer]) -> Offer:
         offer = await coming
@@ -469,7 +475,6 @@ class Engine:
             case wire.GetRestorable() | wire.OfferRestart():
                 await serve_rollback(self.ctx, self._restorer, stream, request)
             case wire.GetState():
-                await self.ctx.has_whole_state.wait()
                 await self._donor.give_state(stream, request, self.ctx.head)
             case _:
                 await serve_round(self.ctx, stream, request, passport.region)

@@ -121,6 +121,8 @@ class Following:
             received = catching.received_bytes
             try:
                 caught = await catching.run(on_disk)
+                if on_disk is not None:
+                    on_disk.release()
                 break
             except NetworkError:
                 if on_disk is not None:
@@ -200,9 +202,11 @@ class Following:
             with suppress(NetworkError):
                 before, caught = ctx.head.round, await catching.run(ctx.head)
                 if caught.head.round > before:
-                    ctx.head = caught.head
+                    ctx.move_head(caught.head)
                     ctx.begin_round()
                     self.sink(events.CaughtUp(from_round=before, to_round=ctx.head.round, replayed=caught.replayed))
+                else:
+                    caught.head.release()
             if ctx.head.round == catching.records.last.round:
                 break
             for peer, status in catching.answers.statuses.items():

@@ -265,9 +265,6 @@ class NodeEnd:
         while len(self._given) > 1:
             self._given.pop(0).release()
 
-    def reads(self, round_number: int) -> bool:
-        return False
-
     async def release(self) -> None:
         if self._giving is not None:
             await asyncio.wait([self._giving])

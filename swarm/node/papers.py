@@ -160,7 +160,7 @@ async def adopt_state_zero(config: NodeConfig, run: Run, store: Store, say: Call
     base_N = None if store.snapshots() else await asyncio.to_thread(read_state_zero, path)
     head = None if base_N is None else await asyncio.to_thread(state_zero, run, base_N)
     if head is not None:
-        await store.save_snapshot(0, (head.base_N, *head.outer_VN))
+        await store.save_snapshot(0, head.vectors)
     elif base_N is not None:
         where = "on this machine" if config.charter is None else f"beside {config.charter}"
         say(f"the state {where} is not the charter's state 0: asking the swarm for it")

@@ -4,12 +4,10 @@ import asyncio
 from dataclasses import dataclass
 from typing import Protocol
 
-import numpy as np
-
 from swarm.round.scorer import Losses
 from swarm.sovereignty.privacy import Receipt
 from swarm.state.head import Head
-from swarm.vector.grid import Writable
+from swarm.vector.grid import Readable, Writable
 
 
 @dataclass(frozen=True)
@@ -38,17 +36,12 @@ class Trainer(Protocol):
     ) -> "asyncio.Future[Update]":
         """Trains for the round after `head`, for `seconds` or the charter's number of steps. Returns the coming update.
 
-        Call `release` first.
+        Call `release` first. The head may be released after this call: a trainer pins the base that it reads later.
 
         Args:
             keeps: steps since the last update stay on top of the new base, and go into this update.
             is_fresh: the inner optimizer forgets its state, because its steps led nowhere.
         """
-        ...
-
-    def reads(self, round_number: int) -> bool:
-        """Whether the trainer may still read the part of the base that a round changes. It may until it has handed over
-        its update of that round."""
         ...
 
     async def release(self) -> None:
@@ -67,7 +60,7 @@ class Trainer(Protocol):
         """Asks for the update after the current step."""
         ...
 
-    async def score(self, base_N: np.ndarray) -> Losses | None:
+    async def score(self, base_N: Readable) -> Losses | None:
         """The loss of a base, float32 [N], on held-out data, or the losses of its pieces.
 
         Infinite if the loss is no finite number, None if the trainer cannot tell.

@@ -25,7 +25,7 @@ from swarm.state.chain import Mark, kept_digest, kept_end
 from swarm.state.download import Download
 from swarm.state.fetching import take_records
 from swarm.state.forks import find_fork
-from swarm.state.head import Head, foresee, take_step, unchanged
+from swarm.state.head import Head, replay_round
 from swarm.state.holders import fetch_results
 from swarm.state.memory_store import MemoryStore
 from swarm.state.old_records import OldRecords
@@ -35,7 +35,6 @@ from swarm.state.records_ahead import RecordsAhead
 from swarm.state.restarts import ballot_term, read_restarts
 from swarm.state.run import Run
 from swarm.state.store import Store
-from swarm.state.vectors import StateVectors
 
 _ASK_LIMIT_S = 5.0
 BOOTSTRAP = "bootstrap"
@@ -263,15 +262,12 @@ class TakingHome:
                 break
         else:
             return None
-        await self._partials.clear()  # the outer steps write over its vectors
-        head = Head(mark.round, mark.digest, mark.electorate, StateVectors(*vectors), mark.state_digest, mark.rules)
+        head = Head.at(mark, await self._store.chunks.take_in(run.grid, vectors))
+        await self._partials.clear()
         for decided, results in later:
-            successor = await foresee(run, head, results, decided.effective_peers) if results else unchanged(head)
-            if successor.state_digest != decided.value.state_digest:
+            if (head := await replay_round(run, head, decided, results)) is None:
                 return None
-            memory = head.vectors.hand_on(is_base_read=False) if results else None
-            head, _ = await take_step(run, head, successor, decided, memory)
-        return head.base_N
+        return head.base_N[:]
 
     async def _results(self, decided: Decided) -> list[bytes] | None:
         chunks = range(len(decided.value.chunk_digests))

@@ -44,7 +44,7 @@ async def keep_polling(ctx: Context) -> None:
             read_documents(ctx)  # no round begins that would read them
         before = ctx.round, max(1, ctx.open.attempt)
         leader = ctx.ballot(before[1]).leader
-        if ctx.open.is_attempting or not ctx.has_whole_state.is_set() or await _poll(ctx, leader):
+        if ctx.open.is_attempting or await _poll(ctx, leader):
             heard_s = monotonic_s()
         is_waiting = ctx.is_voter and before == (ctx.round, ctx.open.attempt) and not ctx.open.is_attempting
         if is_waiting and monotonic_s() - max(heard_s, ctx.open.began_s) > grace_s(ctx.run) + poll_s(ctx.run):

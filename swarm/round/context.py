@@ -39,7 +39,7 @@ from swarm.sovereignty.permit import Permit
 from swarm.state.archive import Archive
 from swarm.state.chain import load_restarts, news_of
 from swarm.state.electorate import Electorate
-from swarm.state.head import Head
+from swarm.state.head import Head, Successor
 from swarm.state.records import Value, carried_documents, kept_rules, round_of, rules_after, value_digest
 from swarm.state.residual import residual_store
 from swarm.state.restarts import ballot_term, read_restart, read_restarts
@@ -94,8 +94,6 @@ class Context:
     open: OpenRound = field(default_factory=OpenRound)
     others: Attendance = field(init=False)
     trainer: TrainerSide = field(default_factory=TrainerSide)
-    has_whole_state: asyncio.Event = field(default_factory=asyncio.Event)
-    """Cleared while the outer step of a committed round is written over the head's vectors."""
     step_cpu_s: float = 0.0
     """Processor seconds of the last outer step, for benchmarks. No event has them: equal runs differ in them."""
     archive: Archive = field(init=False)
@@ -105,6 +103,7 @@ class Context:
     judge: Judge = field(init=False)
     """Remembers which peers' updates contradict all others, as this peer has seen it."""
     suspects: Suspects = field(init=False)
+    _successor: Successor | None = None
     _background: set[asyncio.Task[None]] = field(default_factory=set[asyncio.Task[None]])
 
     def __post_init__(self) -> None:
@@ -114,7 +113,6 @@ class Context:
         self.forget_updates()
         self.suspects = Suspects(self.run.id, lambda event: self.sink(event))
         self.others = Attendance(self)
-        self.has_whole_state.set()
         self.adopt_rules()
         self.timer = Timer(self.run.charter.training.round_seconds)
 
@@ -205,6 +203,18 @@ class Context:
         self.open.attempt = attempt
         self.adopt_rules()
         self.seats.clear_before(self.round, attempt)
+
+    def move_head(self, head: Head) -> None:
+        """Takes another head over, and releases the old one with its successor."""
+        self.hold_successor(None)
+        self.head.release()
+        self.head = head
+
+    def hold_successor(self, successor: Successor | None) -> None:
+        """Takes a successor of the head over, and releases the one before (`successors.py`)."""
+        if self._successor is not None:
+            self._successor.release()
+        self._successor = successor
 
     def begin_round(self) -> None:
         """Forgets everything that belonged to earlier rounds; called when the head has moved."""
@@ -432,3 +442,4 @@ class Context:
         for task in self._background:
             task.cancel()
         self.end_reduction()
+        self.hold_successor(None)

@@ -96,7 +96,7 @@ def _is_needed(ctx: Context) -> bool:
     if ctx.is_voter:
         return not _has_left(ctx)
     roster = ctx.open.roster
-    if roster is None or (not ctx.is_in_group and ctx.has_whole_state.is_set()):
+    if roster is None or not ctx.is_in_group:
         return False
     service = service_after(ctx.run, ctx.electorate.origin.service, roster, [roster.givers])
     return ctx.me in Electorate.after(ctx.run, roster, ctx.electorate, service).peers

@@ -15,8 +15,9 @@ from swarm import events
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.transport import Buffer
+from swarm.round import successors
 from swarm.round.context import Context
-from swarm.state.head import Successor, foresee, is_intact
+from swarm.state.head import Successor, is_intact
 from swarm.state.records import Value
 from swarm.state.resume import resume
 from swarm.state.roster import result_digest
@@ -37,7 +38,7 @@ async def ensure_intact(ctx: Context) -> bool:
     if good is None or good.state_digest != ctx.head.state_digest:
         name(ctx, ctx.me, reason, is_repaired=False)
         raise StateError("this peer's state is damaged in memory and on disk: start it again to download the state")
-    ctx.head = replace(ctx.head, vectors=good.vectors, leaves=good.leaves)
+    ctx.move_head(replace(ctx.head, vectors=good.vectors, leaves=good.leaves))
     name(ctx, ctx.me, reason, is_repaired=True)
     return False
 
@@ -55,7 +56,7 @@ async def compute_again(ctx: Context, value: Value, results: Sequence[Buffer], f
             raise ProtocolError(f"a result of round {value.round} is damaged here")
         await asyncio.sleep(0)
     was_intact = await ensure_intact(ctx)
-    second = await foresee(ctx.run, ctx.head, results, first.peers)
+    second = await successors.compute(ctx, results, first.peers)
     if was_intact and second.state_digest != first.state_digest:
         name(ctx, ctx.me, "it computed one outer step twice, with two outcomes", is_repaired=True)
     return second

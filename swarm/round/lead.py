@@ -17,7 +17,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.reduce.silence import Silence
-from swarm.round import hardware, lengths, spreading
+from swarm.round import hardware, lengths, spreading, successors
 from swarm.round.aggregation import check_counted, current_ranges, weigh
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
@@ -33,7 +33,7 @@ from swarm.round.shared_steps import Candidate, ComputedState, begin_reduction, 
 from swarm.round.witnesses import ask_vote
 from swarm.state.committee import Service, service_after
 from swarm.state.electorate import Electorate
-from swarm.state.head import foresee, unchanged
+from swarm.state.head import unchanged
 from swarm.state.records import (
     VALUE_LEFT_OUT,
     Record,
@@ -210,7 +210,7 @@ class _Leader:
         encoded = [result.data for result in results]
         digests = tuple(digest for chunk in chunks if (digest := reduction.results.digest(chunk)) is not None)
         await hardware.ensure_intact(ctx)
-        successor = await foresee(ctx.run, ctx.head, encoded, roster.effective_peers(contributors))
+        successor = await successors.compute(ctx, encoded, roster.effective_peers(contributors))
         scored = ComputedState(digests, encoded, successor)
         verdict = await put_to_members(ctx, roster, self._forming.guests, scored)
         value = msgspec.structs.replace(

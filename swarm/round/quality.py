@@ -21,6 +21,7 @@ from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.round import successors
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.seats import Guest
@@ -28,7 +29,7 @@ from swarm.round.shared_steps import ComputedState
 from swarm.round.spreading import tell_all
 from swarm.sovereignty.gate import Denied
 from swarm.sovereignty.permit import Permit
-from swarm.state.head import Successor, base_after, foresee, unchanged
+from swarm.state.head import Successor, unchanged
 from swarm.state.quality import tally_of
 from swarm.state.roster import Roster
 
@@ -66,7 +67,7 @@ async def recompute(ctx: Context, asked: wire.AskQuality) -> ComputedState | Non
         return None
     results = [reduction.results[chunk].data for chunk in chunks]
     peers = reduction.roster.effective_peers([reduction.results[chunk].contributors for chunk in chunks])
-    successor = await foresee(ctx.run, ctx.head, results, peers)
+    successor = await successors.compute(ctx, results, peers)
     return None if successor.state_digest != asked.candidate else ComputedState(asked.chunk_digests, results, successor)
 
 
@@ -82,13 +83,13 @@ async def own_word(ctx: Context, scored: ComputedState | None, candidate: bytes)
     """This peer's signed vote on a candidate, or `NoQuality` if it has no results, no held-out data or no permit."""
     nothing = Word(wire.NoQuality(ctx.round, candidate))
     rule = ctx.run.charter.quality
-    if scored is None or ctx.trainer.scorer is None or isinstance(rule, NoFloor):
+    if scored is None or scored.successor.is_released or ctx.trainer.scorer is None or isinstance(rule, NoFloor):
         return nothing
     head, successor = ctx.head, scored.successor
-    candidate_N = await base_after(ctx.run, head, successor)
-    said = await ctx.trainer.scorer.opinion(
-        (head.state_digest, head.base_N), (successor.state_digest, candidate_N), rule.tolerance_percent
-    )
+    with head.base_N.pin() as base_N, successor.vectors[0].pin() as candidate_N:
+        said = await ctx.trainer.scorer.opinion(
+            (head.state_digest, base_N), (successor.state_digest, candidate_N), rule.tolerance_percent
+        )
     if said is None:
         return nothing
     permit = ctx.gate.check_verdict(round_number=ctx.round)

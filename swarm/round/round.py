@@ -33,7 +33,7 @@ from swarm.round.lead import lead
 from swarm.round.outcome import Aborted, Committed, InDoubt, Offer, Outcome
 from swarm.round.restart import take_restart
 from swarm.round.shared_steps import commit
-from swarm.state.head import take_step
+from swarm.round.successors import adopt
 from swarm.state.quality import tally_of
 from swarm.state.records import Decided
 
@@ -178,7 +178,7 @@ async def _from_news(ctx: Context) -> Committed | None:
 async def _advance(ctx: Context, outcome: Committed, attempt: int, began_s: float) -> None:
     """Makes the successor the head, and reports the round."""
     decided = outcome.decided
-    await to_the_end(_take_step(ctx, outcome))
+    await to_the_end(adopt(ctx, outcome))
     seconds = monotonic_s() - began_s
     if decided.value.is_empty:
         ctx.sink(events.RoundEmpty(round=ctx.head.round, attempt=attempt, peers=decided.roster.peers))
@@ -200,20 +200,6 @@ async def _advance(ctx: Context, outcome: Committed, attempt: int, began_s: floa
             seconds=seconds,
         )
     )
-
-
-async def _take_step(ctx: Context, outcome: Committed) -> None:
-    """Takes the outer step, in the head's own memory unless the trainer still reads there."""
-    successor, memory = outcome.successor, None
-    if successor.results is not None:
-        memory = ctx.head.vectors.hand_on(is_base_read=ctx.trainer.reads_base(ctx.round))
-    if ctx.is_auxiliary and successor.results is not None:
-        ctx.rounding.settle(outcome.decided.value.chunk_digests)
-    ctx.has_whole_state.clear()
-    ctx.head, cpu_s = await take_step(ctx.run, ctx.head, successor, outcome.decided, memory)
-    ctx.step_cpu_s = successor.step_cpu_s + cpu_s
-    ctx.begin_round()
-    ctx.has_whole_state.set()
 
 
 def _rejection(ctx: Context, decided: Decided, attempt: int, seconds: float) -> events.RoundRejected:

@@ -5,13 +5,12 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from statistics import NormalDist, fmean, stdev
 
-import numpy as np
-
 from swarm.state.quality import MAX_CHANGE_PERCENT
+from swarm.vector.grid import Readable
 
 Losses = float | tuple[float, ...]
 """A loss, or the losses of pieces of the data. The pieces are always the same."""
-Score = Callable[[np.ndarray], Awaitable[Losses | None]]
+Score = Callable[[Readable], Awaitable[Losses | None]]
 """Computes the loss of a base, float32 [N], on held-out data: infinite if it is no number, None if there is none."""
 _LEAST_PIECES = 4
 _SURE = 0.99
@@ -34,7 +33,7 @@ class Scorer:
         self._known: dict[bytes, Losses] = {}
 
     async def opinion(
-        self, base: tuple[bytes, np.ndarray], candidate: tuple[bytes, np.ndarray], tolerance_percent: float
+        self, base: tuple[bytes, Readable], candidate: tuple[bytes, Readable], tolerance_percent: float
     ) -> Opinion | None:
         """This peer's opinion of a candidate, given both states' digests and bases; None without a loss."""
         before = await self._loss(*base)
@@ -44,7 +43,7 @@ class Scorer:
         self._known = {digest: loss for digest, loss in self._known.items() if digest in (base[0], candidate[0])}
         return judge(before, after, tolerance_percent)
 
-    async def _loss(self, digest: bytes, base_N: np.ndarray) -> Losses | None:
+    async def _loss(self, digest: bytes, base_N: Readable) -> Losses | None:
         if digest not in self._known:
             loss = await self._score(base_N)
             if loss is None:

@@ -13,7 +13,7 @@ from swarm.net import wire
 from swarm.net.transport import Buffer
 from swarm.reduce.plan import Owning, Plan
 from swarm.reduce.reduction import Reduction
-from swarm.round import hardware, lengths
+from swarm.round import hardware, lengths, successors
 from swarm.round.aggregation import check_sums, sums_of
 from swarm.round.context import Context
 from swarm.round.deadlines import reduce_limit_s
@@ -22,7 +22,7 @@ from swarm.round.results import complete, helpers_in
 from swarm.round.spreading import are_many, pass_on
 from swarm.state.chain import keep
 from swarm.state.committee import refused, unproven
-from swarm.state.head import Successor, foresee, unchanged
+from swarm.state.head import Successor, unchanged
 from swarm.state.records import Record, Value, value_digest
 from swarm.state.roster import Roster
 
@@ -134,7 +134,7 @@ async def candidate(
         caller=ctx.caller,
         holders=holders,
     )
-    successor = await foresee(ctx.run, ctx.head, results, peers)
+    successor = await successors.compute(ctx, results, peers)
     if successor.state_digest != value.state_digest:
         successor = await hardware.compute_again(ctx, value, results, successor)
     if successor.state_digest != value.state_digest:

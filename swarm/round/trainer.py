@@ -23,8 +23,6 @@ class TrainerSide:
 
     scorer: Scorer | None = None
     """Scores candidate bases; None without held-out data or a quality floor."""
-    reads_base: Callable[[int], bool] = lambda round_number: False
-    """Whether the trainer may still read the part of the base that a round changes."""
     train_on: Callable[[], bool] | None = None
     """Sends the trainer on if it waits for a round's result; None if the charter lets no island train."""
     start_over: "Callable[[], asyncio.Future[Offer]] | None" = None

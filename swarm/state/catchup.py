@@ -27,7 +27,7 @@ from swarm.state.chain import Mark
 from swarm.state.download import Download
 from swarm.state.fetching import take_records
 from swarm.state.forks import find_fork
-from swarm.state.head import Head, foresee, take_step, unchanged
+from swarm.state.head import Head, replay_round
 from swarm.state.holders import fetch_results
 from swarm.state.old_records import OldRecords
 from swarm.state.partial import Partials, Target
@@ -36,7 +36,6 @@ from swarm.state.records_ahead import RecordsAhead
 from swarm.state.run import Run
 from swarm.state.store import Store
 from swarm.state.survey import Survey, survey
-from swarm.state.vectors import StateVectors
 
 _MOST_LOOKS = 6
 """Most tries to catch up with rounds that are quicker than a try. The leader hands over the last records."""
@@ -98,12 +97,21 @@ class CatchUp:
     async def run(self, head: Head | None, *, start: Mark | None = None) -> CaughtUp:
         """The highest state that a quorum signed and that the donors give. `records` may reach further.
 
-        Without a head, records are verified from `start` on, or from the charter. The given head stays as it is.
+        Without a head, records are verified from `start` on, or from the charter. The given head stays as it is, and
+        the returned one has pins of its own.
 
         Raises:
             NetworkError: a state is needed, and the donors bring this peer to none.
+            StateError: the disk refuses.
         """
-        self._head = head
+        self._head = None if head is None else head.pin()
+        try:
+            return await self._catch_up(start)
+        finally:
+            self._move_to(None)
+
+    async def _catch_up(self, start: Mark | None) -> CaughtUp:
+        head = self._head
         if not self._has_begun:
             self.records = RecordsAhead(self._run, self._store, head.mark if head else start or self.records.start)
             await self.records.load()
@@ -114,13 +122,12 @@ class CatchUp:
             await self._look(is_close=is_close)
             if self._reached == self.records.last.round:
                 break
-            given = None if head is None else head.vectors
             is_cheap = self._is_replay_cheap()
-            is_close = is_cheap and await self._replay(given)
+            is_close = is_cheap and await self._replay()
             if not is_close and await self._download():
                 continue  # new pieces came: such looks are not counted
             if not is_cheap:
-                await self._replay(given)
+                await self._replay()
             if looks and (before, known) == (self._reached, self.records.last):
                 break
             looks += 1
@@ -128,7 +135,12 @@ class CatchUp:
             raise NetworkError(
                 f"none of {len(self.answers.donors)} peers gave a state that its quorum signed{self.answers.reasons}"
             )
-        return CaughtUp(self._head, not self._has_downloaded, self.received_bytes)
+        return CaughtUp(self._head.pin(), not self._has_downloaded, self.received_bytes)
+
+    def _move_to(self, head: Head | None) -> None:
+        if self._head is not None:
+            self._head.release()
+        self._head = head
 
     @property
     def _reached(self) -> int:
@@ -223,8 +235,8 @@ class CatchUp:
         most = max(run.kept_rounds, state_bytes // run.of_round(1).encoded_bytes_total)
         return self._head is not None and rounds <= most
 
-    async def _replay(self, given: StateVectors | None) -> bool:
-        """Applies missed rounds in order, but not in the memory of `given`. Returns whether all could be applied.
+    async def _replay(self) -> bool:
+        """Applies missed rounds in order. Returns whether all could be applied.
 
         No checkpoint is written: a restart replays the saved results, as it does those of other rounds.
         """
@@ -241,15 +253,13 @@ class CatchUp:
             if not await self._insist(number):
                 return False
             results = [data for _, data in sorted(self._collected.pop(decided.digest).items())]
-            successor, memory = unchanged(head), None
+            after = await replay_round(run, head.pin(), decided, results)
+            if after is None:
+                self._say(f"round {number} does not replay to the state its quorum signed; downloading instead")
+                return False
+            self._move_to(after)
             if not decided.value.keeps_base:
-                successor = await foresee(run, head, results, decided.effective_peers)
-                if successor.state_digest != decided.value.state_digest:
-                    self._say(f"round {number} does not replay to the state its quorum signed; downloading instead")
-                    return False
                 await self._store.save_results(number, decided.digest, results)
-                memory = None if head.vectors is given else head.vectors.hand_on(is_base_read=False)
-            self._head, _ = await take_step(run, head, successor, decided, memory)
             if number < last:
                 self._tell(f"replaying missed rounds: round {number} of {last}")
         if self._reached == last:
@@ -315,11 +325,9 @@ class CatchUp:
         self.is_in_line = download.is_in_line
         if (vectors := download.vectors) is not None:
             await self._store.save_snapshot(mark.round, vectors)
+            stored = await self._store.chunks.take_in(self._run.fragments.whole, vectors)
+            self._move_to(Head.at(mark, stored, download.leaves))
             await self._partials.clear()
-            state = StateVectors(*vectors)
-            self._head = Head(
-                mark.round, mark.digest, mark.electorate, state, mark.state_digest, mark.rules, download.leaves
-            )
             self._has_downloaded = True
         return download
 

@@ -11,7 +11,6 @@ crash before that write loses the residual, as it loses the current inner steps.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from swarm import events
@@ -27,7 +26,6 @@ from swarm.state.run import Run
 from swarm.state.store import Store
 from swarm.vector.bounds import Buffer
 from swarm.vector.digest import leaves_by_turns
-from swarm.vector.grid import Vector
 
 _MARGIN_ROUNDS = 2
 """Rounds that writing a checkpoint may take before `keep` waits for it."""
@@ -42,9 +40,10 @@ def usual_rounds(run: Run) -> int:
 
 
 class _Newest(Generic[T]):
-    """Writes one item at a time. A newer item replaces the one that waits."""
+    """Writes one item at a time. A newer item replaces the one that waits. `release` gets each item in the end."""
 
-    def __init__(self) -> None:
+    def __init__(self, release: Callable[[T], None] = lambda item: None) -> None:
+        self._release = release
         self._next: T | None = None
         self._work = asyncio.Event()
         self.at_rest = asyncio.Event()
@@ -52,6 +51,8 @@ class _Newest(Generic[T]):
         self.at_rest.set()
 
     def put(self, item: T) -> None:
+        if self._next is not None:
+            self._release(self._next)
         self._next = item
         self.at_rest.clear()
         self._work.set()
@@ -62,23 +63,15 @@ class _Newest(Generic[T]):
             await self._work.wait()
             self._work.clear()
             if self._next is not None:
-                await write(self._take())  # no reference to the item stays here
+                await self._write_next(write)
             if self._next is None:
                 self.at_rest.set()
 
-    def _take(self) -> T:
+    async def _write_next(self, write: Callable[[T], Awaitable[None]]) -> None:
         item, self._next = self._next, None
         assert item is not None
-        return item
-
-
-@dataclass(frozen=True)
-class _State:
-    """A state to be written. Its vectors do not change while they are held here."""
-
-    round: int
-    vectors: tuple[Vector, ...]
-    leaves: tuple[bytes, ...]
+        await write(item)
+        self._release(item)  # not after a cancellation: the thread of that write reads on
 
 
 class Checkpoints:
@@ -90,7 +83,7 @@ class Checkpoints:
         self._store = store
         store.keeps_zero = run.charter.model.is_from_folder
         self._sink = sink
-        self._states = _Newest[_State]()
+        self._states = _Newest[Head](Head.release)
         self._residuals = _Newest[Iterator[Buffer]]()
         self._is_refused = False
         """Whether the disk refused the last residual. Only the first refusal is reported."""
@@ -139,7 +132,7 @@ class Checkpoints:
 
     def keep_state(self, head: Head) -> None:
         """Hands over a head, however new the last checkpoint is."""
-        self._states.put(_State(head.round, head.vectors.all, head.leaves))
+        self._states.put(head.pin())
 
     async def finish(self) -> None:
         """Waits until everything handed over is on disk, or was refused by the disk."""
@@ -172,7 +165,7 @@ class Checkpoints:
     def _newest(self) -> int:
         return next(iter(self._store.snapshots()), 0)
 
-    async def _write_snapshot(self, state: _State) -> None:
+    async def _write_snapshot(self, state: Head) -> None:
         began_s = monotonic_s()
         try:
             if state.round not in self._store.snapshots():
@@ -183,7 +176,7 @@ class Checkpoints:
             return
         self._sink(events.CheckpointSaved(round=state.round, seconds=monotonic_s() - began_s))
 
-    async def _check(self, state: _State) -> None:
+    async def _check(self, state: Head) -> None:
         """Raises StateError for a flipped bit: a damaged checkpoint must not replace those that a repair needs."""
         if state.leaves and tuple(await leaves_by_turns(self._run.fragments.whole, state.vectors)) != state.leaves:
             raise StateError("a bit of the state has flipped in memory; the next round of its fragment repairs it")

@@ -1,11 +1,15 @@
 """The chunk stores of one peer, each in memory or in a nameless file of its state folder."""
 
+from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Literal
 
 from swarm.state.placement import IN_MEMORY, Placement
 from swarm.vector.chunk_store import ChunkStore
+from swarm.vector.grid import Grid, Readable
 from swarm.vector.slots import Backing
+from swarm.vector.stored import StoredVector, pin_all, slot_bytes
 
 Kind = Literal["base", "outer", "residual"]
 
@@ -23,11 +27,24 @@ class ChunkStores:
         if bases is not None:
             self._stores["base", bases.slots.slot_bytes] = bases
 
-    def of(self, kind: Kind, slot_bytes: int) -> ChunkStore:
+    def of(self, kind: Kind, size_bytes: int) -> ChunkStore:
         """The store for such chunks; the same one in every call. Raises StateError."""
-        if (kind, slot_bytes) not in self._stores:
-            self._stores.setdefault((kind, slot_bytes), ChunkStore(slot_bytes, self.backing(kind)))
-        return self._stores[kind, slot_bytes]
+        if (kind, size_bytes) not in self._stores:
+            self._stores.setdefault((kind, size_bytes), ChunkStore(size_bytes, self.backing(kind)))
+        return self._stores[kind, size_bytes]
+
+    def of_vector(self, grid: Grid, number: int) -> ChunkStore:
+        """The store for a vector of a state; vector 0 is the base. Raises StateError."""
+        return self.of("outer" if number else "base", slot_bytes(grid))
+
+    async def take_in(self, grid: Grid, vectors: Sequence[Readable]) -> tuple[StoredVector, ...]:
+        """Copies the vectors of a state into their stores, or pins those that lie there. Raises StateError."""
+        with ExitStack() as taken:
+            stored = [
+                taken.enter_context(await StoredVector.by_turns(grid, vector_N, self.of_vector(grid, number)))
+                for number, vector_N in enumerate(vectors)
+            ]
+            return pin_all(stored)
 
     def backing(self, kind: Kind | Literal["results"]) -> Backing:
         """The place for new slots. An attempt's results lie where the state does."""

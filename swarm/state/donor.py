@@ -10,7 +10,7 @@ Only as many newcomers as fill the uplink are served at once. Others are refused
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from swarm.clock import monotonic_s
@@ -23,9 +23,9 @@ from swarm.state.head import Head
 from swarm.state.run import Run
 from swarm.state.store import Store
 from swarm.state.upload import Upload
-from swarm.state.vectors import StateVectors
 from swarm.vector.digest import chunk_bytes, root_of_state, state_leaf
-from swarm.vector.grid import Vector
+from swarm.vector.grid import Readable
+from swarm.vector.stored import StoredVector, pin_all
 
 MAX_RECORDS_PER_REQUEST = 256
 MAX_NEWCOMERS = 4
@@ -40,7 +40,7 @@ HELD_S = 300.0
 class _Held:
     """A state that newcomers download. Its vectors do not change while they are held here."""
 
-    vectors: tuple[Vector, ...]
+    vectors: Sequence[Readable]
     leaves: tuple[bytes, ...]
     used_s: float
     users: int = 0
@@ -87,7 +87,7 @@ class Donor:
 
         The index of a piece is vector x chunks + chunk; vector 0 is the base.
         """
-        vectors = head.vectors.all  # held from here on: the next round may commit meanwhile
+        vectors = pin_all(head.vectors)  # held from here on: the next round may commit meanwhile
         async with self._guests.place(stream.remote) as has_place:
             if not has_place:
                 await stream.send(wire.Refusal(BUSY, "this peer gives its state to others just now"))
@@ -106,14 +106,14 @@ class Donor:
                 return
             held.users += 1
             try:
-                await self._give(stream, request, StateVectors(*held.vectors), held.leaves)
+                await self._give(stream, request, held.vectors, held.leaves)
             finally:
                 held.users -= 1
                 held.used_s = monotonic_s()
                 asyncio.get_running_loop().call_later(HELD_S, self._let_go)
 
     async def _give(
-        self, stream: AuditedStream, request: wire.GetState, state: StateVectors, leaves: tuple[bytes, ...]
+        self, stream: AuditedStream, request: wire.GetState, state: Sequence[Readable], leaves: tuple[bytes, ...]
     ) -> None:
         """Serves one newcomer until it closes its stream, breaks the rules or is silent for too long.
 
@@ -127,11 +127,11 @@ class Donor:
             stream.patience_s *= self._run.coarseness
         while True:
             for index in request.wanted:
-                if not state.is_whole:
+                if isinstance(state[0], StoredVector) and state[0].version.is_released:
                     await stream.send(wire.Missing())
                     return
                 vector, chunk = divmod(index, self._run.grid.chunks)
-                data = bytes(chunk_bytes(state.all[vector][self._run.grid.bounds(chunk)]))
+                data = bytes(chunk_bytes(state[vector][self._run.grid.bounds(chunk)]))
                 if state_leaf(vector, chunk, data) != leaves[index]:
                     # The trainer can write to the memory of a base, and the trainer's data may not leave.
                     self._held.pop(root_of_state(leaves), None)
@@ -154,7 +154,7 @@ class Donor:
         self._held = {digest: held for digest, held in self._held.items() if held.users or now_s - held.used_s < HELD_S}
 
     async def _hold(
-        self, round_number: int, head: Head, of_head: tuple[Vector, ...]
+        self, round_number: int, head: Head, of_head: Sequence[Readable]
     ) -> _Held | wire.Missing | wire.Refusal:
         """The state after a round of this peer's chain, with its leaves, or the answer if it cannot be given."""
         digest = head.state_digest
@@ -179,8 +179,8 @@ class Donor:
             held.used_s = monotonic_s()
             return held
 
-    async def _read(self, round_number: int, head: Head, of_head: tuple[Vector, ...]) -> _Held | None:
-        vectors: tuple[Vector, ...] | None = of_head
+    async def _read(self, round_number: int, head: Head, of_head: Sequence[Readable]) -> _Held | None:
+        vectors: Sequence[Readable] | None = of_head
         if round_number == head.round and head.leaves:
             return _Held(vectors, head.leaves, monotonic_s())
         if round_number != head.round:

@@ -47,13 +47,17 @@ class Restorer:
         """Restores a state and holds it for `take`, since its files may go at any commit. False if that fails."""
         async with self.lock:
             head = await resume(self._run, self._store, self._say, until=round_number)
-        if head is None or (head.round, head.record_digest) != (round_number, record):
+        if head is None:
             return False
+        if (head.round, head.record_digest) != (round_number, record):
+            head.release()
+            return False
+        self.let_go()
         self._restored = head
         return True
 
     async def take(self, at: Mark) -> Head | None:
-        """The state at a point of this peer's chain; None if it cannot be restored."""
+        """The state at a point of this peer's chain, for the caller to release; None if it cannot be restored."""
         if self._restored is None or self._restored.mark != at:
             self.let_go()
             await self.prepare(at.round, at.digest)
@@ -61,6 +65,8 @@ class Restorer:
         return head
 
     def let_go(self) -> None:
+        if self._restored is not None:
+            self._restored.release()
         self._restored = None
 
     def _offer(self, number: int) -> wire.Restorable:
@@ -77,7 +83,7 @@ class Restorer:
         if self._checked.get(number) == files:
             return True
         vectors = await store.fetch_snapshot(number) or ()
-        is_whole = [vector.size for vector in vectors] == [run.grid.elements] * (1 + run.rule.vectors)
+        is_whole = [vector_N.size for vector_N in vectors] == [run.grid.elements] * (1 + run.rule.vectors)
         if is_whole and root_of_state(await leaves_by_turns(run.grid, vectors)) == wanted:
             kept = set(store.snapshots())
             self._checked = {each: seen for each, seen in self._checked.items() if each in kept} | {number: files}

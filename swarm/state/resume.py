@@ -4,7 +4,6 @@ Damaged files are reported and set aside under another name. The swarm has their
 """
 
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -15,18 +14,24 @@ from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
 from swarm.state.archive import Archive
-from swarm.state.chain import kept_mark
-from swarm.state.head import Head, foresee, take_step, unchanged
+from swarm.state.chain import Mark, kept_mark
+from swarm.state.chunk_stores import ChunkStores
+from swarm.state.head import Head, replay_round
 from swarm.state.run import Run
 from swarm.state.store import Store
-from swarm.state.vectors import StateVectors
 from swarm.vector.digest import leaves_by_turns, root_of_state, state_leaves
+from swarm.vector.grid import Readable
+from swarm.vector.stored import StoredVector
 
 _SAY_EVERY_S = 15.0
 
 
 async def resume(run: Run, store: Store, say: Callable[[str], None], *, until: int = wire.MAX_ROUND) -> Head | None:
-    """The latest head this store can prove, up to round `until`, or None if it holds none."""
+    """The latest head this store can prove, up to round `until`, or None if it holds none.
+
+    Raises:
+        StateError: the disk refuses the chunk store.
+    """
     for round_number in (number for number in store.snapshots() if number <= until):
         head = await _head_at(run, store, round_number)
         if head is None:
@@ -51,39 +56,49 @@ def read_state_zero(path: Path) -> np.ndarray | None:
         raise StateError(f"{path} is not a state 0 file: {error}") from None
 
 
-def state_zero(run: Run, base_N: np.ndarray) -> Head | None:
-    """State 0 from its base, or None if it is not the one in the charter."""
-    outer_VN = tuple(np.zeros(base_N.shape, np.float32) for _ in range(run.rule.vectors))
-    if base_N.shape != (run.grid.elements,) or base_N.dtype != np.float32:
+def state_zero(run: Run, base_N: Readable, chunks: ChunkStores | None = None) -> Head | None:
+    """State 0 from its base, or None if it is not the one in the charter. The base is copied into `chunks`."""
+    leaves, grid, chunks = leaves_of_zero(run, base_N), run.fragments.whole, chunks or ChunkStores()
+    if leaves is None:
         return None
-    leaves = state_leaves(run.grid, base_N, outer_VN)
-    if root_of_state(leaves).hex() != run.charter.model.state_digest:
+    base = StoredVector.of(grid, base_N, chunks.of_vector(grid, 0))
+    return Head.at(Mark.genesis(run), (base, *outer_zeros(run, chunks)), leaves)
+
+
+def leaves_of_zero(run: Run, base_N: Readable) -> tuple[bytes, ...] | None:
+    """The Merkle leaves of state 0, or None if this is not the base in the charter. Nothing is copied."""
+    if not _fits(run, base_N):
         return None
-    return replace(Head.genesis(run, base_N), leaves=leaves)
+    leaves = state_leaves(run.fragments.whole, base_N, outer_zeros(run))
+    return leaves if root_of_state(leaves).hex() == run.charter.model.state_digest else None
+
+
+def outer_zeros(run: Run, chunks: ChunkStores | None = None) -> tuple[StoredVector, ...]:
+    """The outer optimiser's vectors of state 0. They take no room."""
+    grid = run.fragments.whole
+    store = (chunks or ChunkStores()).of_vector(grid, 1)
+    return tuple(StoredVector.zeros(grid, store) for _ in range(run.rule.vectors))
+
+
+def _fits(run: Run, vector_N: Readable) -> bool:
+    return vector_N.size == run.fragments.whole.elements and (vector_N[:0].dtype, vector_N[:0].ndim) == (np.float32, 1)
 
 
 async def _head_at(run: Run, store: Store, round_number: int) -> Head | None:
-    vectors = await store.fetch_snapshot(round_number)
-    if vectors is None or len(vectors) != 1 + run.rule.vectors:
+    found, grid = await store.fetch_snapshot(round_number), run.fragments.whole
+    if found is None or len(found) != 1 + run.rule.vectors or not all(_fits(run, vector_N) for vector_N in found):
         return None
-    if any(vector.size != run.grid.elements for vector in vectors):
+    mark = kept_mark(run, store.load_record, round_number) if round_number else Mark.genesis(run)
+    if mark is None:
         return None
-    vectors = tuple(vector[:] for vector in vectors)
-    if round_number == 0:
-        zero = Head.genesis(run, vectors[0])
-        leaves = await leaves_by_turns(run.grid, (zero.base_N, *zero.outer_VN))
-        return replace(zero, leaves=leaves) if root_of_state(leaves) == zero.state_digest else None
-    mark = kept_mark(run, store.load_record, round_number)
-    leaves = await leaves_by_turns(run.grid, vectors)
-    if mark is None or mark.state_digest != root_of_state(leaves):
-        return None
-    return Head(
-        round_number, mark.digest, mark.electorate, StateVectors(*vectors), mark.state_digest, mark.rules, leaves
-    )
+    vectors = await store.chunks.take_in(grid, found if round_number else found[:1])
+    with Head.at(mark, vectors if round_number else (*vectors, *outer_zeros(run, store.chunks))) as head:
+        leaves = await leaves_by_turns(grid, head.vectors)
+        return Head.at(mark, head.pin().vectors, leaves) if root_of_state(leaves) == mark.state_digest else None
 
 
-async def _replay(run: Run, store: Store, head: Head, say: Callable[[str], None], until: int) -> Head:
-    """Applies the rounds after the snapshot, as far as their records and results are kept."""
+async def _replay(run: Run, store: Store, head: Head, say: Callable[[str], None], until: int) -> Head | None:
+    """Applies the rounds after the snapshot, as far as their records and results are kept. Takes `head` over."""
     archive, said_s = Archive(run, store), monotonic_s()
     while head.round < until and (data := store.load_record(head.round + 1)) is not None:
         if monotonic_s() - said_s >= _SAY_EVERY_S:
@@ -95,14 +110,11 @@ async def _replay(run: Run, store: Store, head: Head, say: Callable[[str], None]
             say(f"the record of round {head.round + 1} is damaged: it is kept aside, and the swarm is asked for it")
             store.set_aside_record(head.round + 1)
             return head
-        if decided.value.keeps_base:
-            head, _ = await take_step(run, head, unchanged(head), decided)
-            continue
-        results = archive.results(decided.value, decided.digest)
+        results = () if decided.value.keeps_base else archive.results(decided.value, decided.digest)
         if results is None:
             return head
-        successor = await foresee(run, head, results, decided.effective_peers)
-        if successor.state_digest != decided.value.state_digest:
-            return head
-        head, _ = await take_step(run, head, successor, decided, head.vectors.hand_on(is_base_read=False))
+        after = await replay_round(run, head, decided, results)
+        if after is None:  # the wrong step has written over the head
+            return await resume(run, store, say, until=head.round)
+        head = after
     return head

@@ -1,6 +1,6 @@
 """A float32 vector whose chunks lie in a chunk store."""
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 from typing import Self
 
@@ -80,7 +80,11 @@ class StoredVector:
             yield data.view(np.float32)
 
     def write(self, chunk: int, values_n: Vector) -> None:
-        """Raises StateError."""
+        """Zeros take no room. Raises StateError."""
+        bits_n = values_n.view(np.uint32)  # -0.0 has another digest than 0.0
+        if not (bits_n[0] or bits_n.any()):
+            self.version.clear(chunk)
+            return
         with self.writing(chunk) as into_n:
             np.copyto(into_n, values_n, casting="no")
 
@@ -89,3 +93,12 @@ class StoredVector:
 
     def release(self) -> None:
         self.version.release()
+
+
+def pin_all(vectors: Iterable[StoredVector]) -> tuple[StoredVector, ...]:
+    return tuple(vector_N.pin() for vector_N in vectors)
+
+
+def release_all(vectors: Iterable[StoredVector]) -> None:
+    for vector_N in vectors:
+        vector_N.release()

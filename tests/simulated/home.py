@@ -64,10 +64,11 @@ async def until(is_so: Callable[[], object], every_s: float = 0.1) -> None:
 
 
 def flip_bit(sim: Simulation, number: int, element: int = 5) -> None:
-    vectors = context(sim, number).head.vectors
-    flipped_N = vectors.base_N.copy()  # the simulated disk may hold the very same array
-    flipped_N.view(np.uint32)[element] ^= 1 << 20
-    vectors.move_base(vectors.base_N, flipped_N)
+    base_N = context(sim, number).head.base_N
+    chunk, index = divmod(element, base_N.grid.chunk_elements)
+    flipped_n = base_N.chunk(chunk).copy()
+    flipped_n.view(np.uint32)[index] ^= 1 << 20
+    base_N.write(chunk, flipped_n)
 
 
 async def end(sim: Simulation) -> None:

@@ -108,9 +108,9 @@ class Crew:
         counts = range(self.tokens, self.tokens + steps * STEP_TOKENS, STEP_TOKENS)
         shares = (share_by_tokens(charter.training, charter.lr_decay, head.round + 1, count) for count in counts)
         self.tokens += steps * STEP_TOKENS
-        weights_N = head.base_N - self._unsent.get(number, 0)
+        weights_N = head.base_N[:] - self._unsent.get(number, 0)
         self._learner.train(number, weights_N, [charter.training.inner_lr * share for share in shares])
-        unsent_N = self._unsent[number] = head.base_N - weights_N
+        unsent_N = self._unsent[number] = head.base_N[:] - weights_N
         update_N, fragments = np.zeros_like(unsent_N), self.sim.run_info.fragments
         for there, here in fragments.places(fragments.of_round(head.round + 1)):
             update_N[here], unsent_N[there] = unsent_N[there], 0

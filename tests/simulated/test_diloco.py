@@ -55,7 +55,7 @@ class Learning(FakeTrainer):
         update_N = np.empty(ELEMENTS, np.float32)
         for step in range(STEPS):
             if head.round and step == self._delay_steps:
-                self._weights.follow(head.base_N.copy(), [self._fragments.of_round(head.round)])
+                self._weights.follow(head.base_N[:].copy(), [self._fragments.of_round(head.round)])
             for _ in range(self._speed):
                 self._inner_step()
         self._weights.take_update(self._fragments.of_round(head.round + 1), update_N, goes_on=self._delay_steps > 0)
@@ -84,7 +84,7 @@ def test_a_swarm_computes_the_base_of_the_algorithm(
         await asyncio.gather(*(peer.task for peer in peers))
         await sim.finish()
         sim.check()
-        return peers[0].engine.head.base_N
+        return peers[0].engine.head.base_N[:].copy()
 
     base_N = base_zero(ELEMENTS)
     steps: dict[Replica, Callable[[], None]] = {}

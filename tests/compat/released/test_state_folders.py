@@ -138,7 +138,7 @@ def test_what_was_left_over_of_updates_is_taken_up(stored: Stored, peer: Path) -
 def test_the_shared_base_is_that_of_the_last_round(stored: Stored, peer: Path) -> None:
     is_there = (peer / EXPORT).exists()
     assert is_there == bool(stored.told(peer.name, "NodeStopped")), "whoever is killed writes none"
-    assert not is_there or is_base(peer / EXPORT, head_of(stored, peer).base_N)
+    assert not is_there or is_base(peer / EXPORT, head_of(stored, peer).base_N[:])
 
 
 def test_documents_are_good_and_bear_the_names_they_had(stored: Stored, state: Path) -> None:

@@ -465,7 +465,7 @@ class ClockedSchedule(Schedule):
         await asyncio.sleep(self._duration_s(20.0))
         engine = self.sim.peers[number].engine if number in self.sim.peers and self.sim.is_alive(number) else None
         ctx = None if engine is None else engine.ctx
-        if ctx is not None and ctx.has_whole_state.is_set():
+        if ctx is not None:
             self.strike("flip", str(number))
             flip_bit(self.sim, number, ctx.run.fragments.of_round(ctx.round) * ctx.run.grid.chunk_elements)
             self.sim.flipped.add(number)

@@ -12,7 +12,7 @@ import msgspec
 
 from benchmarks.memory_network import Link
 from swarm.charter.manifest import MEASURED_DEADLINES, Deadlines, Reduce
-from swarm.round import lead, shared_steps
+from swarm.round import successors
 from swarm.state.head import Head, Successor, foresee
 from swarm.state.run import Run
 from swarm.vector.bounds import Buffer
@@ -83,5 +83,5 @@ class SizedSimulation(Simulation):
             await asyncio.sleep(4 * ELEMENTS * (1 + run.rule.vectors) * self.scale / WORK_BYTES_PER_S)
             return await foresee(run, head, results, peers)
 
-        with patch.object(shared_steps, "foresee", slowly), patch.object(lead, "foresee", slowly):
+        with patch.object(successors, "foresee", slowly):
             yield

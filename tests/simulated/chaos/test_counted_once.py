@@ -89,9 +89,6 @@ class SteppingTrainer:
         self._look(0 if seconds == 0.0 else PLANNED)
         return coming
 
-    def reads(self, round_number: int) -> bool:
-        return False
-
     async def release(self) -> None:
         if self._coming is not None:
             self._coming = None

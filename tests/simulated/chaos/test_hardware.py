@@ -31,8 +31,7 @@ def miscompute(monkeypatch: pytest.MonkeyPatch, sim: Simulation, number: int, ti
         is_wrong = head is context(sim, number).head and next(left, None) is not None
         return replace(made, state_digest=bytes(32)) if is_wrong else made
 
-    for module in ("lead", "shared_steps", "hardware"):
-        monkeypatch.setattr(f"swarm.round.{module}.foresee", faulty)
+    monkeypatch.setattr("swarm.round.successors.foresee", faulty)
 
 
 @pytest.mark.parametrize("where", ["memory", "processor"])

@@ -24,7 +24,6 @@ from swarm.node.messages import MAX_REPORT_BYTES, read_order
 from swarm.node.shared import SharedVectors
 from swarm.node.trainer import Update
 from swarm.state.head import Head
-from swarm.state.vectors import StateVectors
 from swarm.vector.bounds import Buffer
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid
@@ -103,7 +102,7 @@ def test_a_base_goes_to_the_trainer_in_turns(tmp_path: Path) -> None:
     rules = SimpleNamespace(
         charter=SimpleNamespace(lr_decay=RateDecay(), is_clocked=False), lr_decay=RateDecay(), epoch=0
     )
-    bases = [StateVectors(np.ones(ELEMENTS, np.float32)) for _ in range(3)]
+    bases = [StoredVector.of(Grid(ELEMENTS, 2**18), np.ones(ELEMENTS, np.float32)) for _ in range(3)]
 
     def times() -> Generator[int]:
         while True:
@@ -115,14 +114,14 @@ def test_a_base_goes_to_the_trainer_in_turns(tmp_path: Path) -> None:
         theirs.setblocking(False)
         with (tmp_path / "shared").open("w+b") as file:
             shared = SharedVectors.lay_out(file.fileno(), Fragments(Grid(ELEMENTS, 2**18)))
-        for warm in [StoredVector.of(shared.grid, bases[0].base_N, shared.bases) for _ in range(2)]:
+        for warm in [StoredVector.of(shared.grid, bases[0], shared.bases) for _ in range(2)]:
             warm.release()  # its pages are there
         end = NodeEnd(ControlSocket(ours, MAX_REPORT_BYTES), shared, "", lambda message: None)
-        for time, vectors in enumerate(bases, 1):  # noqa: B007 - `times` reads it
+        for time, base_N in enumerate(bases, 1):  # noqa: B007 - `times` reads it
             end.begin(
                 cast(
                     Head,
-                    SimpleNamespace(round=1, record_digest=b"", base_N=vectors.base_N, vectors=vectors, rules=rules),
+                    SimpleNamespace(round=1, record_digest=b"", base_N=base_N, rules=rules),
                 )
             )
             end.finish()

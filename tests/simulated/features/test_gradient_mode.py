@@ -34,7 +34,7 @@ class GradientTrainer(FakeTrainer):
         self._peer = seed
 
     def made(self, head: Head) -> Update:
-        return Update(gradient(head.base_N, self._peer), 1)
+        return Update(gradient(head.base_N[:], self._peer), 1)
 
 
 @pytest.mark.parametrize(("codec", "tolerance"), [("float32", 2e-6), ("int8", 0.02)])
@@ -60,7 +60,7 @@ def test_two_peers_are_one_adamw_on_the_mean_gradient(
         await swarm.until_round(ROUNDS)
         engine = swarm.peers[0].engine
         assert engine is not None
-        base_N = engine.head.base_N
+        base_N = engine.head.base_N[:].copy()
         await swarm.finish()
         assert not swarm.errors
         swarm.check()

@@ -52,7 +52,7 @@ class Bent(Walker):
         weights_N += BENDS[self._faults.get(number, "means")](after_N - weights_N)
 
     def distance(self, crew: Crew) -> float:
-        return float(np.mean(np.abs(context(crew.sim, 0).head.base_N - self.goal_N)))
+        return float(np.mean(np.abs(context(crew.sim, 0).head.base_N[:] - self.goal_N)))
 
 
 @pytest.mark.parametrize(

@@ -159,11 +159,11 @@ def test_nothing_that_was_made_on_a_lost_base_is_counted(monkeypatch: pytest.Mon
     async def main() -> None:
         sim = await long_run(2, rounds=4)
         await asyncio.sleep(ROUND_S / 2)
-        assert not np.array_equal(context(sim, 0).head.base_N, sim.base_zero())
+        assert not np.array_equal(context(sim, 0).head.base_N[:], sim.base_zero())
         is_first_time[0] = False
         restart = await roll_back(sim, 3)
         await more_rounds(sim, 3)
-        assert np.array_equal(context(sim, 0).head.base_N, sim.base_zero())
+        assert np.array_equal(context(sim, 0).head.base_N[:], sim.base_zero())
         assert all(TAKEN_BACK in [late.reason for late in sim.peers[n].of(events.UpdateLate)] for n in (1, 2))
         await all_follow(sim, restart)
 

@@ -60,7 +60,7 @@ class PacedTrainer:
         self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
     ) -> "asyncio.Future[Update]":
         assert self._task is None or self._task.done()
-        self._head, self._seconds, self._based_s, self._is_wanted = head, seconds, monotonic_s(), False
+        self._head, self._seconds, self._based_s, self._is_wanted = head.pin(), seconds, monotonic_s(), False
         if not (keeps and self._tokens):
             self._tokens, self._began_s = 0, monotonic_s()
         coming = self._coming = asyncio.get_running_loop().create_future()
@@ -89,12 +89,9 @@ class PacedTrainer:
         assert self._coming is not None and self._head is not None
         self.spans.append(Span(self._head.round + 1, self._began_s, monotonic_s(), self._tokens))
         pace = self._tokens / max(monotonic_s() - self._began_s, 1e-9)
-        update_N = self._head.base_N * np.float32(0.1)
+        update_N = self._head.base_N[:] * np.float32(0.1)
         self._coming.set_result(Update(update_N, self._tokens, pace, SEQUENCE / self.pace))
         self._tokens = 0
-
-    def reads(self, round_number: int) -> bool:
-        return False
 
     async def release(self) -> None:
         self._coming = None

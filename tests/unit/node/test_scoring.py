@@ -13,13 +13,13 @@ from swarm.node.messages import Base, Begin, Finish, GoOn, Message, Release, Rel
 from swarm.node.shared import SharedVectors
 from swarm.node.spawn import make_shared_fd
 from swarm.state.run import Run
-from swarm.state.vectors import StateVectors
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid
+from swarm.vector.stored import StoredVector
 from tests.unit.state.samples import small_charter, zero_head
 
 HEAD = zero_head(Run(small_charter()))
-CANDIDATE_N = np.full_like(HEAD.base_N, 3.0)
+CANDIDATE_N = np.full_like(HEAD.base_N[:], 3.0)
 Told = Begin | Base | Release | Score | Finish | GoOn
 
 
@@ -70,7 +70,7 @@ def test_a_trainer_at_work_scores_between_two_steps_and_its_update_is_still_want
         asked = await trainer.hears()
         assert isinstance(asked, Score) and asked.table != given.table
         assert np.array_equal(trainer.shared.base(asked.table)[:], CANDIDATE_N)
-        assert np.array_equal(trainer.shared.base(given.table)[:], HEAD.base_N), "the trainer still reads it"
+        assert np.array_equal(trainer.shared.base(given.table)[:], HEAD.base_N[:]), "the trainer still reads it"
         trainer.say(UpdateMade(1, 7, None, 2))  # it was on its way
         assert (await update).tokens == 7
         trainer.say(Scored(1, 0.5))
@@ -99,12 +99,12 @@ def test_what_is_scored_stays_though_a_base_is_given_meanwhile() -> None:
         scoring = asks(trainer)
         asked = await trainer.hears()
         assert isinstance(asked, Score)
-        following = replace(HEAD, vectors=StateVectors(HEAD.base_N + 1))
+        following = replace(HEAD, vectors=(StoredVector.of(HEAD.base_N.grid, HEAD.base_N[:] + 1),))
         trainer.end.begin(following)
         given = await trainer.hears()
         assert isinstance(given, Base)
         assert np.array_equal(trainer.shared.base(asked.table)[:], CANDIDATE_N)
-        assert np.array_equal(trainer.shared.base(given.table)[:], following.base_N)
+        assert np.array_equal(trainer.shared.base(given.table)[:], following.base_N[:])
         trainer.say(Scored(1, 0.25))
         assert await scoring == 0.25
 

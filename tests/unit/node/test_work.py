@@ -82,9 +82,6 @@ class Stepper:
         self._coming = asyncio.get_running_loop().create_future()
         return self._coming
 
-    def reads(self, round_number: int) -> bool:
-        return False
-
     async def release(self) -> None:
         pass
 

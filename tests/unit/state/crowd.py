@@ -136,4 +136,4 @@ def assert_is(head: Head, wanted: Head) -> None:
         wanted.electorate,
     )
     for one, other in zip((head.base_N, *head.outer_VN), (wanted.base_N, *wanted.outer_VN), strict=True):
-        assert one.tobytes() == other.tobytes()
+        assert one[:].tobytes() == other[:].tobytes()

@@ -14,7 +14,7 @@ from swarm.charter.manifest import Charter
 from swarm.charter.passport import issue
 from swarm.identity.key import Identity
 from swarm.net import wire
-from swarm.state.head import Head, foresee, take_step
+from swarm.state.head import Head, foresee, head_after
 from swarm.state.records import Record, Value, value_digest, verify_record
 from swarm.state.resume import state_zero
 from swarm.state.roster import Roster, read_roster, result_digest
@@ -158,7 +158,7 @@ async def make_round(
         previous=head.record_digest,
         base_digest=head.state_digest,
     )
-    after, _ = await take_step(run, head, successor, decided)
+    after = head_after(run, head, successor, decided)
     return MadeRound(head, tuple(crew), ballot, roster, value, encoded, results, record, after)
 
 

@@ -210,7 +210,10 @@ def test_a_head_that_nobody_is_ahead_of_stays() -> None:
     async def main() -> None:
         crowd = Crowd(RUN, CHAIN)
         caught = await crowd.catch_up([await crowd.add(50)], CHAIN[2].after)
-        assert caught.head is CHAIN[2].after or caught.head == CHAIN[2].after
+        assert (caught.head.mark, caught.head.base_N.version.table) == (
+            CHAIN[2].after.mark,
+            CHAIN[2].after.base_N.version.table,
+        )
         assert caught.bytes_received == 0
 
     run_virtual(main())
@@ -477,7 +480,7 @@ def test_the_next_process_fetches_no_record_and_no_piece_again_though_rounds_wen
             await crowd.catch_up([await crowd.add(50, give_only_records)])
         earlier = Partials(RUN, tmp_path, print)
         partial = await earlier.open(Target(1, begun.state_digest))
-        for vector, vector_N in enumerate(begun.vectors.all):
+        for vector, vector_N in enumerate(begun.vectors):
             for chunk in range(kept):
                 data = chunk_bytes(vector_N[RUN.grid.bounds(chunk)])
                 await earlier.keep(partial, vector * RUN.grid.chunks + chunk, data)
@@ -545,7 +548,7 @@ def test_a_donor_with_later_records_and_nothing_else_costs_no_pieces() -> None:
     async def main() -> None:
         crowd, begun = Crowd(RUN, CHAIN), CHAIN[0].after
         partial = await crowd.partials.open(Target(1, begun.state_digest))
-        for vector, vector_N in enumerate(begun.vectors.all):
+        for vector, vector_N in enumerate(begun.vectors):
             await crowd.partials.keep(partial, vector * RUN.grid.chunks, chunk_bytes(vector_N[RUN.grid.bounds(0)]))
         with pytest.raises(NetworkError):
             await crowd.catch_up([await crowd.add(50, give_only_records)])

@@ -362,7 +362,7 @@ def test_killed_at_any_instant_the_last_committed_round_is_still_there(
         assert head is not None, instants
         assert committed[-1] <= head.round <= committed[-1] + 1, (instants, committed, head.round)
         wanted = CHAIN[0].before if head.round == 0 else CHAIN[head.round - 1].after
-        assert head.state_digest == wanted.state_digest and head.base_N.tobytes() == wanted.base_N.tobytes()
+        assert head.state_digest == wanted.state_digest and head.base_N[:].tobytes() == wanted.base_N[:].tobytes()
         assert not list(folder.glob("**/*.new")), "what a crash left half written is removed"
         if not killer.has_struck:
             break

@@ -22,8 +22,8 @@ from swarm.state.head import Head
 from swarm.state.memory_store import MemoryStore
 from swarm.state.run import Run
 from swarm.state.upload import SHARE, Upload, free_upload
-from swarm.state.vectors import StateVectors
 from swarm.vector.digest import root_of_state, state_leaf
+from swarm.vector.stored import StoredVector
 from tests.simulation import peer_identity
 from tests.unit.state.samples import keep, make_chain, make_round, small_charter
 
@@ -245,7 +245,7 @@ def test_pieces_wait_while_a_round_is_in_its_data_phase() -> None:
 
 def test_a_state_is_hashed_chunk_by_chunk_with_turns_for_others_between() -> None:
     async def main() -> tuple[int, bytes]:
-        hashing = Donor(RUN, MemoryStore(), free_upload())._read(1, replace(HEADS[1], leaves=()), HEADS[1].vectors.all)
+        hashing = Donor(RUN, MemoryStore(), free_upload())._read(1, replace(HEADS[1], leaves=()), HEADS[1].vectors)
         turns = 0
         with pytest.raises(StopIteration) as ended:
             while True:
@@ -316,12 +316,12 @@ def test_a_piece_that_somebody_has_written_to_is_not_given() -> None:
 
     async def main() -> None:
         booth = await Booth().open()
-        vectors = StateVectors(*(vector_N.copy() for vector_N in HEADS[0].vectors.all))
+        vectors = tuple(StoredVector.of(RUN.grid, vector_N) for vector_N in HEADS[0].vectors)
         booth.head = replace(HEADS[0], vectors=vectors)
         stream = await booth.ask(1, 0, 0)
         await leaves_of(stream)
         assert await pieces_of(stream, 1) == [0]
-        vectors.base_N[RUN.grid.bounds(1)][5] = 0.5
+        vectors[0][RUN.grid.bounds(1)][5] = 0.5
         await stream.send(wire.encode(wire.GetState(0, (1,))))
         with pytest.raises(StreamLostError):
             await answer(stream)

@@ -31,7 +31,7 @@ CHUNKS, CHUNK_ELEMENTS = 64, 256
 RUN = Run(make_charter(3, elements=CHUNKS * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS))
 CHAIN = make_chain(RUN, 1)
 HEAD = CHAIN[0].after
-VECTORS = (HEAD.base_N, *HEAD.outer_VN)
+VECTORS = tuple(vector_N[:] for vector_N in HEAD.vectors)
 PIECES = len(VECTORS) * CHUNKS
 PIECE_BYTES = 4 * CHUNK_ELEMENTS
 LEAVES = state_leaves(RUN.grid, HEAD.base_N, HEAD.outer_VN)
@@ -378,7 +378,7 @@ def test_a_donor_that_is_only_capped_is_not_taken_for_one_that_stalls() -> None:
         target, liars = Target(1, head.state_digest), set[PeerId]()
         download = Download(FEW, crowd.caller(), crowd.partials, target, liars, crowd.seen.append)
         vectors = await download.run([await crowd.add(50, upload=capped(1 / 40))])
-        assert vectors is not None and vectors[0].tobytes() == head.base_N.tobytes()
+        assert vectors is not None and vectors[0].tobytes() == head.base_N[:].tobytes()
         assert monotonic_s() - began_s == pytest.approx(2 * FEW.grid.chunks * 40, rel=0.05)
         assert crowd.lost() == {}
 

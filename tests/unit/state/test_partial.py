@@ -18,7 +18,7 @@ from tests.unit.state.samples import make_chain, small_charter
 
 RUN = Run(small_charter())
 MADE = make_chain(RUN, 1)[0]
-VECTORS = (MADE.after.base_N, *MADE.after.outer_VN)
+VECTORS = tuple(vector_N[:] for vector_N in MADE.after.vectors)
 TARGET = Target(1, MADE.after.state_digest)
 OTHER = Target(2, bytes(32))
 

@@ -45,7 +45,7 @@ def assert_is(head: Head | None, wanted: Head) -> None:
     )
     assert head.electorate == wanted.electorate
     for one, other in zip((head.base_N, *head.outer_VN), (wanted.base_N, *wanted.outer_VN), strict=True):
-        assert one.tobytes() == other.tobytes()
+        assert one[:].tobytes() == other[:].tobytes()
 
 
 def damage(path: Path, *, at: int = -5) -> None:

@@ -88,6 +88,6 @@ def test_a_full_disk_leaves_the_pinned_version_whole(tmp_path: Path, monkeypatch
     stored = StoredVector.of(GRID, VALUES_N, ChunkStore(slot_bytes(GRID), Backing(folder=tmp_path)))
     monkeypatch.setattr(os, "pwrite", refuse)
     with stored.pin() as after, pytest.raises(StateError, match=f"{tmp_path}: No space left"):
-        after.write(2, np.zeros(GRID.length(2), np.float32))
+        after.write(2, np.ones(GRID.length(2), np.float32))
     assert np.array_equal(stored[:], VALUES_N) and stored.version.store.used_slots == GRID.chunks
     assert not list(tmp_path.iterdir())

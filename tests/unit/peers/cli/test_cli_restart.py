@@ -113,7 +113,7 @@ def test_a_state_that_the_folder_lacks_is_named_with_a_warning(place: Path) -> N
         return result.stderr
 
     state, after = ("--state", place / "state"), CHAIN[0].after
-    asyncio.run(DiskStore(place / "state").save_snapshot(1, after.vectors.all))
+    asyncio.run(DiskStore(place / "state").save_snapshot(1, after.vectors))
     assert not warning("held.json", *state, "--round", 1)
     assert "cannot restore round 2; the nearest earlier one is --round 1" in warning("gone.json", *state)
     assert "nothing shows that round 1" in warning("blind.json", "--round", 1, "--record", after.record_digest.hex())
