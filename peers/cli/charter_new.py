@@ -22,20 +22,27 @@ from swarm.errors import CharterError, UsageError
 
 if TYPE_CHECKING:
     from peers.founding.start import Start
+    from peers.models.model import Say
+    from peers.models.state0_file import NewState0
 
 
 @wraps(draft)
 def new(*typed: Any, json: bool = False, **named: Any) -> None:
     """The command: its options are those of `draft`."""
     made = draft(*typed, json=json, **named)
-    charter, start = begin(made)
-    if charter.model.is_adapter:
-        charter = with_adapter_batch(charter, made.chosen)
-    if charter.model.checkpoint_digest:
-        charter = charter if made.sets_rate else with_safe_rate(charter, made.wish.rounds)
-        start.try_with(charter)
-    charter, pacing = paced(stated(charter if made.sets_ranges else with_ranges(charter)), made.wish)
-    charter = write(replace(made, charter=charter), start)
+
+    from peers.cli.long_work import Doing, ended_by_signals
+    from peers.models.state0_file import new_state0
+
+    with ended_by_signals(), Doing() as doing, new_state0(made.state_file) as file:
+        charter, start = begin(made, file, doing.say)
+        if charter.model.is_adapter:
+            charter = with_adapter_batch(charter, made.chosen)
+        if charter.model.checkpoint_digest:
+            charter = charter if made.sets_rate else with_safe_rate(charter, made.wish.rounds)
+            start.try_with(charter)
+        charter, pacing = paced(stated(charter if made.sets_ranges else with_ranges(charter)), made.wish)
+        charter = write(replace(made, charter=charter), start, file, doing.say)
     note_places(made.out, start.places(charter))
     notes = "".join(f"note: {text}\n" for text in (*made.notes, *quorum_warnings(charter), *_small_regions(charter)))
     founders, training = charter.founders, charter.training
@@ -58,8 +65,8 @@ def new(*typed: Any, json: bool = False, **named: Any) -> None:
     )
 
 
-def begin(made: Draft) -> "tuple[manifest.Charter, Start]":
-    """Makes or adopts the weights. Returns them, and the charter with their facts. Raises as `start.adopted`."""
+def begin(made: Draft, file: "NewState0", say: "Say") -> "tuple[manifest.Charter, Start]":
+    """Makes or adopts the weights in `file`. Returns the charter with their facts, too. Raises as `start.adopted`."""
     from peers.founding import start
 
     if made.chat_template is not None and (made.adopt is None or made.adopt.is_file() or made.corpora):
@@ -68,11 +75,11 @@ def begin(made: Draft) -> "tuple[manifest.Charter, Start]":
             "as chat_template.jinja beside the tokenizer, and pack the corpus with that"
         )
     if made.adopt is None:
-        return start.fresh(made.charter, made.corpora, made.seed)
-    return start.adopted(made.charter, made.corpora, made.adopt, made.lora, made.chat_template)
+        return start.fresh(made.charter, made.corpora, made.seed, file.room, say)
+    return start.adopted(made.charter, made.corpora, made.adopt, made.lora, made.chat_template, file.room, say)
 
 
-def write(made: Draft, start: "Start") -> manifest.Charter:
+def write(made: Draft, start: "Start", file: "NewState0", say: "Say") -> manifest.Charter:
     """Writes the charter and state 0, or none of them. Returns the charter as it is written.
 
     Raises:
@@ -84,11 +91,11 @@ def write(made: Draft, start: "Start") -> manifest.Charter:
     charter = made.charter
     has_other_vectors = outer_rule(charter.outer).vectors != outer_rule(start.outer).vectors
     if has_other_vectors or charter.reduce.chunk_elements != start.chunk_elements:
-        digest = model.state0_digest(start.base_N, charter.outer, charter.reduce)
+        digest = model.state0_digest(start.base_N, charter.outer, charter.reduce, say)
         charter = msgspec.structs.replace(charter, model=msgspec.structs.replace(charter.model, state_digest=digest))
     with said_with_options(options.OPTIONS):
         check_charter(charter)
-    model.write_state0(made.state_file, start.base_N, start.files)
+    file.finish(start.files)
     try:
         files.write(made.out, SignedCharter(charter=charter))
     except CharterError:

@@ -2,8 +2,6 @@
 
 import math
 import shlex
-import shutil
-import tempfile
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
@@ -184,14 +182,13 @@ def found(
 
 @contextmanager
 def _whole_or_not_at_all(folder: Path) -> Generator[Path]:
-    """A temporary folder that takes this folder's name at the end. If anything fails, it is removed."""
-    made = Path(tempfile.mkdtemp(prefix=f".{folder.name}.", dir=folder.parent))
-    try:
+    """A hidden folder that takes this folder's name at the end. The next attempt removes what a killed one has left."""
+    from peers.machine.scratch import hidden_beside
+
+    with hidden_beside(folder, "tapestry found") as hidden:
+        (made := hidden / folder.name).mkdir(mode=0o700)
         yield made
         made.rename(folder)
-    except BaseException:
-        shutil.rmtree(made, ignore_errors=True)
-        raise
 
 
 def _frozen_line(charter: "Charter", adopt: Path | None) -> list[str]:

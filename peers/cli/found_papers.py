@@ -42,12 +42,16 @@ class Plan:
 def write_papers(folder: Path, founder: Identity, plan: Plan, say: Callable[[str], None]) -> Charter:
     """Writes keys, the signed charter, the node's passport and state 0 into an empty folder. Raises TapestryError."""
     draft = _draft(folder, founder, plan)
-    charter, start = charter_new.begin(draft)
-    charter = settings.with_settings(charter, plan.chosen)
-    say("trying a training step")
-    start.try_with(charter)
-    say("writing state 0")
-    charter = charter_new.write(replace(draft, charter=charter), start)
+
+    from peers.models.state0_file import new_state0  # imports numpy
+
+    with new_state0(draft.state_file) as file:
+        charter, start = charter_new.begin(draft, file, say)
+        charter = settings.with_settings(charter, plan.chosen)
+        say("trying a training step")
+        start.try_with(charter)
+        say("writing state 0")
+        charter = charter_new.write(replace(draft, charter=charter), start, file, say)
     files.write_signatures(draft.out, sign_charter(files.read(draft.out), founder))
     (node,), until_s = charter.genesis.peers, passport.whole_run(charter)
     admitted = passport.issue(founder, charter, node, UNNAMED_JURISDICTION, until_s, charter.run.created)

@@ -57,7 +57,7 @@ def tensors_of(folder: Path, config: Any) -> dict[str, Tensor]:
 
 def _stored(path: Path, config: Any) -> Iterator[Tensor]:
     names = get_tensor_name_map(ARCHITECTURES[config.model_type], config.num_hidden_layers)
-    with safe_open(path, "pt") as file:
+    with safe_open(path, "pt", backend="pread") as file:
         for key in file.offset_keys():
             if key.endswith(_COMPUTED):
                 continue
@@ -70,7 +70,7 @@ def _stored(path: Path, config: Any) -> Iterator[Tensor]:
 
 
 def _read(path: Path, key: str, config: Any) -> torch.Tensor:
-    with safe_open(path, "pt") as file:  # mapped anew for each tensor, so that its pages leave the process
+    with safe_open(path, "pt", backend="pread") as file:  # Linux refuses to map a file larger than its memory
         tensor: torch.Tensor = file.get_tensor(key)
     layer, size = key.split(".")[-2], head_size(config)
     if layer in ("q_proj", "k_proj") and ARCHITECTURES[config.model_type] is MODEL_ARCH.LLAMA:

@@ -25,7 +25,7 @@ from swarm.printable import printable
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from peers.models.model import State0
+    from peers.models.model import Room, Say, State0
 
 
 @dataclass(frozen=True)
@@ -33,6 +33,7 @@ class Start:
     """The content of a state 0 file."""
 
     base_N: np.ndarray
+    """In the room that was given for it."""
     outer: Outer
     chunk_elements: int
     """The charter's state digest was computed for this outer step and these chunks."""
@@ -58,17 +59,23 @@ class Start:
             try_step(self.adapted, charter.training.sequence_length)
 
 
-def fresh(draft: Charter, corpora: Sequence[Path], seed: int) -> tuple[Charter, Start]:
+def fresh(draft: Charter, corpora: Sequence[Path], seed: int, room: "Room", say: "Say") -> tuple[Charter, Start]:
     """Seeded weights for the draft's config. Raises ModelError."""
     from peers.models import model  # imports torch
 
-    state = model.initial_state(draft.model.config_json, seed, draft.outer, draft.reduce)
+    state = model.initial_state(draft.model.config_json, seed, draft.outer, draft.reduce, room, say)
     tokenizer = corpora[0] / TOKENIZER_FOLDER if corpora else None
     return _with_loss(_with_state(draft, state), tokenizer), Start(state.base, draft.outer, draft.reduce.chunk_elements)
 
 
 def adopted(
-    draft: Charter, corpora: Sequence[Path], typed: Path, lora: Lora | None = None, chat_template: Path | None = None
+    draft: Charter,
+    corpora: Sequence[Path],
+    typed: Path,
+    lora: Lora | None,
+    chat_template: Path | None,
+    room: "Room",
+    say: "Say",
 ) -> tuple[Charter, Start]:
     """The weights of a Hugging Face id, a model folder or a safetensors file.
 
@@ -81,7 +88,7 @@ def adopted(
         from peers.models.model import adopted_state
 
         require_shareable(typed)
-        state = adopted_state(typed, draft.outer, draft.reduce)
+        state = adopted_state(typed, draft.outer, draft.reduce, room, say)
         return _with_state(draft, state), Start(state.base, draft.outer, draft.reduce.chunk_elements)
     # Before gigabytes are downloaded.
     if corpora and tokenizer_digest_of(locate.resolve(typed, weights=False).folder) != draft.model.tokenizer_digest:
@@ -94,7 +101,7 @@ def adopted(
 
     from peers.models.checkpoint import adopt
 
-    checkpoint = adopt(found.folder, draft.outer, draft.reduce, lora)
+    checkpoint = adopt(found.folder, draft.outer, draft.reduce, lora, room, say)
     files = checkpoint.files | (given.files if given else {})
     model = replace(
         draft.model,

@@ -129,7 +129,7 @@ def write_loadable(
         say("checking the frozen weights")
         save_merged(model, verified.base_N, frozen_of(state, model), files_of(state, model), folder, dtype, say)
     else:
-        write_model(verified.run, verified.base_N, state, folder, dtype)
+        write_model(verified.run, verified.base_N, state, folder, dtype, say)
     put_byte_tokenizer(verified.run, folder)
 
 

@@ -91,14 +91,14 @@ def held_out(
     from peers.models.chat_scoring import bits_per_answer_byte, first_answers
     from peers.models.files import frozen_of
     from peers.models.reading import read_as
-    from peers.models.weights import around, buffers_of, load_model
+    from peers.models.weights import around, buffers_in
 
     if not run.charter.model.config_json:
         raise UsageError("this run's members bring the model themselves: nobody here can score it")
     if run.charter.model.is_adapter:
         model = on_frozen(run.charter.model, base_N, frozen_of(state, run.charter.model), folder)
     else:
-        buffers = buffers_of(load_model(folder)) if run.charter.model.files_digest else {}
+        buffers = buffers_in(folder) if run.charter.model.files_digest else {}
         model = around(run.charter.model.config_json, base_N, buffers)
     tokenizer = str(folder) if run.charter.model.tokenizer_digest else ""
     reading = read_as(run.charter.model, model.config, tokenizer, bos=run.charter.training.bos)

@@ -4,11 +4,9 @@ If the charter names a `transformers` config, `transformers` can load the folder
 safetensors file with one tensor. The base of an adapter run is a folder for peft, or is merged into the frozen weights.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
-
-from safetensors import SafetensorError
 
 from peers.lineage.statement import FrozenRelation
 from peers.models.files import ADAPTER_CONFIG_NAME, files_of, frozen_of, put_files
@@ -23,6 +21,7 @@ if TYPE_CHECKING:
     import torch
 
 BASE_NAME = "base.safetensors"
+_PIECE_ELEMENTS = 2**20
 
 
 def holds_base(folder: Path, run: Run, base_N: Readable, state: Path) -> bool:
@@ -57,21 +56,35 @@ def is_base(folder: Path, base_N: Readable) -> bool:
     Raises:
         LineageError: a file is not safetensors.
     """
+    from swarm.vector.flatten import places
+
     stored = _stored(folder)
     dtypes = {tensor.dtype for tensor in stored.values() if tensor.element_size() > 1}
-    if _are_base(stored, base_N, dtypes):
+    if sum(tensor.numel() for tensor in stored.values()) == base_N.size and all(
+        _is_at(place.tensor, base_N, place.start, dtypes) for place in places(stored)
+    ):
         return True
     if not (folder / "config.json").exists():
         return False
     # Many architectures have other names and shapes in files than in the model, and buffers beside their parameters.
-    from peers.models.weights import load_model
-    from swarm.vector.flatten import named_parameters
+    from peers.models.weights import load_each, outline_of, without_memory
 
-    del stored
+    same: dict[str, bool] = {}
+
+    def compare(name: str, tensor: "torch.Tensor") -> "torch.Tensor":
+        same[name] = name not in starts or _is_at(tensor, base_N, starts[name], dtypes)
+        # transformers compares tied tensors, if the files have both
+        return tensor if name in outline.tied else without_memory(tensor)
+
     try:
-        return _are_base(named_parameters(load_model(folder)), base_N, dtypes)
+        outline = outline_of(folder)
+        if sum(tensor.numel() for tensor in outline.parameters.values()) != base_N.size:
+            return False
+        starts = {place.name: place.start for place in places(outline.parameters)}
+        load_each(folder, outline, compare)
     except ModelError:
         return False
+    return all(same.get(name) for name in starts)
 
 
 def has_buffers(folder: Path, run: Run, state: Path) -> bool:
@@ -79,14 +92,21 @@ def has_buffers(folder: Path, run: Run, state: Path) -> bool:
     model = run.charter.model
     if not model.files_digest or model.is_adapter:  # frozen weights have their own buffers
         return True
-    from peers.models.weights import adopted_buffers, buffers_of, load_model
+    from peers.models.weights import adopted_buffers, buffers_in
 
     adopted = adopted_buffers(model, files_of(state, model))
-    held = buffers_of(load_model(folder)) if adopted else {}
+    held = buffers_in(folder) if adopted else {}
     return all(name in held and held[name].equal(tensor) for name, tensor in adopted.items())
 
 
-def write_model(run: Run, base_N: Readable, state: Path, folder: Path, dtype: Dtype = "float32") -> None:
+def write_model(
+    run: Run,
+    base_N: Readable,
+    state: Path,
+    folder: Path,
+    dtype: Dtype = "float32",
+    say: Callable[[str], None] = lambda text: None,
+) -> None:
     """Writes a base as a new model folder, with the tokenizer and all other files of the run's model.
 
     An adapter is written alone, in float32.
@@ -110,7 +130,7 @@ def write_model(run: Run, base_N: Readable, state: Path, folder: Path, dtype: Dt
     if model.config_json:
         from peers.models.weights import save_model
 
-        save_model(model, base_N, files, folder, dtype)
+        save_model(model, base_N, files, folder, dtype, say)
         return
     replace_file(folder / BASE_NAME, safetensors_parts({"base": base_N}))
     if files is not None:
@@ -118,29 +138,26 @@ def write_model(run: Run, base_N: Readable, state: Path, folder: Path, dtype: Dt
 
 
 def _stored(folder: Path) -> dict[str, "torch.Tensor"]:
-    """The floating-point tensors of a folder's files. Raises LineageError."""
-    from safetensors.torch import load_file
+    """The floating-point tensors of a folder's files, mapped. Raises LineageError."""
+    from peers.models.mapped import mapped_tensors
 
     named: dict[str, torch.Tensor] = {}
     for path in sorted(folder.glob("*.safetensors")):
         try:
-            named.update(load_file(path))
-        except (SafetensorError, OSError) as error:
-            raise LineageError(f"{path} is not a safetensors file: {error}") from None
+            named.update(mapped_tensors(path))
+        except ModelError as error:
+            raise LineageError(f"{path} is not a safetensors file: {error.__context__}") from None
     return {name: tensor for name, tensor in named.items() if tensor.is_floating_point()}
 
 
-def _are_base(named: Mapping[str, "torch.Tensor"], base_N: Readable, dtypes: set["torch.dtype"]) -> bool:
-    """Whether each tensor has the bits of its part of the base, after a cast to one of the dtypes."""
+def _is_at(tensor: "torch.Tensor", base_N: Readable, start: int, dtypes: set["torch.dtype"]) -> bool:
+    """Whether a tensor has the bits of the base from `start` on, after a cast to one of the dtypes."""
     import torch
 
-    from swarm.vector.flatten import places
-
-    if sum(tensor.numel() for tensor in named.values()) != base_N.size:
-        return False
-    for place in places(named):
-        bits = place.tensor.float().flatten().view(torch.int32)
-        wanted = torch.tensor(base_N[place.start : place.stop])
-        if not any(bits.equal(wanted.to(dtype).float().view(torch.int32)) for dtype in dtypes):
+    for piece_n in tensor.flatten().split(_PIECE_ELEMENTS):
+        bits_n, wanted_n = piece_n.float().view(torch.int32), torch.tensor(base_N[start : start + len(piece_n)])
+        dtypes = {dtype for dtype in dtypes if bits_n.equal(wanted_n.to(dtype).float().view(torch.int32))}
+        if not dtypes:
             return False
+        start += len(piece_n)
     return True

@@ -18,7 +18,8 @@ from peers.models.card import hub_repository
 from peers.models.files import ADAPTER_CONFIG_NAME, ADAPTER_NAME, put_files
 from peers.models.frozen import adapted
 from peers.models.model import build, load_vector, vector_parameters
-from peers.models.weights import save_tensors, weightless, with_settings
+from peers.models.outline import weightless
+from peers.models.weights import save_tensors, with_settings, without_memory
 from swarm.charter.manifest import Model
 from swarm.errors import ModelError
 from swarm.vector.flatten import gather, named_parameters, schema, schema_digest
@@ -36,7 +37,7 @@ def hollow(model: Model) -> Any:
     with weightless():
         made: Any = build(model.config_json)
     for each in named_parameters(made).values():
-        torch.utils.swap_tensors(each, nn.Parameter(torch.zeros(()).expand(each.shape)))
+        torch.utils.swap_tensors(each, nn.Parameter(without_memory(each)))
     return made
 
 

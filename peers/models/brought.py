@@ -30,15 +30,14 @@ def bring(weights: Path | None, state: Path, say: Callable[[str], None]) -> None
 def main(weights: Path, out: Path) -> None:
     with importing():
         from peers.models.checkpoint import adopt
-    from peers.models.model import write_state0
+    from peers.models.state0_file import new_state0
     from swarm.charter.manifest import Nesterov, Reduce
     from swarm.errors import TapestryError
 
     try:
-        checkpoint = adopt(weights, Nesterov(momentum=0.0), Reduce())  # these only change digests, which are not used
-        unfinished = out.with_suffix(".new")
-        write_state0(unfinished, checkpoint.state.base, checkpoint.files)
-        unfinished.rename(out)
+        with new_state0(out) as file:
+            # The outer rule and the chunks only change digests, which are not used.
+            file.finish(adopt(weights, Nesterov(momentum=0.0), Reduce(), room=file.room).files)
     except TapestryError as error:
         sys.exit(str(error))
 

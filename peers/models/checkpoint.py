@@ -30,9 +30,21 @@ from peers.models.frozen import forget_after_use, load_frozen
 from peers.models.frozen_files import contents_in
 from peers.models.hub import CONFIG_NAME, INDEX_NAME, refuse_only_pickles
 from peers.models.lora import Lora
-from peers.models.model import BYTE_VALUES, State0, state_of
+from peers.models.model import (
+    BYTE_VALUES,
+    IN_MEMORY,
+    PIECE_ELEMENTS,
+    Room,
+    Say,
+    State0,
+    new_base,
+    quiet,
+    state_from,
+    state_of,
+    vector_parameters,
+)
 from peers.models.trial import logits_of
-from peers.models.weights import buffers_of, generation_settings, load_model
+from peers.models.weights import buffers_of, generation_settings, load_each, outline_of
 from swarm.charter.manifest import Adapter, Dtype, Outer, Reduce
 from swarm.charter.rules import MAX_CONFIG_BYTES
 from swarm.corpora import contents, frozen
@@ -66,13 +78,16 @@ class Checkpoint:
     """The frozen model with its new adapter, as a peer loads it; None without an adapter."""
 
 
-def adopt(folder: Path, outer: Outer, reduce: Reduce, lora: Lora | None = None) -> Checkpoint:
+def adopt(
+    folder: Path, outer: Outer, reduce: Reduce, lora: Lora | None = None, room: Room = IN_MEMORY, say: Say = quiet
+) -> Checkpoint:
     """Reads a checkpoint folder. With `lora` its weights stay frozen, and state 0 is a new adapter.
 
     Raises:
         UsageError: the folder does not exist.
         ModelError: the folder has no safetensors, `transformers` cannot load its config or weights, or its tokenizer
             does not fit the weights.
+        StateError: as `room`.
     """
     if not folder.is_dir():
         raise UsageError(f"checkpoint {folder} does not exist")
@@ -86,10 +101,14 @@ def adopt(folder: Path, outer: Outer, reduce: Reduce, lora: Lora | None = None) 
     generation_settings(folder)  # transformers passes over a damaged file, and the charter would pin it
     dtype = _dtype_of(folder / name for name in weights)
     if lora is None:
-        model, adapter = load_model(folder), Adapter()
+        outline = outline_of(folder)
+        base_N, take = new_base(outline.parameters, room, say)
+        model, adapter = load_each(folder, outline, take), Adapter()
+        state = state_from(base_N, outline.parameters, outer, reduce, say)
         files |= _beside_parameters(model, dtype)
     else:
         model, adapter, about_frozen = _with_new_adapter(folder, lora)
+        state = state_of(vector_parameters(model), outer, reduce, room)
         files |= about_frozen
     require_size(sum(map(len, files.values())), folder)
     embedded = int(model.get_input_embeddings().weight.shape[0])
@@ -102,7 +121,7 @@ def adopt(folder: Path, outer: Outer, reduce: Reduce, lora: Lora | None = None) 
         json.dumps(fields, separators=(",", ":")),
         files_digest(folder / name for name in sorted(names)),
         tokenizer_digest,
-        state_of(model, outer, reduce),
+        state,
         files,
         licence_in(files.get(ORIGINAL_CARD_NAME, b"")),
         dtype,
@@ -172,7 +191,7 @@ def _dtype_of(paths: Iterable[Path]) -> Dtype:
     elements = Counter[Dtype]()
     for path in paths:
         try:
-            with safe_open(path, "pt") as opened:
+            with safe_open(path, "pt", backend="pread") as opened:
                 for tensor in map(opened.get_slice, opened.keys()):
                     if "F" in tensor.get_dtype():  # old checkpoints also hold large masks
                         elements[_DTYPES.get(tensor.get_dtype(), "float32")] += math.prod(tensor.get_shape())
@@ -187,7 +206,10 @@ def _beside_parameters(model: Any, dtype: Dtype) -> dict[str, bytes]:
     wide = [
         name
         for name, tensor in (named_parameters(model) | buffers).items()
-        if tensor.is_floating_point() and not tensor.to(narrow).to(tensor.dtype).equal(tensor)
+        if tensor.is_floating_point()
+        and not all(
+            each.to(narrow).to(each.dtype).equal(each) for each in tensor.detach().flatten().split(PIECE_ELEMENTS)
+        )
     ]
     files = {FLOAT32_NAME: json.dumps(wide).encode()} if wide else {}
     if buffers:

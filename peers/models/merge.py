@@ -20,7 +20,8 @@ from transformers.conversion_mapping import get_model_conversion_mapping
 
 from peers.models.adapter_folder import hollow, put_adapter
 from peers.models.files import put_files
-from peers.models.hub import INDEX_NAME, WEIGHTS_NAME, weight_names
+from peers.models.hub import weight_names
+from peers.models.shards import shard_names, write_index
 from peers.models.weights import save_tensors, write_config
 from swarm.charter.manifest import Dtype, Model
 from swarm.errors import ModelError
@@ -63,13 +64,9 @@ def save_merged(
         size_bytes += sum(each.nbytes for each in shard.values())
         elements += sum(each.numel() for each in shard.values())
         say(f"merging the adapter into the frozen weights: {min(elements / model.adapter.frozen_parameters, 1):.0%}")
-    names = [f"model-{number + 1:05}-of-{len(shards):05}.safetensors" for number in range(len(shards))]
-    for number, name in enumerate(names):
-        (folder / f"{number}.part").rename(folder / (name if len(names) > 1 else WEIGHTS_NAME))
-    if len(names) > 1:
-        places = {key: name for name, keys in zip(names, shards, strict=True) for key in keys}
-        index = {"metadata": {"total_size": size_bytes}, "weight_map": places}
-        (folder / INDEX_NAME).write_text(json.dumps(index, indent=2, sort_keys=True) + "\n")
+    for number, name in enumerate(shard_names(len(shards))):
+        (folder / f"{number}.part").rename(folder / name)
+    write_index(folder, shards, size_bytes)
     write_config({"architectures": [type(hollow(model)).__name__]} | json.loads(model.config_json), folder, dtype)
     if files is not None:
         put_files(files, folder)
@@ -161,7 +158,7 @@ def _readers(folder: Path) -> dict[str, Read]:
     found: dict[str, Read] = {}
     try:
         for path in (folder / name for name in weight_names(folder)):
-            with safe_open(path, "pt") as file:
+            with safe_open(path, "pt", backend="pread") as file:
                 found |= {key: partial(_read, path, key) for key in file.offset_keys()}
     except (OSError, SafetensorError) as error:
         raise ModelError(f"the weights in {folder} cannot be read ({error}): delete them, and get them again") from None

@@ -6,32 +6,46 @@ their names (swarm.vector.flatten). A member's own checkpoint is adopted in the 
 
 import json
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from safetensors import SafetensorError
-from safetensors.numpy import save_file
-from safetensors.torch import load_file
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
 from transformers.utils import logging as transformers_logging
 
 from peers.data.shards.encoding import BYTE_VALUES
 from peers.models.attention import attend_without_mask
 from peers.models.experts import cast_experts
+from peers.models.mapped import mapped_tensors
+from peers.models.outline import Outline, Take, weightless
+from peers.models.state0_file import new_state0
 from swarm.charter.manifest import Outer, Reduce
-from swarm.corpora.model_files import Files, as_tensors
-from swarm.errors import ModelError, StateError, UsageError
+from swarm.corpora.model_files import Files
+from swarm.errors import ModelError, UsageError
 from swarm.state.run import outer_rule
 from swarm.vector.digest import state_digest
-from swarm.vector.flatten import elements, gather, named_parameters, places, schema, schema_digest, trained_parameters
-from swarm.vector.grid import Grid, Readable
+from swarm.vector.flatten import elements, named_parameters, places, schema, schema_digest, trained_parameters
+from swarm.vector.grid import Grid, Readable, Vector
+from swarm.vector.stored import StoredVector
 
 PIECE_ELEMENTS = 2**22
 """So much of a base is read at once."""
+_QUICK_ELEMENTS = 2**26
+"""Work on fewer elements is over before anybody asks for progress."""
+
+Say = Callable[[str], None]
+"""Gets the current work."""
+Room = Callable[[int], Vector]
+"""Gives room for a base of so many elements, such as `NewState0.room`."""
+IN_MEMORY: Room = partial(np.empty, dtype=np.float32)
+
+
+def quiet(text: str) -> None:
+    """The default for `Say`."""
 
 
 @dataclass(frozen=True)
@@ -73,14 +87,42 @@ def build(config_json: str, seed: int = 0) -> PreTrainedModel:
     return model
 
 
-def initial_state(config_json: str, seed: int, outer: Outer, reduce: Reduce) -> State0:
-    """State 0 of a new run: seeded fresh weights. Raises ModelError."""
-    return state_of(build(config_json, seed), outer, reduce)
+def initial_state(
+    config_json: str, seed: int, outer: Outer, reduce: Reduce, room: Room = IN_MEMORY, say: Say = quiet
+) -> State0:
+    """State 0 of a new run: the weights of `build`. Raises ModelError, or as `room`."""
+    outline = Outline(weightless()(partial(build, config_json)))
+    base_N, take = new_base(outline.parameters, room, say)
+    outline.fill(partial(build, config_json, seed), take)
+    return state_from(base_N, outline.parameters, outer, reduce, say)
 
 
-def state_of(model: PreTrainedModel, outer: Outer, reduce: Reduce) -> State0:
-    """State 0 from a model as it is. Raises ModelError."""
-    return _state0(vector_parameters(model), outer, reduce)
+def state_of(
+    named: Mapping[str, torch.Tensor], outer: Outer, reduce: Reduce, room: Room = IN_MEMORY, say: Say = quiet
+) -> State0:
+    """State 0 from a copy of some tensors. Raises ModelError, or as `room`."""
+    base_N, take = new_base(named, room, say)
+    for name, tensor in named.items():
+        take(name, tensor.detach())
+    return state_from(base_N, named, outer, reduce, say)
+
+
+def new_base(named: Mapping[str, torch.Tensor], room: Room, say: Say) -> tuple[Vector, Take]:
+    """A base for tensors of these names and shapes, and a function that moves each to its place in there."""
+    base_N = room(elements(schema(named.items())))
+    at = {place.name: slice(place.start, place.stop) for place in places(named)}
+    done = progress(say, "making the first weights", base_N.size)
+
+    def take(name: str, tensor: torch.Tensor) -> torch.Tensor:
+        done(tensor.numel())
+        return torch.from_numpy(base_N[at[name]]).view(tensor.shape).copy_(tensor) if name in at else tensor
+
+    return base_N, take
+
+
+def state_from(base_N: Vector, named: Mapping[str, torch.Tensor], outer: Outer, reduce: Reduce, say: Say) -> State0:
+    """State 0 from a base that holds these tensors. Raises ModelError."""
+    return State0(base_N, base_N.size, schema_digest(schema(named.items())), state0_digest(base_N, outer, reduce, say))
 
 
 def vector_parameters(model: torch.nn.Module) -> dict[str, torch.Tensor]:
@@ -88,7 +130,7 @@ def vector_parameters(model: torch.nn.Module) -> dict[str, torch.Tensor]:
     return trained_parameters(model) if hasattr(model, "peft_config") else named_parameters(model)
 
 
-def adopted_state(path: Path, outer: Outer, reduce: Reduce) -> State0:
+def adopted_state(path: Path, outer: Outer, reduce: Reduce, room: Room = IN_MEMORY, say: Say = quiet) -> State0:
     """State 0 from a safetensors checkpoint that members bring themselves.
 
     Raises:
@@ -98,27 +140,20 @@ def adopted_state(path: Path, outer: Outer, reduce: Reduce) -> State0:
     if not path.is_file():
         raise UsageError(f"checkpoint {path} does not exist")
     try:
-        tensors = load_file(path)
-    except (SafetensorError, OSError) as error:
-        raise ModelError(f"{path} is not a safetensors file: {first_line(error)}") from None
+        tensors = mapped_tensors(path)
+    except ModelError as error:
+        raise ModelError(f"{path} is not a safetensors file: {first_line(error.__context__ or error)}") from None
     named = {name: tensor for name, tensor in sorted(tensors.items()) if tensor.is_floating_point()}
     if not named:
         raise ModelError(f"{path} holds no floating-point tensor")
-    return _state0(named, outer, reduce)
+    return state_of(named, outer, reduce, room, say)
 
 
-def write_state0(path: Path, base_N: np.ndarray, files: Files | None = None) -> None:
-    """Writes state 0 as safetensors: a tensor named "base", and the model's files. Readable for all, like the charter.
-
-    Raises:
-        StateError: the disk refuses; nothing half-written is left.
-    """
-    try:
-        save_file({"base": base_N} | as_tensors(files or {}), path)
-        path.chmod(0o644)
-    except (SafetensorError, OSError) as error:
-        path.unlink(missing_ok=True)
-        raise StateError(f"cannot write {path}: {first_line(error)}") from None
+def write_state0(path: Path, base_N: Vector, files: Files | None = None) -> None:
+    """Writes a base that is in memory as a state 0 file. Raises StateError; nothing half-written is left."""
+    with new_state0(path) as file:
+        file.room(base_N.size)[:] = base_N
+        file.finish(files or {})
 
 
 def load_vector(model: PreTrainedModel, vector_N: Readable) -> None:
@@ -143,19 +178,47 @@ def read_into(tensor: torch.Tensor, vector_N: Readable, start: int) -> torch.Ten
     return tensor
 
 
-def _state0(named: dict[str, torch.Tensor], outer: Outer, reduce: Reduce) -> State0:
-    shapes = schema(named.items())
-    base_N = np.empty(elements(shapes), np.float32)
-    gather(named, base_N)
-    if not np.isfinite(base_N).all():
-        raise ModelError("the initial weights hold a NaN or an infinity")
-    return State0(base_N, base_N.size, schema_digest(shapes), state0_digest(base_N, outer, reduce))
+def progress(say: Say, work: str, total_elements: int) -> Callable[[int], None]:
+    """A function that counts the elements that are done, and says their share."""
+    count = 0
+
+    def done(more: int) -> None:
+        nonlocal count
+        count += more
+        if total_elements > _QUICK_ELEMENTS:
+            say(f"{work}: {min(count / total_elements, 1):.0%}")
+
+    return done
 
 
-def state0_digest(base_N: np.ndarray, outer: Outer, reduce: Reduce) -> str:
-    """The digest, in hex, of a base with an outer optimizer that has made no step."""
-    zeros = tuple(np.zeros_like(base_N) for _ in range(outer_rule(outer).vectors))
-    return state_digest(Grid(base_N.size, reduce.chunk_elements), base_N, zeros).hex()
+def state0_digest(base_N: Readable, outer: Outer, reduce: Reduce, say: Say = quiet) -> str:
+    """The digest, in hex, of a base with an outer optimizer that has made no step.
+
+    Raises:
+        ModelError: the base holds a NaN or an infinity.
+    """
+    grid = Grid(base_N.size, reduce.chunk_elements)
+    zeros = [StoredVector.zeros(grid)] * outer_rule(outer).vectors
+    return state_digest(grid, _Checked(base_N, progress(say, "hashing state 0", base_N.size)), zeros).hex()
+
+
+@dataclass(frozen=True)
+class _Checked:
+    """A base whose slices are checked and counted on their way to the digest: a large one is read from the disk."""
+
+    base_N: Readable
+    done: Callable[[int], None]
+
+    @property
+    def size(self) -> int:
+        return self.base_N.size
+
+    def __getitem__(self, part: slice, /) -> Vector:
+        values_n = self.base_N[part]
+        if not np.isfinite(values_n).all():
+            raise ModelError("the initial weights hold a NaN or an infinity")
+        self.done(values_n.size)
+        return values_n
 
 
 def _special_float(fields: dict[str, Any]) -> Any:

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from peers.models.files import BUFFERS_NAME
 from peers.models.loss import plain_loss
-from peers.models.model import first_line
+from peers.models.model import PIECE_ELEMENTS, first_line
 from peers.models.packing import within_documents
 from peers.models.weights import around
 from swarm.charter.manifest import Charter
@@ -22,6 +22,8 @@ from swarm.vector.flatten import named_parameters, schema, schema_digest
 
 _TOKENS = (101, 32, 115, 116, 97, 110, 100, 108)
 """Every vocabulary has them."""
+_LARGEST_GRADIENT = 2**26
+"""Elements. The backward pass goes through larger tensors, such as embeddings, and makes no gradient for them."""
 
 
 def logits_of(model: Any, tokens: tuple[int, ...] = _TOKENS) -> Tensor:
@@ -80,10 +82,13 @@ def _backward(model: Any, length: int) -> bool:
     finite: list[bool] = []
 
     def look(parameter: Tensor) -> None:
-        finite.append(parameter.grad is None or bool(parameter.grad.isfinite().all()))
+        if parameter.grad is not None:
+            finite.extend(bool(each.isfinite().all()) for each in parameter.grad.flatten().split(PIECE_ELEMENTS))
         parameter.grad = None
 
     for parameter in model.train().parameters():
+        if parameter.numel() > _LARGEST_GRADIENT:
+            parameter.requires_grad_(requires_grad=False)
         if parameter.requires_grad:
             parameter.register_post_accumulate_grad_hook(look)
     loss = within_documents(model, plain_loss(model), boundary=_TOKENS[3])

@@ -4,9 +4,11 @@
 """
 
 import json
+import os
 from collections import Counter
-from collections.abc import Callable, Collection, Generator, Mapping
+from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,11 +23,16 @@ from transformers.utils import logging as transformers_logging
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, GENERATION_NAME, put_files
 from peers.models.hub import CONFIG_NAME, weight_names
 from peers.models.mapped import forget_pages, mapped_tensors
-from peers.models.model import build, first_line, read_into, require_length
+from peers.models.model import Say, build, first_line, quiet, read_into, require_length
+from peers.models.outline import Outline, Take, weightless
+from peers.models.shards import save_weights
 from swarm.charter.manifest import Dtype, Model
 from swarm.errors import ModelError
 from swarm.vector.flatten import gather, named_parameters, places
 from swarm.vector.grid import Readable
+
+_IN_TURN = "HF_DEACTIVATE_ASYNC_LOAD"
+"""Without this variable, threads of transformers read all tensors ahead."""
 
 
 def load_model(folder: Path) -> Any:
@@ -46,36 +53,77 @@ def load_model(folder: Path) -> Any:
 
 def load_mapped(folder: Path) -> Any:
     """The model whose weights are the pages of the folder's files, in the type of most of them. Raises ModelError."""
-    tensors = {key: each for name in weight_names(folder) for key, each in mapped_tensors(folder / name).items()}
-    elements = Counter[torch.dtype]()
+    tensors, elements = _mapped(folder), Counter[torch.dtype]()
     for each in tensors.values():
         elements[each.dtype] += each.numel() * each.is_floating_point()
+    return _load_from(folder, outline_of(folder), tensors, elements.most_common(1)[0][0])
 
-    def load() -> Any:
+
+def outline_of(folder: Path) -> Outline:
+    """The outline of a folder's model, by its config. Raises ModelError."""
+    with _refusals(folder):
         config = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
-        with torch.device("meta"):  # only to learn the class, and its part of the config
-            empty: Any = AutoModelForCausalLM.from_config(config, trust_remote_code=False)
-        dtype = elements.most_common(1)[0][0]
-        return empty.from_pretrained(
-            None, config=empty.config, state_dict=tensors, dtype=dtype, output_loading_info=True
-        )
+        with torch.device("meta"):
+            return Outline(partial(AutoModelForCausalLM.from_config, config, trust_remote_code=False))
 
-    model = _checked(folder, load)
+
+def load_each(folder: Path, outline: Outline, take: Take) -> Any:
+    """As `load_model`, but `take` gets each parameter before the next one is read. Raises ModelError."""
+    before = os.environ.get(_IN_TURN)
+    os.environ[_IN_TURN] = "1"
+    try:
+        return outline.fill(partial(_load_from, folder, outline, _mapped(folder), torch.float32), take)
+    except ValueError as error:
+        raise ModelError(f"the config in {folder} does not give its weights' shapes ({error}): mend it") from None
+    finally:
+        os.environ.pop(_IN_TURN) if before is None else os.environ.update({_IN_TURN: before})
+
+
+def without_memory(tensor: Tensor) -> Tensor:
+    """Zeros of the same shape."""
+    return torch.zeros(()).expand(tensor.shape)
+
+
+def buffers_in(folder: Path) -> dict[str, Tensor]:
+    """`buffers_of` a folder's model. Raises ModelError."""
+    outline = outline_of(folder)
+    return buffers_of(
+        load_each(folder, outline, lambda name, each: each if name in outline.tied else without_memory(each))
+    )
+
+
+def _mapped(folder: Path) -> dict[str, Tensor]:
+    return {key: each for name in weight_names(folder) for key, each in mapped_tensors(folder / name).items()}
+
+
+def _load_from(folder: Path, outline: Outline, tensors: dict[str, Tensor], dtype: torch.dtype) -> Any:
+    empty = outline.model  # it gives the class, and that class's part of the config
+    model = _checked(
+        folder,
+        partial(
+            empty.from_pretrained, None, config=empty.config, state_dict=tensors, dtype=dtype, output_loading_info=True
+        ),
+    )
     for each in tensors.values():
-        forget_pages(each)  # transformers has read those that it fuses
+        forget_pages(each)  # transformers has read those that it converts
     return model
 
 
-def _checked(folder: Path, load: Callable[[], Any]) -> Any:
+@contextmanager
+def _refusals(folder: Path) -> Generator[None]:
     transformers_logging.set_verbosity_error()
     transformers_logging.disable_progress_bar()
     try:
-        loaded = load()
+        yield
     except SafetensorError as error:
         raise ModelError(f"the weights in {folder} are damaged ({error}): delete them, and get them again") from None
     except Exception as error:  # noqa: BLE001 - transformers has no base class for its refusals
         raise ModelError(f"transformers cannot load {folder}: {first_line(error)}") from None
-    model, told = loaded
+
+
+def _checked(folder: Path, load: Callable[[], Any]) -> Any:
+    with _refusals(folder):
+        model, told = load()
     missing = sorted((*told["missing_keys"], *(str(each) for each in told["mismatched_keys"])))
     if missing:
         raise ModelError(
@@ -103,23 +151,6 @@ def adopted_buffers(model: Model, files: Path | None) -> dict[str, Tensor]:
     if files is None or not model.files_digest or not (files / BUFFERS_NAME).exists():
         return {}
     return load_file(files / BUFFERS_NAME)
-
-
-@contextmanager
-def weightless() -> Generator[None]:
-    """Modules made in this context have floating-point parameters without memory. Buffers are made as usual."""
-    register = nn.Module.register_parameter
-
-    def without_memory(self: nn.Module, name: str, param: nn.Parameter | None) -> None:
-        if param is not None and not param.is_meta and param.is_floating_point():  # a tied one stays the same object
-            param = nn.Parameter(param.to("meta"), param.requires_grad)
-        register(self, name, param)
-
-    nn.Module.register_parameter = without_memory
-    try:
-        yield
-    finally:
-        nn.Module.register_parameter = register
 
 
 def around(config_json: str, base_N: Readable, buffers: Mapping[str, Tensor]) -> Any:
@@ -164,16 +195,18 @@ def generation_settings(folder: Path) -> GenerationConfig | None:
         raise ModelError(f"{folder / GENERATION_NAME} holds no settings in UTF-8 JSON: mend it, or delete it") from None
 
 
-def save_model(model: Model, base_N: Readable, files: Path | None, folder: Path, dtype: Dtype = "float32") -> None:
+def save_model(
+    model: Model, base_N: Readable, files: Path | None, folder: Path, dtype: Dtype = "float32", say: Say = quiet
+) -> None:
     """Writes a base as a folder that `transformers` loads, with all of the model's files. Raises OSError."""
     transformers_logging.disable_progress_bar()
-    made = around(model.config_json, base_N, adopted_buffers(model, files))
+    with weightless():
+        made: Any = build(model.config_json)
+    made.load_state_dict(adopted_buffers(model, files), strict=False)
     listed = None if files is None else files / FLOAT32_NAME
-    _cast(made, getattr(torch, dtype), json.loads(listed.read_bytes()) if listed and listed.exists() else ())
-    try:
-        made.save_pretrained(folder)
-    except SafetensorError as error:
-        raise OSError(None, first_line(error), str(folder)) from None
+    kept = json.loads(listed.read_bytes()) if listed and listed.exists() else ()
+    made.save_pretrained(folder, state_dict={})  # the configs; it also removes shards of an earlier model
+    save_weights(made, base_N, folder, getattr(torch, dtype), kept, say)
     saved, original = json.loads((folder / CONFIG_NAME).read_bytes()), json.loads(model.config_json)
     # An adopted config stays in its authors' spelling, which older readers know.
     is_kept = bool(model.checkpoint_digest) and original["model_type"] == saved["model_type"]
@@ -194,12 +227,6 @@ def save_tensors(tensors: Mapping[str, Tensor], path: Path) -> None:
         save_file(dict(tensors), path, {"format": "pt"})
     except SafetensorError as error:
         raise OSError(None, first_line(error), str(path)) from None
-
-
-def _cast(model: nn.Module, dtype: torch.dtype, kept: Collection[str]) -> None:
-    for name, tensor in (named_parameters(model) | buffers_of(model)).items():
-        if tensor.is_floating_point() and name not in kept:
-            tensor.data = tensor.data.to(dtype)
 
 
 def _for_all_readers(config: dict[str, Any], dtype: str) -> dict[str, Any]:

@@ -171,7 +171,6 @@ class _ReleasedModel(ModuleType):
         model = files.read(Path("charter.toml")).charter.model
         sizes = {name: getattr(model, name) for name in ("parameters", "schema_digest", "state_digest")}
         self.initial_state = lambda *_: SimpleNamespace(**sizes, base=None)
-        self.write_state0 = lambda *_: None
 
 
 class _RecordedPeer:

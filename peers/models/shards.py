@@ -1,0 +1,149 @@
+"""Writes a base as the safetensors files of a model folder, one tensor at a time.
+
+A file has the bytes that `save_pretrained` gives. That function needs a whole shard in memory, and so does safetensors'
+own writer. Here a pass without weights finds every tensor's place, and a second one fills the places.
+"""
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+from transformers.core_model_loading import revert_weight_conversion
+
+from peers.models.hub import INDEX_NAME, WEIGHTS_NAME
+from peers.models.model import Say, progress, read_into, require_length
+from swarm.vector.flatten import named_parameters, places
+from swarm.vector.grid import Readable
+from swarm.vector.slots import write_all
+
+SHARD_BYTES = 5 * 10**9
+"""As is usual on the hub."""
+_DTYPES = {
+    torch.int64: "I64",
+    torch.float64: "F64",
+    torch.float32: "F32",
+    torch.int32: "I32",
+    torch.bfloat16: "BF16",
+    torch.float16: "F16",
+    torch.int16: "I16",
+    torch.int8: "I8",
+    torch.uint8: "U8",
+    torch.bool: "BOOL",
+}
+"""In their order in a file."""
+_LENGTH_BYTES = 8
+_LAYER = re.compile(r".*?\.\d+\.|")
+
+
+def save_weights(
+    made: Any, base_N: Readable, folder: Path, dtype: torch.dtype, kept: Collection[str], say: Say
+) -> None:
+    """Writes a weightless model's buffers, and a base as its parameters. Those in `kept` stay float32.
+
+    Raises:
+        ValueError: the base is another model's.
+        OSError: the disk refuses.
+    """
+    named = named_parameters(made)
+    require_length(named, base_N)
+    at = {id(place.whole): place for place in places(named)}
+    saved = _saved(made)
+
+    def empty(name: str, device: str) -> Tensor:
+        tensor = saved[name]
+        is_cast = tensor.is_floating_point() and (at[id(tensor)].name if id(tensor) in at else name) not in kept
+        return torch.empty(tensor.shape, dtype=dtype if is_cast else tensor.dtype, device=device)
+
+    def read(name: str) -> Tensor:
+        place, tensor = at.get(id(saved[name])), empty(name, "cpu")
+        return tensor.copy_(saved[name]) if place is None else read_into(tensor, base_N, place.start)
+
+    def converted() -> Iterator[tuple[str, Tensor]]:
+        yield from ((key, read(name)) for name, key in renamed.items())
+        for names in layers.values():
+            yield from revert_weight_conversion(made, {name: read(name) for name in names}).items()
+
+    hollow = {name: empty(name, "meta") for name in saved}
+    planned: dict[str, Tensor] = revert_weight_conversion(made, hollow)
+    keys = {id(tensor): key for key, tensor in planned.items()}
+    renamed = {name: keys[id(tensor)] for name, tensor in hollow.items() if id(tensor) in keys}
+    layers: dict[str, list[str]] = defaultdict(list)  # the others are split or fused, which stays within a layer
+    for name in hollow:
+        if name not in renamed:
+            layers[_LAYER.findall(name)[0]].append(name)
+    _write(folder, planned, converted(), say)
+
+
+def shard_names(count: int) -> list[str]:
+    names = [f"model-{number + 1:05}-of-{count:05}.safetensors" for number in range(count)]
+    return names if count > 1 else [WEIGHTS_NAME]
+
+
+def write_index(folder: Path, shards: Sequence[Collection[str]], size_bytes: int) -> None:
+    """Lists the shard of each tensor, if there are several. Raises OSError."""
+    if len(shards) > 1:
+        found = {key: name for name, keys in zip(shard_names(len(shards)), shards, strict=True) for key in keys}
+        index = {"metadata": {"total_size": size_bytes}, "weight_map": found}
+        (folder / INDEX_NAME).write_text(json.dumps(index, indent=2, sort_keys=True) + "\n")
+
+
+def _saved(made: Any) -> dict[str, Tensor]:
+    """The tensors that go into files. A tied one goes under the name that the others are tied to."""
+    state: dict[str, Tensor] = made.state_dict(keep_vars=True)
+    names = [name for name in state if name not in (made._keys_to_ignore_on_save or ())]
+    chosen: dict[int, str] = {}
+    for name in sorted(names, key=lambda name: name in made.all_tied_weights_keys):
+        chosen.setdefault(id(state[name]), name)
+    return {name: state[name] for name in names if chosen[id(state[name])] == name}
+
+
+def _write(folder: Path, planned: Mapping[str, Tensor], tensors: Iterable[tuple[str, Tensor]], say: Say) -> None:
+    shards, total_bytes = _in_shards(planned), sum(each.nbytes for each in planned.values())
+    left: dict[str, tuple[Path, int]] = {}
+    for name, keys in zip(shard_names(len(shards)), shards, strict=True):
+        header, starts = _header({key: planned[key] for key in keys})
+        (folder / name).write_bytes(header)
+        left |= {key: (folder / name, len(header) + start) for key, start in starts.items()}
+    done = progress(say, "writing the weights", sum(each.numel() for each in planned.values()))
+    for key, tensor in tensors:
+        assert (tensor.shape, tensor.dtype) == (planned[key].shape, planned[key].dtype), key
+        path, start = left.pop(key)
+        with path.open("r+b") as file:
+            write_all(file.fileno(), tensor.contiguous().view(-1).view(torch.uint8).numpy().data, start)
+        done(tensor.numel())
+        del tensor  # before the next one is read
+    assert not left, min(left)
+    write_index(folder, shards, total_bytes)
+
+
+def _in_shards(planned: Mapping[str, Tensor]) -> list[list[str]]:
+    shards: list[list[str]] = [[]]
+    size_bytes = 0
+    for key, tensor in planned.items():
+        if shards[-1] and size_bytes + tensor.nbytes > SHARD_BYTES:
+            shards.append([])
+            size_bytes = 0
+        shards[-1].append(key)
+        size_bytes += tensor.nbytes
+    return shards
+
+
+def _header(tensors: Mapping[str, Tensor]) -> tuple[bytes, dict[str, int]]:
+    """The beginning of a file, and each tensor's first byte after it."""
+    fields: dict[str, object] = {"__metadata__": {"format": "pt"}}
+    starts, end = dict[str, int](), 0
+    for key in sorted(tensors, key=lambda key: (list(_DTYPES).index(tensors[key].dtype), key)):
+        starts[key], end = end, end + tensors[key].nbytes
+        fields[key] = {
+            "dtype": _DTYPES[tensors[key].dtype],
+            "shape": list(tensors[key].shape),
+            "data_offsets": [starts[key], end],
+        }
+    text = json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
+    text += b" " * (-len(text) % _LENGTH_BYTES)
+    return len(text).to_bytes(_LENGTH_BYTES, "little") + text, starts

@@ -1,0 +1,86 @@
+"""Writes state 0 as safetensors: a tensor named "base", and the model's files. Readable for all, like the charter.
+
+The base is made in the file's own pages, so it takes no memory but the kernel's cache, and lies on the disk only once.
+The header comes last, into room that was left for it.
+"""
+
+import json
+import mmap
+import os
+import shutil
+from collections.abc import Generator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import numpy as np
+
+from peers.machine.scratch import hidden_beside
+from peers.terminal.figures import in_bytes
+from swarm.corpora.model_files import Files, as_tensors
+from swarm.errors import StateError
+from swarm.vector.grid import Vector
+from swarm.vector.slots import write_all
+
+_LENGTH_BYTES = 8
+_BASE_AT = 2**15
+"""The first byte of the base. The header before it has room for some 250 files."""
+
+
+class NewState0:
+    """A state 0 file that is being written. Its methods raise StateError."""
+
+    def __init__(self, path: Path, hidden: Path, fd: int) -> None:
+        self._path, self._hidden, self._fd = path, hidden, fd
+        self._elements = 0
+
+    def room(self, elements: int) -> Vector:
+        """The base, float32 [N], to be filled before `finish`."""
+        size_bytes = _BASE_AT + 4 * elements
+        with _told(self._path):
+            disk = shutil.disk_usage(self._hidden)
+            if disk.total and disk.free < size_bytes:  # some network file systems report no size
+                raise StateError(
+                    f"state 0 needs {in_bytes(size_bytes)} of disk space, and {in_bytes(disk.free)} are free: "
+                    "make room, or write it to another disk"
+                )
+            os.ftruncate(self._fd, size_bytes)
+            if hasattr(os, "posix_fallocate"):  # a page without room on the disk would end the process with SIGBUS
+                os.posix_fallocate(self._fd, 0, size_bytes)
+            pages = mmap.mmap(self._fd, size_bytes)
+        self._elements = elements
+        return np.frombuffer(pages, np.float32, offset=_BASE_AT)
+
+    def finish(self, files: Files) -> None:
+        """Adds the files, and gives the whole its name."""
+        end = 4 * self._elements
+        header = {"base": {"dtype": "F32", "shape": [self._elements], "data_offsets": [0, end]}}
+        with _told(self._path):
+            for name, data in sorted(as_tensors(files).items()):
+                header[name] = {"dtype": "U8", "shape": [data.size], "data_offsets": [end, end + data.size]}
+                write_all(self._fd, data.data, _BASE_AT + end)
+                end += data.size
+            text = json.dumps(header).encode().ljust(_BASE_AT - _LENGTH_BYTES)
+            if _LENGTH_BYTES + len(text) > _BASE_AT:
+                raise StateError(f"{len(files)} files beside the weights are too many: remove some chat templates")
+            write_all(self._fd, memoryview(len(text).to_bytes(_LENGTH_BYTES, "little") + text), 0)
+            os.fchmod(self._fd, 0o644)
+            os.fsync(self._fd)
+            self._hidden.rename(self._path)
+
+
+@contextmanager
+def new_state0(path: Path) -> Generator[NewState0]:
+    """Leaves nothing unless `finish` is called. Raises StateError."""
+    with ExitStack() as stack:
+        with _told(path):
+            hidden = stack.enter_context(hidden_beside(path, "tapestry")) / path.name
+            file = stack.enter_context(hidden.open("w+b"))
+        yield NewState0(path, hidden, file.fileno())
+
+
+@contextmanager
+def _told(path: Path) -> Generator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise StateError(f"cannot write {path}: {error.strerror}") from None
