@@ -14,6 +14,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
+from swarm.node.heap import return_freed
 from swarm.vector.flatten import named_parameters, schema
 
 Take = Callable[[str, Tensor], Tensor]
@@ -70,6 +71,7 @@ class Outline:
             if taken.get(name) != parameter.data_ptr():
                 parameter.data = take(name, parameter.data)
                 taken[name] = parameter.data_ptr()
+                return_freed(parameter.nbytes)
 
         def at_once(module: nn.Module, attribute: str, parameter: Tensor) -> None:
             name = self._names.get((order.setdefault(module, len(order)), attribute))

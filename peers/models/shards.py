@@ -17,6 +17,7 @@ from transformers.core_model_loading import revert_weight_conversion
 
 from peers.models.hub import INDEX_NAME, WEIGHTS_NAME
 from peers.models.model import Say, progress, read_into, require_length
+from swarm.node.heap import return_freed
 from swarm.vector.flatten import named_parameters, places
 from swarm.vector.grid import Readable
 from swarm.vector.slots import write_all
@@ -117,6 +118,7 @@ def _write(folder: Path, planned: Mapping[str, Tensor], tensors: Iterable[tuple[
             write_all(file.fileno(), tensor.contiguous().view(-1).view(torch.uint8).numpy().data, start)
         done(tensor.numel())
         del tensor  # before the next one is read
+        return_freed(planned[key].nbytes)
     assert not left, min(left)
     write_index(folder, shards, total_bytes)
 

@@ -18,6 +18,7 @@ from peers.models.weights import around
 from swarm.charter.manifest import Charter
 from swarm.charter.model_config import context_of
 from swarm.errors import ModelError
+from swarm.node.heap import return_freed
 from swarm.vector.flatten import named_parameters, schema, schema_digest
 
 _TOKENS = (101, 32, 115, 116, 97, 110, 100, 108)
@@ -85,6 +86,7 @@ def _backward(model: Any, length: int) -> bool:
         if parameter.grad is not None:
             finite.extend(bool(each.isfinite().all()) for each in parameter.grad.flatten().split(PIECE_ELEMENTS))
         parameter.grad = None
+        return_freed(parameter.nbytes)
 
     for parameter in model.train().parameters():
         if parameter.numel() > _LARGEST_GRADIENT:

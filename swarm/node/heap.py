@@ -16,6 +16,7 @@ from contextlib import contextmanager, suppress
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # malloc.h
 _MMAP_FROM_BYTES = 8 * 1024 * 1024
 _KEPT_BYTES = 32 * 1024 * 1024
+_LARGE_BYTES = 1024 * 1024
 
 
 def keep_freed_chunks(kept_bytes: int = _KEPT_BYTES) -> None:
@@ -24,6 +25,16 @@ def keep_freed_chunks(kept_bytes: int = _KEPT_BYTES) -> None:
         libc = ctypes.CDLL(None)
         libc.mallopt(_M_MMAP_THRESHOLD, _MMAP_FROM_BYTES)
         libc.mallopt(_M_TRIM_THRESHOLD, kept_bytes)
+
+
+def return_freed(size_bytes: int) -> None:
+    """Call it after freeing one of many tensors: returns the heap's free pages to the system, if it was large.
+
+    glibc cannot put an aligned block into the hole of an equal one. A loop over a model's tensors would keep them all.
+    """
+    if size_bytes >= _LARGE_BYTES:
+        with suppress(OSError, AttributeError):
+            ctypes.CDLL(None).malloc_trim(0)
 
 
 @contextmanager

@@ -26,6 +26,7 @@ from swarm.vector.grid import Readable, Vector
 from tests.unit.peers.models.architectures import CONFIGS
 
 OUTER, REDUCE = Nesterov(), Reduce()
+BYTES = {"vocab_size": 256, "bos_token_id": None, "eos_token_id": None, "pad_token_id": None}
 LARGE = json.dumps(
     {"model_type": "llama", "vocab_size": 256, "hidden_size": 512, "intermediate_size": 2048}
     | {"num_hidden_layers": 10, "num_attention_heads": 8}
@@ -57,7 +58,7 @@ def test_shards_with_stacked_experts_are_loaded_adopted_and_verified(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(shards, "SHARD_BYTES", 20_000)
-    config = config_of("mixtral", vocab_size=256)
+    config = config_of("mixtral", **BYTES)
     made = initial_state(config, 0, OUTER, REDUCE)
     save_model(model_of(config), made.base, None, tmp_path)
     assert len(list(tmp_path.glob("model-*.safetensors"))) > 4
@@ -69,7 +70,7 @@ def test_shards_with_stacked_experts_are_loaded_adopted_and_verified(
 
 
 def test_a_head_that_should_be_tied_and_is_not_is_neither_adopted_nor_verified(tmp_path: Path) -> None:
-    config, file = config_of("llama", vocab_size=256), tmp_path / "model.safetensors"
+    config, file = config_of("llama", **BYTES), tmp_path / "model.safetensors"
     made = initial_state(config, 0, OUTER, REDUCE)
     save_model(model_of(config), made.base, None, tmp_path)
     tensors = {name: each.clone() for name, each in load_file(file).items()}
