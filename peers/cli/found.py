@@ -186,9 +186,8 @@ def _whole_or_not_at_all(folder: Path) -> Generator[Path]:
     from peers.machine.scratch import hidden_beside
 
     with hidden_beside(folder, "tapestry found") as hidden:
-        (made := hidden / folder.name).mkdir(mode=0o700)
-        yield made
-        made.rename(folder)
+        yield hidden
+        hidden.rename(folder)
 
 
 def _frozen_line(charter: "Charter", adopt: Path | None) -> list[str]:

@@ -144,8 +144,6 @@ def test_founding_export_adoption_and_verification_take_a_fraction_of_the_model_
     with new_state0(tmp_path / "state0") as file:
         made = initial_state(LARGE, 0, OUTER, REDUCE, file.room, watch)
         file.finish({})
-    written_N = read_state_zero(tmp_path / "state0")
-    assert written_N is not None and model.state0_digest(written_N, OUTER, REDUCE) == made.state_digest
     base_N = Watched(made.base, watch)
     save_model(model_of(LARGE), base_N, None, tmp_path / "m", "bfloat16")
     assert is_base(tmp_path / "m", base_N)
@@ -153,3 +151,5 @@ def test_founding_export_adoption_and_verification_take_a_fraction_of_the_model_
         adopted = adopt(tmp_path / "m", OUTER, REDUCE, None, file.room, watch)
     assert watch.looks > 400 and watch.peak_bytes < 4 * made.parameters / 3
     assert is_base(tmp_path / "m", adopted.state.base)
+    written_N = read_state_zero(tmp_path / "state0")
+    assert written_N is not None and model.state0_digest(written_N, OUTER, REDUCE) == made.state_digest
