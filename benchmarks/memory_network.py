@@ -20,6 +20,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.dht.listing import Entry, Listing
 from swarm.net.tasks import Signal
 from swarm.net.transport import Some, StreamHandler, StreamLostError
+from swarm.vector.turns import DISK_THREADS
 
 T = TypeVar("T")
 
@@ -76,6 +77,14 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
     def time(self) -> float:
         return self._virtual.now_s
+
+    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> "asyncio.Future[T]":
+        """Work on files of chunks takes no time here, so a simulation has the same events with them as without."""
+        if executor is not DISK_THREADS:
+            return super().run_in_executor(executor, func, *args)
+        done: asyncio.Future[T] = self.create_future()
+        done.set_result(func(*args))
+        return done
 
 
 def run_virtual(main: Coroutine[Any, Any, T]) -> T:

@@ -23,6 +23,7 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.state.archive import Archive
+from swarm.state.chunk_stores import ChunkStores
 from swarm.state.resume import outer_zeros
 
 _NODE_START_S, _TRAINER_START_S = 10.0, 45.0
@@ -45,6 +46,8 @@ class World:
     """Whether all machines have the first state. Otherwise only the genesis peer has."""
     records: dict[bytes, bytes] = field(default_factory=dict)
     """All disks hold one copy of the same bytes."""
+    chunks: ChunkStores = field(default_factory=ChunkStores)
+    """Machines with the same state pin the same slots."""
     usage: Usage = field(default_factory=Usage)
     has_begun: asyncio.Event = field(default_factory=asyncio.Event)
     """Set once the first peer has read state 0. Nobody has an invite before."""
@@ -60,6 +63,7 @@ class Machine:
         self._run = world.network.scale.run
         self.link = world.network.links[identity.peer_id]
         self.disk = Disk(world.network.scale, world.records, self._saved)
+        self.disk.chunks = world.chunks
         self._engine: Engine | None = None
         if self.link.host.kind != "server":
             world.usage.accounts[identity.peer_id] = Account(self.link, self.disk)

@@ -337,6 +337,7 @@ class Engine:
             self._sink(events.VotersChanged(round=ctx.round, voters=tuple(sorted(self._voters))))
             self._presence.roles_changed()
         self._alarm.look(ctx.head)
+        await self._store.chunks.trim(ctx.run.fragments, ctx.run.rule.vectors)
         end = await run_round(ctx, self._pending)
         # Other peers claim to be ahead. The inner steps go on until records prove it.
         while isinstance(end, Behind) and not await self._following.follow(ctx, self._chains, pause_trainer):

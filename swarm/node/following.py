@@ -199,8 +199,8 @@ class Following:
         """Goes to the last verified record, unless its chain loses meanwhile. Returns whether the head has moved."""
         first = ctx.head.round
         while True:
-            with suppress(NetworkError):
-                before, caught = ctx.head.round, await catching.run(ctx.head)
+            with suppress(NetworkError), ctx.head.pin() as head:
+                before, caught = head.round, await catching.run(head)
                 if caught.head.round > before:
                     ctx.move_head(caught.head)
                     ctx.begin_round()

@@ -97,18 +97,19 @@ class CatchUp:
     async def run(self, head: Head | None, *, start: Mark | None = None) -> CaughtUp:
         """The highest state that a quorum signed and that the donors give. `records` may reach further.
 
-        Without a head, records are verified from `start` on, or from the charter. The given head stays as it is, and
-        the returned one has pins of its own.
+        Without a head, records are verified from `start` on, or from the charter. The given head is released once
+        there is a later one, so that no two states pile up. The returned head has pins of its own.
 
         Raises:
-            NetworkError: a state is needed, and the donors bring this peer to none.
+            NetworkError: a state is needed, and the donors bring this peer to none. The given head is as it was.
             StateError: the disk refuses.
         """
-        self._head = None if head is None else head.pin()
+        self._head = head
         try:
             return await self._catch_up(start)
         finally:
-            self._move_to(None)
+            if self._head is not head:
+                self._move_to(None)
 
     async def _catch_up(self, start: Mark | None) -> CaughtUp:
         head = self._head

@@ -45,6 +45,7 @@ class _Newest(Generic[T]):
     def __init__(self, release: Callable[[T], None] = lambda item: None) -> None:
         self._release = release
         self._next: T | None = None
+        self.writing: T | None = None
         self._work = asyncio.Event()
         self.at_rest = asyncio.Event()
         """Set while nothing waits and nothing is being written."""
@@ -70,7 +71,9 @@ class _Newest(Generic[T]):
     async def _write_next(self, write: Callable[[T], Awaitable[None]]) -> None:
         item, self._next = self._next, None
         assert item is not None
+        self.writing = item
         await write(item)
+        self.writing = None
         self._release(item)  # not after a cancellation: the thread of that write reads on
 
 
@@ -111,7 +114,9 @@ class Checkpoints:
     async def keep_head(self, head: Head, least_rounds: int = 0) -> None:
         """Hands over the head if a checkpoint is due."""
         every_rounds = max(least_rounds, usual_rounds(self._run))
-        if self._unwritten(head) >= every_rounds + _MARGIN_ROUNDS:
+        # A head that is being written keeps its chunks, so each later round takes room for one more fragment.
+        is_old = self._states.writing is not None and head.round - self._states.writing.round >= _MARGIN_ROUNDS
+        if is_old or self._unwritten(head) >= every_rounds + _MARGIN_ROUNDS:
             await self._states.at_rest.wait()
         if self._unwritten(head) >= every_rounds and self._states.at_rest.is_set():
             self.keep_state(head)

@@ -7,11 +7,14 @@ from typing import Literal
 
 from swarm.state.placement import IN_MEMORY, Placement
 from swarm.vector.chunk_store import ChunkStore
+from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid, Readable
 from swarm.vector.slots import Backing
 from swarm.vector.stored import StoredVector, pin_all, slot_bytes
+from swarm.vector.turns import Turns, in_memory, on_disk
 
 Kind = Literal["base", "outer", "residual"]
+_TRIMMED_AT_ONCE = 4
 
 
 class ChunkStores:
@@ -45,6 +48,18 @@ class ChunkStores:
                 for number, vector_N in enumerate(vectors)
             ]
             return pin_all(stored)
+
+    async def trim(self, fragments: Fragments, outer_vectors: int) -> None:
+        """Returns the state's spare slots to the system, but for those that the next outer step takes.
+
+        A catch-up, a repair, a download or a slow checkpoint leaves more than that.
+        """
+        whole, others = fragments.whole, Turns()
+        for number, vectors in enumerate((1, outer_vectors)):
+            store, kept = self.of_vector(whole, number), vectors * len(fragments.chunks(0))
+            do = on_disk if store.slots.is_on_disk else in_memory
+            while store.spare_slots > kept and await do(store.trim, kept, _TRIMMED_AT_ONCE):
+                await others.after(_TRIMMED_AT_ONCE * whole.chunk_elements)
 
     def backing(self, kind: Kind | Literal["results"]) -> Backing:
         """The place for new slots. An attempt's results lie where the state does."""

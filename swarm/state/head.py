@@ -20,10 +20,11 @@ from swarm.state.chain import Mark
 from swarm.state.electorate import Electorate
 from swarm.state.records import Decided
 from swarm.state.run import Run
-from swarm.vector.digest import Buffer, chunk_bytes, leaves_by_turns, root_of_state, state_leaf
+from swarm.vector.digest import Buffer, chunk_bytes, leaf_in, leaves_by_turns, root_of_state, state_leaf
 from swarm.vector.grid import Vector
 from swarm.vector.secure_codes import pack_ranges
 from swarm.vector.stored import StoredVector, pin_all, release_all
+from swarm.vector.turns import in_memory, lie_on_disk, on_disk
 
 
 @dataclass(frozen=True)
@@ -151,11 +152,11 @@ async def replay_round(run: Run, head: Head, decided: Decided, results: Sequence
 
 async def is_intact(run: Run, head: Head, chunks: range) -> bool:
     """Whether these chunks of the state still have the hashes of `head.leaves`. Yields between chunks."""
+    whole, do = run.fragments.whole, on_disk if lie_on_disk(*head.vectors) else in_memory
     with head.pin() as held:
         for chunk in chunks if head.leaves else ():
             for number, vector_N in enumerate(held.vectors):
-                leaf = state_leaf(number, chunk, chunk_bytes(vector_N.chunk(chunk)))
-                if leaf != head.leaves[number * run.fragments.whole.chunks + chunk]:
+                if await do(leaf_in, whole, number, vector_N, chunk) != head.leaves[number * whole.chunks + chunk]:
                     return False
             await asyncio.sleep(0)
     return True
@@ -168,13 +169,20 @@ async def _write_over(run: Run, head: Head, results: Sequence[Buffer], peers: Se
     leaves = [b""] * (whole.chunks * len(vectors))
     if fragments.count > 1:
         leaves = list(head.leaves or await leaves_by_turns(whole, vectors))
-    mean_c, ranges, cpu_s = np.empty(whole.length(0), np.float32), list[Vector](), 0.0
-    for chunk, data, in_mean in zip(fragments.chunks(fragment), results, peers, strict=True):
+    mean_c, ranges, do = np.empty(whole.length(0), np.float32), list[Vector](), in_memory
+    if lie_on_disk(*vectors):
+        run, do = replace(run), on_disk  # a thread needs its own codec and rule
+
+    def step(chunk: int, result: Buffer, in_mean: float) -> float:
         began_cpu_s, mean_n = thread_cpu_s(), mean_c[: whole.length(chunk)]
-        leaves[chunk :: whole.chunks] = _step_chunk(run, vectors, chunk, data, mean_n, steps, in_mean)
+        leaves[chunk :: whole.chunks] = _step_chunk(run, vectors, chunk, result, mean_n, steps, in_mean)
         if (rule := run.secure) is not None:
             ranges.append(run.secure_codes.next_ranges(mean_n, kappa=rule.kappa, floor_rms=rule.floor_rms))
-        cpu_s += thread_cpu_s() - began_cpu_s
+        return thread_cpu_s() - began_cpu_s
+
+    cpu_s = 0.0
+    for chunk, result, in_mean in zip(fragments.chunks(fragment), results, peers, strict=True):
+        cpu_s += await do(step, chunk, result, in_mean)
         await asyncio.sleep(0)
     packed = pack_ranges(np.concatenate(ranges)) if ranges else b""
     return Successor(root_of_state(leaves), results, tuple(leaves), cpu_s, packed, peers, pin_all(vectors))

@@ -54,6 +54,8 @@ def safetensors_parts(vectors: Mapping[str, Readable]) -> Iterator[Buffer]:
 class FileVector:
     """A `Readable` in a safetensors file. Slices are copies. It can be read after the file is removed or replaced."""
 
+    is_on_disk = True
+
     def __init__(self, path: Path, fd: int, begin: int, size: int) -> None:
         self._path, self._fd, self._begin, self._size = path, os.dup(fd), begin, size
         weakref.finalize(self, os.close, self._fd)

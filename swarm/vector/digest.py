@@ -12,7 +12,7 @@ import numpy as np
 from blake3 import blake3
 
 from swarm.vector.grid import Grid, Readable, Vector
-from swarm.vector.turns import Turns
+from swarm.vector.turns import Turns, in_memory, lie_on_disk, on_disk
 
 DIGEST_BYTES = 32
 LEAF_BYTES = 56
@@ -50,13 +50,18 @@ def state_leaf(vector: int, chunk: int, data: Buffer) -> bytes:
     return _LEAF_HEAD.pack(vector, chunk, memoryview(data).nbytes) + chunk_digest(data)
 
 
+def leaf_in(grid: Grid, vector: int, vector_N: Readable, chunk: int) -> bytes:
+    """The leaf of one chunk of a vector of the state."""
+    return state_leaf(vector, chunk, chunk_bytes(vector_N[grid.bounds(chunk)]))
+
+
 def state_leaves(grid: Grid, base_N: Readable, state_VN: Sequence[Readable]) -> tuple[bytes, ...]:
     """Every leaf of the state: (vector, chunk) is at `vector * grid.chunks + chunk`, the base is vector 0."""
     vectors = (base_N, *state_VN)
     for vector_N in vectors:
         assert vector_N.size == grid.elements, (vector_N.size, grid.elements)
     return tuple(
-        state_leaf(vector, chunk, chunk_bytes(vector_N[grid.bounds(chunk)]))
+        leaf_in(grid, vector, vector_N, chunk)
         for vector, vector_N in enumerate(vectors)
         for chunk in range(grid.chunks)
     )
@@ -65,10 +70,10 @@ def state_leaves(grid: Grid, base_N: Readable, state_VN: Sequence[Readable]) -> 
 async def leaves_by_turns(grid: Grid, vectors: Sequence[Readable]) -> tuple[bytes, ...]:
     """As `state_leaves` for (base, *state), but lets other tasks run between chunks."""
     leaves: list[bytes] = []
-    others = Turns()
+    others, do = Turns(), on_disk if lie_on_disk(*vectors) else in_memory
     for vector, vector_N in enumerate(vectors):
         for chunk in range(grid.chunks):
-            leaves.append(state_leaf(vector, chunk, chunk_bytes(vector_N[grid.bounds(chunk)])))
+            leaves.append(await do(leaf_in, grid, vector, vector_N, chunk))
             await others.after(grid.length(chunk))
     return tuple(leaves)
 

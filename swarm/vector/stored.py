@@ -8,7 +8,7 @@ import numpy as np
 
 from swarm.vector.chunk_store import ChunkStore, Version
 from swarm.vector.grid import Grid, Readable, Vector
-from swarm.vector.turns import Turns
+from swarm.vector.turns import Turns, in_memory, lie_on_disk, on_disk
 
 
 def slot_bytes(grid: Grid) -> int:
@@ -32,7 +32,7 @@ class StoredVector:
         """A copy of a vector. Raises StateError."""
         stored = cls.zeros(grid, store)
         for chunk in range(grid.chunks):
-            stored.write(chunk, values_N[grid.bounds(chunk)])
+            stored._copy(chunk, values_N)
         return stored
 
     @classmethod
@@ -41,9 +41,9 @@ class StoredVector:
         if isinstance(values_N, StoredVector) and values_N.version.store is store and values_N.grid == grid:
             return cls(grid, values_N.version.pin())
         with cls.zeros(grid, store) as stored:
-            others = Turns()
+            others, do = Turns(), on_disk if lie_on_disk(stored, values_N) else in_memory
             for chunk in range(grid.chunks):
-                stored.write(chunk, values_N[grid.bounds(chunk)])
+                await do(stored._copy, chunk, values_N)
                 await others.after(grid.length(chunk))
             return stored.pin()
 
@@ -56,6 +56,10 @@ class StoredVector:
     @property
     def size(self) -> int:
         return self.grid.elements
+
+    @property
+    def is_on_disk(self) -> bool:
+        return self.version.store.slots.is_on_disk
 
     def __getitem__(self, part: slice, /) -> Vector:
         start, stop, step = part.indices(self.size)
@@ -93,6 +97,9 @@ class StoredVector:
 
     def release(self) -> None:
         self.version.release()
+
+    def _copy(self, chunk: int, values_N: Readable) -> None:
+        self.write(chunk, values_N[self.grid.bounds(chunk)])
 
 
 def pin_all(vectors: Iterable[StoredVector]) -> tuple[StoredVector, ...]:

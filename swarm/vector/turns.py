@@ -2,17 +2,26 @@
 
 A pass yields between two slices, so other tasks may change things meanwhile. Small vectors take one slice and no pause.
 So their passes do not change the order of events in virtual time (`benchmarks.memory_network`).
+A piece that lies in a file is worked on in a thread, since a disk may take seconds for any read or write.
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import TypeVar, TypeVarTuple
 
 import numpy as np
 
-from swarm.vector.grid import Readable, Vector, Writable
+from swarm.vector.grid import Readable, Writable
 
 _ELEMENTS = 2**20
 """Elements between two pauses: a few milliseconds of work."""
+DISK_THREADS = ThreadPoolExecutor(thread_name_prefix="chunks")
+"""The loop of virtual time does their work itself, at once."""
+
+T = TypeVar("T")
+Arguments = TypeVarTuple("Arguments")
 
 
 class Turns:
@@ -29,18 +38,35 @@ class Turns:
             await asyncio.sleep(0)
 
 
+async def on_disk(work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+    """Does a piece of work in a thread. A cancelled caller ends only after it, so its pins outlast the thread."""
+    done = asyncio.get_running_loop().run_in_executor(DISK_THREADS, work, *arguments)
+    try:
+        return await asyncio.shield(done)
+    except asyncio.CancelledError:
+        while not done.done():
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait([done])
+        done.exception()  # nobody else looks at it
+        raise
+
+
+async def in_memory(work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
+    """Does a piece of work at once."""
+    return work(*arguments)
+
+
+def lie_on_disk(*vectors: Readable) -> bool:
+    """Whether one of them lies in a file. Such vectors say so in `is_on_disk`."""
+    return any(getattr(vector_N, "is_on_disk", False) for vector_N in vectors)
+
+
 async def slices(elements: int) -> AsyncIterator[slice]:
     """The slices of a vector, one after the other."""
     for start in range(0, elements, _ELEMENTS):
         if start:
             await asyncio.sleep(0)
         yield slice(start, min(start + _ELEMENTS, elements))
-
-
-async def copy(into_N: Vector, from_N: Vector) -> None:
-    """into_N = from_N"""
-    async for part in slices(into_N.size):
-        into_N[part] = from_N[part]
 
 
 async def is_zero(vector_N: Readable, elements: int) -> bool:

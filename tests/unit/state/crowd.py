@@ -121,7 +121,8 @@ class Crowd:
         self, donors: Sequence[PeerId], head: Head | None = None, caller: Caller | None = None
     ) -> CaughtUp:
         caller = caller or self.caller()
-        return await CatchUp(self.run, self.store, caller, donors, self.partials, self.seen.append).run(head)
+        catching = CatchUp(self.run, self.store, caller, donors, self.partials, self.seen.append)
+        return await catching.run(head and head.pin())
 
     def lost(self) -> dict[PeerId, str]:
         """Donors that were dropped or left, with the last reason."""
