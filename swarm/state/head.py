@@ -20,6 +20,7 @@ from swarm.state.chain import Mark
 from swarm.state.electorate import Electorate
 from swarm.state.records import Decided
 from swarm.state.run import Run
+from swarm.vector.blocks import BlockCodec
 from swarm.vector.digest import Buffer, chunk_bytes, leaf_in, leaves_by_turns, root_of_state, state_leaf
 from swarm.vector.grid import Vector
 from swarm.vector.secure_codes import pack_ranges
@@ -191,10 +192,17 @@ async def _write_over(run: Run, head: Head, results: Sequence[Buffer], peers: Se
 def _step_chunk(
     run: Run, vectors: Sequence[StoredVector], chunk: int, result: Buffer, mean_n: Vector, steps: int, peers: float
 ) -> list[bytes]:
-    """The outer step of one chunk. Returns its new leaf in each vector, and leaves the decoded result in `mean_n`."""
-    run.result_codec.decode_into(result, mean_n)
+    """The outer step of one chunk. Returns its new leaf in each vector.
+
+    In a run with secure sums it leaves the decoded result in `mean_n`, since the next ranges follow from that.
+    """
+    codec, mean = run.result_codec, mean_n
+    if isinstance(codec, BlockCodec) and run.secure is None:
+        mean = codec.checked(result, mean_n.size)
+    else:
+        codec.decode_into(result, mean_n)
     base_n, *state_n = (vector_N.chunk(chunk) for vector_N in vectors)
     with ExitStack() as writing:
         after = tuple(writing.enter_context(vector_N.writing(chunk)) for vector_N in vectors)
-        run.rule.step(base_n, tuple(state_n), mean_n, steps, after, peers)
+        run.rule.step(base_n, tuple(state_n), mean, steps, after, peers)
         return [state_leaf(number, chunk, chunk_bytes(after_n)) for number, after_n in enumerate(after)]

@@ -3,7 +3,7 @@
  * Optional. Where no compiler was at hand when the package was installed, plain_kernels.py does the same. No function
  * here knows a codec's layout, or fails for any content.
  *
- * Built with contraction off (see pyproject.toml), so a product is rounded before it is added, on every CPU.
+ * Built with contraction off (see _shared.h), so a product is rounded before it is added, on every CPU.
  */
 #include "_shared.h"
 
@@ -15,141 +15,112 @@ enum verdict { SOUND, BAD_SCALE, BAD_CODE, ZERO_SCALE_WITH_CODES };
 
 static inline float inverse_of(float scale) { return scale == 0.0f ? 0.0f : 1.0f / scale; }
 
-/* The largest magnitude of all. Magnitudes order as their bits do, and NaN comes after infinity: one integer maximum. */
-VECTORISED static float scales(const int32_t *restrict values, size elements, size block, float limit,
-                               uint16_t *restrict bits_K)
+INLINED int32_t most(int32_t a, int32_t b) { return a > b ? a : b; }
+
+/* Returns the bits of the largest magnitude. Magnitudes order as their bits do, and NaN comes after infinity. */
+INLINED int32_t find_scale(const float *restrict values, size count, float limit, uint16_t *restrict bits)
 {
-    int32_t largest = 0;
-    for (size start = 0; start < elements; start += block) {
-        const size count = least(block, elements - start);
-        int32_t top = 0;
-        for (size i = 0; i < count; i++) {
-            const int32_t magnitude = values[start + i] & 0x7fffffff;
-            top = magnitude > top ? magnitude : top;
-        }
-        bits_K[start / block] = to_scale(as_float(top) / limit);
-        largest = top > largest ? top : largest;
-    }
-    return as_float(largest);
+    int32_t top = 0;
+    for (size i = 0; i < count; i++)
+        top = most(top, as_bits(values[i]) & 0x7fffffff);
+    *bits = to_scale(as_float(top) / limit);
+    return top;
 }
 
-VECTORISED static void quantise(const float *restrict values, size elements, size block, const uint16_t *restrict bits_K,
-                                int8_t *restrict codes)
+INLINED void quantise(const float *restrict values, size count, float scale, int8_t *restrict codes,
+                      float *restrict lost)
 {
-    for (size start = 0; start < elements; start += block) {
-        const size count = least(block, elements - start);
-        const float inverse = inverse_of(scale_of(bits_K[start / block]));
-        for (size i = 0; i < count; i++) {
-            const float rounded = values[start + i] * inverse + ROUNDER;
-            int32_t bits;
-            memcpy(&bits, &rounded, sizeof bits);
-            codes[start + i] = (int8_t)bits;
-        }
+    const float inverse = inverse_of(scale);
+    prefetch(values, count * (size)sizeof(float));
+    for (size i = 0; i < count; i++) {
+        const float rounded = values[i] * inverse + ROUNDER;
+        codes[i] = (int8_t)as_bits(rounded);
+        if (lost != NULL)
+            lost[i] = values[i] - (rounded - ROUNDER) * scale;
     }
 }
 
-VECTORISED static void quantise_with_loss(const float *restrict values, size elements, size block,
-                                          const uint16_t *restrict bits_K, int8_t *restrict codes,
-                                          float *restrict lost)
+/* The scales of a few blocks come first: one block's codes would wait for its two divisions. */
+INLINED int32_t encode_tile(const float *restrict values, size elements, size block, float limit,
+                            uint16_t *restrict bits_K, int8_t *restrict codes, float *restrict lost)
 {
-    for (size start = 0; start < elements; start += block) {
-        const size count = least(block, elements - start);
-        const float scale = scale_of(bits_K[start / block]), inverse = inverse_of(scale);
-        for (size i = 0; i < count; i++) {
-            const float value = values[start + i], rounded = value * inverse + ROUNDER;
-            int32_t bits;
-            memcpy(&bits, &rounded, sizeof bits);
-            codes[start + i] = (int8_t)bits;
-            lost[start + i] = value - (rounded - ROUNDER) * scale;
-        }
-    }
+    int32_t top = 0;
+    FOR_BLOCKS(top = most(top, find_scale(values + start, count, limit, bits_K + k)));
+    if (lost == NULL)
+        FOR_BLOCKS(quantise(values + start, count, scale_of(bits_K[k]), codes + start, NULL));
+    else
+        FOR_BLOCKS(quantise(values + start, count, scale_of(bits_K[k]), codes + start, lost + start));
+    return top;
+}
+
+VECTORISED static float encode(const float *restrict values, size elements, size block, float limit,
+                               uint16_t *restrict bits_K, int8_t *restrict codes, float *restrict lost)
+{
+    const size tile = blocks_of(AHEAD / sizeof(float), block) * block;
+    int32_t top = 0;
+    for (size start = 0, count; (count = least(tile, elements - start)) > 0; start += count)
+        top = most(top, encode_tile(values + start, count, block, limit, bits_K + start / block, codes + start,
+                                    lost == NULL ? NULL : lost + start));
+    return as_float(top);
+}
+
+INLINED int8_t any_code(const int8_t *restrict codes, size count)
+{
+    int8_t any = 0;
+    for (size i = 0; i < count; i++)
+        any |= codes[i];
+    return any;
 }
 
 VECTORISED static enum verdict check(const int8_t *restrict codes, size elements, size block,
                                      const uint16_t *restrict bits_K, int32_t max_bits, int32_t limit)
 {
-    for (size start = 0; start < elements; start += block) {
-        const int32_t bits = bits_K[start / block];
-        if (bits != 0 && (bits < MIN_SCALE_BITS || bits > max_bits))
-            return BAD_SCALE;
+    int has_bad = 0, has_zero = 0;
+    for (size k = 0, blocks = blocks_of(elements, block); k < blocks; k++) {
+        has_bad |= (bits_K[k] != 0) & ((bits_K[k] < MIN_SCALE_BITS) | (bits_K[k] > max_bits));
+        has_zero |= bits_K[k] == 0;
     }
+    if (has_bad)
+        return BAD_SCALE;
     int8_t lowest = 0;
     for (size i = 0; i < elements; i++)
         lowest = codes[i] < lowest ? codes[i] : lowest;
     if (lowest < -limit)
         return BAD_CODE;
-    for (size start = 0; start < elements; start += block) {
-        if (bits_K[start / block] != 0)
-            continue;
-        const size count = least(block, elements - start);
-        int8_t any = 0;
-        for (size i = 0; i < count; i++)
-            any |= codes[start + i];
-        if (any != 0)
-            return ZERO_SCALE_WITH_CODES;
-    }
-    return SOUND;
+    int any = 0;
+    if (has_zero)
+        FOR_BLOCKS(any |= bits_K[k] == 0 && any_code(codes + start, count) != 0);
+    return any ? ZERO_SCALE_WITH_CODES : SOUND;
+}
+
+INLINED void decode_block(const int8_t *restrict codes, size count, float scale, int adds, float *restrict out)
+{
+    prefetch(codes, count);
+    prefetch(out, count * (size)sizeof(float));
+    for (size i = 0; i < count; i++)
+        out[i] = adds ? out[i] + (float)codes[i] * scale : (float)codes[i] * scale;
 }
 
 VECTORISED static void dequantise(const int8_t *restrict codes, size elements, size block,
                                   const uint16_t *restrict bits_K, float weight, float *restrict out)
 {
-    for (size start = 0; start < elements; start += block) {
-        const size count = least(block, elements - start);
-        const float scale = scale_of(bits_K[start / block]) * weight;
-        for (size i = 0; i < count; i++)
-            out[start + i] = (float)codes[start + i] * scale;
-    }
+    FOR_BLOCKS(decode_block(codes + start, count, scale_of(bits_K[k]) * weight, 0, out + start));
 }
 
 VECTORISED static void accumulate(const int8_t *restrict codes, size elements, size block,
                                   const uint16_t *restrict bits_K, float weight, float *restrict sum)
 {
-    for (size start = 0; start < elements; start += block) {
-        const size count = least(block, elements - start);
-        const float scale = scale_of(bits_K[start / block]) * weight;
-        for (size i = 0; i < count; i++)
-            sum[start + i] += (float)codes[start + i] * scale;
-    }
+    FOR_BLOCKS(decode_block(codes + start, count, scale_of(bits_K[k]) * weight, 1, sum + start));
 }
 
 /* --- arguments --------------------------------------------------------------------------------------------------- */
 
-static int has_block(const Arguments *arguments)
-{
-    if (arguments->block >= 1)
-        return 1;
-    PyErr_Format(PyExc_ValueError, "a block needs at least one element, got %zd", arguments->block);
-    return 0;
-}
-
-static int holds_scales(const Arguments *arguments, int index, size elements)
-{
-    return has_block(arguments) && holds(arguments, index, blocks_of(elements, arguments->block), sizeof(uint16_t));
-}
-
-static PyObject *call_scales(PyObject *Py_UNUSED(module), PyObject *args)
-{
-    Arguments a = {.count = 2};
-    float limit, largest = 0.0f;
-    if (!PyArg_ParseTuple(args, "y*nw*f", &a.views[0], &a.block, &a.views[1], &limit))
-        return NULL;
-    const size elements = a.views[0].len / (size)sizeof(float);
-    const int fits = holds_scales(&a, 1, elements) && holds(&a, 0, elements, sizeof(float));
-    if (fits) {
-        Py_BEGIN_ALLOW_THREADS
-        largest = scales(a.views[0].buf, elements, a.block, limit, a.views[1].buf);
-        Py_END_ALLOW_THREADS
-    }
-    release(&a);
-    return fits ? PyFloat_FromDouble(largest) : NULL;
-}
-
-static PyObject *call_quantise(PyObject *Py_UNUSED(module), PyObject *args)
+static PyObject *call_encode(PyObject *Py_UNUSED(module), PyObject *args)
 {
     Arguments a = {.count = 3};
     PyObject *lost = NULL;
-    if (!PyArg_ParseTuple(args, "y*ny*w*O", &a.views[0], &a.block, &a.views[1], &a.views[2], &lost))
+    float limit, largest = 0.0f;
+    if (!PyArg_ParseTuple(args, "y*nfw*w*O", &a.views[0], &a.block, &limit, &a.views[1], &a.views[2], &lost))
         return NULL;
     const size elements = a.views[0].len / (size)sizeof(float);
     int fits = 1;
@@ -160,15 +131,13 @@ static PyObject *call_quantise(PyObject *Py_UNUSED(module), PyObject *args)
     fits = fits && holds_scales(&a, 1, elements) && holds(&a, 0, elements, sizeof(float)) && holds(&a, 2, elements, 1)
            && (a.count == 3 || holds(&a, 3, elements, sizeof(float)));
     if (fits) {
+        float *const lost_N = a.count == 3 ? NULL : a.views[3].buf;
         Py_BEGIN_ALLOW_THREADS
-        if (a.count == 3)
-            quantise(a.views[0].buf, elements, a.block, a.views[1].buf, a.views[2].buf);
-        else
-            quantise_with_loss(a.views[0].buf, elements, a.block, a.views[1].buf, a.views[2].buf, a.views[3].buf);
+        largest = encode(a.views[0].buf, elements, a.block, limit, a.views[1].buf, a.views[2].buf, lost_N);
         Py_END_ALLOW_THREADS
     }
     release(&a);
-    return fits ? Py_NewRef(Py_None) : NULL;
+    return fits ? PyFloat_FromDouble(largest) : NULL;
 }
 
 static PyObject *call_check(PyObject *Py_UNUSED(module), PyObject *args)
@@ -214,8 +183,7 @@ static PyObject *call_dequantise(PyObject *Py_UNUSED(module), PyObject *args) { 
 static PyObject *call_accumulate(PyObject *Py_UNUSED(module), PyObject *args) { return call_decode(args, accumulate); }
 
 static PyMethodDef METHODS[] = {
-    {"scales", call_scales, METH_VARARGS, "scales(values_N, block, bits_K, limit) -> largest magnitude"},
-    {"quantise", call_quantise, METH_VARARGS, "quantise(values_N, block, bits_K, codes_N, lost_N | None)"},
+    {"encode", call_encode, METH_VARARGS, "encode(values_N, block, limit, bits_K, codes_N, lost_N | None) -> largest"},
     {"check", call_check, METH_VARARGS, "check(codes_N, block, bits_K, max_bits, limit) -> what is wrong"},
     {"dequantise", call_dequantise, METH_VARARGS, "dequantise(codes_N, block, bits_K, weight, out_N)"},
     {"accumulate", call_accumulate, METH_VARARGS, "accumulate(codes_N, block, bits_K, weight, sum_N)"},

@@ -1,18 +1,40 @@
-/* What the extension modules of this folder have in common: bfloat16 scales, and buffers as arguments. */
+/* What the extension modules of this folder have in common: exact arithmetic, blocks, and buffers as arguments. */
 #ifndef TAPESTRY_SHARED_H
 #define TAPESTRY_SHARED_H
 
 #define Py_LIMITED_API 0x030B0000
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
+#include <float.h>
 #include <stdint.h>
 #include <string.h>
 
+/* Every peer must get the same bits, so each operation is rounded to float32 by itself. Without these modules numpy
+ * computes, so a failed build is the safe outcome. 16 differs from 0 only for _Float16. */
+#if defined(__FAST_MATH__) || __FINITE_MATH_ONLY__ || defined(__ASSOCIATIVE_MATH__) || defined(__RECIPROCAL_MATH__) \
+    || defined(__NO_SIGNED_ZEROS__) || (FLT_EVAL_METHOD != 0 && FLT_EVAL_METHOD != 16)
+#error "these loops need IEEE 754 arithmetic in float32: build without -ffast-math"
+#endif
+
+/* GCC and clang fuse multiply and add by default wherever the CPU can, as every aarch64 does. pyproject.toml turns that
+ * off too; the pragmas are for builds with other flags. */
+#if defined(__GNUC__) && !defined(__clang__)
+#pragma GCC optimize("fp-contract=off")
+#else
+#pragma STDC FP_CONTRACT OFF
+#endif
+
+/* Tests define it as empty, and build for one instruction set at a time. */
+#ifndef VECTORISED
 #if defined(__x86_64__) && defined(__GLIBC__) && defined(__GNUC__)
 #define VECTORISED __attribute__((target_clones("avx2", "default")))
 #else
 #define VECTORISED
 #endif
+#endif
+
+/* Only a function that is inlined gets the instruction set and the constants of its caller. */
+#define INLINED static inline __attribute__((always_inline))
 
 typedef Py_ssize_t size;
 
@@ -20,7 +42,27 @@ static const uint16_t MIN_SCALE_BITS = 0x0080; /* the smallest normal bfloat16 *
 
 static inline size least(size a, size b) { return a < b ? a : b; }
 
+#define AHEAD 4096
+
+/* Asks for the memory that a loop reaches AHEAD bytes later. A CPU's own prefetcher stops at the end of each page. */
+INLINED void prefetch(const void *start, size bytes)
+{
+    for (size line = 0; line < bytes; line += 64)
+        __builtin_prefetch((const void *)((uintptr_t)start + (uintptr_t)line + AHEAD));
+}
+
 static inline size blocks_of(size elements, size block) { return elements / block + (elements % block != 0); }
+
+/* Runs a statement for each block `k` of `elements`, which has `count` values from `start` on. For the usual `block` of
+ * int8, `count` is a constant, and the compiler unrolls the loops over it. */
+#define FOR_BLOCKS(statement)                                                                          \
+    do {                                                                                               \
+        size k = 0, start = 0;                                                                         \
+        for (const size count = 128; block == count && count <= elements - start; k++, start += count) \
+            statement;                                                                                 \
+        for (size count; (count = least(block, elements - start)) > 0; k++, start += count)            \
+            statement;                                                                                 \
+    } while (0)
 
 static inline float as_float(int32_t bits)
 {
@@ -47,7 +89,7 @@ static inline uint16_t to_scale(float value)
 
 /* --- arguments --------------------------------------------------------------------------------------------------- */
 
-#define MOST_VIEWS 6
+#define MOST_VIEWS 9
 
 typedef struct {
     Py_buffer views[MOST_VIEWS];
@@ -73,6 +115,15 @@ static inline int holds(const Arguments *arguments, int index, size items, size 
         return 1;
     PyErr_Format(PyExc_ValueError, "buffer %d has %zd bytes where %zd items of %zd are needed", index, view->len, items,
                  width);
+    return 0;
+}
+
+/* Whether buffer `index` holds the scales of so many elements, else sets a ValueError. */
+static inline int holds_scales(const Arguments *arguments, int index, size elements)
+{
+    if (arguments->block >= 1)
+        return holds(arguments, index, blocks_of(elements, arguments->block), sizeof(uint16_t));
+    PyErr_Format(PyExc_ValueError, "a block needs at least one element, got %zd", arguments->block);
     return 0;
 }
 

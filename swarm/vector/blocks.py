@@ -20,7 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from swarm.errors import ProtocolError
-from swarm.vector.bounds import MAX_MAGNITUDE, Buffer, Codes, ScaleBits, check_size, squares, unfit
+from swarm.vector.bounds import MAX_MAGNITUDE, Buffer, Codes, Quantised, ScaleBits, check_size, squares, unfit
 from swarm.vector.grid import Vector
 from swarm.vector.kernels import kernels
 
@@ -44,7 +44,7 @@ class BlockCodec(ABC):
             raise ValueError(f"a block needs at least one element, got {block_elements}")
         self._block = block_elements
         bits_1 = np.empty(1, np.uint16)
-        kernels.scales(np.array([MAX_MAGNITUDE], np.float32), 1, bits_1, self._limit)
+        kernels.encode(np.array([MAX_MAGNITUDE], np.float32), 1, self._limit, bits_1, np.empty(1, np.int8), None)
         self._max_scale_bits = int(bits_1[0])
 
     def encoded_bytes(self, elements: int) -> int:
@@ -56,25 +56,28 @@ class BlockCodec(ABC):
         return data.data
 
     def encode_into(self, data: npt.NDArray[np.uint8], values_N: Vector, lost_N: Vector | None = None) -> None:
-        """As `encode`, into memory of exactly `encoded_bytes`."""
+        """As `encode`, into memory of exactly `encoded_bytes`. After a ValueError it may hold anything."""
         assert values_N.dtype == np.float32, values_N.dtype
         assert lost_N is None or (lost_N.shape, lost_N.dtype) == (values_N.shape, values_N.dtype), lost_N
         bits_K = np.empty(self._blocks(values_N.size), np.uint16)
-        # NaN fails the comparison as well
-        if not kernels.scales(values_N, self._block, bits_K, self._limit) <= MAX_MAGNITUDE:
-            raise ValueError(unfit(values_N))
         split = bits_K.nbytes
-        data[:split] = bits_K.astype(_SCALE, copy=False).view(np.uint8)
         codes_N = self._room(data[split:], values_N.size)
-        kernels.quantise(values_N, self._block, bits_K, codes_N, lost_N)
+        # NaN fails the comparison as well
+        if not kernels.encode(values_N, self._block, self._limit, bits_K, codes_N, lost_N) <= MAX_MAGNITUDE:
+            raise ValueError(unfit(values_N))
+        data[:split] = bits_K.astype(_SCALE, copy=False).view(np.uint8)
         self._pack(codes_N, data[split:])
 
     def check(self, data: Buffer, elements: int) -> None:
+        self.checked(data, elements)
+
+    def checked(self, data: Buffer, elements: int) -> Quantised:
+        """The codes and scales in some bytes, for a loop that decodes as it goes. Raises as `check` does."""
         check_size(data, self.encoded_bytes(elements))
         bits_K, codes_N = self._parts(data, elements)
         match kernels.check(codes_N, self._block, bits_K, self._max_scale_bits, self._limit):
             case "":
-                return
+                return Quantised(codes_N, self._block, bits_K)
             case "scale":
                 raise ProtocolError(f"an {self.name} chunk has a scale that is negative, not finite or out of range")
             case "code":

@@ -1,5 +1,7 @@
 """Limits that all codecs share: the largest magnitude, the size of an encoding, and the messages for broken limits."""
 
+from typing import NamedTuple
+
 import numpy as np
 import numpy.typing as npt
 
@@ -21,6 +23,14 @@ ScaleBits = npt.NDArray[np.uint16]
 """One bfloat16 per block, as its bits."""
 Buffer = bytes | bytearray | memoryview
 """Encoded bytes as a reader takes them."""
+
+
+class Quantised(NamedTuple):
+    """Values as `swarm.vector.blocks` holds them: each is its code times the scale of its block."""
+
+    codes_N: Codes
+    block: int
+    bits_K: ScaleBits
 
 
 def check_size(data: Buffer, expected_bytes: int) -> None:

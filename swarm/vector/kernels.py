@@ -16,14 +16,13 @@ from swarm.vector.grid import Vector
 class Kernels(Protocol):
     """The functions of both modules. They accept any content, and raise ValueError for sizes that do not match."""
 
-    def scales(self, values_N: Vector, block: int, bits_K: ScaleBits, limit: int) -> float:
-        """Writes each block's scale, largest magnitude / limit. Returns the largest magnitude of all, or NaN if any."""
-        ...
+    def encode(
+        self, values_N: Vector, block: int, limit: int, bits_K: ScaleBits, codes_N: Codes, lost_N: Vector | None
+    ) -> float:
+        """Writes the scales, the codes, and the error to `lost_N`. Returns the largest magnitude, or NaN if any.
 
-    def quantise(self, values_N: Vector, block: int, bits_K: ScaleBits, codes_N: Codes, lost_N: Vector | None) -> None:
-        """Writes the codes, value / scale rounded half to even, and the error to `lost_N`. Codes of scale 0 are 0.
-
-        No magnitude may exceed 127.5 scales.
+        A block's scale is its largest magnitude / limit. A code is value / scale rounded half to even, and 0 at scale
+        0. Codes and errors mean nothing if a value is not finite.
         """
         ...
 
@@ -48,7 +47,9 @@ class Kernels(Protocol):
 
 try:
     from swarm.vector import _kernels as _found  # pyright: ignore[reportAttributeAccessIssue]
-except ImportError:
+
+    _ = _found.encode  # a module from before the last `git pull` may lack it
+except (ImportError, AttributeError):
     from swarm.vector import plain_kernels as _found
 
 kernels = cast(Kernels, _found)

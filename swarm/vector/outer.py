@@ -2,28 +2,46 @@
 
 The rules work elementwise on slices, so going chunk by chunk gives the same bits as the whole vector at once.
 
-Why the bits agree everywhere: every operation is one numpy ufunc over float32 (multiply, add, subtract, divide, square
-root). IEEE 754 rounds each of them correctly, so lane width and alignment make no difference. Separate calls are never
-fused into a multiply-add. Constants are computed in Python floats with the same operations and rounded to float32 once.
-They never use `pow`, which differs between C libraries.
+Why the bits agree everywhere: every operation is a multiply, add, subtract, divide or square root in float32. IEEE 754
+rounds each of them correctly, so lane width and alignment make no difference. None are fused into a multiply-add.
+Constants are computed in Python floats with the same operations and rounded to float32 once. They never use `pow`,
+which differs between C libraries.
+
+The loops are compiled C if the build had a compiler (`_outer.c`), and numpy if not (`plain_outer`).
 """
 
 import math
-from itertools import pairwise
-from typing import Protocol
+from typing import Protocol, cast
 
 import numpy as np
 
 from swarm.errors import TapestryError
 from swarm.vector.grid import Vector
+from swarm.vector.plain_outer import Mean, Vectors
 
-# Small enough that a tile of base, state, mean and scratch stays in the second-level cache.
-_TILE_ELEMENTS = 32_768
 _SUBNORMAL = np.array([1e-40], np.float32)
 
 
+class Loops(Protocol):
+    """The functions of both modules; `plain_outer` documents them."""
+
+    def descend(self, mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -> None: ...
+
+    def nesterov(self, mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -> None: ...
+
+    def adamw(self, mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -> None: ...
+
+
+try:
+    from swarm.vector import _outer as _found  # pyright: ignore[reportAttributeAccessIssue]
+except ImportError:
+    from swarm.vector import plain_outer as _found
+
+loops = cast(Loops, _found)
+
+
 class OuterRule(Protocol):
-    """An outer optimiser. Instances hold scratch memory and belong to one thread."""
+    """An outer optimiser."""
 
     @property
     def vectors(self) -> int:
@@ -34,7 +52,7 @@ class OuterRule(Protocol):
         self,
         base_N: Vector,
         state_VN: tuple[Vector, ...],
-        mean_N: Vector,
+        mean_N: Mean,
         round_number: int,
         into: tuple[Vector, ...] | None = None,
         peers: float = math.inf,
@@ -68,8 +86,7 @@ class NesterovRule:
         _check_decay("momentum", momentum)
         self.vectors = 1 if momentum else 0
         self._lr, self._full_lr_peers = lr, full_lr_peers
-        self._momentum = np.float32(momentum)
-        self._scratch = np.empty(_TILE_ELEMENTS, np.float32)
+        self._momentum = momentum
 
     def rate(self, peers: float) -> float:
         """The rate for a mean of so many effective peers."""
@@ -81,30 +98,16 @@ class NesterovRule:
         self,
         base_N: Vector,
         state_VN: tuple[Vector, ...],
-        mean_N: Vector,
+        mean_N: Mean,
         round_number: int,
         into: tuple[Vector, ...] | None = None,
         peers: float = math.inf,
     ) -> None:
-        new_base_N, *new_state_VN = into or (base_N, *state_VN)
-        _check_slices(base_N, (*state_VN, new_base_N, *new_state_VN), mean_N, round_number)
-        lr = np.float32(self.rate(peers))
-        # The numpy error settings of a trainer's process must not decide whether the step succeeds.
-        with np.errstate(all="ignore"):
-            _refuse_flushing()
-            for tile in _tiles(base_N.size):
-                g_n = mean_N[tile]
-                s_n = self._scratch[: g_n.size]
-                if self.vectors:
-                    m_n = new_state_VN[0][tile]
-                    np.multiply(state_VN[0][tile], self._momentum, out=m_n)
-                    np.add(m_n, g_n, out=m_n)
-                    np.multiply(m_n, self._momentum, out=s_n)
-                    np.add(s_n, g_n, out=s_n)
-                    np.multiply(s_n, lr, out=s_n)
-                else:
-                    np.multiply(g_n, lr, out=s_n)
-                np.subtract(base_N[tile], s_n, out=new_base_N[tile])
+        before = (base_N, *state_VN)
+        _check(before, into or before, round_number)
+        loop = loops.nesterov if self.vectors else loops.descend
+        constants = (self.rate(peers), self._momentum) if self.vectors else (self.rate(peers),)
+        loop(mean_N, before, into or before, _rounded(*constants))
 
 
 class AdamWRule:
@@ -126,52 +129,30 @@ class AdamWRule:
         if not 0 <= lr * weight_decay < 1:
             raise ValueError(f"lr * weight_decay must be in [0, 1), got {lr * weight_decay}")
         self._lr, self._beta1, self._beta2 = lr, beta1, beta2
-        self._eps = np.float32(eps)
-        self._keep = np.float32(1.0 - lr * weight_decay)
-        self._scratch = np.empty((2, _TILE_ELEMENTS), np.float32)
+        self._eps = eps
+        self._keep = 1.0 - lr * weight_decay
 
     def step(
         self,
         base_N: Vector,
         state_VN: tuple[Vector, ...],
-        mean_N: Vector,
+        mean_N: Mean,
         round_number: int,
         into: tuple[Vector, ...] | None = None,
         peers: float = math.inf,
     ) -> None:
-        new_base_N, new_m_N, new_v_N = into or (base_N, *state_VN)
-        _check_slices(base_N, (*state_VN, new_base_N, new_m_N, new_v_N), mean_N, round_number)
-        beta1, beta2 = np.float32(self._beta1), np.float32(self._beta2)
-        fresh1, fresh2 = np.float32(1.0 - self._beta1), np.float32(1.0 - self._beta2)
-        step_size = np.float32(self._lr / (1.0 - _power(self._beta1, round_number)))
-        root_correction2 = np.float32(math.sqrt(1.0 - _power(self._beta2, round_number)))
-        with np.errstate(all="ignore"):
-            _refuse_flushing()
-            for tile in _tiles(base_N.size):
-                m_n, v_n, g_n = new_m_N[tile], new_v_N[tile], mean_N[tile]
-                s_n, d_n = self._scratch[0, : g_n.size], self._scratch[1, : g_n.size]
-
-                np.multiply(state_VN[0][tile], beta1, out=m_n)
-                np.multiply(g_n, fresh1, out=s_n)
-                np.add(m_n, s_n, out=m_n)
-
-                np.multiply(state_VN[1][tile], beta2, out=v_n)
-                np.multiply(g_n, fresh2, out=s_n)
-                np.multiply(s_n, g_n, out=s_n)
-                np.add(v_n, s_n, out=v_n)
-
-                np.sqrt(v_n, out=d_n)
-                np.divide(d_n, root_correction2, out=d_n)
-                np.add(d_n, self._eps, out=d_n)
-                np.divide(m_n, d_n, out=s_n)
-                np.multiply(s_n, step_size, out=s_n)
-                np.multiply(base_N[tile], self._keep, out=d_n)
-                np.subtract(d_n, s_n, out=new_base_N[tile])
+        before = (base_N, *state_VN)
+        _check(before, into or before, round_number)
+        beta1, beta2 = self._beta1, self._beta2
+        root_correction2 = math.sqrt(1.0 - _power(beta2, round_number))
+        step_size = self._lr / (1.0 - _power(beta1, round_number))
+        constants = _rounded(beta1, 1.0 - beta1, beta2, 1.0 - beta2, root_correction2, self._eps, step_size, self._keep)
+        loops.adamw(mean_N, before, into or before, constants)
 
 
-def _tiles(elements: int) -> list[slice]:
-    edges = [*range(0, elements, _TILE_ELEMENTS), elements]
-    return [slice(start, stop) for start, stop in pairwise(edges)]
+def _rounded(*constants: float) -> Vector:
+    with np.errstate(all="ignore"):
+        return np.array(constants, np.float32)
 
 
 def _power(base: float, exponent: int) -> float:
@@ -185,20 +166,19 @@ def _power(base: float, exponent: int) -> float:
     return result
 
 
-def _refuse_flushing() -> None:
+def _check(before: Vectors, after: Vectors, round_number: int) -> None:
     """Raises TapestryError if this thread flushes subnormals; libraries built with -ffast-math turn that on."""
-    if not (_SUBNORMAL * np.float32(0.5))[0] > 0:
+    assert round_number >= 1, round_number
+    for vector_N in (*before, *after):
+        assert (vector_N.dtype, vector_N.shape) == (np.float32, before[0].shape), (vector_N.dtype, vector_N.shape)
+    # The numpy error settings of a trainer's process must not decide whether the step succeeds.
+    with np.errstate(all="ignore"):
+        is_flushing = not (_SUBNORMAL * np.float32(0.5))[0] > 0
+    if is_flushing:
         raise TapestryError(
             "this thread flushes subnormal numbers to zero, so its base would drift from the swarm's: "
             "unload the library that turned this on, or call torch.set_flush_denormal(False)"
         )
-
-
-def _check_slices(base_N: Vector, state_VN: tuple[Vector, ...], mean_N: Vector, round_number: int) -> None:
-    assert round_number >= 1, round_number
-    for vector_N in (base_N, *state_VN, mean_N):
-        assert vector_N.dtype == np.float32, vector_N.dtype
-        assert vector_N.shape == base_N.shape, (vector_N.shape, base_N.shape)
 
 
 def _check_rate(lr: float) -> None:

@@ -4,6 +4,7 @@ The functions work on tiles that fit into a cache. Torch reduces rows five times
 scale over a block twice as fast. Numpy has cheaper calls, and reads the read-only bytes that torch refuses.
 """
 
+import math
 from collections.abc import Iterator
 from typing import Literal
 
@@ -21,7 +22,14 @@ _ROUNDER = np.float32(1.5 * 2.0**23)
 Subtracting it again leaves the integer as a float, and never a negative zero."""
 
 
-def scales(values_N: Vector, block: int, bits_K: ScaleBits, limit: int) -> float:
+def encode(values_N: Vector, block: int, limit: int, bits_K: ScaleBits, codes_N: Codes, lost_N: Vector | None) -> float:
+    largest = _find_scales(values_N, block, bits_K, limit)
+    if math.isfinite(largest):
+        _quantise(values_N, block, bits_K, codes_N, lost_N)
+    return largest
+
+
+def _find_scales(values_N: Vector, block: int, bits_K: ScaleBits, limit: int) -> float:
     values = _readable(values_N)
     blocks, short = divmod(values.numel(), block)
     absmax_K = np.empty(bits_K.size, np.float32)
@@ -37,7 +45,7 @@ def scales(values_N: Vector, block: int, bits_K: ScaleBits, limit: int) -> float
     return float(absmax_K.max(initial=0.0))
 
 
-def quantise(values_N: Vector, block: int, bits_K: ScaleBits, codes_N: Codes, lost_N: Vector | None) -> None:
+def _quantise(values_N: Vector, block: int, bits_K: ScaleBits, codes_N: Codes, lost_N: Vector | None) -> None:
     values = _readable(values_N)
     codes = torch.from_numpy(codes_N)
     scales_K = _scales(bits_K)

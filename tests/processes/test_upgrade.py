@@ -5,7 +5,6 @@ The first release is taken from git. Where its history is missing, as in an arch
 
 import compileall
 import io
-import shutil
 import signal
 import subprocess
 import sys
@@ -19,6 +18,7 @@ from swarm import events, growing
 from swarm.net import wire
 from swarm.state.records import Record, Value
 from tests.compat.released.stored import FIRST
+from tests.extensions import CAN_COMPILE, compile_into
 from tests.lab.screens.swarm import Dashboard, observer_papers
 from tests.processes.conftest import LOOPBACK, Bootstrap
 from tests.processes.papers import Papers
@@ -42,9 +42,8 @@ def first_release(tmp_path_factory: pytest.TempPathFactory) -> Sequence[str]:
     folder = tmp_path_factory.mktemp("release") / "site-packages"  # a name that the sandbox takes for a library
     with tarfile.open(fileobj=io.BytesIO(archived.stdout)) as sources:
         sources.extractall(folder, filter="data")
-    if (folder / KERNELS).read_bytes() == (ROOT / KERNELS).read_bytes():
-        for built in (ROOT / KERNELS).parent.glob("_kernels*.so"):
-            shutil.copy(built, folder / KERNELS.parent)
+    if CAN_COMPILE:  # or every process would import torch
+        compile_into(folder / KERNELS.parent, folder / KERNELS, "-ffp-contract=off")
     compileall.compile_dir(folder, quiet=1)  # once, instead of in every process
     return ("env", "-C", str(folder), f"PYTHONPATH={folder}", sys.executable, "-m", "peers")
 

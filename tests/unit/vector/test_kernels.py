@@ -1,7 +1,5 @@
 """The compiled loops give the same bits as the plain ones, and refuse sizes that do not go together."""
 
-import shutil
-import sysconfig
 from collections.abc import Callable
 from pathlib import Path
 
@@ -14,6 +12,7 @@ from swarm.vector.bounds import MAX_MAGNITUDE, Codes, ScaleBits
 from swarm.vector.codec import Int4Block, Int8Block
 from swarm.vector.grid import Vector
 from swarm.vector.kernels import ARE_COMPILED, Kernels, kernels
+from tests.extensions import CAN_COMPILE, TARGETS, built_for
 
 BOTH = (kernels, plain_kernels)
 SIZES = [(0, 128), (1, 128), (127, 128), (128, 128), (1000, 128), (4096, 64), (777, 7), (300_000, 128), (50, 1)]
@@ -33,10 +32,9 @@ def values_of(elements: int) -> Vector:
 def quantised(by: Kernels, values: Vector, block: int, limit: int) -> tuple[ScaleBits, Codes, Vector]:
     bits = np.empty(-(-values.size // block), np.uint16)
     codes, lost = np.empty(values.size, np.int8), np.empty_like(values)
-    by.scales(values, block, bits, limit)
-    by.quantise(values, block, bits, codes, lost)
+    by.encode(values, block, limit, bits, codes, lost)
     bare = np.empty_like(codes)
-    by.quantise(values, block, bits, bare, None)
+    by.encode(values, block, limit, bits, bare, None)
     assert np.array_equal(bare, codes)
     return bits, codes, lost
 
@@ -46,8 +44,7 @@ def bits_of(array: npt.NDArray[np.float32]) -> bytes:
 
 
 def test_they_are_compiled_where_that_is_possible() -> None:
-    is_possible = shutil.which("cc") is not None and (Path(sysconfig.get_path("include")) / "Python.h").exists()
-    assert ARE_COMPILED or not is_possible, "installing compiles swarm/vector/_kernels.c; it must have failed"
+    assert ARE_COMPILED or not CAN_COMPILE, "installing compiles swarm/vector/_kernels.c; it must have failed"
 
 
 @pytest.mark.parametrize("limit", [127, 7])
@@ -74,15 +71,28 @@ def test_both_read_the_same(elements: int, block: int, weight: float) -> None:
     assert bits_of(summed[0]) == bits_of(summed[1])
 
 
+@pytest.mark.parametrize("target", TARGETS)
+def test_every_instruction_set_gives_the_same_bits(target: str, tmp_path: Path) -> None:
+    built = built_for(target, "_kernels", tmp_path)
+    for elements, block in SIZES:
+        found: list[list[bytes]] = []
+        for by in (built, kernels):
+            bits, codes, lost = quantised(by, summed := values_of(elements), block, 127)
+            by.accumulate(codes, block, bits, 1 / 3, summed)
+            assert by.check(codes, block, bits, 0x7000, 127) == ""
+            found.append([each.tobytes() for each in (bits, codes, lost, summed)])
+        assert found[0] == found[1], (elements, block)
+
+
 @pytest.mark.parametrize("by", BOTH)
 def test_the_largest_of_all_is_told_even_if_it_is_none(by: Kernels) -> None:
     values = values_of(1000)
-    bits = np.empty(8, np.uint16)
-    assert by.scales(values, 128, bits, 127) == np.abs(values).max()
-    assert by.scales(values[:0], 128, bits[:0], 127) == 0.0
+    bits, codes = np.empty(8, np.uint16), np.empty(1000, np.int8)
+    assert by.encode(values, 128, 127, bits, codes, None) == np.abs(values).max()
+    assert by.encode(values[:0], 128, 127, bits[:0], codes[:0], None) == 0.0
     for bad in (np.inf, -np.inf, np.nan, -np.nan):
         values[777] = bad
-        found = by.scales(values, 128, bits, 127)
+        found = by.encode(values, 128, 127, bits, codes, None)
         assert not found <= MAX_MAGNITUDE, (bad, found)
 
 
@@ -111,11 +121,11 @@ def test_each_fault_is_named(by: Kernels, elements: int) -> None:
 def test_sizes_that_do_not_go_together_are_refused() -> None:
     values, bits, codes = np.zeros(256, np.float32), np.zeros(2, np.uint16), np.zeros(256, np.int8)
     calls: list[Callable[[], object]] = [
-        lambda: kernels.scales(values, 128, bits[:1], 127),
-        lambda: kernels.scales(values, 0, bits, 127),
-        lambda: kernels.quantise(values, 128, bits, codes[:-1], None),
-        lambda: kernels.quantise(values, 128, bits, codes, values[:-1]),
-        lambda: kernels.quantise(values, 64, bits, codes, None),
+        lambda: kernels.encode(values, 128, 127, bits[:1], codes, None),
+        lambda: kernels.encode(values, 0, 127, bits, codes, None),
+        lambda: kernels.encode(values, 128, 127, bits, codes[:-1], None),
+        lambda: kernels.encode(values, 128, 127, bits, codes, values[:-1]),
+        lambda: kernels.encode(values, 64, 127, bits, codes, None),
         lambda: kernels.check(codes[:-129], 128, bits, 0x7000, 127),
         lambda: kernels.dequantise(codes, 128, bits, 1.0, values[:-1]),
         lambda: kernels.accumulate(codes, 128, bits[:-1], 1.0, values),
@@ -129,7 +139,7 @@ def test_sizes_that_do_not_go_together_are_refused() -> None:
     fixed = np.zeros(256, np.float32)
     fixed.flags.writeable = False
     with pytest.raises(ValueError, match="read-only"):
-        kernels.quantise(values, 128, bits, codes, fixed)
+        kernels.encode(values, 128, 127, bits, codes, fixed)
     with pytest.raises((BufferError, TypeError, ValueError)):
         kernels.dequantise(codes, 128, bits, 1.0, np.zeros(512, np.float32)[::2])
 

@@ -28,6 +28,7 @@ Slow = Callable[[float, list[float], float], tuple[float, list[float]]]
 def make_rules() -> dict[str, OuterRule]:
     return {
         "nesterov": NesterovRule(lr=0.7, momentum=0.9),
+        "plain": NesterovRule(lr=1.3, momentum=0.0),
         "adamw": AdamWRule(lr=1e-2, beta1=0.9, beta2=0.95, eps=1e-8, weight_decay=0.1),
     }
 
