@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
+from peers.machine import wear
 from peers.machine.accelerator import cpu
 from peers.machine.fit import Fit, compare
 from peers.machine.needs import Choices, Needs, needs_of
@@ -14,6 +15,7 @@ from swarm.errors import DeviceError, StateError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.node.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, OPENING_KEY_NAME
 from swarm.state.chain import load_restarts
+from swarm.state.placement import IN_MEMORY
 from swarm.state.store import DiskStore
 
 _PLAIN = (
@@ -77,7 +79,8 @@ def is_auxiliary(start: Start, warn: Callable[[str], None]) -> bool:
     found = compare(start.needs, start.room)
     short = "; ".join(each.sentence for each in found if each.fit is Fit.TOO_SMALL)
     if short and not start.anyway:
-        cause = f"{short}: move {start.path.parent} and {start.state} to a larger machine, or try --anyway"
+        move = f"move {start.path.parent} and {start.state} to a larger machine"
+        cause = f"{short}: {'raise --memory-gb, ' * start.room.is_granted}{move}, or try --anyway"
         if not may_be_plain:
             raise DeviceError(f"{cause}; {_VOTER}")
         warn(f"{cause}. Until then {_PLAIN}")
@@ -85,6 +88,8 @@ def is_auxiliary(start: Start, warn: Callable[[str], None]) -> bool:
     for each in found:
         if each.fit is not Fit.GOOD:
             warn(f"{each.sentence}, which is {each.fit}")
+    if start.needs.placement != IN_MEMORY:  # nobody is asked: a server starts unattended, and the run hangs on it
+        warn(f"{wear.wear(start.needs, start.charter.training.round_seconds)}; {wear.remedy(start.needs)}")
     state0 = [] if has_state or start.joins else [start.path.with_suffix(".state0.safetensors")]
     for path in (beside(BOOTSTRAP_PASSPORT_NAME), *state0):
         if not path.exists():

@@ -1,11 +1,19 @@
 """`tapestry doctor`: checks whether this machine is ready to take part, and names remedies."""
 
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
 from peers.cli.output import FAILED, JsonFlag
+from peers.running.options import memory_limit_bytes
+from swarm.errors import UsageError
+
+if TYPE_CHECKING:
+    from peers.machine.fit import Planned
+    from swarm.charter.manifest import Charter
+
+_MOST_GPU_GB = 1e4
 
 
 def doctor(
@@ -18,6 +26,24 @@ def doctor(
     ] = None,
     state: Annotated[Path | None, typer.Option(help="State folder the peer will use.")] = None,
     charter: Annotated[Path | None, typer.Option(help="Charter of a run: says what it needs of this machine.")] = None,
+    config: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="A transformers config.json, or its folder: says what a run of that model needs, at 2,048 tokens.",
+        ),
+    ] = None,
+    inner_optimizer: Annotated[
+        Literal["adamw", "muon"] | None,
+        typer.Option(help="Of such a run. By default AdamW, which open weights get, and which needs more."),
+    ] = None,
+    gpu_gb: Annotated[
+        float | None,
+        typer.Option(metavar="GB", help="Ask about another machine, with such a GPU; 0 for none. Needs --memory-gb."),
+    ] = None,
+    memory_gb: Annotated[
+        float | None, typer.Option(metavar="GB", help="The most memory that the peer may take.")
+    ] = None,
     link: Annotated[
         float | None,
         typer.Option(metavar="MBIT/S", min=0.1, help="What this machine's link carries, for a run's needs."),
@@ -28,16 +54,26 @@ def doctor(
 ) -> None:
     """Check this machine: libraries, memory, disk, accelerator, sandbox, ports, and with --join, NAT and clock.
 
+    Says the largest model that it trains on each rung. With --gpu-gb it only predicts, for the machine described.
     Takes no part in anything and leaves nothing behind. Exit status 1 if something stands in the way.
     """
+    granted_bytes = memory_limit_bytes(memory_gb)
+    if charter is not None and (config is not None or inner_optimizer is not None):
+        raise UsageError("--charter has its own model and optimizer: leave out --config and --inner-optimizer")
+    if gpu_gb is not None:
+        _check_described(gpu_gb, memory_gb, is_probed=bool(join or listen or state) or device != "auto")
+
     import msgspec
     from rich.console import Console
 
     from peers.doctor import machine, network, sandbox
     from peers.doctor.days import USUAL_OTHERS, days
-    from peers.doctor.finding import Finding, Verdict
-    from peers.doctor.needs import needs
+    from peers.doctor.finding import Finding, Verdict, good
+    from peers.doctor.needs import as_typed, needs, planned_here
     from peers.doctor.ports import ports
+    from peers.doctor.rungs import rungs
+    from peers.founding.planned import llamas, run_of_config
+    from peers.machine.fit import described
     from swarm.charter import files
     from swarm.net.addresses import parse_join_address, parse_listen_address
     from swarm.net.invite import ways_in
@@ -46,11 +82,18 @@ def doctor(
 
     joins = [parse_join_address(text) for text in ways_in(join or ()).addresses]
     listens = [parse_listen_address(text) for text in listen or ANY_PORT]
+    link_bps, optimizer = None if link is None else 1e6 * link, inner_optimizer or "adamw"
     folder = state or default_state()
-    needed, of_run = (None, []) if charter is None else needs(charter, folder, link, device, checkpoints)
-    link_bps = None if link is None else 1e6 * link
-    if charter is not None and not joins:
-        of_run += days(files.read(charter).charter, USUAL_OTHERS, link_bps)
+    planned = planned_here(folder, device, granted_bytes) if gpu_gb is None else described(gpu_gb, memory_gb or 0)
+    planned = as_typed(planned, link_bps, checkpoints)
+    run = None if charter is None else files.read(charter).charter
+    if config is not None:
+        run = run_of_config(_config_json(config), optimizer)
+    of_run = rungs(llamas(optimizer), planned) if run is None else needs(run, planned)
+    if run is not None and config is not None:
+        of_run.insert(0, good("model", _planned_in_words(run)))
+    if run is not None and not joins:
+        of_run += days(run, USUAL_OTHERS, planned.choices, link_bps)
     console = Console(stderr=json, highlight=False, soft_wrap=True)
     found: list[Finding] = []
 
@@ -62,22 +105,62 @@ def doctor(
         if finding.remedy:
             console.print(f"      {finding.remedy}", markup=False, style="dim")
 
-    for finding in machine.all_findings(folder, device):
+    for finding in (*(machine.all_findings(folder, device) if gpu_gb is None else ()), *of_run):
         say(finding)
-    for finding in of_run:
-        say(finding)
-    for finding in (sandbox.trainer(), *sandbox.lowered(device), sandbox.node()):
-        say(finding)
-    say(ports(listens))
-    if found[-1].verdict is not Verdict.WRONG:
-        network.run(listens, joins, say, link_bps)
+    if gpu_gb is None:
+        for finding in (sandbox.trainer(), *sandbox.lowered(device), sandbox.node()):
+            say(finding)
+        say(ports(listens))
+        if found[-1].verdict is not Verdict.WRONG:
+            network.run(listens, joins, say, lambda rules, others: days(rules, others, planned.choices, link_bps))
     is_ready = all(finding.verdict is not Verdict.WRONG for finding in found)
     if json:
-        document: dict[str, Any] = {"ready": is_ready, "findings": found}
-        if needed is not None:
-            document["needs"] = needed
+        document = {"ready": is_ready, "findings": found} | ({} if run is None else _document(run, planned))
         typer.echo(msgspec.json.encode(document).decode())
-    else:
+    elif gpu_gb is None:
         console.print("ready to take part" if is_ready else "not ready: mend what is marked wrong", style="bold")
+    elif run is not None:
+        console.print(f"predicted: the run {'fits' if is_ready else 'does not fit'} such a machine", style="bold")
     if not is_ready:
         raise typer.Exit(FAILED)
+
+
+def _check_described(gpu_gb: float, memory_gb: float | None, *, is_probed: bool) -> None:
+    if not 0 <= gpu_gb <= _MOST_GPU_GB:
+        raise UsageError(
+            f"--gpu-gb {gpu_gb:g}: give the card's memory in GB, up to {_MOST_GPU_GB:,.0f}, or 0 for a CPU"
+        )
+    if memory_gb is None:
+        raise UsageError("--gpu-gb describes another machine: give its memory as well, with --memory-gb")
+    if is_probed:
+        raise UsageError("--gpu-gb describes another machine: leave out --join, --listen, --state and --device")
+
+
+def _config_json(path: Path) -> str:
+    from peers.cli.arguments import compact_json
+
+    return compact_json(path / "config.json" if path.is_dir() else path, "--config")
+
+
+def _planned_in_words(run: "Charter") -> str:
+    from peers.terminal.figures import in_time, in_words
+
+    training = run.training
+    optimizer = "AdamW" if training.recipe.optimizer == "adamw" else "Muon"
+    rounds = f"rounds of {in_time(training.round_seconds)} on home links"
+    return f"{in_words(run.model.parameters)} parameters, {optimizer}, {training.sequence_length:,} tokens, {rounds}"
+
+
+def _document(run: "Charter", planned: "Planned") -> dict[str, Any]:
+    """The fields of `--json` that are about a run."""
+    from peers.doctor.days import written_bytes_a_day
+    from peers.machine.fit import Fit
+
+    needs, fits = planned.needs(run), planned.fit(run) is not Fit.TOO_SMALL
+    return {
+        "fits": fits,
+        "rung": needs.rung if fits else None,
+        "placement": needs.placement if fits else None,
+        "written_gb_per_day": round(written_bytes_a_day(run, planned) / 1e9, 1) if fits else None,
+        "needs": needs,
+    }

@@ -94,7 +94,7 @@ def found(
     from peers.cli.found_papers import Plan, write_papers
     from peers.cli.long_work import Doing, ended_by_signals
     from peers.data.shards.conversations import too_long
-    from peers.founding import corpora, summary
+    from peers.founding import corpora, machines, summary
     from peers.machine.needs import Choices, needs_of
     from peers.terminal.figures import in_bytes
     from swarm.charter.signing import run_id
@@ -156,6 +156,7 @@ def found(
         "origin": charter.model.origin or None,
         "recipe": summary.document(charter),
         "server": {"memory_bytes": server.memory_bytes, "disk_bytes": server.disk_bytes},
+        "rungs": machines.document(charter),
         "auxiliary_peers": summary.auxiliary_document(charter),
         "enough": summary.enough_document(charter),
         "warnings": warnings,
@@ -165,6 +166,7 @@ def found(
         f"run {name} is in {folder}: {_size(charter, chosen, is_chosen=config is None and adopt is None)}",
         *summary.lines(charter, link_mbit),
         *summary.enough_lines(charter),
+        *machines.lines(charter, gpu_gb),
         *(f"warning: {text}" for text in warnings),
         f"your key is {key}: keep a copy of it, and never put it where a peer or a bootstrap node runs",
         "volunteers can come to vote; three peers that you admit, two of them dialable, keep all votes from strangers"
@@ -172,6 +174,7 @@ def found(
         else "you admit each machine: `tapestry join` shows the line for it there",
         f"the server keeps the model and votes: it needs {in_bytes(server.memory_bytes)} of memory, "
         f"{in_bytes(server.disk_bytes)} of disk beside the run's files, one open port, and no GPU",
+        *machines.small_server_lines(charter),
         *_frozen_line(charter, adopt),
         summary.auxiliary_line(charter),
         "next, on the machine that others will reach:",
@@ -204,8 +207,9 @@ def _frozen_line(charter: "Charter", adopt: Path | None) -> list[str]:
 
 def _size(charter: "Charter", chosen: Chosen, *, is_chosen: bool) -> str:
     from peers.cli.charter_text import size_in_words
-    from peers.founding.first_model import needs
+    from peers.founding.first_model import among_peers
     from peers.machine.fit import traffic
+    from peers.machine.needs import needs_of
 
     why = f"; the largest that a GPU of {chosen.gpu_gb:g} GB holds (--gpu-gb)" if is_chosen else ""
-    return f"{size_in_words(charter.model)}, {traffic(needs(charter), chosen.link_mbit * 1e6)}{why}"
+    return f"{size_in_words(charter.model)}, {traffic(needs_of(among_peers(charter)), chosen.link_mbit * 1e6)}{why}"

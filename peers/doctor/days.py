@@ -3,7 +3,10 @@
 from collections.abc import Sequence
 
 from peers.doctor.finding import Finding, good
-from peers.machine.daily import HOME_BPS, Company, Place
+from peers.machine.daily import Company, Place
+from peers.machine.fit import Planned
+from peers.machine.needs import Choices
+from peers.machine.wear import HOME_BPS, least_round_s
 from swarm.charter.manifest import Charter
 from swarm.clock import unix_s
 from swarm.identity.peer_id import PeerId
@@ -15,14 +18,23 @@ USUAL_OTHERS = Company(trainers=49, auxiliary=1, dialable=10)
 """Stands for a run's peers where nobody was asked."""
 
 
-def days(charter: Charter, others: Company, link_bps: float | None = None) -> list[Finding]:
+def days(charter: Charter, others: Company, choices: Choices, link_bps: float | None = None) -> list[Finding]:
     """Findings for a trainer beside these peers; none if the charter does not say how long rounds take."""
     found: list[Finding] = []
     for check, is_dialable in (("a day behind NAT", False), ("a day if dialable", True)) * charter.is_clocked:
         company = others.joined(trains=True, is_dialable=is_dialable)
-        place = Place(charter=charter, company=company, is_dialable=is_dialable, link_bps=link_bps or HOME_BPS)
+        place = Place(
+            charter=charter, company=company, is_dialable=is_dialable, choices=choices, link_bps=link_bps or HOME_BPS
+        )
         found.append(good(check, f"{place.among}, {place.daily(charter.training.round_seconds).sentence}{place.once}"))
     return found
+
+
+def written_bytes_a_day(charter: Charter, planned: Planned) -> int:
+    """All writes of a trainer behind NAT, among the usual peers."""
+    company = USUAL_OTHERS.joined(trains=True, is_dialable=False)
+    place = Place(charter=charter, company=company, is_dialable=False, choices=planned.choices)
+    return place.daily(least_round_s(charter, planned.needs(charter), planned.room.link_bps)).written_bytes
 
 
 async def others_in(run: Run, network: Network, seeds: Sequence[PeerId]) -> Company:

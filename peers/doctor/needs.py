@@ -1,44 +1,56 @@
-"""A run's needs as findings about this machine: memory, the accelerator's memory, disk, and the bytes of a round."""
+"""A run's needs as findings about a machine: rung, placement, memory, disk, and the bytes of a round."""
 
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
 from peers.doctor.finding import Finding, good, note, wrong
+from peers.machine import wear
 from peers.machine.accelerator import Choice, cpu
 from peers.machine.discovery import find
 from peers.machine.drivers import AcceleratorError
-from peers.machine.fit import Fit, compare, frozen_in_words, traffic
-from peers.machine.needs import Choices, Needs, needs_of
+from peers.machine.fit import Fit, Planned, compare, frozen_in_words, traffic
+from peers.machine.needs import Choices, Needs
 from peers.machine.resources import Room, room_here
-from swarm.charter import files
+from swarm.charter.manifest import Charter
+from swarm.state.placement import IN_MEMORY
 
 
-def needs(
-    charter: Path, state: Path, link_mbit_s: float | None = None, choice: Choice = "auto", checkpoints: int = 2
-) -> tuple[Needs, list[Finding]]:
-    """The needs of a peer with this state folder, compared with this machine. Raises CharterError.
-
-    `link_mbit_s` is the speed of the link, if it is known.
-    """
+def planned_here(state: Path, choice: Choice = "auto", granted_bytes: int | None = None) -> Planned:
+    """A peer on this machine with this state folder."""
     try:
         device = find(choice)
     except AcceleratorError:  # the accelerator's own check reports this
         device = cpu()
-    room = room_here(state, device)
-    if link_mbit_s is not None:
-        room = replace(room, link_bps=1e6 * link_mbit_s)
+    room = room_here(state, device, granted_bytes)
     choices = Choices(
         devices=device.count,
         on_accelerator=device.kind != "cpu",
         device_bytes=device.memory_bytes,
-        checkpoints=checkpoints,
         has_bf16="bf16" in device.precisions,
         memory_bytes=room.planned_bytes or cpu().memory_bytes,
     )
-    found = needs_of(files.read(charter).charter, choices)
+    return Planned(room=room, choices=choices)
+
+
+def as_typed(planned: Planned, link_bps: float | None, checkpoints: int) -> Planned:
+    room = replace(planned.room, link_bps=link_bps or planned.room.link_bps)
+    return replace(planned, room=room, choices=replace(planned.choices, checkpoints=checkpoints))
+
+
+def needs(charter: Charter, planned: Planned) -> list[Finding]:
+    found, room = planned.needs(charter), planned.room
     held = [] if found.frozen is None else [good("frozen weights", frozen_in_words(found.frozen))]
-    return found, [*held, *_compared(found, room), good("round", traffic(found, room.link_bps))]
+    if planned.fit(charter) is not Fit.TOO_SMALL:
+        held += _held(found, wear.least_round_s(charter, found, room.link_bps))
+    return [*held, *_compared(found, room), good("round", traffic(found, room.link_bps))]
+
+
+def _held(found: Needs, round_s: float) -> Iterator[Finding]:
+    if found.rung is not None:
+        yield good("rung", wear.rung_in_words(found.rung))
+    placed = wear.wear(found, round_s)
+    yield good("placement", placed) if found.placement == IN_MEMORY else note("placement", placed, wear.remedy(found))
 
 
 def _compared(found: Needs, room: Room) -> Iterator[Finding]:

@@ -12,9 +12,11 @@ from multiaddr import Multiaddr
 
 from peers.doctor.answers import clock, reachability
 from peers.doctor.charters import charter_of, run_at
-from peers.doctor.days import days, others_in
+from peers.doctor.days import others_in
 from peers.doctor.finding import Finding, good, note, wrong
+from peers.machine.daily import Company
 from swarm import events
+from swarm.charter.manifest import Charter
 from swarm.clock import unix_s
 from swarm.errors import CharterError, NetworkError
 from swarm.net.addresses import peer_of
@@ -27,20 +29,20 @@ from swarm.node.way_in import by_peer, connects
 from swarm.sovereignty.ledger import Ledger
 
 Say = Callable[[Finding], None]
+Days = Callable[[Charter, Company], Sequence[Finding]]
+"""Findings about a day in a run among these peers."""
 
 
-async def check(
-    listen: Sequence[Multiaddr], joins: Sequence[Multiaddr], say: Say, link_bps: float | None = None
-) -> None:
+async def check(listen: Sequence[Multiaddr], joins: Sequence[Multiaddr], say: Say, days_of: Days) -> None:
     """Reports one finding after another. Stops early if the next checks depend on something that is wrong."""
     with fresh_identity() as key:
         try:
-            await from_outside(key, partial(_with_daemon, joins, say, link_bps), listen)
+            await from_outside(key, partial(_with_daemon, joins, say, days_of), listen)
         except NetworkError as error:
             say(wrong("p2pd", str(error), "mend what its log names"))
 
 
-async def _with_daemon(joins: Sequence[Multiaddr], say: Say, link_bps: float | None, network: Network) -> None:
+async def _with_daemon(joins: Sequence[Multiaddr], say: Say, days_of: Days, network: Network) -> None:
     say(good("p2pd", "starts"))
     if not joins:
         say(note("reachability", "nobody to ask", "--join INVITE checks NAT and clock too"))
@@ -66,7 +68,7 @@ async def _with_daemon(joins: Sequence[Multiaddr], say: Say, link_bps: float | N
         with suppress(NetworkError, CharterError, TimeoutError):  # the findings above name what does not answer
             run = await run_at(caller, reached[0])
             if run.charter.is_clocked:
-                for finding in days(run.charter, await others_in(run, network, peers), link_bps):
+                for finding in days_of(run.charter, await others_in(run, network, peers)):
                     say(finding)
 
 
@@ -77,6 +79,6 @@ def _answered(address: str, obstacle: str, *, is_reached: bool) -> Finding:
     return wrong("way in", f"{address} does not answer", remedy)
 
 
-def run(listen: Sequence[Multiaddr], joins: Sequence[Multiaddr], say: Say, link_bps: float | None = None) -> None:
+def run(listen: Sequence[Multiaddr], joins: Sequence[Multiaddr], say: Say, days_of: Days) -> None:
     """Runs `check` on an event loop of its own."""
-    asyncio.run(check(listen, joins, say, link_bps))
+    asyncio.run(check(listen, joins, say, days_of))

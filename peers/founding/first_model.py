@@ -1,6 +1,7 @@
-"""The first model of a run whose founder names none: the largest that a gaming PC can hold.
+"""The first model of a run whose founder names none: the largest that a gaming PC holds with ease.
 
-The PC has a GPU of `--gpu-gb`, and as much free memory, but at least 8 GB. Links decide only the length of rounds.
+The PC has a GPU of `--gpu-gb`, and gives half of the memory that is usual beside it. It neither streams layers nor
+keeps vectors in files. Links decide only the length of rounds.
 """
 
 import json
@@ -10,12 +11,12 @@ import msgspec
 
 from peers.founding.recipe import Chosen, length_for
 from peers.founding.settings import with_settings
-from peers.machine.fit import Fit, compare
-from peers.machine.needs import Choices, Needs, needs_of
-from peers.machine.resources import Room
+from peers.machine.fit import Fit, described
 from swarm.charter.manifest import Charter
+from swarm.state.placement import IN_MEMORY
 
-_LEAST_MEMORY_BYTES = 8 * 10**9
+_USUAL_MEMORY_GB = {0: 16, 12: 32, 16: 64}
+"""Of a gaming PC, by the least GB of its card."""
 _PEERS = 8
 """Peers in the assumed run. In a larger run a peer sends hardly more."""
 
@@ -74,20 +75,23 @@ def config_of(shape: Shape, sequence_length: int) -> dict[str, object]:
 def with_first_model(charter: Charter, chosen: Chosen) -> Charter:
     """The draft of a charter with the largest shape that fits. The tokens of the draft's model stay as they are."""
     drafts = [_with(charter, shape, chosen) for shape in SHAPES]
-    return next((draft for draft in drafts if fits(with_settings(draft, chosen), chosen.gpu_gb)), drafts[-1])
+    return next((each for each in drafts if _holds_with_ease(with_settings(each, chosen), chosen.gpu_gb)), drafts[-1])
 
 
-def needs(charter: Charter) -> Needs:
-    """The needs of a run with several peers, for a machine with a GPU."""
+def among_peers(charter: Charter) -> Charter:
+    """The run with several peers, which a new charter does not name."""
     genesis = msgspec.structs.replace(charter.genesis, peers=charter.genesis.peers[:1] * _PEERS, members=())
-    return needs_of(msgspec.structs.replace(charter, genesis=genesis), Choices(on_accelerator=True))
+    return msgspec.structs.replace(charter, genesis=genesis)
 
 
-def fits(charter: Charter, gpu_gb: float) -> bool:
-    """Whether a gaming PC with such a card holds the run, with room to spare."""
-    card_bytes = round(gpu_gb * 1e9)
-    pc = Room(memory_bytes=max(_LEAST_MEMORY_BYTES, card_bytes), accelerator_bytes=card_bytes)
-    return all(each.fit is Fit.GOOD for each in compare(needs(charter), pc))
+def usual_memory_gb(gpu_gb: float) -> int:
+    return max(memory_gb for least_gb, memory_gb in _USUAL_MEMORY_GB.items() if gpu_gb >= least_gb)
+
+
+def _holds_with_ease(charter: Charter, gpu_gb: float) -> bool:
+    pc = described(gpu_gb, usual_memory_gb(gpu_gb) / 2)
+    ways = (pc.on("float32"), pc.on("lean"))
+    return any(way.fit(charter) is Fit.GOOD and way.needs(charter).placement == IN_MEMORY for way in ways)
 
 
 def _with(charter: Charter, shape: Shape, chosen: Chosen) -> Charter:

@@ -6,11 +6,11 @@ from typing import Any
 
 import msgspec
 
+from peers.founding import machines
 from peers.founding.enough import in_words, predicted
-from peers.founding.first_model import fits, needs
 from peers.founding.recipe import MOST_EPOCHS, TOKENS_A_PARAMETER, Chosen, epochs, rate_of, step_seconds
 from peers.founding.settings import link_round_seconds, transfer_seconds
-from peers.terminal.figures import counted, in_bytes
+from peers.terminal.figures import counted
 from swarm.charter.manifest import DECAY_SHARE, Adapter, Charter, Nesterov, Outer
 from swarm.charter.model_config import text_config
 
@@ -163,13 +163,7 @@ def _days(charter: Charter) -> int:
 
 
 def _of_machines(charter: Charter, chosen: Chosen) -> list[str]:
-    round_s, found = charter.training.round_seconds, list[str]()
-    if not fits(charter, chosen.gpu_gb):
-        needed = needs(charter)
-        found.append(
-            f"a PC needs {in_bytes(needed.accelerator_bytes)} on its GPU and {in_bytes(needed.memory_bytes)} of "
-            f"memory, too much for --gpu-gb {chosen.gpu_gb:g}: take a smaller model, or plan for larger cards"
-        )
+    round_s, found = charter.training.round_seconds, machines.warnings(charter, chosen.gpu_gb)
     if round_s < (link_s := link_round_seconds(charter, chosen.link_mbit)):
         found.append(
             f"links of {chosen.link_mbit:g} Mbit/s need rounds of {link_s:g} s, or newcomers get little of them: raise "

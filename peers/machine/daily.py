@@ -10,7 +10,9 @@ from functools import cached_property
 
 import msgspec
 
-from peers.machine.needs import Choices, inner_state_bytes, round_traffic
+from peers.machine.accelerator import Rung
+from peers.machine.needs import Choices, inner_state_bytes, needs_of, round_traffic
+from peers.machine.wear import HOME_BPS
 from peers.terminal.figures import in_bytes
 from swarm.charter.manifest import Charter
 from swarm.net.dht.listing import WHOLE_ENTRIES
@@ -26,8 +28,6 @@ from swarm.state.checkpoints import usual_rounds
 from swarm.state.run import Run
 from swarm.state.short_seats import SEAT_BYTES, has_short_seats
 
-HOME_BPS = 20e6
-"""The uplink that is assumed where none was measured."""
 ENTRY_BYTES = 398
 """A sent frame in the ledger and its tree."""
 DIGEST_BYTES, RECEIPT_BYTES, HEAD_BYTES = 43, 540, 370
@@ -124,12 +124,14 @@ class Place:
     def daily(self, round_s: float) -> Daily:
         """A day of rounds of this length."""
         company, rounds = self.company, saves.DAY_S / round_s
+        needs = needs_of(self.charter, self.choices)
         sent, received = self._chunk_frames()
         small, partners = self._small_frames(round_s), self._partners()
         evidence = (sent + small) * (ENTRY_BYTES + DIGEST_BYTES) + (received + small) * DIGEST_BYTES
         record = self._record_bytes()
         growth = evidence + 2 * partners * RECEIPT_BYTES + HEAD_BYTES + PAGE_BYTES * math.ceil(record / PAGE_BYTES)
-        written = growth + self._saved_bytes(round_s) + PAGE_BYTES * 3 * (partners + 3)
+        written = growth + self._saved_bytes(round_s, needs.rung or "float32") + PAGE_BYTES * 3 * (partners + 3)
+        written += needs.round_written_bytes
         entries = min(company.seats, MAX_GROUP_PEERS) + min(company.dialable, 20) + self.is_dialable * company.seats
         upkeep = self._announcements(round_s) * entries * _ANNOUNCEMENT_BYTES
         upkeep += round_s * UPKEEP_BYTES_PER_S[self.is_dialable]
@@ -210,13 +212,13 @@ class Place:
         signed = min(seats, _VOTERS + self.company.auxiliary) if has_short_seats(self._run) else seats
         return signed * _JOIN_BYTES + (seats - signed) * SEAT_BYTES + self._run.grid.chunks * _CHUNK_BYTES
 
-    def _saved_bytes(self, round_s: float) -> float:
+    def _saved_bytes(self, round_s: float, rung: Rung) -> float:
         """Results, checkpoints, residuals and the inner optimizer's states, as the mean of a round."""
         charter, run, parameters = self.charter, self._run, self.charter.model.parameters
         state, results = 4 * parameters * (1 + run.rule.vectors), run.encoded_bytes_total
         if not self.choices.has_trainer:
             return results + state / usual_rounds(run)
-        inner = inner_state_bytes(charter, self.choices) * parameters
+        inner = inner_state_bytes(charter, self.choices, rung) * parameters
         inner_s = max(saves.pause_s(charter, inner), inner / _INNER_BYTES_PER_S)
         checkpoints = state / max(usual_rounds(run), saves.checkpoint_rounds(charter, state, results))
         residual = parameters * saves.fits_every_round(charter, parameters)

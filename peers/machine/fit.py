@@ -5,7 +5,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
-from peers.machine.accelerator import Form
+from peers.machine.accelerator import Form, Rung
 from peers.machine.needs import DRIVER_BYTES, Choices, Needs, needs_of, rungs_for
 from peers.machine.resources import Room
 from peers.terminal.figures import in_bytes, in_mbit_s
@@ -114,6 +114,24 @@ class Planned:
             return needs
         return replace(needs, disk_bytes=needs.disk_bytes - self.frozen_here(charter.model)[1])
 
+    def fit(self, charter: Charter) -> Fit:
+        """The worst of all comparisons."""
+        found = {each.fit for each in compare(self.needs(charter), self.room)}
+        return next((fit for fit in (Fit.TOO_SMALL, Fit.TIGHT) if fit in found), Fit.GOOD)
+
+    def on(self, rung: Rung) -> "Planned":
+        """The same peer with `--rung`."""
+        return replace(self, choices=replace(self.choices, rung=rung))
+
+
+def described(gpu_gb: float, memory_gb: float) -> Planned:
+    """A peer with one GPU, or none for 0, that may take so much memory. Nothing else is known of its machine."""
+    card_bytes, memory_bytes = round(gpu_gb * 1e9), round(memory_gb * 1e9)
+    return Planned(
+        room=Room(memory_bytes=memory_bytes, is_granted=True, accelerator_bytes=card_bytes or None),
+        choices=Choices(on_accelerator=card_bytes > 0, device_bytes=card_bytes, memory_bytes=memory_bytes),
+    )
+
 
 def check_fit(charter: Path, planned: Planned) -> list[str]:
     """Refuses a run that cannot work here; returns warnings for one that can.
@@ -134,9 +152,13 @@ def check_fit(charter: Path, planned: Planned) -> list[str]:
     found = compare(needs, planned.room)
     short = [f"{each.sentence}: {each.remedy}" for each in found if each.fit is Fit.TOO_SMALL]
     if short and needs.frozen == "bf16":
-        smaller = compare(replace(planned, choices=replace(planned.choices, frozen="nf4")).needs(rules), planned.room)
-        if all(each.fit is not Fit.TOO_SMALL for each in smaller):
+        smaller = replace(planned, choices=replace(planned.choices, frozen="nf4"))
+        if smaller.fit(rules) is not Fit.TOO_SMALL:
             short.append("it fits with --frozen nf4")
+    if short and planned.choices.rung != "auto":
+        free = replace(planned, choices=replace(planned.choices, rung="auto"))
+        if free.fit(rules) is not Fit.TOO_SMALL:
+            short.append(f"it fits on the {free.needs(rules).rung} rung: leave out --rung")
     if short and not planned.anyway:
         raise DeviceError(f"{'; '.join(short)} (--anyway starts all the same)")
     tight = (each for each in found if each.fit is Fit.TIGHT)

@@ -4,6 +4,7 @@ Nothing slow is imported, so that a peer can refuse before torch is loaded. The 
 `python -m tests.lab.large` compares them with real peers.
 """
 
+import math
 from dataclasses import dataclass
 
 from peers.machine import trainer_memory
@@ -60,6 +61,10 @@ class Needs:
     rung: Rung | None = None
     """The rung that they are for, if the built-in trainer trains all weights."""
     placement: Placement = IN_MEMORY
+    round_written_bytes: int = 0
+    """Written in each round to the files that hold vectors."""
+    without_files_bytes: int = 0
+    """The free memory from which no vector lies in a file, on this rung."""
 
     @property
     def memory_bytes(self) -> int:
@@ -76,6 +81,7 @@ def needs_of(charter: Charter, choices: Choices = _ON_A_CPU) -> Needs:
     trainer = _trainer(charter, choices, rung)
     placement = _placement(charter, choices, trainer)
     vectors = footprint(charter, placement, has_trainer=has_trainer)
+    in_memory = footprint(charter, IN_MEMORY, has_trainer=has_trainer)
     round_bytes, rule = _round_bytes(charter), charter.deadlines
     return Needs(
         parameters=charter.model.parameters,
@@ -89,6 +95,8 @@ def needs_of(charter: Charter, choices: Choices = _ON_A_CPU) -> Needs:
         frozen=holding_of(charter, choices).form if charter.model.is_adapter and has_trainer else None,
         rung=rung if has_trainer and not (choices.own_trainer or charter.model.is_adapter) else None,
         placement=placement,
+        round_written_bytes=vectors.written_bytes,
+        without_files_bytes=math.ceil((_NODE_BYTES + trainer.host_bytes + in_memory.memory_bytes) / _USABLE),
     )
 
 
@@ -110,11 +118,11 @@ def rung_of(charter: Charter, choices: Choices) -> Rung:
         return "float32"
     taken = {rung: _trainer(charter, choices, rung) for rung in rungs}
     if choices.on_accelerator:
-        held = [rung for rung in rungs if taken[rung].accelerator_bytes <= choices.device_bytes]
-        # Lean costs little speed, so float32 must leave room. Streaming costs much, so lean may fill the device.
-        if "lean" in held and taken["float32"].accelerator_bytes > _USABLE * choices.device_bytes:
-            held = [rung for rung in held if rung != "float32"]
-        rungs = tuple(each for each in held if each != "streamed") or ("streamed",)
+        # A rung may fill the device: a trainer whose memory runs out steps down.
+        resident: tuple[Rung, ...] = ("float32", "lean")
+        rungs = tuple(each for each in resident if taken[each].accelerator_bytes <= choices.device_bytes) or (
+            "streamed",
+        )
     # Files wear the disk for as long as the run lasts, which is worse than the lean rung.
     for placement in (IN_MEMORY, IN_FILES):
         for rung in rungs:

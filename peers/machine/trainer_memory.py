@@ -24,6 +24,8 @@ DRIVER_BYTES = 10**9
 """The memory of each accelerator that they take."""
 _CORRECTED_BYTES = 3
 """Of a weight in bf16 with its correction."""
+_STATE_BYTES = 1 + 4 / 256
+"""Of an element of an 8-bit state, with its share of a block's scale."""
 
 
 class Taken(NamedTuple):
@@ -134,8 +136,8 @@ def inner_state_bytes(charter: Charter, choices: Choices, rung: Rung = "float32"
         return adamw  # as many for the sum of gradients, and the gradient that is being added
     is_muon = charter.training.recipe.optimizer == "muon"
     if rung != "float32":
-        shape, of_layers = shape_of(charter.model), 1 if is_muon else 2
-        return of_layers + (2 * HALF_BYTES - of_layers) * shape.outside_layers / max(1, shape.parameters)
+        shape, of_layers = shape_of(charter.model), _STATE_BYTES * (1 if is_muon else 2)
+        return of_layers + (2 * _STATE_BYTES - of_layers) * shape.outside_layers / max(1, shape.parameters)
     of_layers = FLOAT_BYTES if is_muon else 2 if choices.inner_state == "8bit" else adamw
     if charter.model.is_adapter:
         return of_layers

@@ -12,7 +12,7 @@ from peers.machine.accelerator import Device
 from peers.machine.fit import Planned, check_fit
 from peers.models.brought import bring
 from peers.models.hub import cached
-from peers.running import estimate, jurisdiction, public_name
+from peers.running import consent, estimate, jurisdiction, public_name
 from peers.running.checks import read_passport
 from peers.running.options import Options
 from peers.running.screen import Screen
@@ -66,14 +66,14 @@ def enter(
     screen.warn(check_fit(options.folder / CHARTER_NAME, plan))
     for line in estimate.lines(options, charter, found, device, plan):
         screen.say(line)
+    consent.tell(charter, plan, screen)
     for line in public_name.told(options.folder, options.name, found.peer_id, charter):
         screen.say(line)
     if found.reachable is not None:
         screen.reach = found.reachable.how
         if found.reachable.how == "direct":
             node = msgspec.structs.replace(node, seen_host=found.reachable.host)
-    if screen.asks and not typer.confirm("take part?", default=True, err=options.as_json):
-        raise typer.Exit
+    consent.ask(options, charter, plan, screen)
     replace_file(options.folder / INVITE_NAME, [_invite(options).encode()])
     if options.passport is None and charter.admits_volunteers:
         node = msgspec.structs.replace(node, jurisdiction=_jurisdiction(options, charter, screen))

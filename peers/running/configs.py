@@ -26,12 +26,11 @@ from peers.running.options import Options, checkpoint_bytes, memory_limit_bytes,
 from peers.running.screen import Screen
 from peers.running.sinks import parse_sink
 from peers.running.supervisor import Training
-from swarm.charter import files
+from swarm.charter.manifest import Charter
 from swarm.clock import process_began_s, unix_s
-from swarm.errors import CharterError, PolicyError, UsageError
+from swarm.errors import PolicyError
 from swarm.identity.peer_id import PeerId
 from swarm.node.config import ANY_PORT, NodeConfig
-from swarm.node.paths import CHARTER_NAME
 from swarm.sandbox.places import program
 from swarm.sovereignty.attestation import Refused, attest
 from swarm.sovereignty.labels import Label
@@ -127,12 +126,8 @@ def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[T
     return training, device, planned
 
 
-def placed(node: NodeConfig, training: Training, planned: Planned) -> tuple[NodeConfig, Training]:
-    """Both settings for the charter in the state folder. They stay as they are without a readable one."""
-    try:
-        charter = files.read(Path(node.state) / CHARTER_NAME).charter
-    except (CharterError, UsageError):
-        return node, training  # the node fetches it, or reports the error
+def placed(node: NodeConfig, training: Training, planned: Planned, charter: Charter) -> tuple[NodeConfig, Training]:
+    """Both settings with the placement and the ranks that suit this charter."""
     needs = planned.needs(charter)
     if needs.rung == "streamed" and training.devices > 1:
         training = replace(training, devices=1, rung="streamed")

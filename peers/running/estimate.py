@@ -4,13 +4,14 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from peers.machine.accelerator import Device
-from peers.machine.daily import HOME_BPS, Company, Place
+from peers.machine.daily import Company, Place
 from peers.machine.fit import Planned, frozen_in_words
+from peers.machine.wear import HOME_BPS
 from peers.models.frozen_hub import asked_for
 from peers.running import reachability
 from peers.running.messages import how_to_stop, sentences
 from peers.running.options import Options
-from peers.terminal.figures import in_bytes, in_mbit_s
+from peers.terminal.figures import in_bytes, in_mbit_s, in_words
 from swarm.charter.manifest import Charter, Model, Training
 from swarm.node.scouting import Found
 from swarm.printable import printable
@@ -35,9 +36,9 @@ def lines(options: Options, charter: Charter, found: Found, device: Device, plan
         else min(sum(each.bytes for each in charter.data.corpora), options.data_disk * 1e9)
     )
     disk = f"{in_bytes(needs.disk_bytes + text_bytes)} of disk in {options.folder}"
-    shared = f"a shared model of {_count(needs.parameters)} parameters"
+    shared = f"a shared model of {in_words(needs.parameters)} parameters"
     if frozen := charter.model.adapter.frozen_parameters:
-        shared = f"a shared adapter of {_count(needs.parameters)} parameters on {_count(frozen)} frozen ones"
+        shared = f"a shared adapter of {in_words(needs.parameters)} parameters on {in_words(frozen)} frozen ones"
     return (
         f"{charter.run.name}: {shared}; {_others(found)}",
         _AUXILIARY if options.no_trainer else f"this machine will train on {text}, with {several}{device.name}",
@@ -61,7 +62,7 @@ def _frozen(model: Model, found: Found, planned: Planned) -> list[str]:
     """The download of an adapter run's frozen weights, and who will hear of it."""
     if not (model.is_adapter and planned.choices.has_trainer):
         return []
-    weights = f"it adapts {printable(model.origin)}, with {_count(model.adapter.frozen_parameters)} frozen parameters"
+    weights = f"it adapts {printable(model.origin)}, with {in_words(model.adapter.frozen_parameters)} frozen parameters"
     if not (size_bytes := model.adapter.frozen_bytes - planned.frozen_here(model)[0]):
         return [f"{weights}, which seem to be on this machine"]
     source = "other peers"
@@ -112,13 +113,6 @@ def _round_s(training: Training, found: Found, transfer_s: float) -> float:
     by_steps = training.inner_steps * training.batch_size * training.sequence_length
     tokens = training.target_tokens / max(1, found.peers) or by_steps
     return tokens / found.tokens_per_s + transfer_s if found.tokens_per_s else 0.0
-
-
-def _count(number: int) -> str:
-    for unit, of_unit in (("billion", 1e9), ("million", 1e6)):
-        if number >= of_unit:
-            return f"{number / of_unit:.3g} {unit}"
-    return f"{number:,}"
 
 
 def _carried(rate_bps: float) -> str:

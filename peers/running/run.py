@@ -9,13 +9,14 @@ from msgspec.structs import replace
 from peers.machine.fit import check_fit
 from peers.models.brought import bring
 from peers.models.hub import has_weights
-from peers.running import by_invite, configs, pausing, public_name, state_folders, supervisor
+from peers.running import by_invite, configs, consent, pausing, public_name, state_folders, supervisor
 from peers.running.hours import parse_hours
 from peers.running.options import Options
 from peers.running.schedule import Schedule
 from peers.running.screen import Screen
 from swarm import events
 from swarm.charter import files
+from swarm.charter.manifest import Charter
 from swarm.clock import process_s
 from swarm.errors import CharterError, NetworkError, UsageError
 from swarm.identity.key import Identity
@@ -44,7 +45,9 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         if isinstance(stamped.event, events.CharterReady) and not is_compared:  # before the model is downloaded
             is_compared = True
             screen.warn(check_fit(charter, planned))
-            is_outdated = configs.placed(node, training, planned) != (node, training)
+            if rules := _rules(charter):
+                consent.tell(rules, planned, screen)
+                is_outdated = configs.placed(node, training, planned, rules) != (node, training)
         for listener in listeners:
             listener(stamped)
         if is_outdated:
@@ -76,6 +79,9 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
                     screen.say_sandbox(training.sandbox)
         elif charter.exists():
             screen.warn(check_fit(charter, planned))
+            if rules := _rules(charter):
+                consent.tell(rules, planned, screen)
+                consent.ask(options, rules, planned, screen)
         public_name.remember(state, options.name)  # only now has the volunteer agreed
         is_compared = charter.exists()
         if text is not None:
@@ -83,7 +89,8 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         if training.adopted and has_weights(training.adopted) and _trains_all_weights(node, training.hidden):
             bring(training.adopted, state, screen.say)
         ranks = training.devices
-        node, training = configs.placed(node, training, planned)
+        if rules := _rules(charter):
+            node, training = configs.placed(node, training, planned, rules)
         if first is not None and training.devices != ranks:  # its trainer has begun on all devices
             early.close()
             first = scout = None
@@ -93,11 +100,20 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         if schedule.reason_to_rest():
             early.close()  # scout and trainer hold memory that a resting machine should free
             first = None
+        with screen, suppress(_PlannedAnewError):
+            return schedule.run(first, another)
+        rules = files.read(charter).charter
+        node, training = configs.placed(node, training, planned, rules)
+        consent.ask(options, rules, planned, screen)
         with screen:
-            with suppress(_PlannedAnewError):
-                return schedule.run(first, another)
-            node, training = configs.placed(node, training, planned)
             return schedule.run(None, another)
+
+
+def _rules(path: Path) -> Charter | None:
+    """None if the node has yet to fetch the charter, or will report what is wrong with it."""
+    with suppress(CharterError, UsageError):
+        return files.read(path).charter
+    return None
 
 
 def _trains_all_weights(node: NodeConfig, hidden: Sequence[Path]) -> bool:

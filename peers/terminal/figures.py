@@ -24,6 +24,14 @@ def in_time(seconds: float) -> str:
     return f"{seconds / unit_s:,.0f} {name}"
 
 
+def in_words(number: int) -> str:
+    """A large number, such as "1.24 billion"."""
+    for unit, of_unit in (("billion", 1e9), ("million", 1e6)):
+        if number >= of_unit:
+            return f"{number / of_unit:.3g} {unit}"
+    return f"{number:,}"
+
+
 def counted(count: int, noun: str) -> str:
     """A number with its noun, such as "1 shard" or "2,000 shards"."""
     return f"{count:,} {noun}" + "s" * (count != 1)

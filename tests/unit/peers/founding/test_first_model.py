@@ -5,13 +5,15 @@ import json
 import msgspec
 import pytest
 
-from peers.founding.first_model import SHAPES, config_of, needs, with_first_model
+from peers.founding.first_model import SHAPES, config_of, usual_memory_gb, with_first_model
 from peers.founding.recipe import Chosen
 from peers.founding.settings import with_settings
+from peers.machine.fit import described
 from peers.models import model
 from swarm.charter.countries import all_codes
 from swarm.charter.manifest import MEASURED_DEADLINES, Charter
 from swarm.charter.rules import UNNAMED_JURISDICTION, is_jurisdiction
+from swarm.state.placement import IN_MEMORY
 from tests.unit.charter import samples
 
 
@@ -23,13 +25,14 @@ def _draft(words: int) -> Charter:
 
 
 @pytest.mark.parametrize("words", [256, 8_192, 32_000])
-@pytest.mark.parametrize(("gpu_gb", "least"), [(8, 2.8e8), (12, 4.5e8), (24, 1e9)])
+@pytest.mark.parametrize(("gpu_gb", "least"), [(8, 4.5e8), (12, 1e9), (24, 3e9)])
 def test_it_fills_the_card_of_a_gaming_pc(words: int, gpu_gb: int, least: float) -> None:
     charter = with_settings(with_first_model(_draft(words), Chosen(gpu_gb=gpu_gb)), Chosen())
     config = json.loads(charter.model.config_json)
     assert (config["vocab_size"], config["bos_token_id"]) == (words, 3)
-    needed = needs(charter)
-    assert max(needed.accelerator_bytes, needed.memory_bytes) < gpu_gb * 1e9 and needed.parameters > least
+    needed = described(gpu_gb, usual_memory_gb(gpu_gb) / 2).needs(charter)
+    assert needed.accelerator_bytes < gpu_gb * 1e9 and needed.parameters > least
+    assert needed.rung != "streamed" and needed.placement == IN_MEMORY
 
 
 def test_parameters_are_counted_as_transformers_makes_them() -> None:

@@ -61,9 +61,10 @@ def test_large_models_get_larger_chunks(parameters: float, elements: int, chunks
 
 def test_a_founder_is_warned_of_small_cards_and_short_rounds() -> None:
     chosen = Chosen(round_seconds=10, tokens=20 * 10**9)
-    card, link, step = summary.warnings(founded(1e9, chosen), chosen)
-    assert "--gpu-gb 8" in card and "need rounds of 300 s" in link and "lower --batch-size" in step
-    chosen = Chosen(gpu_gb=24, tokens=20 * 10**9)
+    link, step = summary.warnings(founded(1e9, chosen), chosen)
+    assert "too much for --gpu-gb 8" in summary.warnings(founded(3e9, chosen), chosen)[1]
+    assert "need rounds of 300 s" in link and "lower --batch-size" in step
+    chosen = Chosen(tokens=20 * 10**9)
     assert not summary.warnings(founded(1e9, chosen), chosen)
 
 

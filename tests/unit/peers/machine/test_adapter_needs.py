@@ -8,7 +8,8 @@ import msgspec
 import pytest
 
 from peers.doctor.needs import needs as doctor_needs
-from peers.founding.first_model import fits
+from peers.doctor.needs import planned_here
+from peers.founding import machines
 from peers.machine.accelerator import Form
 from peers.machine.adapter_memory import frozen_bytes
 from peers.machine.fit import Planned, check_fit
@@ -16,6 +17,7 @@ from peers.machine.needs import Choices, Holding, holding_of, is_cut, needs_of
 from peers.machine.resources import Room
 from peers.machine.step_memory import shape_of
 from peers.models.frozen import adapted
+from swarm.charter import files
 from swarm.charter.manifest import Adapter, Charter
 from swarm.errors import DeviceError
 from tests.lab.adapter_memory.cases import GPU_BAR_BYTES, LARGE, MEMORY_BAR_BYTES, Case
@@ -51,7 +53,7 @@ def test_an_8_b_llama_fits_a_gaming_pc(has_bf16: bool) -> None:
     needs = needs_of(CHARTER, replace(card(12), has_bf16=has_bf16))
     assert needs.frozen == "nf4" and needs.parameters == 41_943_040
     assert 8 * GB < needs.accelerator_bytes < GPU_BAR_BYTES and needs.memory_bytes < MEMORY_BAR_BYTES
-    assert fits(CHARTER, 12) and not fits(CHARTER, 8)
+    assert not machines.warnings(CHARTER, 12) and machines.warnings(CHARTER, 8)
 
 
 @pytest.mark.parametrize(
@@ -89,7 +91,8 @@ def test_a_refusal_names_what_would_fit(checked: Path) -> None:
 
 
 def test_the_doctor_names_the_form(checked: Path, tmp_path: Path) -> None:
-    needs, findings = doctor_needs(checked, tmp_path, choice="cpu")
+    charter, planned = files.read(checked).charter, planned_here(tmp_path, "cpu")
+    needs, findings = planned.needs(charter), doctor_needs(charter, planned)
     assert needs.frozen is not None and needs.trainer_bytes > 6 * GB
     assert "holds the frozen weights in" in findings[0].found
 

@@ -10,6 +10,7 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.doctor.finding import Verdict
+from peers.doctor.needs import as_typed, planned_here
 from peers.doctor.needs import needs as doctor_needs
 from peers.machine.accelerator import cpu
 from peers.machine.fit import Fit, Planned, check_fit, compare
@@ -146,13 +147,12 @@ def test_votes_on_quality_and_eight_bits_count() -> None:
 
 
 def test_the_doctor_says_what_a_run_needs(tmp_path: Path) -> None:
-    found, findings = doctor_needs(written(tmp_path, large()), tmp_path, link_mbit_s=100)
-    verdicts = {finding.check: finding.verdict for finding in findings}
-    assert "free memory for the run" in verdicts
-    assert verdicts["link speed for the run"] is Verdict.WRONG
+    planned = as_typed(planned_here(tmp_path, "cpu", granted_bytes=2 * BILLION), 100e6, checkpoints=2)
+    findings = doctor_needs(large(), planned)
+    wrong = [finding.check for finding in findings if finding.verdict is Verdict.WRONG and "disk" not in finding.check]
+    assert wrong == ["memory for the run", "link speed for the run"]
     assert findings[-1].found.startswith("1,354 MB each way a round, 108 s at 100 Mbit/s")
-    assert found.parameters == BILLION
-    assert doctor_needs(written(tmp_path, large()), tmp_path, checkpoints=1)[0].disk_bytes < found.disk_bytes
+    assert as_typed(planned, None, checkpoints=1).needs(large()).disk_bytes < planned.needs(large()).disk_bytes
 
 
 def test_a_run_that_cannot_work_is_refused_with_what_would(tmp_path: Path) -> None:

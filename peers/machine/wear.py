@@ -1,0 +1,65 @@
+"""Says on which rung a peer trains, where its vectors lie, and what their files cost its disk. Pure."""
+
+import math
+
+from peers.machine.accelerator import Rung
+from peers.machine.needs import Needs
+from peers.terminal.figures import in_bytes
+from swarm.charter.manifest import Charter
+from swarm.state.placement import IN_MEMORY
+from swarm.state.saves import DAY_S
+
+MUCH_BYTES_A_DAY = 100e9
+"""From here on files wear a home PC's SSD noticeably, so its owner is asked."""
+HOME_BPS = 20e6
+"""The uplink that is assumed where none was measured."""
+_HOW: dict[Rung, str] = {
+    "float32": "all weights lie on the device in float32",
+    "lean": "weights are bf16 with a correction byte, and the optimizer's states have 8 bits",
+    "streamed": "weights lie in memory, and the layers pass through the GPU",
+}
+_NAMES = {"state": "the Shared Base", "residual": "the residual", "update": "the update"}
+
+
+def rung_in_words(rung: Rung) -> str:
+    return f"it trains on the {rung} rung: {_HOW[rung]}"
+
+
+def placement_in_words(needs: Needs) -> str:
+    if needs.placement == IN_MEMORY:
+        return "its vectors lie in memory"
+    *others, last = (name for field, name in _NAMES.items() if getattr(needs.placement, field) == "files")
+    return f"{', '.join(others)} and {last} lie in files" if others else f"{last} lies in a file"
+
+
+def least_round_s(charter: Charter, needs: Needs, link_bps: float | None = None) -> float:
+    """A round lasts as long as the clock says, or else at least as long as the link needs."""
+    return charter.training.round_seconds or needs.round_s(link_bps or HOME_BPS)
+
+
+def file_bytes_a_day(needs: Needs, round_s: float) -> float:
+    return needs.round_written_bytes * DAY_S / round_s
+
+
+def is_heavy(needs: Needs, round_s: float) -> bool:
+    return file_bytes_a_day(needs, round_s) > MUCH_BYTES_A_DAY
+
+
+def wear(needs: Needs, round_s: float) -> str:
+    """The placement, with the writes of its files."""
+    if needs.placement == IN_MEMORY:
+        return placement_in_words(needs)
+    a_day = file_bytes_a_day(needs, round_s)
+    a_year = f", {in_bytes(365 * a_day)} a year, which wears an SSD" if is_heavy(needs, round_s) else ""
+    return f"{placement_in_words(needs)}: up to {in_bytes(a_day)} of writes a day{a_year}"
+
+
+def remedy(needs: Needs) -> str:
+    return f"with {math.ceil(needs.without_files_bytes / 1e8) / 10:,g} GB of memory for the peer, none lies in a file"
+
+
+def lines(needs: Needs, round_s: float) -> list[tuple[str, str]]:
+    """The rung and the placement for the screen, each with its style."""
+    placed = wear(needs, round_s) + ("" if needs.placement == IN_MEMORY else f"; {remedy(needs)}")
+    rung = [] if needs.rung is None else [(rung_in_words(needs.rung), "")]
+    return [*rung, (placed, "yellow" if is_heavy(needs, round_s) else "")]
