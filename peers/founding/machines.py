@@ -45,7 +45,7 @@ def lines(charter: Charter, gpu_gb: float) -> list[str]:
 
 def warnings(charter: Charter, gpu_gb: float) -> list[str]:
     """Where the usual PC with the smallest card cannot train the run, or only at a cost to its disk."""
-    memory_gb, round_s = usual_memory_gb(gpu_gb), charter.training.round_seconds
+    memory_gb = usual_memory_gb(gpu_gb)
     pc = described(gpu_gb, memory_gb)
     needs, whose = pc.needs(charter), f"--gpu-gb {gpu_gb:g} and the usual {memory_gb} GB of memory"
     if pc.fit(charter) is Fit.TOO_SMALL:
@@ -53,7 +53,7 @@ def warnings(charter: Charter, gpu_gb: float) -> list[str]:
             f"a PC needs {in_bytes(needs.accelerator_bytes)} on its GPU and {in_bytes(needs.memory_bytes)} of "
             f"memory, too much for {whose}: take a smaller model, or plan for larger machines"
         ]
-    if wear.is_heavy(needs, round_s):
+    if wear.is_heavy(needs, round_s := wear.least_round_s(charter, needs)):
         return [f"with {whose}, {wear.wear(needs, round_s)}: `join` asks its owner; a smaller model needs no files"]
     return []
 
