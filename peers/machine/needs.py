@@ -119,10 +119,8 @@ def rung_of(charter: Charter, choices: Choices) -> Rung:
     taken = {rung: _trainer(charter, choices, rung) for rung in rungs}
     if choices.on_accelerator:
         # A rung may fill the device: a trainer whose memory runs out steps down.
-        resident: tuple[Rung, ...] = ("float32", "lean")
-        rungs = tuple(each for each in resident if taken[each].accelerator_bytes <= choices.device_bytes) or (
-            "streamed",
-        )
+        held: list[Rung] = [each for each in rungs[:-1] if taken[each].accelerator_bytes <= choices.device_bytes]
+        rungs = tuple(held) or rungs[-1:]
     # Files wear the disk for as long as the run lasts, which is worse than the lean rung.
     for placement in (IN_MEMORY, IN_FILES):
         for rung in rungs:
