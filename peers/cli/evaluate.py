@@ -3,7 +3,6 @@
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -99,7 +98,10 @@ def evaluate(
         code_of(jurisdiction, "--jurisdiction")  # refused also if no policy asks for it
     files, accounting = ([], None) if text is None else find_text(text, field, jurisdiction, warn)
     wanted = find_tasks(tasks, jurisdiction, warn) if tasks else None
-    with ended_by_signals(), Doing() as doing, TemporaryDirectory(prefix="tapestry-eval-") as scratch:
+
+    from peers.machine.temporary import temporary_folder
+
+    with ended_by_signals(), Doing() as doing, temporary_folder("tapestry-eval-") as scratch:
         from peers.export.eval_loss import held_out
         from peers.export.opened import open_model
         from peers.export.source import Fetcher

@@ -82,12 +82,13 @@ def write(
 def verify(bundle: Bundle, run_id: RunId, witness: Witness = None, json: JsonFlag = False) -> None:
     """Check a bundle with nothing else at hand but the run id. Exit 1 with the file that does not hold.
 
-    It is unpacked into a temporary folder (TMPDIR) meanwhile.
+    It is unpacked into a temporary folder meanwhile: TMPDIR, or /var/tmp if that is memory.
     """
     from peers.leaving.check import check_bundle
+    from peers.machine.temporary import temporary_folder
 
     witnesses = [arguments.existing_file(each, "--witness") for each in witness or ()]
-    with ended_by_signals(), _checking(), TemporaryDirectory(prefix="tapestry-exit-") as scratch:
+    with ended_by_signals(), _checking(), temporary_folder("tapestry-exit-") as scratch:
         found = check_bundle(bundle, _run_id(run_id), witnesses, Path(scratch))
     _show(found, {"bundle": str(bundle)}, found.text, as_json=json)
 

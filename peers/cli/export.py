@@ -73,6 +73,7 @@ def export(
             verified = fetcher.base(found, round_number)
             if form != "peft":
                 fetcher.frozen(found, verified)
+            wanted.check(verified.run)  # again: the base may lie on this disk by now
             wanted.write(verified, new, doing.say)
     except KeyboardInterrupt:
         if out.exists():

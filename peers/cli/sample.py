@@ -7,7 +7,6 @@ import secrets
 import sys
 from dataclasses import asdict
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Annotated
 
 import typer
@@ -48,7 +47,10 @@ def sample(
     if re.search("[\ud800-\udfff]", prompt):
         raise UsageError("the prompt is not UTF-8 text: set the terminal to UTF-8")
     seed, warn = secrets.randbits(32) if seed is None else seed, Warnings()
-    with ended_by_signals(), Doing() as doing, TemporaryDirectory(prefix="tapestry-sample-") as scratch:
+
+    from peers.machine.temporary import temporary_folder
+
+    with ended_by_signals(), Doing() as doing, temporary_folder("tapestry-sample-") as scratch:
         from peers.export.opened import open_model
         from peers.export.sampling import Sampling, write_text
         from peers.export.source import Fetcher

@@ -19,18 +19,16 @@ from peers.lineage.base import longest_in
 from peers.lineage.history import read_run, run_in
 from peers.models.adapter_folder import frozen_named_in, on_frozen, read_adapter
 from peers.models.byte_tokenizer import write_tokenizer
-from peers.models.card import CHARTER_COPY, hub_repository, read_place
+from peers.models.card import CHARTER_COPY, read_place
 from peers.models.files import ADAPTER_CONFIG_NAME, files_of, frozen_of
 from peers.models.frozen import load_frozen
-from peers.models.frozen_files import downloaded, require_frozen
-from peers.models.hub import cached, has_weights
+from peers.models.frozen_files import require_frozen
 from peers.models.locate import resolve
 from peers.models.weights import load_model, model_with, with_settings
 from swarm.charter.manifest import Model
 from swarm.errors import ModelError, UsageError
 from swarm.net.invite import Invite
 from swarm.node.paths import CHARTER_NAME
-from swarm.printable import printable
 from swarm.state.run import Run
 from swarm.state.shared_base import EXPORT
 
@@ -120,21 +118,12 @@ def _frozen_for(folder: Path, model: Model, state: Path | None) -> Path:
     named = frozen_named_in(folder)
     try:
         # Unlike `Path.is_dir`, this takes a name that is too long as missing.
-        return require_frozen(Path(named), model) if os.path.isdir(named) else find_frozen(model)  # noqa: PTH112
+        return require_frozen(Path(named), model) if os.path.isdir(named) else frozen_of(None, model)  # noqa: PTH112
     except (ModelError, UsageError) as error:
         raise ModelError(
             f"the adapter needs its frozen model ({error}): write that model's folder as base_model_name_or_path "
             f"into {folder / ADAPTER_CONFIG_NAME}"
         ) from None
-
-
-def find_frozen(model: Model) -> Path:
-    """The verified frozen weights from this user's caches, or from the hub. Raises ModelError or UsageError."""
-    if (kept := downloaded(model)) is not None and has_weights(kept):
-        return require_frozen(kept, model)
-    if not hub_repository(model.origin):
-        raise ModelError(f"{printable(model.origin)} is not on the hub")
-    return require_frozen(cached(model.origin) or resolve(model.origin).folder, model)
 
 
 def _require_config(run: Run) -> None:

@@ -7,22 +7,23 @@ from pathlib import Path
 
 import numpy as np
 
-from peers.export.opened import Opened, find_frozen
+from peers.export.opened import Opened
 from peers.export.source import Fetcher, read_source
 from peers.models import hub, locate
 from peers.models.adapter_folder import on_frozen
 from peers.models.card import hub_repository
 from peers.models.files import frozen_of
 from peers.models.frozen_files import require_frozen
-from peers.models.model import build, load_vector
-from peers.models.weights import flat, load_model
+from peers.models.model import initial_state, load_vector, new_base
+from peers.models.state0_file import new_state0
+from peers.models.weights import load_each, outline_of
 from swarm.errors import ModelError, TapestryError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.net.invite import Invite
 from swarm.node.address_book import AddressBook
 from swarm.node.paths import CHARTER_NAME
 from swarm.node.way_in import in_turn
-from swarm.state.resume import read_state_zero, state_zero
+from swarm.state.resume import leaves_of_zero, read_state_zero
 from swarm.state.run import Run
 from swarm.state.store import snapshot_rounds
 from swarm.vector.grid import Readable
@@ -65,7 +66,7 @@ def _way_to_frozen(opened: Opened, run: Run, given: str | None, fetcher: Fetcher
     fetcher.say("looking for the frozen model, which is round 0")
     if given is None:
         try:
-            frozen = find_frozen(model)
+            frozen = frozen_of(None, model)
         except TapestryError as error:
             return f"round 0 is not scored ({error}): give --round0 with the frozen model, a state folder or an invite"
     elif (source := read_source(given)) is None:
@@ -103,7 +104,7 @@ def _given(run: Run, text: str, fetcher: Fetcher) -> Readable:
     elif source is not None:
         base_N = fetcher.base(source, 0).base_N
     else:
-        base_N = flat(load_model(locate.resolve(text).folder))
+        base_N = _adopted(locate.resolve(text).folder, fetcher)
     return _verified(run, base_N, f"--round0 {text}")
 
 
@@ -113,17 +114,33 @@ def _places(run: Run, source: Path | Invite | None, fetcher: Fetcher) -> Iterato
     if isinstance(source, Path) and 0 in snapshot_rounds(source):
         yield "the state folder", lambda: fetcher.base(source, 0).base_N
     if not (model.origin or model.checkpoint_digest):
-        yield "the usual seed", lambda: flat(build(model.config_json))
+        yield "the usual seed", lambda: _seeded(run, fetcher)
     is_on_hub = bool(hub_repository(model.origin))
     cached = hub.cached(model.origin) if is_on_hub else None
     if cached is not None:
-        yield model.origin, lambda: flat(load_model(cached))
+        yield model.origin, lambda: _adopted(cached, fetcher)
     if isinstance(source, Invite):
         yield "the run's nodes", lambda: fetcher.base(source, 0).base_N
     if is_on_hub and cached is None:
-        yield model.origin, lambda: flat(load_model(locate.resolve(model.origin).folder))
+        yield model.origin, lambda: _adopted(locate.resolve(model.origin).folder, fetcher)
     if isinstance(source, Path) and (met := _peers_met(run, source)).addresses:
         yield "the run's peers", lambda: fetcher.as_stranger(met, 0).base_N
+
+
+def _seeded(run: Run, fetcher: Fetcher) -> Readable:
+    """In a file that loses its name at once: the model that is scored takes the memory."""
+    charter = run.charter
+    with new_state0(fetcher.scratch / _STATE0_NAME) as file:
+        return initial_state(charter.model.config_json, 0, charter.outer, charter.reduce, file.room, fetcher.say).base
+
+
+def _adopted(folder: Path, fetcher: Fetcher) -> Readable:
+    """In a file, as `_seeded`."""
+    outline = outline_of(folder)
+    with new_state0(fetcher.scratch / _STATE0_NAME) as file:
+        base_N, take = new_base(outline.parameters, file.room, fetcher.say)
+        load_each(folder, outline, take)
+    return base_N
 
 
 def _peers_met(run: Run, state: Path) -> Invite:
@@ -133,6 +150,6 @@ def _peers_met(run: Run, state: Path) -> Invite:
 
 
 def _verified(run: Run, base_N: Readable | None, place: str) -> Readable:
-    if base_N is None or state_zero(run, base_N) is None:
+    if base_N is None or leaves_of_zero(run, base_N) is None:
         raise ModelError(f"{place} gives other weights than those that the run began with")
     return base_N

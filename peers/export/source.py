@@ -77,7 +77,7 @@ class Fetcher:
         if isinstance(source, Path):
             self.check(read_run(require_state(source), None))
             self.say("verifying the run's records and the model, from the charter on")
-            return verify_base(source, round_number)
+            return verify_base(source, round_number, self.say)
         self.say("looking for the run")
         joined = None if self.identity is not None else _joined(source.run_id)
         if joined is None:

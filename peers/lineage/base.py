@@ -41,7 +41,7 @@ class Verified:
     """The state folder that proves it, or the folder with the charter and the files from a visit."""
 
 
-def verify_base(source: Path, round_number: int | None) -> Verified:
+def verify_base(source: Path, round_number: int | None, say: Callable[[str], None] = lambda text: None) -> Verified:
     """The base of a state folder, or of the model folder in it, after a round (None: the last round on record).
 
     Raises:
@@ -63,7 +63,7 @@ def verify_base(source: Path, round_number: int | None) -> Verified:
             "Give the state folder of a peer, which holds the charter and the signed records"
         )
     run = read_run(state, None)
-    steps, base_N = proven_base(run, state, round_number)
+    steps, base_N = proven_base(run, state, round_number, say)
     mark = steps[-1].after if steps else Mark.genesis(run)
     if is_export and not holds_base(source, run, base_N, state):
         raise ModelError(
@@ -72,7 +72,9 @@ def verify_base(source: Path, round_number: int | None) -> Verified:
     return Verified(run, mark, base_N, state)
 
 
-def proven_base(run: Run, state: Path, round_number: int | None) -> tuple[list[Step], Readable]:
+def proven_base(
+    run: Run, state: Path, round_number: int | None, say: Callable[[str], None] = lambda text: None
+) -> tuple[list[Step], Readable]:
     """The verified rounds up to one (None: the last), and their base, float32 [N]. Raises as `verify_base`.
 
     A running peer removes files meanwhile. So a failure counts only if the folder has not changed.
@@ -85,7 +87,7 @@ def proven_base(run: Run, state: Path, round_number: int | None) -> tuple[list[S
             raise StateError(f"the records in {state} end at round {last}")
         try:
             steps = list(walk(run, state, wanted))
-            base_N = restore(run, state, steps)
+            base_N = restore(run, state, steps, say)
             if base_N is None:
                 raise StateError(f"no checkpoint in {state} leads to round {wanted}: {_others(checkpoints)}")
             return steps, base_N

@@ -6,12 +6,14 @@ files with the names below reach a model folder, and none of them is code.
 
 import re
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from peers.data.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, tokenizer_of
-from peers.models.frozen_files import MISSING, fault_of, places
-from peers.models.hub import CONFIG_NAME, weight_names
+from peers.models.frozen_files import MISSING, downloaded, fault_of, in_cache, places, require_frozen
+from peers.models.hub import CONFIG_NAME, has_weights, pinned, weight_names
+from peers.models.locate import resolve
 from swarm.charter.manifest import Model
 from swarm.charter.rules import MAX_ORIGIN_CHARACTERS
 from swarm.corpora import desk, frozen, model_files
@@ -81,9 +83,7 @@ def await_files(node: "TrainerEnd", state: Path, model: Model) -> Path:
     Raises:
         NetworkError: the node ended first.
     """
-    while not desk.has_model_files(state / SCRATCH_NAME):
-        if node.has_word(_LOOK_EVERY_S):
-            raise NetworkError("the node ended before the model's files were here")
+    _await(node, desk.has_model_files, state, "the model's files")
     folder = state / model_files.FOLDER_NAME
     return folder if model.files_digest else folder / TOKENIZER_FOLDER
 
@@ -94,19 +94,30 @@ def await_frozen(node: "TrainerEnd", state: Path, model: Model) -> Path:
     Raises:
         NetworkError: the node ended first.
     """
-    while not desk.has_frozen(state / SCRATCH_NAME):
-        if node.has_word(_LOOK_EVERY_S):
-            raise NetworkError("the node ended before the frozen weights were here")
+    _await(node, desk.has_frozen, state, "the frozen weights")
     folder = frozen.folder_in(state, model.adapter)
     return _closed(folder.path, folder)
 
 
-def frozen_of(state: Path, model: Model) -> Path:
+def _await(node: "TrainerEnd", are_here: Callable[[Path], bool], state: Path, what: str) -> None:
+    while not are_here(state / SCRATCH_NAME):
+        if node.has_word(_LOOK_EVERY_S):
+            raise NetworkError(f"the node ended before {what} were here")
+
+
+def frozen_of(state: Path | None, model: Model) -> Path:
     """The verified folder with the frozen weights: below a state folder, or else in a cache of this user.
 
+    Without a state folder only their digest is known, and they come from the hub if no cache has them.
+
     Raises:
-        ModelError: they are missing or changed.
+        ModelError, UsageError: they are missing or changed.
     """
+    if state is None:
+        kept = next(filter(has_weights, filter(None, (downloaded(model), in_cache(model)))), None)
+        if kept is None and not pinned(model.origin):
+            raise ModelError(f"{printable(model.origin)} is not on the hub")
+        return require_frozen(kept or resolve(model.origin).folder, model)
     folder, faults = frozen.folder_in(state, model.adapter), list[str]()
     for place in places(state, model):
         if not (fault := next(filter(None, (fault_of(place / file.name, file) for file in folder.files)), "")):

@@ -4,12 +4,15 @@ import asyncio
 import resource
 import shutil
 import signal
+import tempfile
 from contextlib import suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
 import numpy as np
+import psutil
 import pytest
 import torch
 from huggingface_hub.repocard import metadata_load
@@ -20,12 +23,15 @@ from peers.build.begin import put_base
 from peers.build.card import model_card as build_card
 from peers.cli.long_work import ended_by_signals
 from peers.export.source import run_until_signal
-from peers.lineage import base
+from peers.lineage import base, replay
 from peers.lineage.base import verify_base
+from peers.machine import cgroup, temporary
 from peers.models.card import model_card
 from peers.models.weights import flat, load_model
+from swarm.errors import StateError
 from swarm.state.chain import Mark
 from swarm.state.run import Run
+from swarm.vector.stored import StoredVector
 from tests.simulation import make_charter
 from tests.unit.peers.build.ground import ROUNDS
 from tests.unit.peers.build.records import record, stage
@@ -37,7 +43,7 @@ from tests.unit.peers.lineage.folders import ME
 def test_an_export_is_the_base_in_its_original_dtype(adopted: Path, exported: Path, checkpoint: Path) -> None:
     assert AutoModelForCausalLM.from_pretrained(exported).dtype == torch.bfloat16
     verified = verify_base(adopted, None)
-    assert np.array_equal(flat(load_model(exported)), torch.tensor(verified.base_N).bfloat16().float())
+    assert np.array_equal(flat(load_model(exported)), torch.tensor(verified.base_N[:]).bfloat16().float())
     for name in ("LICENSE", "chat_template.jinja", "generation_config.json", "tokenizer.json"):
         assert (exported / name).read_bytes() == (checkpoint / name).read_bytes()
     matter: Any = metadata_load(exported / "README.md")
@@ -49,8 +55,34 @@ def test_an_export_is_the_base_in_its_original_dtype(adopted: Path, exported: Pa
 def test_an_earlier_round_in_float32_leaves_the_state_folder_alone(adopted: Path, tmp_path: Path) -> None:
     before = {path: path.stat().st_mtime_ns for path in (adopted, *adopted.rglob("*"))}
     assert told("export", adopted, "--out", tmp_path / "m", "--round", 1, "--dtype", "float32")["round"] == 1
-    assert np.array_equal(flat(load_model(tmp_path / "m")), verify_base(adopted, 1).base_N)
+    assert np.array_equal(flat(load_model(tmp_path / "m")), verify_base(adopted, 1).base_N[:])
     assert before == {path: path.stat().st_mtime_ns for path in (adopted, *adopted.rglob("*"))}
+
+
+def test_a_large_state_is_replayed_in_files_and_never_in_a_tmp_that_is_memory(
+    adopted: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wanted_N = verify_base(adopted, 1).base_N[:]
+    memory, disk = tmp_path / "tmp", tmp_path / "var"
+    memory.mkdir()
+    disk.mkdir()
+    mounts = [SimpleNamespace(mountpoint="/", fstype="ext4"), SimpleNamespace(mountpoint=str(memory), fstype="tmpfs")]
+    monkeypatch.setattr(psutil, "disk_partitions", lambda all: mounts)
+    monkeypatch.setattr(tempfile, "tempdir", str(memory))
+    monkeypatch.setattr(temporary, "_FOR_LARGE_FILES", disk)
+    monkeypatch.setattr(replay, "_IN_MEMORY_BYTES", 0)
+    with temporary.temporary_folder("fetch-") as scratch:
+        assert Path(scratch).parent == disk
+    base_N = verify_base(adopted, 1).base_N
+    assert isinstance(base_N, StoredVector) and base_N.version.store.slots.is_on_disk
+    assert np.array_equal(base_N[:], wanted_N) and not any(disk.iterdir())
+
+    full = shutil.disk_usage(disk)._replace(free=0)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: full)
+    assert np.array_equal(verify_base(adopted, 1).base_N[:], wanted_N), "in memory, then"
+    monkeypatch.setattr(cgroup.Memory, "free_bytes", lambda self: 0)
+    with pytest.raises(StateError, match="set TMPDIR"):
+        verify_base(adopted, 1)
 
 
 def test_byte_tokens_get_a_tokenizer(of_bytes: Path, tmp_path: Path) -> None:
