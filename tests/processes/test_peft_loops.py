@@ -60,7 +60,7 @@ def test_the_example_trains_on_nf4_in_a_sandbox_and_leaves_the_shared_adapter(ru
     assert peer.end() == 0 and peer.round == 2, peer.stderr
     verified = verify_base(peer.state, None)
     assert holds_base(peer.state / "shared-base", verified.run, verified.base_N, peer.state)
-    assert (verified.base_N != verify_base(peer.state, 1).base_N).any()
+    assert (verified.base_N[:] != verify_base(peer.state, 1).base_N[:]).any()
 
 
 @LAB
@@ -91,7 +91,7 @@ def test_a_loop_in_its_own_process_ends_with_the_shared_adapter(run: Run, kind: 
         assert loop.end() == 0, loop.stderr
     finally:
         loop.kill()
-    assert loop.stdout.count(hashlib.sha256(verify_base(state, 2).base_N).hexdigest()) == (1 if is_alone else 2)
+    assert loop.stdout.count(hashlib.sha256(verify_base(state, 2).base_N[:]).hexdigest()) == (1 if is_alone else 2)
     assert (state / "frozen" / "config.json").exists() != is_alone
 
 
