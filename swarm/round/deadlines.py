@@ -37,7 +37,7 @@ class Phase(StrEnum):
     SCORE = "score"
     """From the leader's question about a candidate base to its proposal."""
     VOTE = "vote"
-    """From the proposal to the certificate."""
+    """From the proposal to the certificate, plus the leader's own outer step."""
 
 
 HEADROOM = 2.0

@@ -20,11 +20,12 @@ from swarm.round.handover import NOT_NEEDED, rest
 from swarm.round.joining import sealed_join
 from swarm.round.objecting import hear_members
 from swarm.round.outcome import Aborted, InDoubt, Offer, Outcome
-from swarm.round.quality import own_word, recompute, spread
+from swarm.round.quality import own_word, spread
 from swarm.round.ruling import ask_documents, told_documents
 from swarm.round.seats import HEARTBEAT_S
-from swarm.round.shared_steps import Candidate, ComputedState, begin_reduction, candidate, commit, reduce, vote
+from swarm.round.shared_steps import Candidate, begin_reduction, candidate, commit, reduce, vote
 from swarm.round.spreading import fetched, pass_on
+from swarm.round.successors import EarlyStep
 from swarm.round.timer import grace_s
 from swarm.state.records import VALUE_LEFT_OUT, Record, stated_weights, value_digest, with_roster
 from swarm.state.roster import read_join, read_roster
@@ -67,7 +68,7 @@ class _Follower:
         self._reducing_since_s = 0.0
         self._scoring: asyncio.Task[None] | None = None
         self._asked_s: float | None = None
-        self._scored: ComputedState | None = None
+        self._early_step: EarlyStep | None = None
         self._roster: tuple[wire.Sealed, tuple[int, ...]] | None = None
         """The roster that this attempt's leader has closed, and the weights that follow from it."""
         self._held: Candidate | None = None
@@ -110,7 +111,7 @@ class _Follower:
 
     def close(self) -> None:
         self._stream.close()
-        for task in (self._reducing, self._scoring):
+        for task in (self._reducing, self._scoring, self._early_step):
             if task is not None:
                 task.cancel()
 
@@ -143,6 +144,8 @@ class _Follower:
             case wire.Propose(proposal, value):
                 return await self._vote(proposal, value)
             case wire.Committed(record):
+                if self._early_step is not None:
+                    self._early_step.cancel()  # it has ended, unless no proposal came
                 return await commit(self._ctx, self._completed(record), self._held, [self._ballot.leader])
             case wire.RestartsAre(documents):
                 self._ctx.told_restarts(documents)
@@ -196,6 +199,7 @@ class _Follower:
         # Twice, since an owner may fail at its deadline and its heir then reduces its chunks anew.
         self._until_s = now_s + 2 * reduction.limit_s + ctx.limit_s(Phase.VOTE, self._ballot.attempt)
         self._reducing = asyncio.create_task(_quiet_reduce(ctx, reduction))
+        self._early_step = EarlyStep(ctx, reduction, self._reducing)
         self._reducing_since_s = now_s
         return None
 
@@ -211,8 +215,10 @@ class _Follower:
 
     async def _say_quality(self, asked: wire.AskQuality) -> None:
         await self._await_results()
-        self._scored = await recompute(self._ctx, asked)
-        word = await own_word(self._ctx, self._scored, asked.candidate)
+        # Missing results are not fetched for scoring: they come by digest once there is a proposal.
+        own = None if self._early_step is None else await self._early_step.on(asked.chunk_digests)
+        is_same = own is not None and own.successor.state_digest == asked.candidate
+        word = await own_word(self._ctx, own if is_same else None, asked.candidate)
         spread(self._ctx, word, self._ballot.leader)
         with suppress(StreamLostError):
             await self._stream.send(word.frame, word.permit)
@@ -264,7 +270,7 @@ class _Follower:
         await self._await_results()
         if self._reducing is not None:
             self._reducing.cancel()  # the leader holds every result: what is missing here comes by digest
-        self._held = await candidate(ctx, encoded, [self._ballot.leader], self._scored)
+        self._held = await candidate(ctx, encoded, [self._ballot.leader], self._early_step)
         sealed_vote = await vote(ctx, self._ballot, self._held)
         if sealed_vote is None:
             return Aborted("this peer has promised a later attempt")

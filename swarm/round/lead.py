@@ -29,7 +29,8 @@ from swarm.round.outcome import Aborted, InDoubt, Offer, Outcome
 from swarm.round.quality import put_to_members
 from swarm.round.reproposing import to_propose_again
 from swarm.round.seats import LOOK_S_PER_GUEST, Guest
-from swarm.round.shared_steps import Candidate, ComputedState, begin_reduction, candidate, commit, hold, reduce, vote
+from swarm.round.shared_steps import Candidate, begin_reduction, candidate, commit, hold, reduce, vote
+from swarm.round.successors import ComputedState
 from swarm.round.witnesses import ask_vote
 from swarm.state.committee import Service, service_after
 from swarm.state.electorate import Electorate
@@ -80,6 +81,7 @@ class _Leader:
         self._told: set[Guest] = set()
         """Guests that have this attempt's roster, so that a proposal need not repeat it."""
         self.has_voted = False
+        self._step_s = 0.0
         self._watching: asyncio.Task[None] | None = None
 
     async def run(self) -> Outcome:
@@ -210,7 +212,9 @@ class _Leader:
         encoded = [result.data for result in results]
         digests = tuple(digest for chunk in chunks if (digest := reduction.results.digest(chunk)) is not None)
         await hardware.ensure_intact(ctx)
+        began_s = monotonic_s()
         successor = await successors.compute(ctx, encoded, roster.effective_peers(contributors))
+        self._step_s = monotonic_s() - began_s
         scored = ComputedState(digests, encoded, successor)
         verdict = await put_to_members(ctx, roster, self._forming.guests, scored)
         value = msgspec.structs.replace(
@@ -286,7 +290,8 @@ class _Leader:
             if left_s <= 0 or not await ctx.seats.changed.wait_within(left_s):
                 return InDoubt("too few votes came back in time")
             await asyncio.sleep(LOOK_S_PER_GUEST * len(guests))
-        ctx.book.observe(Phase.VOTE, monotonic_s() - began_s)
+        # The deadline must leave room for a voter whose outer step begins only at the proposal.
+        ctx.book.observe(Phase.VOTE, self._step_s + monotonic_s() - began_s)
         voters = sorted(electorate.voters & votes.keys())
         counted = voters if electorate.may_thin else electorate.first_quorum(voters)
         certificate = tuple(votes[peer] for peer in counted)

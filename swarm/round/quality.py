@@ -21,12 +21,11 @@ from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.round import successors
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.seats import Guest
-from swarm.round.shared_steps import ComputedState
 from swarm.round.spreading import tell_all
+from swarm.round.successors import ComputedState
 from swarm.sovereignty.gate import Denied
 from swarm.sovereignty.permit import Permit
 from swarm.state.head import Successor, unchanged
@@ -54,21 +53,6 @@ async def put_to_members(ctx: Context, roster: Roster, guests: Sequence[Guest], 
     found = tally_of(ctx.run, roster, votes, base=ctx.head.state_digest, candidate=candidate)
     successor = unchanged(ctx.head) if found.is_rejected else held.successor
     return Verdict(candidate, votes, found.is_rejected, successor)
-
-
-async def recompute(ctx: Context, asked: wire.AskQuality) -> ComputedState | None:
-    """The follower's candidate, from its own reduction's results; None if they differ from the leader's.
-
-    Missing results are not fetched for scoring. The follower gets them by digest once there is a proposal.
-    """
-    reduction = ctx.reduction
-    chunks = range(ctx.run.grid.chunks)
-    if reduction is None or asked.chunk_digests != tuple(reduction.results.digest(chunk) for chunk in chunks):
-        return None
-    results = [reduction.results[chunk].data for chunk in chunks]
-    peers = reduction.roster.effective_peers([reduction.results[chunk].contributors for chunk in chunks])
-    successor = await successors.compute(ctx, results, peers)
-    return None if successor.state_digest != asked.candidate else ComputedState(asked.chunk_digests, results, successor)
 
 
 @dataclass(frozen=True)

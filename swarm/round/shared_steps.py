@@ -20,6 +20,7 @@ from swarm.round.deadlines import reduce_limit_s
 from swarm.round.outcome import Committed, Offer
 from swarm.round.results import complete, helpers_in
 from swarm.round.spreading import are_many, pass_on
+from swarm.round.successors import EarlyStep
 from swarm.state.chain import keep
 from swarm.state.committee import refused, unproven
 from swarm.state.head import Successor, unchanged
@@ -34,15 +35,6 @@ class Candidate:
     encoded: bytes
     digest: bytes
     value: Value
-    results: Sequence[Buffer]
-    successor: Successor
-
-
-@dataclass(frozen=True)
-class ComputedState:
-    """A state that was computed for scoring, so that a vote for it need not compute it again."""
-
-    chunk_digests: tuple[bytes, ...]
     results: Sequence[Buffer]
     successor: Successor
 
@@ -99,11 +91,12 @@ async def reduce(ctx: Context, reduction: Reduction) -> None:
 
 
 async def candidate(
-    ctx: Context, encoded: bytes, holders: Sequence[PeerId], scored: ComputedState | None = None
+    ctx: Context, encoded: bytes, holders: Sequence[PeerId], early: EarlyStep | None = None
 ) -> Candidate:
     """Checks a value, gets its missing results, and computes the state that it leads to.
 
-    A rejected or empty value needs no results and leaves the state as it is. `scored` was computed for scoring.
+    A rejected or empty value needs no results and leaves the state as it is.
+    `early` is a follower's step on its own results, which saves a second one if the value has the same.
 
     Raises:
         ProtocolError: the value does not follow this head, or leads to another state than it says.
@@ -116,25 +109,12 @@ async def candidate(
     if value.keeps_base:
         return Candidate(encoded, digest, value, (), unchanged(ctx.head))
     peers = roster.effective_peers(value.contributors)
-    if (
-        scored is not None
-        and (scored.chunk_digests, scored.successor.peers) == (value.chunk_digests, peers)
-        and (scored.successor.state_digest, scored.successor.ranges) == (value.state_digest, value.ranges)
-    ):
-        return Candidate(encoded, digest, value, scored.results, scored.successor)
-    if ctx.run.charter.is_clocked:
-        first = 0 if are_many(run, len(roster.seats)) else 1  # all late peers of a large run would ask the same one
-        holders = [*holders[:first], *helpers_in(roster, ctx.me), *holders[first:]]
-    results = await complete(
-        run=run,
-        value=value,
-        digest=digest,
-        reduction=ctx.reduction,
-        archive=ctx.archive,
-        caller=ctx.caller,
-        holders=holders,
-    )
-    successor = await successors.compute(ctx, results, peers)
+    own = None if early is None else await early.on(value.chunk_digests)
+    if own is not None and own.successor.peers == peers:
+        results, successor = own.results, own.successor
+    else:
+        results = await _results_of(ctx, value, digest, roster, holders)
+        successor = await successors.compute(ctx, results, peers)
     if successor.state_digest != value.state_digest:
         successor = await hardware.compute_again(ctx, value, results, successor)
     if successor.state_digest != value.state_digest:
@@ -149,6 +129,24 @@ async def candidate(
     if successor.ranges != value.ranges:
         raise ProtocolError(f"round {value.round} leads to other ranges of secure sums here than at its leader")
     return Candidate(encoded, digest, value, results, successor)
+
+
+async def _results_of(
+    ctx: Context, value: Value, digest: bytes, roster: Roster, holders: Sequence[PeerId]
+) -> list[Buffer]:
+    run = ctx.run_of(value)
+    if ctx.run.charter.is_clocked:
+        first = 0 if are_many(run, len(roster.seats)) else 1  # all late peers of a large run would ask the same one
+        holders = [*holders[:first], *helpers_in(roster, ctx.me), *holders[first:]]
+    return await complete(
+        run=run,
+        value=value,
+        digest=digest,
+        reduction=ctx.reduction,
+        archive=ctx.archive,
+        caller=ctx.caller,
+        holders=holders,
+    )
 
 
 async def hold(ctx: Context, held: Candidate) -> None:

@@ -1,5 +1,6 @@
 """A flipped bit in a leader or a follower stops nobody: the machine is named, and repairs itself."""
 
+import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -7,6 +8,7 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.clock import monotonic_s
 from swarm.state.head import Head, Successor, foresee
 from swarm.state.run import Run
 from tests.simulated.home import ROUND_S, context, counted, end, flip_bit, home_run, more_rounds, voters
@@ -65,6 +67,28 @@ def test_a_leader_that_is_always_wrong_stops_nobody(monkeypatch: pytest.MonkeyPa
         await end(sim)
 
     run_virtual(main())
+
+
+def test_followers_take_their_one_outer_step_while_the_leader_takes_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    began_s: dict[int, list[float]] = {}
+    step_s = 1.0
+
+    async def slowly(run: Run, head: Head, results: Sequence[bytes], peers: Sequence[float]) -> Successor:
+        began_s.setdefault(head.round, []).append(monotonic_s())
+        await asyncio.sleep(step_s)
+        return await foresee(run, head, results, peers)
+
+    async def main() -> None:
+        sim = Simulation(make_charter(3))
+        for number in range(3):
+            await sim.start(number)
+        await sim.until_round(4)
+        await end(sim)
+
+    monkeypatch.setattr("swarm.round.successors.foresee", slowly)
+    run_virtual(main())
+    for times_s in (began_s[1], began_s[2]):
+        assert len(times_s) == 3 and max(times_s) - min(times_s) < step_s, times_s
 
 
 def test_a_lone_peer_computes_twice(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -19,7 +19,7 @@ from swarm.round import lead, quality, reproposing
 from swarm.round.context import Context
 from swarm.round.quality import Verdict
 from swarm.round.seats import Guest
-from swarm.round.shared_steps import ComputedState
+from swarm.round.successors import ComputedState
 from swarm.sovereignty.gate import InForce
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
