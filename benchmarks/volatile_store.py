@@ -63,6 +63,10 @@ class VolatileStore:
         kept_round, kept_digest, data = self._results
         return bytes(data[offset]) if (kept_round, kept_digest) == (round_number, digest) else None
 
+    def map_results(self, round_number: int, digest: bytes) -> Buffer | None:
+        kept_round, kept_digest, data = self._results
+        return b"".join(data.values()) if (kept_round, kept_digest) == (round_number, digest) else None
+
     def forget_results(self) -> None:
         """Drops the results of the round before. On a disk they would take no memory."""
         self._results = (0, b"", {})

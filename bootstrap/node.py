@@ -15,7 +15,6 @@ from multiaddr import Multiaddr
 
 from bootstrap import records
 from bootstrap.opening import LOOK_EVERY_S, Opening, tell
-from bootstrap.state_file import map_state_zero
 from swarm import events
 from swarm.charter import files
 from swarm.charter import passport as passports
@@ -52,10 +51,9 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.state.chain import Chain
 from swarm.state.donor import Donor
-from swarm.state.head import Head
 from swarm.state.records import carried_documents
 from swarm.state.restarts import read_restarts
-from swarm.state.resume import state_zero
+from swarm.state.resume import leaves_of_zero, outer_zeros, read_state_zero
 from swarm.state.run import Run
 from swarm.state.shelf import Shelf
 from swarm.state.store import DiskStore
@@ -112,8 +110,10 @@ class BootstrapNode:
         self._forward_port = forward_port
         self._sink = sink
         state0 = charter.with_suffix(".state0.safetensors")
-        base_N = map_state_zero(state0)
-        self._head: Head | None = None if base_N is None else state_zero(self._run, base_N)
+        base_N = read_state_zero(state0)
+        self._zero = () if base_N is None else (base_N, *outer_zeros(self._run))
+        """State 0 stays in its file, so that this node can give a model that is larger than its memory."""
+        self._leaves = None if base_N is None else leaves_of_zero(self._run, base_N)
         self._evidence: Evidence | None = None
         """Checks peers' ledgers. Exists once the node listens."""
         self._donor = Donor(self._run, self._store, free_upload())
@@ -224,7 +224,7 @@ class BootstrapNode:
         return Entrance(
             run_id=self._run.id,
             offered=offered_by(self._identity.peer_id, own, outside),
-            serves_state_0=self._head is not None,
+            serves_state_0=self._leaves is not None,
             is_witness=self._is_witness,
         )
 
@@ -247,8 +247,8 @@ class BootstrapNode:
                 documents = await self._opening.hand_over(stream.remote, passport.member, present)
                 not_yet = wire.Refusal("no_beginning", "the run begins as soon as a peer comes that others can dial")
                 await stream.send(wire.RestartsAre(documents) if documents else not_yet)
-            case wire.GetState() if self._head is not None:
-                await self._donor.give_state(stream, request, self._head)
+            case wire.GetState(round=0) if self._leaves is not None:
+                await self._donor.give_vectors(stream, request, self._zero, self._leaves)
             case wire.GetCorpus() | wire.GetCorpusPieces() if self._giver is not None:
                 await self._giver.answer(stream, request, self._run_now.charter.shared)
             case wire.GetRecords() | wire.GetState() | wire.GetResults() | wire.TellName() | wire.GetNames():

@@ -56,7 +56,7 @@ def together(job: Together) -> dict[str, float]:
     config_json = charter.model.config_json
     base_N = read_state_zero(Path(job.base))
     assert base_N is not None, f"{job.base} is missing"
-    base_N = base_N.copy()
+    base_N = base_N[:]
     rule = outer_rule(charter.outer)
     state_VN = tuple(np.zeros_like(base_N) for _ in range(rule.vectors))
     model = build(config_json)

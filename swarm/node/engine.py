@@ -144,7 +144,7 @@ class Engine:
         self.hosted: Hosted | None = None
         """Takes corpora from members, in a member's auxiliary peer."""
         self._evidence = evidence
-        self._partials = Partials(run, downloads, self._say)
+        self._partials = Partials(run, downloads, self._say, store.chunks)
         self.checkpoints = Checkpoints(run, identity.peer_id, store, sink)
         self._history, self._restorer = history, Restorer(run, store, wall_clock, self._say)
         self._following = Following(

@@ -32,7 +32,7 @@ from swarm.sovereignty.dispatch import Request, check_dispatch, protections_of
 from swarm.sovereignty.gate import InForce
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
-from swarm.state.resume import read_state_zero, state_zero
+from swarm.state.resume import leaves_of_zero, outer_zeros, read_state_zero
 from swarm.state.run import Run
 from swarm.state.store import Store
 
@@ -158,9 +158,8 @@ async def adopt_state_zero(config: NodeConfig, run: Run, store: Store, say: Call
     # In threads: gigabytes are read and hashed, and others may wait for this peer's answers.
     await asyncio.to_thread(model_files.unpack, path, run.charter.model.files_digest, state)
     base_N = None if store.snapshots() else await asyncio.to_thread(read_state_zero, path)
-    head = None if base_N is None else await asyncio.to_thread(state_zero, run, base_N)
-    if head is not None:
-        await store.save_snapshot(0, head.vectors)
+    if base_N is not None and await asyncio.to_thread(leaves_of_zero, run, base_N):
+        await store.save_snapshot(0, (base_N, *outer_zeros(run)))
     elif base_N is not None:
         where = "on this machine" if config.charter is None else f"beside {config.charter}"
         say(f"the state {where} is not the charter's state 0: asking the swarm for it")

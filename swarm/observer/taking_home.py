@@ -11,8 +11,6 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NoReturn
 
-import numpy as np
-
 from swarm import events
 from swarm.charter.restart import Restart
 from swarm.errors import NetworkError, ProtocolError, StateError
@@ -21,20 +19,23 @@ from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.node.observatory import MAX_SUMMARY_BYTES
+from swarm.state.archive import Archive
 from swarm.state.chain import Mark, kept_digest, kept_end
 from swarm.state.download import Download
+from swarm.state.download_file import Target
 from swarm.state.fetching import take_records
 from swarm.state.forks import find_fork
 from swarm.state.head import Head, replay_round
 from swarm.state.holders import fetch_results
 from swarm.state.memory_store import MemoryStore
 from swarm.state.old_records import OldRecords
-from swarm.state.partial import Partials, Target
+from swarm.state.partial import Partials
 from swarm.state.records import Decided
 from swarm.state.records_ahead import RecordsAhead
 from swarm.state.restarts import ballot_term, read_restarts
 from swarm.state.run import Run
 from swarm.state.store import Store
+from swarm.vector.stored import StoredVector, pin_all
 
 _ASK_LIMIT_S = 5.0
 BOOTSTRAP = "bootstrap"
@@ -46,8 +47,7 @@ class Taken:
     """A verified Shared Base."""
 
     mark: Mark
-    base_N: np.ndarray
-    """Float32 [N]."""
+    base_N: StoredVector
     doubt: str
     """Why the run may have a later round; empty if nothing speaks for one, or if this round was asked for."""
 
@@ -55,12 +55,25 @@ class Taken:
 class TakingHome:
     """Call `look`, then `take`. Both may be repeated with other donors: verified records and pieces are kept."""
 
-    def __init__(self, run: Run, caller: Caller, say: Callable[[str], None], store: Store | None = None) -> None:
-        """`say` gets the current work, for a display of progress. `store` keeps the records (`record_cache.py`)."""
+    def __init__(
+        self,
+        run: Run,
+        caller: Caller,
+        say: Callable[[str], None],
+        store: Store | None = None,
+        scratch: Store | None = None,
+    ) -> None:
+        """
+        Args:
+            say: gets the current work, for a display of progress.
+            store: keeps the records (`record_cache.py`).
+            scratch: takes the vectors, and the results of rounds that are replayed. By default they lie in memory.
+        """
         self._run = run
         self._caller = caller
         self._say = say
-        self._partials = Partials(run, None, say)
+        self._scratch = scratch or MemoryStore()
+        self._partials = Partials(run, None, say, self._scratch.chunks)
         self._store = store or MemoryStore()
         self.end = Mark.genesis(run)
         """The end of the best chain that donors have proven."""
@@ -87,6 +100,7 @@ class TakingHome:
 
         Raises:
             NetworkError: these donors cannot give it.
+            StateError: the disk refuses.
         """
         if not self.donors:
             raise NetworkError(f"no node of the run gives its model ({self._refusal}): try again later")
@@ -97,7 +111,7 @@ class TakingHome:
         if wanted > self.end.round:
             raise NetworkError(f"the nodes that answer are at round {self.end.round}: try round {wanted} later")
         vectors = await self._download(wanted, 1)
-        base_N = await self._replayed(wanted) if vectors is None else vectors[0]
+        base_N = await self._replayed(wanted) if vectors is None else vectors[0].pin()
         if base_N is not None:
             return Taken(self.mark(wanted), base_N, doubt)
         remedy = "take the newest round, or the state folder of a `tapestry peer --archive`"
@@ -225,8 +239,8 @@ class TakingHome:
 
     # --- the state ----------------------------------------------------------------------------------------------------
 
-    async def _download(self, round_number: int, count: int) -> tuple[np.ndarray, ...] | None:
-        """The first `count` vectors of a state, float32 [N] each; None if the donors do not give them."""
+    async def _download(self, round_number: int, count: int) -> tuple[StoredVector, ...] | None:
+        """The first `count` vectors of a state; None if the donors do not give them."""
         run, target = self._run, Target(round_number, self.mark(round_number).state_digest)
         wanted = count * run.grid.chunks
         unwanted = range(wanted, (1 + run.rule.vectors) * run.grid.chunks)
@@ -244,33 +258,39 @@ class TakingHome:
         partial.held.difference_update(unwanted)
         return None if vectors is None else vectors[:count]
 
-    async def _replayed(self, wanted: int) -> np.ndarray | None:
-        """The base of a round from an earlier checkpoint and the means since, float32 [N]; None if they are gone."""
+    async def _replayed(self, wanted: int) -> StoredVector | None:
+        """The base of a round from an earlier checkpoint and the means since; None if they are gone."""
         run = self._run
         if len(run.under(self.end.rules).charter.regions) > 1:
             return None  # donors give means by the passport's region, and a visitor's passport names any
-        later: list[tuple[Decided, list[bytes]]] = []
+        later: list[Decided] = []
         for number in range(wanted, max(0, wanted - 2 * run.kept_rounds), -1):
             decided = self.decided(number)
-            results = [] if decided.value.keeps_base else await self._results(decided)
-            if results is None:
+            # Before the state: its download may take longer than donors keep results.
+            if not decided.value.keeps_base and not await self._fetch_results(decided):
                 return None
-            later.insert(0, (decided, results))
+            later.insert(0, decided)
             mark = self.mark(decided.value.round - 1)
             vectors = await self._download(mark.round, 1 + run.rule.vectors)
             if vectors is not None:
                 break
         else:
             return None
-        head = Head.at(mark, await self._store.chunks.take_in(run.grid, vectors))
-        await self._partials.clear()
-        for decided, results in later:
-            if (head := await replay_round(run, head, decided, results)) is None:
+        head, archive = Head.at(mark, pin_all(vectors)), Archive(run, self._scratch)
+        await self._partials.clear()  # so the outer steps write in place
+        for decided in later:
+            results = () if decided.value.keeps_base else archive.results(decided.value, decided.digest)
+            if results is None or (head := await replay_round(run, head, decided, results)) is None:
                 return None
-        return head.base_N[:]
+        with head:
+            return head.base_N.pin()
 
-    async def _results(self, decided: Decided) -> list[bytes] | None:
+    async def _fetch_results(self, decided: Decided) -> bool:
+        """Saves the results of a round in the scratch store. Returns whether donors gave all."""
         chunks = range(len(decided.value.chunk_digests))
         holders = [donor for donor, status in self.donors.items() if status.phase != BOOTSTRAP]
         found = await fetch_results(self._run, self._caller, holders, decided.value, decided.digest, chunks)
-        return [found[chunk] for chunk in chunks] if len(found) == len(chunks) else None
+        if len(found) < len(chunks):
+            return False
+        await self._scratch.save_results(decided.value.round, decided.digest, [found[chunk] for chunk in chunks])
+        return True

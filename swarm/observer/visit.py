@@ -23,13 +23,17 @@ from swarm.node.outside import from_outside
 from swarm.node.paths import CHARTER_NAME
 from swarm.observer.entrance import Visitor, enter
 from swarm.observer.taking_home import Taken, TakingHome
+from swarm.state.chunk_stores import ChunkStores
 from swarm.state.disk import replace_file
 from swarm.state.electorate import few_of
+from swarm.state.placement import IN_FILES
 from swarm.state.run import Run
+from swarm.state.store import DiskStore
 
 _TRIES = 5
 """A round may end between the look and the download. Every try asks other donors."""
 _PAUSE_S = 0.5
+_SCRATCH_NAME = "scratch"
 
 
 @dataclass(frozen=True)
@@ -39,7 +43,7 @@ class Visit:
     invite: Invite
     visitor: Visitor
     folder: Path
-    """Takes the charter and the model's files, in the places that they have in a state folder."""
+    """Takes the charter and the model's files, in the places that they have in a state folder; and the base."""
     say: Callable[[str], None]
     """Gets the current work, for a display of progress."""
 
@@ -60,7 +64,9 @@ class Visit:
         run, now, caller, known = entrance.run.genesis, entrance.run, entrance.caller, entrance.known
         if run.charter.model.tokenizer_digest and not model_files.digest_of(now.charter):
             raise ModelError("this run's nodes do not pass its tokenizer on: give a peer's state folder instead")
-        taking = TakingHome(run, caller, self.say, entrance.records)
+        chunks = ChunkStores(IN_FILES, self.folder)
+        scratch = DiskStore(self.folder / _SCRATCH_NAME, archive=True, chunks=chunks)
+        taking = TakingHome(run, caller, self.say, entrance.records, scratch)
         for tries_left in reversed(range(_TRIES)):
             await entrance.look()
             donors = _some_donors(caller.peer_id, known, tries_left)

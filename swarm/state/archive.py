@@ -5,6 +5,7 @@ from swarm.state.records import Decided, Record, Value, kept_rules, value_digest
 from swarm.state.roster import read_roster, result_digest
 from swarm.state.run import Run
 from swarm.state.store import Store
+from swarm.vector.bounds import Buffer
 
 
 class Archive:
@@ -22,15 +23,15 @@ class Archive:
             return None
         return data
 
-    def results(self, value: Value, digest: bytes) -> list[bytes] | None:
-        """The encoded results of all chunks in grid order; None if one is missing or damaged."""
-        found: list[bytes] = []
-        for chunk in range(len(value.chunk_digests)):
-            data = self.result(value, digest, chunk)
-            if data is None:
-                return None
-            found.append(data)
-        return found
+    def results(self, value: Value, digest: bytes) -> list[Buffer] | None:
+        """All encoded results in grid order, as views of their file; None if one is missing or damaged."""
+        run, data = self._run.of_round(value.round), self._store.map_results(value.round, digest)
+        if data is None:
+            return None
+        whole, stride = memoryview(data), run.encoded_bytes(0)
+        chunks = range(len(value.chunk_digests))
+        found: list[Buffer] = [whole[chunk * stride :][: run.encoded_bytes(chunk)] for chunk in chunks]
+        return found if tuple(map(result_digest, value.contributors, found)) == value.chunk_digests else None
 
     def committed(self, round_number: int) -> Decided | None:
         """The decision of a round, from a record that was verified before it was saved; None if there is no record."""

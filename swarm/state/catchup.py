@@ -25,12 +25,13 @@ from swarm.net.tasks import first_of
 from swarm.state.archive import Archive
 from swarm.state.chain import Mark
 from swarm.state.download import Download
+from swarm.state.download_file import Target
 from swarm.state.fetching import take_records
 from swarm.state.forks import find_fork
 from swarm.state.head import Head, replay_round
 from swarm.state.holders import fetch_results
 from swarm.state.old_records import OldRecords
-from swarm.state.partial import Partials, Target
+from swarm.state.partial import Partials
 from swarm.state.records import Decided
 from swarm.state.records_ahead import RecordsAhead
 from swarm.state.run import Run
@@ -324,11 +325,8 @@ class CatchUp:
         await first_of(fetch(), self._until_outdated(download))
         self.received_bytes += download.received_bytes
         self.is_in_line = download.is_in_line
-        if (vectors := download.vectors) is not None:
-            await self._store.save_snapshot(mark.round, vectors)
-            stored = await self._store.chunks.take_in(self._run.fragments.whole, vectors)
-            self._move_to(Head.at(mark, stored, download.leaves))
-            await self._partials.clear()
+        if download.vectors is not None:
+            self._move_to(Head.at(mark, await self._partials.finish(self._store), download.leaves))
             self._has_downloaded = True
         return download
 

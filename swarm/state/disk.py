@@ -6,6 +6,7 @@ disk is a StateError of one sentence that names the file.
 
 import asyncio
 import errno
+import mmap
 import os
 import shutil
 from collections.abc import Generator, Iterable, Mapping
@@ -22,6 +23,7 @@ if TYPE_CHECKING:  # it brings numpy, which a command that only writes files doe
 _WRITES = count()
 _SYNC_EVERY_BYTES = 32 * 1024 * 1024
 """Large files are synced after so many bytes. A vote's sync waits for all unsynced data, so there must be little."""
+_LEAST_HOLE_BYTES = 2**20
 
 
 @contextmanager
@@ -37,6 +39,18 @@ def read_file(path: Path) -> bytes | None:
     """The file's bytes, or None if nothing lies there. Raises StateError when it cannot be read."""
     try:
         return path.read_bytes()
+    except FileNotFoundError:
+        return None
+    except OSError as error:
+        raise StateError(f"cannot read {path}: {error.strerror}") from None
+
+
+def map_file(path: Path) -> memoryview | None:
+    """As `read_file`, but the bytes stay in the page cache. Only for files that are never changed in place."""
+    try:
+        with path.open("rb") as file:
+            is_empty = not os.fstat(file.fileno()).st_size
+            return memoryview(b"" if is_empty else mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ))
     except FileNotFoundError:
         return None
     except OSError as error:
@@ -65,6 +79,17 @@ def replace_file(path: Path, parts: "Iterable[Buffer]", *, mode: int = 0o644) ->
     """`write_file` for callers that may block. Raises StateError likewise."""
     try:
         _write_now(path, parts, mode)
+    except OSError as error:
+        raise StateError(f"cannot write {path}: {error.strerror}") from None
+
+
+def move_file(source: Path, path: Path, *, mode: int = 0o644) -> None:
+    """As `replace_file`, with the content of another file of the same disk, which goes."""
+    try:
+        _sync(source)
+        source.chmod(mode)
+        source.rename(path)
+        _sync(path.parent)
     except OSError as error:
         raise StateError(f"cannot write {path}: {error.strerror}") from None
 
@@ -140,6 +165,9 @@ def _write_now(path: Path, parts: "Iterable[Buffer]", mode: int) -> None:
         with os.fdopen(os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, mode), "wb") as file:
             unsynced_bytes = 0
             for part in parts:
+                if _is_hole(part):
+                    file.truncate(file.seek(len(part), os.SEEK_CUR))
+                    continue
                 file.write(part)
                 unsynced_bytes += len(part)
                 if unsynced_bytes >= _SYNC_EVERY_BYTES:
@@ -152,6 +180,11 @@ def _write_now(path: Path, parts: "Iterable[Buffer]", mode: int) -> None:
     finally:
         beside.unlink(missing_ok=True)  # does nothing after the rename
     _sync(path.parent)
+
+
+def _is_hole(part: "Buffer") -> bool:
+    """Whether a part is many zeros, as the outer vectors of state 0 are."""
+    return len(part) >= _LEAST_HOLE_BYTES and not any(part[:64]) and bytes(part) == bytes(len(part))
 
 
 def _sync(path: Path) -> None:

@@ -1,8 +1,8 @@
 """Gives records and verified pieces of the state to admitted peers that catch up.
 
-A newcomer that follows the rounds gets its pieces from the head's own memory, until the next commit. Exports, older
-releases and newcomers of runs with quick rounds need one state for longer. Such a state is held here until `HELD_S`
-after the last request for it, however far the head has moved.
+A newcomer that follows the rounds gets its pieces from the head's own vectors, until the next commit. Exports, older
+releases and newcomers of runs with quick rounds need one state for longer. Such a state is pinned here until `HELD_S`
+after the last request for it, however far the head has moved. A snapshot is given from its file.
 
 Training comes first: pieces wait for their turn (`upload.py`), and the event loop never waits for more than one piece.
 Only as many newcomers as fill the uplink are served at once. Others are refused, and ask elsewhere.
@@ -11,10 +11,11 @@ Only as many newcomers as fill the uplink are served at once. Others are refused
 import asyncio
 import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from swarm.clock import monotonic_s
-from swarm.errors import ProtocolError
+from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.state.chain import kept_state
@@ -25,15 +26,18 @@ from swarm.state.store import Store
 from swarm.state.upload import Upload
 from swarm.vector.digest import chunk_bytes, root_of_state, state_leaf
 from swarm.vector.grid import Readable
-from swarm.vector.stored import StoredVector, pin_all
+from swarm.vector.stored import StoredVector, pin_all, release_all
 
 MAX_RECORDS_PER_REQUEST = 256
 MAX_NEWCOMERS = 4
 """Downloads served at once, unless the uplink is fast; each holds one piece of memory in flight."""
 HELD_STATES = 2
-"""States held for downloads. Each may take as much memory as this peer's own base and outer state."""
+"""States held for downloads. Each takes the room of the chunks that rounds have changed since: at most one state's."""
 HELD_S = 300.0
 """How long a state is held after the last request for it: a newcomer that was killed may come back."""
+_TIMER_SLACK_S = 0.1
+"""A timer may fire a little early, and the state would then stay until the next download."""
+_NO_PLACE = wire.Refusal(BUSY, "this peer gives its state to others just now")
 
 
 @dataclass
@@ -44,6 +48,9 @@ class _Held:
     leaves: tuple[bytes, ...]
     used_s: float
     users: int = 0
+
+    def release(self) -> None:
+        release_all([vector_N for vector_N in self.vectors if isinstance(vector_N, StoredVector)])
 
 
 class Donor:
@@ -87,20 +94,15 @@ class Donor:
 
         The index of a piece is vector x chunks + chunk; vector 0 is the base.
         """
-        vectors = pin_all(head.vectors)  # held from here on: the next round may commit meanwhile
+        if request.follows and request.round == head.round + 1:
+            await stream.send(wire.Refusal(BUSY, "this peer has yet to commit that round"))
+            return
+        if request.follows and request.round == head.round and head.leaves:
+            await self.give_vectors(stream, request, head.vectors, head.leaves)
+            return
         async with self._guests.place(stream.remote) as has_place:
-            if not has_place:
-                await stream.send(wire.Refusal(BUSY, "this peer gives its state to others just now"))
-                return
-            if request.follows and request.round == head.round + 1:
-                await stream.send(wire.Refusal(BUSY, "this peer has yet to commit that round"))
-                return
-            if request.follows and request.round == head.round and head.leaves:
-                del vectors  # else the next outer step would need memory of its own
-                await self._give(stream, request, head.vectors, head.leaves)
-                return
-            held = await self._hold(request.round, head, vectors)
-            del vectors
+            with head.pin() as pinned:  # the next round may commit meanwhile
+                held = await self._hold(request.round, pinned) if has_place else _NO_PLACE
             if isinstance(held, wire.Frame):
                 await stream.send(held)
                 return
@@ -110,7 +112,14 @@ class Donor:
             finally:
                 held.users -= 1
                 held.used_s = monotonic_s()
-                asyncio.get_running_loop().call_later(HELD_S, self._let_go)
+                asyncio.get_running_loop().call_later(HELD_S + _TIMER_SLACK_S, self._let_go)
+
+    async def give_vectors(
+        self, stream: AuditedStream, request: wire.GetState, state: Sequence[Readable], leaves: tuple[bytes, ...]
+    ) -> None:
+        """As `give_state` for vectors that the caller keeps. If it releases them, the download ends."""
+        async with self._guests.place(stream.remote) as has_place:
+            await (self._give(stream, request, state, leaves) if has_place else stream.send(_NO_PLACE))
 
     async def _give(
         self, stream: AuditedStream, request: wire.GetState, state: Sequence[Readable], leaves: tuple[bytes, ...]
@@ -131,10 +140,12 @@ class Donor:
                     await stream.send(wire.Missing())
                     return
                 vector, chunk = divmod(index, self._run.grid.chunks)
-                data = bytes(chunk_bytes(state[vector][self._run.grid.bounds(chunk)]))
+                data = b""
+                with suppress(StateError):  # a file that cannot be read is damaged too
+                    data = bytes(chunk_bytes(state[vector][self._run.grid.bounds(chunk)]))
                 if state_leaf(vector, chunk, data) != leaves[index]:
                     # The trainer can write to the memory of a base, and the trainer's data may not leave.
-                    self._held.pop(root_of_state(leaves), None)
+                    self._drop(root_of_state(leaves))
                     self.on_damage()
                     stream.close()
                     return
@@ -149,13 +160,17 @@ class Donor:
             check_asked(request.wanted, asked, len(leaves), of="a state")
 
     def _let_go(self) -> None:
-        """Forgets states that no newcomer has asked for during `HELD_S`."""
+        """Releases states that no newcomer has asked for during `HELD_S`."""
         now_s = monotonic_s()
-        self._held = {digest: held for digest, held in self._held.items() if held.users or now_s - held.used_s < HELD_S}
+        for digest, held in list(self._held.items()):
+            if not held.users and now_s - held.used_s >= HELD_S:
+                self._drop(digest)
 
-    async def _hold(
-        self, round_number: int, head: Head, of_head: Sequence[Readable]
-    ) -> _Held | wire.Missing | wire.Refusal:
+    def _drop(self, digest: bytes) -> None:
+        if (held := self._held.pop(digest, None)) is not None:
+            held.release()
+
+    async def _hold(self, round_number: int, head: Head) -> _Held | wire.Missing | wire.Refusal:
         """The state after a round of this peer's chain, with its leaves, or the answer if it cannot be given."""
         digest = head.state_digest
         if round_number != head.round:
@@ -170,28 +185,32 @@ class Donor:
                 unused = [other for other, state in self._held.items() if not state.users]
                 if len(self._held) >= HELD_STATES and not unused:
                     return wire.Refusal(BUSY, f"this peer gives {HELD_STATES} other states just now")
-                held = await self._read(round_number, head, of_head)
-                if held is None or root_of_state(held.leaves) != digest:
+                held = await self._read(round_number, head, digest)
+                if held is None:
                     return wire.Missing()
                 if len(self._held) >= HELD_STATES:
-                    del self._held[min(unused, key=lambda other: self._held[other].used_s)]
+                    self._drop(min(unused, key=lambda other: self._held[other].used_s))
                 self._held[digest] = held
             held.used_s = monotonic_s()
             return held
 
-    async def _read(self, round_number: int, head: Head, of_head: Sequence[Readable]) -> _Held | None:
-        vectors: Sequence[Readable] | None = of_head
-        if round_number == head.round and head.leaves:
-            return _Held(vectors, head.leaves, monotonic_s())
-        if round_number != head.round:
-            found = await self._store.fetch_snapshot(round_number)
-            vectors = found and tuple(vector_N[:] for vector_N in found)
-        if vectors is None:
+    async def _read(self, round_number: int, head: Head, digest: bytes) -> _Held | None:
+        """None if this peer has no state with that digest."""
+        is_head = round_number == head.round
+        vectors = head.vectors if is_head else await self._store.fetch_snapshot(round_number) or ()
+        try:
+            leaves = head.leaves if is_head and head.leaves else await self._leaves_of(vectors)
+        except StateError:
             return None
+        if root_of_state(leaves) != digest:
+            return None
+        return _Held(pin_all(head.vectors) if is_head else vectors, leaves, monotonic_s())
+
+    async def _leaves_of(self, vectors: Sequence[Readable]) -> tuple[bytes, ...]:
         grid = self._run.grid
         leaves: list[bytes] = []
         for vector, vector_N in enumerate(vectors):
             for chunk in range(grid.chunks):
                 leaves.append(state_leaf(vector, chunk, chunk_bytes(vector_N[grid.bounds(chunk)])))
                 await asyncio.sleep(0)
-        return _Held(vectors, tuple(leaves), monotonic_s())
+        return tuple(leaves)

@@ -6,8 +6,6 @@
 import asyncio
 from collections.abc import Callable, Sequence
 
-import numpy as np
-
 from swarm import events
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
@@ -15,11 +13,13 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
-from swarm.state.partial import Partial, Partials, Target
+from swarm.state.download_file import Target
+from swarm.state.partial import Partial, Partials
 from swarm.state.pieces import Pieces
 from swarm.state.run import Run
 from swarm.state.sources import STALL_LIMIT_S, Sources
 from swarm.vector.digest import LEAF_BYTES, chunk_bytes, root_of_state, state_leaf
+from swarm.vector.stored import StoredVector
 
 _PROGRESS_EVERY_S = 0.5
 _LEAF_OVERHEAD_BYTES = 8
@@ -66,14 +66,14 @@ class Download(Sources):
         self._told_s = monotonic_s()
         self._told_bytes = 0
 
-    async def run(self, donors: Sequence[PeerId]) -> tuple[np.ndarray, ...] | None:
+    async def run(self, donors: Sequence[PeerId]) -> tuple[StoredVector, ...] | None:
         """Every vector of the state; None if these donors cannot complete it."""
         await self.gather(donors)
         return self.vectors
 
     @property
-    def vectors(self) -> tuple[np.ndarray, ...] | None:
-        """Every vector of the state, float32 [N] each; None while pieces are missing."""
+    def vectors(self) -> tuple[StoredVector, ...] | None:
+        """Every vector of the state; None while pieces are missing. They belong to `partials`."""
         return self._partial.vectors if self._is_complete else None
 
     def _request(self, wanted: tuple[int, ...]) -> wire.Frame:
@@ -104,7 +104,7 @@ class Download(Sources):
             while partial.unchecked:
                 index = partial.unchecked.pop()
                 vector, chunk = divmod(index, grid.chunks)
-                if state_leaf(vector, chunk, chunk_bytes(partial.vectors[vector][grid.bounds(chunk)])) == leaves[index]:
+                if state_leaf(vector, chunk, chunk_bytes(partial.vectors[vector].chunk(chunk))) == leaves[index]:
                     partial.held.add(index)
                 await asyncio.sleep(0)
             # Chunk by chunk, since an outer step needs a chunk's pieces of all vectors.

@@ -70,6 +70,9 @@ class MemoryStore:
         data = self._results.get((round_number, digest))
         return None if data is None else data[offset : offset + length]
 
+    def map_results(self, round_number: int, digest: bytes) -> Buffer | None:
+        return self._results.get((round_number, digest))
+
     async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
         self._snapshots[round_number] = tuple(np.array(vector_N[:]) for vector_N in vectors)
         for old in self.snapshots()[self.kept_snapshots :]:

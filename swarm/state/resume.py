@@ -7,8 +7,6 @@ from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
-from safetensors import SafetensorError
-from safetensors.numpy import load_file
 
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError, StateError
@@ -19,6 +17,7 @@ from swarm.state.chunk_stores import ChunkStores
 from swarm.state.head import Head, replay_round
 from swarm.state.run import Run
 from swarm.state.store import Store
+from swarm.state.tensors import FileVector, open_vectors
 from swarm.vector.digest import leaves_by_turns, root_of_state, state_leaves
 from swarm.vector.grid import Readable
 from swarm.vector.stored import StoredVector
@@ -42,17 +41,17 @@ async def resume(run: Run, store: Store, say: Callable[[str], None], *, until: i
     return None
 
 
-def read_state_zero(path: Path) -> np.ndarray | None:
-    """The base of state 0 from its safetensors file, float32 [N]; None if there is no such file.
+def read_state_zero(path: Path) -> FileVector | None:
+    """Opens the base of state 0 in its safetensors file; None if there is no such file.
 
     Raises:
         StateError: the file is no state 0 file.
     """
     try:
-        return load_file(path)["base"]
+        return open_vectors(path, only="base")["base"]
     except FileNotFoundError:
         return None
-    except (SafetensorError, KeyError, OSError) as error:
+    except (ValueError, KeyError, OSError) as error:
         raise StateError(f"{path} is not a state 0 file: {error}") from None
 
 

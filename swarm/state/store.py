@@ -29,9 +29,19 @@ from typing import Protocol
 from swarm.charter.epochs import MAX_DOCUMENT_BYTES
 from swarm.errors import StateError
 from swarm.state.chunk_stores import ChunkStores
-from swarm.state.disk import half_written, read_file, remove_half_written, replace_files, require_room, told, write_file
+from swarm.state.disk import (
+    half_written,
+    map_file,
+    move_file,
+    read_file,
+    remove_half_written,
+    replace_files,
+    require_room,
+    told,
+    write_file,
+)
 from swarm.state.run import KEPT_ROUNDS
-from swarm.state.tensors import open_vectors, safetensors_parts
+from swarm.state.tensors import open_vectors, safetensors_header, safetensors_parts
 from swarm.vector.bounds import Buffer
 from swarm.vector.grid import Readable
 
@@ -78,6 +88,10 @@ class Store(Protocol):
     async def save_results(self, round_number: int, digest: bytes, results: Sequence[Buffer]) -> None: ...
     def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:
         """Bytes of one chunk of a saved value, or None if it is not here."""
+        ...
+
+    def map_results(self, round_number: int, digest: bytes) -> Buffer | None:
+        """All chunks of a saved value, or None. Those of a file take no memory, and outlast its removal."""
         ...
 
     async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
@@ -239,11 +253,21 @@ class DiskStore:
             return None
         return data if len(data) == length else None
 
+    def map_results(self, round_number: int, digest: bytes) -> Buffer | None:
+        with suppress(StateError):
+            return map_file(self._results_path(round_number, digest))
+        return None
+
     async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
         tensors = {_vector_name(number): vector for number, vector in enumerate(vectors)}
         path = self.folder / "snapshots" / _name(round_number)
         require_room(path, sum(4 * vector_N.size for vector_N in vectors))
         await write_file(path, safetensors_parts(tensors))
+        await asyncio.to_thread(self._remove_old_snapshots)
+
+    async def move_in_snapshot(self, round_number: int, path: Path) -> None:
+        """As `save_snapshot`, for a file of the same disk that `open_snapshot` reads."""
+        await asyncio.to_thread(move_file, path, self.folder / "snapshots" / _name(round_number))
         await asyncio.to_thread(self._remove_old_snapshots)
 
     def _remove_old_snapshots(self) -> None:
@@ -257,11 +281,7 @@ class DiskStore:
         return snapshot_rounds(self.folder)
 
     def load_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
-        try:
-            tensors = open_vectors(self.folder / "snapshots" / _name(round_number))
-            return tuple(tensors[_vector_name(number)] for number in range(len(tensors)))
-        except (OSError, ValueError, KeyError):
-            return None
+        return open_snapshot(self.folder / "snapshots" / _name(round_number))
 
     async def fetch_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         return await asyncio.to_thread(self.load_snapshot, round_number)
@@ -323,6 +343,20 @@ def last_round(is_kept: Callable[[int], bool]) -> int:
     while is_kept(missing):
         kept, missing = missing, 2 * missing
     return kept + bisect_left(range(kept + 1, missing), True, key=lambda number: not is_kept(number))
+
+
+def open_snapshot(path: Path) -> tuple[Readable, ...] | None:
+    """The base and the outer vectors of a snapshot's file; None if it is missing or no such file."""
+    try:
+        tensors = open_vectors(path)
+        return tuple(tensors[_vector_name(number)] for number in range(len(tensors)))
+    except (OSError, ValueError, KeyError):
+        return None
+
+
+def snapshot_header(sizes: Sequence[int]) -> bytes:
+    """The bytes before the vectors in a snapshot's file."""
+    return safetensors_header({_vector_name(number): size for number, size in enumerate(sizes)})
 
 
 def snapshot_rounds(folder: Path) -> Sequence[int]:

@@ -28,8 +28,20 @@ _MAX_HEADER_BYTES = 2**20
 
 class _Entry(msgspec.Struct, forbid_unknown_fields=True):
     dtype: str
-    shape: tuple[int]
+    shape: tuple[int, ...]
     data_offsets: tuple[int, int]
+
+
+def safetensors_header(sizes: Mapping[str, int]) -> bytes:
+    """What comes before float32 vectors of so many elements, in the order of the mapping."""
+    header: dict[str, object] = {}
+    end = 0
+    for name, size in sizes.items():
+        header[name] = {"dtype": "F32", "shape": [size], "data_offsets": [end, end + 4 * size]}
+        end += 4 * size
+    text = json.dumps(header).encode()
+    text += b" " * (-len(text) % _ALIGNMENT)
+    return _LENGTH.pack(len(text)) + text
 
 
 def safetensors_parts(vectors: Mapping[str, Readable]) -> Iterator[Buffer]:
@@ -37,15 +49,9 @@ def safetensors_parts(vectors: Mapping[str, Readable]) -> Iterator[Buffer]:
 
     The vectors must not change until the last part was taken, since their memory is read on the way.
     """
-    header: dict[str, object] = {}
-    end = 0
     for name, vector_N in vectors.items():
         assert vector_N[:0].dtype == np.float32 and vector_N[:0].ndim == 1, name
-        header[name] = {"dtype": "F32", "shape": [vector_N.size], "data_offsets": [end, end + 4 * vector_N.size]}
-        end += 4 * vector_N.size
-    text = json.dumps(header).encode()
-    text += b" " * (-len(text) % _ALIGNMENT)
-    yield _LENGTH.pack(len(text)) + text
+    yield safetensors_header({name: vector_N.size for name, vector_N in vectors.items()})
     for vector_N in vectors.values():
         for start in range(0, vector_N.size, _PIECE_ELEMENTS):
             yield chunk_bytes(vector_N[start : start + _PIECE_ELEMENTS])
@@ -78,8 +84,10 @@ class FileVector:
         return values_n
 
 
-def open_vectors(path: Path) -> dict[str, FileVector]:
+def open_vectors(path: Path, only: str | None = None) -> dict[str, FileVector]:
     """The vectors of such a file by name, float32 [N]. Only the header is read.
+
+    With `only`, tensors of other names are left out, and may have any type.
 
     Raises:
         OSError: the file cannot be read.
@@ -91,18 +99,20 @@ def open_vectors(path: Path) -> dict[str, FileVector]:
         if not 0 < length <= _MAX_HEADER_BYTES:
             raise ValueError(f"{path} has no header of a safetensors file")
         try:
-            entries = msgspec.json.decode(file.read(length), type=dict[str, _Entry])
+            raw = msgspec.json.decode(file.read(length), type=dict[str, msgspec.Raw])
+            entries = {name: msgspec.json.decode(raw[name], type=_Entry) for name in raw if name != "__metadata__"}
         except msgspec.DecodeError as error:
             raise ValueError(f"{path} has a header that is none: {error}") from None
         begin, size = _LENGTH.size + length, os.fstat(file.fileno()).st_size
         if begin + max((entry.data_offsets[1] for entry in entries.values()), default=0) != size:
             raise ValueError(f"{path} has not the length that its header says")
-        return {name: FileVector(path, file.fileno(), *_place(begin, entry)) for name, entry in entries.items()}
+        names = (name for name in entries if only in (None, name))
+        return {name: FileVector(path, file.fileno(), *_place(begin, entries[name])) for name in names}
 
 
 def _place(begin: int, entry: _Entry) -> tuple[int, int]:
     """A vector's first byte in the file, and its elements."""
     first, end = entry.data_offsets
-    if entry.dtype != "F32" or not 0 <= first <= end or end - first != 4 * entry.shape[0]:
+    if entry.dtype != "F32" or len(entry.shape) != 1 or not 0 <= first <= end or end - first != 4 * entry.shape[0]:
         raise ValueError("a tensor that is no vector of float32")
     return begin + first, entry.shape[0]

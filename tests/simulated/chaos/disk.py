@@ -102,6 +102,9 @@ class Mount:
     def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:
         return self._disk.files.load_result(round_number, digest, offset, length)
 
+    def map_results(self, round_number: int, digest: bytes) -> bytes | None:
+        return self._disk.files.map_results(round_number, digest)
+
     async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
         await self._before(sum(4 * vector_N.size for vector_N in vectors))
         await self._disk.files.save_snapshot(round_number, vectors)

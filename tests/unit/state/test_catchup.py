@@ -14,9 +14,10 @@ from swarm.errors import NetworkError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
+from swarm.state.download_file import Target
 from swarm.state.fetching import DONOR_LIMIT_S, fetch_records
 from swarm.state.memory_store import MemoryStore
-from swarm.state.partial import Partials, Target
+from swarm.state.partial import Partials
 from swarm.state.run import KEPT_ROUNDS, Run
 from swarm.vector.digest import chunk_bytes, state_leaves
 from tests.simulation import peer_identity

@@ -17,8 +17,9 @@ from swarm.net.audited import AuditedStream
 from swarm.net.tasks import Signal
 from swarm.state.donor import MAX_NEWCOMERS
 from swarm.state.download import Download
+from swarm.state.download_file import Target
 from swarm.state.guests import BUSY, TELL_EVERY_S
-from swarm.state.partial import Partials, Target
+from swarm.state.partial import Partials
 from swarm.state.run import Run
 from swarm.state.upload import SHARE, Upload
 from swarm.vector.digest import chunk_bytes, state_leaves

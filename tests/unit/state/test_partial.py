@@ -10,7 +10,8 @@ import numpy as np
 import pytest
 
 from swarm.identity.peer_id import PeerId
-from swarm.state.partial import MOST_LIARS, Partial, Partials, Target
+from swarm.state.download_file import Target
+from swarm.state.partial import MOST_LIARS, Partial, Partials
 from swarm.state.run import Run
 from swarm.vector.digest import chunk_bytes
 from tests.simulation import peer_identity
