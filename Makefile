@@ -133,8 +133,8 @@ python: setup #: `make setup` in a fresh clone on Python 3.14, then real peers, 
 proxy: setup #: peers whose only way out is squid, to port 443, beside dialable ones and NAT, in network namespaces
 	$(BIN)/python -m tests.lab.proxy --out benchmarks/results/home/proxy.json
 
-large: setup #: two real peers with 250 million parameters each through five rounds, beside what was predicted (18 GB of free memory)
-	$(BIN)/python -m tests.lab.large --inner-state 8bit --option=--outer-momentum --option=0
+billion: setup #: 1 B parameters are founded, trained in 10 GB beside a server with 2 GB, and exported (40 GB of disk)
+	$(BIN)/python -m tests.lab.billion --out benchmarks/results/rungs/billion.json
 
 sizes: setup #: the README's table of GPU memory beside torch's memory tracker, on fake tensors (a minute)
 	$(BIN)/python -m tests.lab.sizes --out benchmarks/results/sizes.json

@@ -16,9 +16,11 @@ from peers.machine.accelerator import cpu
 from peers.machine.needs import DRIVER_BYTES
 from tests.lab.adapter_memory import real, tracker
 from tests.lab.adapter_memory.cases import GPU_BAR_BYTES, MEASURED, MEMORY_BAR_BYTES, RANK, TRACKED, Case
-from tests.lab.large.__main__ import PROMISED
 from tests.lab.sizes.rows import LENGTH, TOLERANCE
 from tests.summary import write_summary
+
+PROMISED = 0.15
+"""Largest error of a memory prediction."""
 
 
 def main() -> int:

@@ -209,7 +209,7 @@ def out_of_memory(found: Device) -> dict[str, Any]:
 def rounds(found: Device) -> dict[str, Any]:
     """Two peers with the built-in trainer share all devices. With several, one has replicas and one FSDP."""
     from swarm import events
-    from tests.lab.large.papers import LargeRun
+    from tests.lab.gpu.papers import LargeRun
     from tests.processes.processes import digests_of
 
     names, last = ("ada", "bo"), 3
@@ -275,7 +275,7 @@ def _training(found: Device) -> Training:
 def _model(millions: int, found: Device, length: int) -> Any:
     from benchmarks.device import WORDS
     from peers.models.model import build
-    from tests.lab.large.papers import config_of
+    from tests.lab.gpu.papers import config_of
 
     config = config_of(millions) | {"max_position_embeddings": length, "vocab_size": WORDS}
     config["num_key_value_heads"] = 2  # grouped queries, which need a kernel of their own on older cards

@@ -1,0 +1,222 @@
+"""A billion parameters on small machines, through the README's commands: `make lab NAME=billion`.
+
+    corpus pack, found      a llama with AdamW and a tiny batch; `found` chooses codec, fragments and outer step
+    bootstrap               an auxiliary peer with --memory-gb 2
+    join                    a training peer on the CPU with --memory-gb 10; it trains two rounds, and leaves
+    export                  by invite; transformers loads the model
+
+Exits with 1 if a stage fails, or if a peer takes more anonymous and shared memory than it was given.
+"""
+
+import argparse
+import json
+import math
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+
+from benchmarks.document import commit, say, to_json
+from benchmarks.machine import available_memory_bytes, fingerprint
+from peers.machine.needs import Choices, needs_of
+from swarm import events
+from swarm.charter import files
+from swarm.charter.manifest import Charter
+from tests.lab.billion.watch import Watch
+from tests.processes.conftest import LOOPBACK
+from tests.processes.papers import write_data
+from tests.processes.processes import Peer, Running, digests_of, wait_for
+
+BARS_GB = {"bootstrap": 2, "join": 10}
+ROUNDS = 2
+_LIMIT_S = 900.0
+"""For each stage."""
+_LEAST_FREE_BYTES = 10**9
+"""With less free memory or disk the lab ends itself. Otherwise the kernel would kill some process."""
+_VOCABULARY = 32_000
+_LOADS = """
+import sys, torch, transformers
+model, found = transformers.AutoModelForCausalLM.from_pretrained(sys.argv[1], output_loading_info=True)
+assert not any(found.values()), found
+tokens = torch.arange(8)[None]
+with torch.no_grad():
+    print(model.num_parameters(), model(tokens, labels=tokens).loss.item())
+"""
+
+R = TypeVar("R", bound=Running)
+
+
+def config_of(parameters: float) -> dict[str, object]:
+    """A llama with at least so many parameters. At a billion it has TinyLlama's width and vocabulary."""
+    width = 2048 if parameters >= 5e8 else 256
+    inner, of_keys = 11 * width // 4, width // 8
+    layer = 2 * width * (width + of_keys) + 3 * width * inner
+    return {
+        "model_type": "llama",
+        "vocab_size": _VOCABULARY,
+        "hidden_size": width,
+        "intermediate_size": inner,
+        "num_hidden_layers": max(1, math.ceil((parameters - 2 * _VOCABULARY * width) / layer)),
+        "num_attention_heads": width // 32,
+        "num_key_value_heads": of_keys // 32,
+        "max_position_embeddings": 2048,
+        "tie_word_embeddings": False,
+    }
+
+
+class Lab:
+    """Runs the commands in one folder, and measures each."""
+
+    def __init__(self, folder: Path, stack: ExitStack) -> None:
+        self._folder, self._stack = folder, stack
+        self._charter = folder / "run" / "charter.toml"
+        self._stage = ""
+        self._peers: list[Peer] = []
+        self.watches: dict[str, Watch] = {}
+        self.seconds: dict[str, float] = {}
+
+    def found(self, parameters: float, round_s: float) -> Charter:
+        folder = self._folder
+        (folder / "model.json").write_text(json.dumps(config_of(parameters)))
+        self._to_the_end(Running("corpus", "pack", write_data(folder / "text", "ada"), "--out", folder / "packed"))
+        with self._timed("found"):
+            words = ("--name", "billion", "--open", "--corpus", folder / "packed", "--config", folder / "model.json")
+            recipe = ("--inner-optimizer", "adamw", "--batch-size", 1, "--sequence-length", 32, "--tokens", "1M")
+            founding = Running("found", folder / "run", *words, *recipe, "--round-seconds", round_s)
+            self._to_the_end(self._watched("found", founding))
+        return files.read(self._charter).charter
+
+    def serve(self) -> tuple[Peer, str]:
+        """The auxiliary peer, and its invite."""
+        with self._timed("the server starts"):
+            server = self._peer("bootstrap", "--charter", self._charter, "--json")
+            self._wait(lambda: "\n" in server.stdout)
+        entrance = json.loads(server.stdout)
+        assert entrance["auxiliary"], server.stderr
+        return server, entrance["invite"]
+
+    def train(self, invite: str) -> Peer:
+        """The training peer, which has left."""
+        with self._timed("the state is downloaded"):
+            peer = self._peer("join", invite, "--yes", "--device", "cpu")
+            self._wait(lambda: bool(peer.happened(events.StateReady)))
+        for number in range(1, ROUNDS + 1):
+            with self._timed(f"round {number}"):
+                self._wait(lambda number=number: len(_trained(peer)) >= number)
+        with self._timed("the peer leaves"):
+            self._peers.remove(peer)
+            peer.process.send_signal(signal.SIGINT)
+            self._to_the_end(peer)
+        _trained(peer)  # reads the last events, before their file goes
+        shutil.rmtree(peer.state)
+        return peer
+
+    def export(self, invite: str) -> tuple[dict[str, Any], int, float]:
+        """The document of `export`; and the model's parameters and loss in transformers."""
+        out = self._folder / "model"
+        with self._timed("export"):
+            told = self._to_the_end(self._watched("export", Running("export", invite, "--out", out, "--json")))
+        parameters, loss = self._to_the_end(Running("-c", _LOADS, out, command=(sys.executable,))).split()
+        return json.loads(told), int(parameters), float(loss)
+
+    def _peer(self, command: str, *words: object) -> Peer:
+        more = ("--listen", LOOPBACK, "--memory-gb", BARS_GB[command])
+        self._peers.append(self._watched(command, Peer(self._folder / command, *words, *more, by=command)))
+        return self._peers[-1]
+
+    def _watched(self, name: str, running: R) -> R:
+        self._stack.callback(running.kill)
+        self.watches[name] = Watch(running.pid, self._stage)
+        self._stack.callback(self.watches[name].end)
+        return running
+
+    def _to_the_end(self, running: Running) -> str:
+        self._wait(lambda: not running.is_running)
+        assert running.end() == 0, running.stdout[-3000:] + running.stderr[-3000:]
+        return running.stdout
+
+    def _wait(self, is_there: Callable[[], bool]) -> None:
+        def look() -> bool:
+            free_bytes = min(available_memory_bytes(), shutil.disk_usage(self._folder).free)
+            assert free_bytes > _LEAST_FREE_BYTES, "this machine runs out of memory or disk: try fewer --parameters"
+            for peer in self._peers:
+                assert peer.is_running, peer.stdout[-3000:] + peer.stderr[-3000:]
+            return is_there()
+
+        wait_for(self._stage, look, _LIMIT_S)
+
+    @contextmanager
+    def _timed(self, stage: str) -> Generator[None]:
+        self._stage, began_s = stage, time.monotonic()
+        for watch in self.watches.values():
+            watch.stage = stage
+        yield
+        self.seconds[stage] = round(time.monotonic() - began_s, 1)
+        peaks = ", ".join(f"{name} {watch.used.peak_bytes / 1e9:.2f} GB" for name, watch in self.watches.items())
+        say(f"{stage}: {self.seconds[stage]:.0f} s; peaks so far: {peaks}")
+
+
+def _trained(peer: Peer) -> list[events.RoundCommitted]:
+    return [event for event in peer.happened(events.RoundCommitted) if peer.id in event.trained]
+
+
+def _predicted(charter: Charter, command: str) -> dict[str, object]:
+    needs = needs_of(charter, Choices(has_trainer=command == "join", memory_bytes=BARS_GB[command] * 10**9))
+    return {"bar_bytes": BARS_GB[command] * 10**9, "predicted_bytes": needs.memory_bytes}
+
+
+def measure(folder: Path, parameters: float, round_s: float) -> dict[str, Any]:
+    """Raises AssertionError if a stage fails."""
+    with ExitStack() as stack:
+        lab = Lab(folder, stack)
+        charter = lab.found(parameters, round_s)
+        server, invite = lab.serve()
+        trainer = lab.train(invite)
+        exported, loaded, loss = lab.export(invite)
+        digests = digests_of(server, trainer)
+    assert all(len(each) == 1 for each in digests.values()), digests
+    assert exported["round"] >= ROUNDS and exported["state_digest"] in digests[max(digests)], (exported, digests)
+    assert loaded == charter.model.parameters >= parameters and math.isfinite(loss), (loaded, loss)
+    commands = {name: msgspec.to_builtins(watch.used) for name, watch in lab.watches.items()}
+    return {
+        "parameters": loaded,
+        "codec": charter.reduce.codec,
+        "fragments": charter.training.fragments,
+        "outer": charter.outer,
+        "round_seconds": round_s,
+        "rung": trainer.happened(events.TrainerSetUp)[-1].rung,
+        "rounds_trained": len(_trained(trainer)),
+        "commands": {
+            name: used | (_predicted(charter, name) if name in BARS_GB else {}) for name, used in commands.items()
+        },
+        "seconds": lab.seconds,
+    }
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--parameters", type=float, default=1e9, help="at least so many; 3e7 takes a minute")
+    parser.add_argument("--round-seconds", type=float, default=20.0)
+    parser.add_argument("--folder", type=Path, help="where 40 bytes a parameter have room; not in memory")
+    parser.add_argument("--out", type=Path, help="the result file")
+    typed = parser.parse_args()
+    commit()  # the code may change meanwhile
+    head = {"command": "python -m tests.lab.billion", "machine": fingerprint()}
+    with tempfile.TemporaryDirectory(dir=typed.folder, prefix="tapestry-billion-") as name:
+        document = head | measure(Path(name), typed.parameters, typed.round_seconds)
+    print(text := to_json(document))
+    if typed.out is not None:
+        typed.out.parent.mkdir(parents=True, exist_ok=True)
+        typed.out.write_text(text + "\n")
+    sys.exit(any(document["commands"][name]["peak_bytes"] > gb * 1e9 for name, gb in BARS_GB.items()))
+
+
+if __name__ == "__main__":
+    main()

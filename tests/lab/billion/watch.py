@@ -1,0 +1,90 @@
+"""Measures one command with all its processes: the peak of anonymous and shared memory, writes and processor time."""
+
+import os
+import threading
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from tests.processes.processes import command_line, descendants
+
+_EVERY_S = 0.1
+_PARTS = {"swarm.node": "node", "peers.training.trainer": "trainer", "p2pd": "p2pd"}
+_BLOCK_BYTES = 512
+
+
+class Used(msgspec.Struct, kw_only=True):
+    """What a command took, as of the last look."""
+
+    peak_bytes: int = 0
+    """RssAnon of all processes, and their shared memory once."""
+    peak_stage: str = ""
+    anonymous_by_process: dict[str, int] = {}
+    """Each process's own peak. They need not have come at the same time."""
+    shared_bytes: int = 0
+    written_bytes: int = 0
+    cpu_s: float = 0.0
+
+
+class Watch:
+    """Looks at a process and all its descendants, in a thread of its own, until `end`."""
+
+    def __init__(self, pid: int, stage: str) -> None:
+        self.used, self.stage = Used(), stage
+        self._pid = pid
+        self._ended = threading.Event()
+        self._thread = threading.Thread(target=self._keep_looking, daemon=True)
+        self._thread.start()
+
+    def end(self) -> None:
+        self._ended.set()
+        self._thread.join()
+
+    def _keep_looking(self) -> None:
+        while not self._ended.wait(_EVERY_S):
+            with suppress(OSError, KeyError):  # a process has ended in the middle of the look
+                self._look([self._pid, *descendants(self._pid)])
+
+    def _look(self, pids: list[int]) -> None:
+        used, statuses = self.used, {pid: _fields(pid, "status") for pid in pids}
+        anonymous = {pid: _bytes(status, "RssAnon") for pid, status in statuses.items()}
+        # The pages of a memfd take memory even while no process has them mapped.
+        memfds = {inode: size for pid in pids for inode, size in _memfds(pid).items()}
+        shared = max(sum(memfds.values()), *(_bytes(status, "RssShmem") for status in statuses.values()))
+        if (total := sum(anonymous.values()) + shared) > used.peak_bytes:
+            used.peak_bytes, used.peak_stage = total, self.stage
+        used.shared_bytes = max(used.shared_bytes, shared)
+        for pid, size in anonymous.items():
+            words = command_line(pid)
+            name = next((name for part, name in _PARTS.items() if part in words), "command")
+            used.anonymous_by_process[name] = max(used.anonymous_by_process.get(name, 0), size)
+        # Both counters of a process include those of its children that have ended.
+        used.written_bytes = max(used.written_bytes, sum(int(_fields(pid, "io")["write_bytes"]) for pid in pids))
+        used.cpu_s = max(used.cpu_s, round(sum(map(_cpu_s, pids)), 1))
+
+
+def _fields(pid: int, name: str) -> dict[str, str]:
+    lines = Path(f"/proc/{pid}/{name}").read_text().splitlines()
+    return {key: value for key, _, value in (line.partition(":") for line in lines)}
+
+
+def _bytes(status: dict[str, str], name: str) -> int:
+    """A process that has just ended has no such lines."""
+    return 1024 * int(status.get(name, "0").split()[0])
+
+
+def _memfds(pid: int) -> dict[int, int]:
+    """The bytes in each memfd that a process has open, by inode."""
+    found: dict[int, int] = {}
+    for path in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            if os.readlink(path).startswith("/memfd:"):
+                status = path.stat()
+                found[status.st_ino] = _BLOCK_BYTES * status.st_blocks
+    return found
+
+
+def _cpu_s(pid: int) -> float:
+    ticks = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:15]
+    return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
