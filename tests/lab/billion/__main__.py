@@ -169,7 +169,7 @@ def _trained(peer: Peer) -> list[events.RoundCommitted]:
 
 def _predicted(charter: Charter, command: str) -> dict[str, object]:
     needs = needs_of(charter, Choices(has_trainer=command == "join", memory_bytes=BARS_GB[command] * 10**9))
-    return {"bar_bytes": BARS_GB[command] * 10**9, "predicted_bytes": needs.memory_bytes}
+    return {"bar_bytes": BARS_GB[command] * 10**9, "predicted_bytes": needs.memory_bytes, "placement": needs.placement}
 
 
 def measure(folder: Path, parameters: float, round_s: float) -> dict[str, Any]:
@@ -185,6 +185,8 @@ def measure(folder: Path, parameters: float, round_s: float) -> dict[str, Any]:
     assert exported["round"] >= ROUNDS and exported["state_digest"] in digests[max(digests)], (exported, digests)
     assert loaded == charter.model.parameters >= parameters and math.isfinite(loss), (loaded, loss)
     commands = {name: msgspec.to_builtins(watch.used) for name, watch in lab.watches.items()}
+    for name in BARS_GB:
+        commands[name] |= _predicted(charter, name)
     return {
         "parameters": loaded,
         "codec": charter.reduce.codec,
@@ -193,9 +195,7 @@ def measure(folder: Path, parameters: float, round_s: float) -> dict[str, Any]:
         "round_seconds": round_s,
         "rung": trainer.happened(events.TrainerSetUp)[-1].rung,
         "rounds_trained": len(_trained(trainer)),
-        "commands": {
-            name: used | (_predicted(charter, name) if name in BARS_GB else {}) for name, used in commands.items()
-        },
+        "commands": commands,
         "seconds": lab.seconds,
     }
 

@@ -187,7 +187,7 @@ def test_only_sound_states_are_offered_and_exported() -> None:
             await founder.plan(40, or_earlier=True)
         taking = TakingHome(sim.run_info, caller_of(sim, OTHER_FOUNDER), print)
         await taking.look([sim.peers[0].id], 0)
-        assert np.array_equal((await taking.take(6)).base_N, store.load_snapshot(6)[0])
+        assert np.array_equal((await taking.take(6)).base_N[:], store.load_snapshot(6)[0])
         restart = await founder.plan(6)
         store.load_snapshot(6)[0][7] += 1
         with pytest.raises(GoneError, match="Nothing was changed"):

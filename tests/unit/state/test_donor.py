@@ -169,6 +169,21 @@ def test_a_stream_is_of_one_state() -> None:
     run_virtual(main())
 
 
+def test_a_held_state_takes_room_of_its_own_only_until_it_is_let_go() -> None:
+    async def main() -> None:
+        vectors = tuple(StoredVector.of(RUN.grid, vector_N) for vector_N in HEADS[1].vectors)
+        booth, store = await Booth(head=replace(HEADS[1], vectors=vectors)).open(), vectors[0].version.store
+        stream = await booth.ask(1, 1)
+        await leaves_of(stream)
+        booth.head.release()  # as the next commit does
+        await stream.send(wire.encode(wire.GetState(1, (0,))))
+        assert await pieces_of(stream, 1) == [0] and store.used_slots == RUN.grid.chunks
+        await asyncio.sleep(IDLE_LIMIT_S + HELD_S + 1)  # the guest says nothing more
+        assert store.used_slots == 0
+
+    run_virtual(main())
+
+
 def test_a_state_that_somebody_downloads_is_kept_however_far_the_head_moves() -> None:
     async def main() -> None:
         booth = await Booth().open()
@@ -245,7 +260,7 @@ def test_pieces_wait_while_a_round_is_in_its_data_phase() -> None:
 
 def test_a_state_is_hashed_chunk_by_chunk_with_turns_for_others_between() -> None:
     async def main() -> tuple[int, bytes]:
-        hashing = Donor(RUN, MemoryStore(), free_upload())._read(1, replace(HEADS[1], leaves=()), HEADS[1].vectors)
+        hashing = Donor(RUN, MemoryStore(), free_upload())._read(1, replace(HEADS[1], leaves=()), HEADS[1].state_digest)
         turns = 0
         with pytest.raises(StopIteration) as ended:
             while True:

@@ -80,7 +80,7 @@ class Asker:
         self.seconds = monotonic_s() - began_s
         if vectors is None:
             return False
-        assert [vector_N.tobytes() for vector_N in vectors] == [vector_N.tobytes() for vector_N in VECTORS]
+        assert [vector_N[:].tobytes() for vector_N in vectors] == [vector_N.tobytes() for vector_N in VECTORS]
         return True
 
     @property

@@ -4,16 +4,21 @@ import asyncio
 import os
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
-import numpy as np
 import pytest
 
 from swarm.identity.peer_id import PeerId
+from swarm.state.chunk_stores import ChunkStores
 from swarm.state.download_file import Target
 from swarm.state.partial import MOST_LIARS, Partial, Partials
+from swarm.state.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.state.run import Run
-from swarm.vector.digest import chunk_bytes
+from swarm.state.store import DiskStore
+from swarm.vector.digest import chunk_bytes, state_digest
+from swarm.vector.grid import Readable
+from swarm.vector.stored import release_all
 from tests.simulation import peer_identity
 from tests.unit.state.samples import make_chain, small_charter
 
@@ -21,6 +26,7 @@ RUN = Run(small_charter())
 MADE = make_chain(RUN, 1)[0]
 VECTORS = tuple(vector_N[:] for vector_N in MADE.after.vectors)
 TARGET = Target(1, MADE.after.state_digest)
+PIECES = len(VECTORS) * RUN.grid.chunks
 OTHER = Target(2, bytes(32))
 
 
@@ -39,6 +45,56 @@ async def keep(partials: Partials, *indices: int) -> Partial:
 def same(partial: Partial, index: int) -> bool:
     vector, chunk = divmod(index, RUN.grid.chunks)
     return chunk_bytes(partial.vectors[vector][RUN.grid.bounds(chunk)]) == piece(index)
+
+
+def is_the_state(vectors: Sequence[Readable] | None) -> bool:
+    return vectors is not None and state_digest(RUN.grid, vectors[0], vectors[1:]) == TARGET.state_digest
+
+
+@pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES])
+def test_a_download_becomes_head_and_snapshot_without_a_copy(tmp_path: Path, placement: Placement) -> None:
+    async def main() -> None:
+        store = DiskStore(tmp_path, chunks=ChunkStores(placement, tmp_path))
+        partials = Partials(RUN, tmp_path / "download", pytest.fail, store.chunks)
+        tables = [vector_N.version.table for vector_N in (await keep(partials, *range(PIECES))).vectors]
+        (inode,) = (path.stat().st_ino for path in (tmp_path / "download").iterdir())
+        vectors = await partials.finish(store)
+        assert is_the_state(vectors) and [vector_N.version.table for vector_N in vectors] == tables
+        assert sum(each.used_slots for each in store.chunks.all) == PIECES
+        assert is_the_state(store.load_snapshot(1)) and (tmp_path / "snapshots" / "000000001").stat().st_ino == inode
+        assert partials.target() is None
+        release_all(vectors)
+        assert not any(each.used_slots for each in store.chunks.all)
+
+    asyncio.run(main())
+
+
+def test_a_file_that_lacks_a_piece_does_not_become_the_snapshot(tmp_path: Path) -> None:
+    async def main() -> None:
+        partials, store = Partials(RUN, tmp_path / "download", pytest.fail), DiskStore(tmp_path)
+        await keep(partials, *range(PIECES))
+        (path,) = (tmp_path / "download").iterdir()
+        path.write_bytes(path.read_bytes()[:-8] + bytes(8))
+        await partials.finish(store)
+        assert is_the_state(store.load_snapshot(1)) and not path.exists()
+
+    asyncio.run(main())
+
+
+def test_a_download_that_a_release_has_begun_goes_on(tmp_path: Path) -> None:
+    """Its file has no header, and ends with the last piece that came."""
+
+    async def main() -> None:
+        (folder := tmp_path / "download").mkdir()
+        (folder / f"000000001-{TARGET.state_digest.hex()}").write_bytes(bytes(len(piece(0))) + piece(1))
+        await keep(Partials(RUN, folder, pytest.fail), 2)
+        partials, store = Partials(RUN, folder, pytest.fail), DiskStore(tmp_path)
+        partial = await partials.open(TARGET)
+        assert same(partial, 1) and same(partial, 2) and partial.unchecked >= {1, 2}
+        await keep(partials, 0, *range(3, PIECES))
+        assert is_the_state(await partials.finish(store)) and is_the_state(store.load_snapshot(1))
+
+    asyncio.run(main())
 
 
 def test_the_same_download_goes_on_in_memory_and_another_begins_anew() -> None:
@@ -97,8 +153,10 @@ def test_a_torn_or_overlong_file_is_read_as_far_as_it_goes(tmp_path: Path, size:
         (name,) = os.listdir(tmp_path)
         os.truncate(tmp_path / name, size)
         partial = await Partials(RUN, tmp_path, print).open(TARGET)
-        assert [vector_N.shape for vector_N in partial.vectors] == [(RUN.grid.elements,)] * len(VECTORS)
-        assert all(vector_N.dtype == np.float32 for vector_N in partial.vectors)
+        assert [vector_N[:].shape for vector_N in partial.vectors] == [(RUN.grid.elements,)] * len(VECTORS)
+        await keep(later := Partials(RUN, tmp_path, print), *range(PIECES))
+        await later.finish(store := DiskStore(tmp_path / "state"))
+        assert is_the_state(store.load_snapshot(1))
 
     asyncio.run(main())
 

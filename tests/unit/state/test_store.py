@@ -272,3 +272,24 @@ def test_results_of_a_chain_that_was_left_are_removed(tmp_path: Path) -> None:
     for number in (900, 901, 12, 11):
         asyncio.run(store.save_results(number, b"digest", [b"result"]))
     assert [path.name[:9] for path in sorted((tmp_path / "results").iterdir())] == ["000000011", "000000012"]
+
+
+def test_zeros_of_a_snapshot_take_no_room(tmp_path: Path) -> None:
+    store, base_N = DiskStore(tmp_path), np.zeros(2**21, np.float32)
+    base_N[2**20 - 1] = -0.0
+    asyncio.run(store.save_snapshot(0, (base_N, np.zeros_like(base_N))))
+    loaded = store.load_snapshot(0)
+    assert loaded is not None and [each[:].tobytes() for each in loaded] == [base_N.tobytes(), bytes(base_N.nbytes)]
+    assert 512 * (tmp_path / "snapshots" / "000000000").stat().st_blocks < base_N.nbytes
+
+
+def test_what_was_opened_outlasts_its_file(tmp_path: Path) -> None:
+    """A donor or a replay may still read when later rounds remove the files."""
+    store = DiskStore(tmp_path)
+    asyncio.run(store.save_snapshot(1, VECTORS))
+    asyncio.run(store.save_results(1, bytes(32), [b"ab", b"c"]))
+    snapshot, results = store.load_snapshot(1), store.map_results(1, bytes(32))
+    for path in (*tmp_path.glob("snapshots/*"), *tmp_path.glob("results/*")):
+        path.unlink()
+    assert snapshot is not None and np.array_equal(snapshot[0][:], VECTORS[0]) and results == b"abc"
+    assert store.load_snapshot(1) is None and store.map_results(1, bytes(32)) is None

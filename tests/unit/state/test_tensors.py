@@ -39,3 +39,11 @@ def test_what_is_damaged_is_refused(damage: str, tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(bad)
     with pytest.raises(ValueError, match=r"safetensors|header|length|float32"):
         open_vectors(tmp_path / "file")
+
+
+def test_one_vector_is_opened_among_tensors_of_other_types(tmp_path: Path) -> None:
+    save_file(VECTORS | {"files/x": np.ones((3, 5), np.uint8)}, tmp_path / "file", metadata={"by": "another program"})
+    (found,) = open_vectors(tmp_path / "file", only="base").values()
+    assert np.array_equal(found[:], VECTORS["base"])
+    with pytest.raises(ValueError, match="float32"):
+        open_vectors(tmp_path / "file", only="files/x")
