@@ -49,12 +49,14 @@ class DownloadFile:
         path, header = self.path(target), snapshot_header([self._grid.elements] * self._vectors)
         self.folder.mkdir(parents=True, exist_ok=True)
         self.remove_all_but(target)
-        was_there = path.exists()
+        was_there, size_bytes = path.exists(), len(header) + 4 * self._vectors * self._grid.elements
         if not was_there:
             write_at(path, header, 0, mode=_OWNER_ONLY)
-            os.truncate(path, len(header) + 4 * self._vectors * self._grid.elements)
+            os.truncate(path, size_bytes)
         with path.open("rb") as file:
-            self._begin = len(header) if file.read(len(header)) == header else 0
+            # Either sign may be damaged.
+            has_header = file.read(len(header)) == header or path.stat().st_size == size_bytes
+        self._begin = len(header) if has_header else 0
         return was_there
 
     def pieces(self, target: Target) -> Iterator[tuple[int, Vector]]:

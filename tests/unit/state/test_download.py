@@ -336,7 +336,8 @@ def test_an_interrupted_download_goes_on_where_it_was(tmp_path: Path) -> None:
     assert 20 < kept < PIECES
     (path,) = tmp_path.iterdir()
     data = bytearray(path.read_bytes())
-    data[5] ^= 1  # a byte that the disk has changed: that piece is fetched again
+    data[5] ^= 1  # in the header, which costs no piece
+    data[5 - 4 * len(VECTORS) * RUN.grid.elements] ^= 1  # a byte that the disk has changed: that piece is fetched again
     path.write_bytes(data)
     begun, received = asyncio.run(second())
     assert kept - 2 <= begun <= kept - 1  # one piece may have been on its way to the disk
@@ -379,7 +380,7 @@ def test_a_donor_that_is_only_capped_is_not_taken_for_one_that_stalls() -> None:
         target, liars = Target(1, head.state_digest), set[PeerId]()
         download = Download(FEW, crowd.caller(), crowd.partials, target, liars, crowd.seen.append)
         vectors = await download.run([await crowd.add(50, upload=capped(1 / 40))])
-        assert vectors is not None and vectors[0].tobytes() == head.base_N[:].tobytes()
+        assert vectors is not None and vectors[0][:].tobytes() == head.base_N[:].tobytes()
         assert monotonic_s() - began_s == pytest.approx(2 * FEW.grid.chunks * 40, rel=0.05)
         assert crowd.lost() == {}
 
