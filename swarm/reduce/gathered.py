@@ -3,28 +3,26 @@
 import asyncio
 from collections.abc import Callable
 
-import numpy as np
-
 from swarm.errors import ProtocolError, StateError
 from swarm.net.wire import ChunkResult
 from swarm.state.roster import Roster, result_digest
 from swarm.state.run import Run
 from swarm.vector.bounds import Buffer
-from swarm.vector.slots import Backing, Slots
+from swarm.vector.chunk_store import ChunkStore
 
 
 class Gathered:
     """At most one result per chunk; the first one stays.
 
-    Their bytes lie in slots that no later attempt uses: a transport or a thread may read them after this one has ended.
+    A transport or a thread may read a result's bytes after the attempt has ended. They keep their slot until then.
     """
 
-    def __init__(self, run: Run, roster: Roster, backing: Backing, on_result: Callable[[int], None]) -> None:
+    def __init__(self, run: Run, roster: Roster, store: ChunkStore, on_result: Callable[[int], None]) -> None:
         """`on_result` is called with each chunk that gets its result."""
         self._run = run
         self._roster = roster
-        self._backing = backing
-        self._slots: Slots | None = None
+        self._store = store
+        store.trim(run.grid.chunks)  # late readers may have made an earlier attempt take more slots
         self._on_result = on_result
         self._results: dict[int, ChunkResult] = {}
         self._digests: dict[int, bytes] = {}
@@ -72,16 +70,12 @@ class Gathered:
             self._askers.setdefault(chunk, []).append(asker)
 
     def release(self) -> None:
-        """Forgets all results, whose room returns to the system when nobody reads them any more."""
+        """Forgets all results, so that the next attempt can use their slots."""
         self._results.clear()
-        self._slots = None
 
     def _copy(self, chunk: int, data: Buffer) -> memoryview:
         try:
-            self._slots = slots = self._slots or Slots(self._run.encoded_bytes(0), self._backing)
-            with slots.writing(chunk, len(data)) as room:
-                room[:] = np.frombuffer(data, np.uint8)
-            return slots.read(chunk)[: len(data)].data
+            return self._store.copy(data)
         except StateError:  # other peers need the result. This one learns of its full disk when it saves them
             return memoryview(bytes(data))
 

@@ -39,7 +39,7 @@ from swarm.reduce.sums import Sums
 from swarm.sovereignty.gate import Denied, Gate
 from swarm.state.roster import Roster
 from swarm.state.run import Run
-from swarm.vector.slots import Backing
+from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.turns import Turns
 
 _CONNECT_LIMIT_S = 5.0
@@ -62,7 +62,7 @@ class Reduction:
         caller: Caller,
         gate: Gate,
         sums: Sums,
-        backing: Backing,
+        store: ChunkStore,
         limit_s: float,
         sink: Callable[[events.AnyEvent], None],
         inspector: Inspector | None = None,
@@ -73,7 +73,7 @@ class Reduction:
         seat = roster.index[caller.peer_id]
         self.sums = sums
         self.delivery = sums.delivery
-        self.results = Gathered(run, roster, backing, self._settled)
+        self.results = Gathered(run, roster, store, self._settled)
         self._caller = caller
         self._chunks = run.grid.chunks
         self._changed = Signal()

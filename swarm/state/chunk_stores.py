@@ -13,7 +13,7 @@ from swarm.vector.slots import Backing
 from swarm.vector.stored import StoredVector, pin_all, slot_bytes
 from swarm.vector.turns import Turns, in_memory, on_disk
 
-Kind = Literal["base", "outer", "residual"]
+Kind = Literal["base", "outer", "results", "residual"]
 _TRIMMED_AT_ONCE = 4
 
 
@@ -33,7 +33,9 @@ class ChunkStores:
     def of(self, kind: Kind, size_bytes: int) -> ChunkStore:
         """The store for such chunks; the same one in every call. Raises StateError."""
         if (kind, size_bytes) not in self._stores:
-            self._stores.setdefault((kind, size_bytes), ChunkStore(size_bytes, self.backing(kind)))
+            medium = self.placement.residual if kind == "residual" else self.placement.state
+            backing = Backing(folder=self._folder if medium == "files" else None)
+            self._stores.setdefault((kind, size_bytes), ChunkStore(size_bytes, backing))
         return self._stores[kind, size_bytes]
 
     def of_vector(self, grid: Grid, number: int) -> ChunkStore:
@@ -60,11 +62,6 @@ class ChunkStores:
             do = on_disk if store.slots.is_on_disk else in_memory
             while store.spare_slots > kept and await do(store.trim, kept, _TRIMMED_AT_ONCE):
                 await others.after(_TRIMMED_AT_ONCE * whole.chunk_elements)
-
-    def backing(self, kind: Kind | Literal["results"]) -> Backing:
-        """The place for new slots. An attempt's results lie where the state does."""
-        medium = self.placement.residual if kind == "residual" else self.placement.state
-        return Backing(folder=self._folder if medium == "files" else None)
 
     @property
     def all(self) -> tuple[ChunkStore, ...]:

@@ -25,7 +25,7 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """A peer's own choice; other peers never see it."""
 
     state: Medium = "memory"
-    """The Shared Base and the outer optimiser's vectors, in float32."""
+    """The Shared Base and the outer optimiser's vectors, in float32, and an attempt's results."""
     residual: Medium = "memory"
     """In int8. An auxiliary peer's losses from quantising lie there too."""
     update: Medium = "memory"
@@ -59,16 +59,17 @@ def footprint(charter: Charter, placement: Placement, *, has_trainer: bool) -> F
     whole = charter.model.parameters
     fragment = whole / charter.training.fragments
     state = state_bytes(charter.outer)
-    own, shared, files, written = result_bytes(charter.reduce) * fragment, 0.0, 0.0, 0.0
+    results = result_bytes(charter.reduce) * fragment
+    own = shared = files = written = 0.0
     # An outer step writes its fragment beside the old one, which readers may have pinned.
     if placement.state == "memory":
-        own += (state - FLOAT_BYTES) * (whole + fragment)
+        own += (state - FLOAT_BYTES) * (whole + fragment) + results
         shared += FLOAT_BYTES * (whole + fragment)
     else:
-        files += state * (whole + fragment)
-        written += state * fragment
-    # Beside a trainer's residual lies what quantising the sums of the round's fragment has left.
-    residual = _CODE_BYTES * (has_trainer * whole + fragment)
+        files += state * (whole + fragment) + results
+        written += state * fragment + results
+    # The losses from quantising a round's sums lie beside those of earlier rounds, in which any chunk may have one.
+    residual = _CODE_BYTES * (whole + fragment)
     if placement.residual == "memory":
         own += residual
     else:

@@ -22,10 +22,17 @@ from typing import Self
 
 import numpy as np
 
+from swarm.vector.bounds import Buffer
 from swarm.vector.slots import PRIVATE, Backing, Bytes, Slots
 
 _ZEROS = -1
 """In a table: a chunk that was never written."""
+
+
+class _Pinned(np.ndarray):
+    """The bytes of a slot, which keep their version alive."""
+
+    version: "Version"
 
 
 class ChunkStore:
@@ -49,6 +56,19 @@ class ChunkStore:
     def zeros(self, chunks: int) -> "Version":
         """A new version, which takes no room yet."""
         return Version(self, array("i", [_ZEROS]) * chunks)
+
+    def copy(self, data: Buffer) -> memoryview:
+        """A copy in a slot, for readers that cannot release a pin. The slot is free when the last view of it is gone.
+
+        Raises:
+            StateError: the disk refuses.
+        """
+        version = self.zeros(1)
+        with version.writing(0, len(data)) as room:
+            room[:] = np.frombuffer(data, np.uint8)
+        pinned = version.read(0)[: len(data)].view(_Pinned)
+        pinned.version = version
+        return pinned.data
 
     def borrow(self, table: bytes) -> "Version":
         """Reads the version that another process has pinned in the same backing, and named by its `Version.table`."""

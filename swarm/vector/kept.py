@@ -50,8 +50,8 @@ class Kept:
 
     def get(self, chunk: int) -> Vector:
         """A chunk as a new array."""
-        values_n = np.zeros(self.grid.length(chunk), np.float32)
-        self.add_to(chunk, values_n)
+        values_n = np.empty(self.grid.length(chunk), np.float32)
+        CODEC.decode_into(self.codes(chunk), values_n, is_checked=True)
         return values_n
 
     def codes(self, chunk: int) -> Buffer:

@@ -22,6 +22,7 @@ from swarm.node.work import (
     ISLAND,
     LEFT,
     MOST_MISSED,
+    NO_ROOM,
     NOT_IN_ROSTER,
     NOT_READY,
     RESTARTED,
@@ -40,7 +41,9 @@ from swarm.state.resume import state_zero
 from swarm.state.rulebook import Rulebook
 from swarm.state.run import Run
 from swarm.state.shelf import Shelf
+from swarm.vector.kept import slot_bytes
 from tests.simulation import base_zero, make_charter, peer_identity
+from tests.unit.vector.test_kept import full_store
 
 ME = peer_identity(0).peer_id
 N = 600
@@ -109,6 +112,7 @@ class Stage:
         self.trainer = Stepper()
         self.residual = Residual(self.run.fragments)
         self.late: list[events.UpdateLate] = []
+        self.notes: list[str] = []
         self.work = Work(
             Rulebook(self.run, Shelf(MemoryStore(), self._see)),
             ME,
@@ -121,6 +125,8 @@ class Stage:
     def _see(self, event: events.AnyEvent) -> None:
         if isinstance(event, events.UpdateLate):
             self.late.append(event)
+        elif isinstance(event, events.Note):
+            self.notes.append(event.text)
 
     async def left_N(self) -> np.ndarray:
         return await self.residual.values(0)
@@ -220,6 +226,21 @@ def test_an_update_outside_of_the_roster_is_whole_in_the_next_one() -> None:
         await stage.work.end(2, offer, stage.decided(2, with_me=True), None, 0)
         assert stage.work.carried_tokens == 0
         assert np.abs(await stage.left_N()).max() < 0.01, "what quantising has taken, and nothing more"
+
+    play(scene)
+
+
+def test_what_a_full_disk_cannot_keep_is_dropped_and_said_and_the_next_update_is_whole() -> None:
+    async def scene() -> None:
+        stage = Stage()
+        stage.residual._store = full_store(slot_bytes(stage.run.grid))
+        await stage.miss(1, await stage.offer(0, 4))
+        assert stage.said == [(1, 40, False, NO_ROOM)] and stage.work.carried_tokens == 0
+        offer = await stage.offer(1, 3)
+        assert whole(offer.x_N[:8]) == [0] * 4 + [1] * 3 + [0] and offer.tokens == 30
+        offer.ballots.add(BALLOT)
+        await stage.work.end(2, offer, stage.decided(2, with_me=True), None, 0)
+        assert stage.residual.is_empty and "dropped: cannot write" in stage.notes[-1]
 
     play(scene)
 

@@ -9,8 +9,9 @@ from swarm.errors import ProtocolError
 from swarm.net.wire import ChunkResult
 from swarm.reduce.gathered import Gathered, check_asked
 from swarm.state.roster import result_digest
-from swarm.vector.slots import PRIVATE
+from swarm.vector.chunk_store import ChunkStore
 from tests.unit.round.crew import RUN, roster_of
+from tests.unit.vector.test_kept import full_store
 
 ROSTER = roster_of((1, 1, 1))
 LAST = RUN.grid.chunks - 1
@@ -21,9 +22,9 @@ def result(chunk: int, seed: int = 0, seats: tuple[int, ...] = (0, 1)) -> ChunkR
     return ChunkResult(chunk, ROSTER.bitmap(seats), memoryview(bytearray(RUN.codec.encode(x_n))))
 
 
-def gathered() -> tuple[Gathered, list[int]]:
+def gathered(store: ChunkStore | None = None) -> tuple[Gathered, list[int]]:
     heard: list[int] = []
-    return Gathered(RUN, ROSTER, PRIVATE, heard.append), heard
+    return Gathered(RUN, ROSTER, store or ChunkStore(RUN.encoded_bytes(0)), heard.append), heard
 
 
 def test_results_are_kept_with_their_digests() -> None:
@@ -45,6 +46,25 @@ def test_the_memory_a_frame_came_in_may_be_written_over() -> None:
     found.adopt(one)
     one.data[:] = bytes(len(one.data))
     assert bytes(found[0].data) == kept
+
+
+def test_a_result_that_is_still_being_sent_outlasts_its_attempt_and_then_frees_its_slot() -> None:
+    store, sent = ChunkStore(RUN.encoded_bytes(0)), None
+    for attempt in range(3):
+        found, _ = gathered(store)
+        for chunk in range(RUN.grid.chunks):
+            found.adopt(result(chunk, seed=attempt))
+        sent = sent or found[0].data[10:]
+        found.release()
+    assert sent == result(0).data[10:] and (store.used_slots, store.spare_slots) == (1, RUN.grid.chunks)
+    del sent
+    assert store.used_slots == 0
+
+
+def test_a_full_disk_loses_no_result() -> None:
+    found, _ = gathered(full_store(RUN.encoded_bytes(0)))
+    found.adopt(result(0))
+    assert found[0].data == result(0).data
 
 
 def test_the_first_result_stays() -> None:

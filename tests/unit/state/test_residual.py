@@ -3,14 +3,18 @@
 import asyncio
 import struct
 from collections.abc import Sequence
+from pathlib import Path
 
 import blake3
 import numpy as np
 import pytest
 
-from swarm.state.residual import ReadAt, Residual, read_left_over
+from swarm.state.chunk_stores import ChunkStores
+from swarm.state.placement import IN_FILES
+from swarm.state.residual import ReadAt, Residual, read_left_over, residual_store
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid
+from swarm.vector.halved import HalvedVector
 from swarm.vector.kept import Kept
 
 WHOLE = Grid(1900, 256)
@@ -100,3 +104,44 @@ def test_a_damaged_file_is_none() -> None:
             assert await read_left_over(file_of(damaged), Fragments(WHOLE)) is None
 
     asyncio.run(main())
+
+
+def test_a_file_is_read_chunk_by_chunk_into_files_and_no_pin_outlasts_its_saving(tmp_path: Path) -> None:
+    fragments, chunks, lengths = Fragments(WHOLE, 3), ChunkStores(IN_FILES, tmp_path), list[int]()
+    store = residual_store(chunks, fragments)
+
+    async def main() -> None:
+        data = b"".join((await left(fragments, values_of(fragments))).parts(7, 0))
+        found = await read_left_over(lambda at, size: lengths.append(size) or data[at : at + size], fragments, chunks)
+        assert found is not None and store.slots.is_on_disk and max(lengths) == store.slots.slot_bytes
+        parts = found.residual.parts(7, 0)
+        await found.residual.keep(0, np.ones(fragments.grid(0).elements, np.float32))
+        assert store.used_slots == WHOLE.chunks + fragments.grid(0).chunks
+        assert b"".join(parts) == data and store.used_slots == WHOLE.chunks
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(("scale", "kept_chunks", "writes"), [(1.0, 0, 0), (1.0, 2, 2), (0.5, 2, WHOLE.chunks)])
+def test_an_update_in_a_file_is_written_once_and_only_where_it_changes(
+    tmp_path: Path, scale: float, kept_chunks: int, writes: int
+) -> None:
+    written: list[slice] = []
+
+    class Counted(HalvedVector):
+        def __setitem__(self, part: slice, values_n: np.ndarray, /) -> None:
+            written.append(part)
+            super().__setitem__(part, values_n)
+
+    with (tmp_path / "update").open("w+b") as file:
+        x_F = Counted(file.fileno(), WHOLE.elements + 5, tmp_path)
+    x_F[:] = np.full(x_F.size, 4, np.float32)
+    written.clear()
+    residual = Residual(Fragments(WHOLE))
+    with residual.anew(0) as kept:
+        for chunk in range(kept_chunks):
+            kept.put(chunk, np.full(256, 127, np.float32))
+    asyncio.run(residual.add_to(0, x_F, scale))
+    changed = 256 * kept_chunks
+    assert x_F[:].tolist() == [4 * scale + 127] * changed + [4 * scale] * (WHOLE.elements - changed) + [4] * 5
+    assert len(written) == writes

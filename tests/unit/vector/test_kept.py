@@ -1,13 +1,47 @@
 """Chunks kept in int8: each value comes back within a hundredth."""
 
+import os
+import tempfile
+from pathlib import Path
+
 import numpy as np
 import pytest
 
-from swarm.errors import ProtocolError
+from swarm.errors import ProtocolError, StateError
+from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.grid import Grid
-from swarm.vector.kept import Kept
+from swarm.vector.kept import Kept, slot_bytes
+from swarm.vector.slots import Backing
 
 GRID = Grid(700, 256)
+
+
+def full_store(size_bytes: int) -> ChunkStore:
+    """A store whose file takes no write."""
+    with tempfile.NamedTemporaryFile() as file:
+        descriptor = os.open(file.name, os.O_RDONLY)
+    store = ChunkStore(size_bytes, Backing(descriptor, Path("full")))
+    os.close(descriptor)
+    return store
+
+
+def test_a_chunk_that_the_disk_refuses_is_zeros() -> None:
+    kept = Kept.zeros(GRID, store := full_store(slot_bytes(GRID)))
+    with pytest.raises(StateError):
+        kept.put(0, np.ones(256, np.float32))
+    assert 0 not in kept and not kept.get(0).any() and store.used_slots == 0
+
+
+def test_a_chunk_that_was_taken_has_no_slot_of_its_own_and_outlasts_its_source() -> None:
+    store = ChunkStore(slot_bytes(GRID))
+    source, kept = Kept.zeros(GRID, store), Kept.zeros(GRID, store)
+    source.put(1, np.full(256, 127, np.float32))
+    kept.put(1, np.ones(256, np.float32))
+    kept.take(1, source)
+    assert store.used_slots == 1
+    source.clear()
+    source.put(1, np.zeros(256, np.float32))
+    assert kept.get(1).tolist() == [127.0] * 256
 
 
 def test_chunks_come_back_in_any_order_and_a_later_one_replaces_the_first() -> None:
