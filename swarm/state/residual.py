@@ -22,7 +22,7 @@ from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Readable, Vector, Writable
 from swarm.vector.kept import CODEC, Kept, slot_bytes
-from swarm.vector.turns import Turns
+from swarm.vector.turns import Turns, in_memory, lie_on_disk, on_disk
 
 _DIGEST_BYTES = 32
 _HEADER = struct.Struct("<QQ")
@@ -98,17 +98,21 @@ class Residual:
     async def _apply(self, fragment: int, x_F: Writable, scale: float, factor: float) -> None:
         """One pass, which writes only the chunks that change: x may lie in a file."""
         kept, others = self._pin(fragment), Turns()
+        do = on_disk if lie_on_disk(x_F) else in_memory
+
+        def apply(chunk: int) -> None:
+            bounds = kept.grid.bounds(chunk)
+            x_n = x_F[bounds]
+            if scale != 1:
+                x_n *= scale
+            kept.add_to(chunk, x_n, factor)
+            x_F[bounds] = x_n  # costs nothing for an array, whose slice is a view
+
         try:
             for chunk in range(kept.grid.chunks):
-                if scale == 1 and chunk not in kept:
-                    continue
-                bounds = kept.grid.bounds(chunk)
-                x_n = x_F[bounds]
-                if scale != 1:
-                    x_n *= scale
-                kept.add_to(chunk, x_n, factor)
-                x_F[bounds] = x_n  # costs nothing for an array, whose slice is a view
-                await others.after(x_n.size)
+                if scale != 1 or chunk in kept:
+                    await do(apply, chunk)
+                    await others.after(kept.grid.length(chunk))
         finally:
             kept.release()
 

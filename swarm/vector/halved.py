@@ -37,6 +37,8 @@ def widened(halves_n: Halves) -> Vector:
 class HalvedVector:
     """A `Writable` whose slices are copies. Several processes may open the same one. Errors are StateErrors."""
 
+    is_on_disk = True
+
     def __init__(self, fd: int, size: int, folder: Path) -> None:
         """The vector lies at the beginning of a file that is long enough. `folder` is for messages."""
         self._fd, self._size, self._folder = os.dup(fd), size, folder

@@ -1,0 +1,70 @@
+"""Rounds whose updates, residuals and results lie in files lead where rounds in memory do."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import numpy as np
+import pytest
+
+from benchmarks.memory_network import run_virtual
+from swarm import events
+from swarm.charter import needs
+from swarm.charter.manifest import Charter, SecureSum
+from swarm.node.trainer import Update
+from swarm.state.chunk_stores import ChunkStores
+from swarm.state.head import Head
+from swarm.state.placement import IN_FILES
+from swarm.vector.halved import HalvedVector
+from tests.simulated.chaos import disk
+from tests.simulated.chaos.checks import check_all
+from tests.simulation import FakeTrainer, Simulation, clocked, make_charter
+
+ROUNDS = 5
+
+
+def with_fragments(charter: Charter) -> Charter:
+    training = msgspec.structs.replace(charter.training, fragments=2)
+    return needs.stated(msgspec.structs.replace(charter, training=training))
+
+
+CHARTERS = {
+    "plain": make_charter(3),
+    "secure": make_charter(3, aggregation=SecureSum(block_elements=64, initial_rms=0.1), min_contributors=3),
+    "auxiliary": with_fragments(clocked(make_charter(3), is_guarded=True)),
+}
+
+
+def moved_by_rounds(charter: Charter) -> np.ndarray:
+    """The change of the Shared Base. Where rounds go by the clock, the first peer is an auxiliary one."""
+
+    async def main() -> np.ndarray:
+        sim = Simulation(charter, seed=1, rounds=ROUNDS)
+        for number in range(3):
+            await sim.start(number, trains=number > 0 or not charter.is_clocked)
+        await sim.until_round(ROUNDS)
+        check_all(sim)
+        assert len(sim.peers[1].of(events.RoundCommitted)[-1].contributors) >= 2
+        engine = sim.peers[1].engine
+        assert engine is not None
+        return engine.head.base_N[:] - sim.base_zero()
+
+    return run_virtual(main())
+
+
+@pytest.mark.parametrize("name", CHARTERS)
+def test_only_the_updates_bfloat16_differs(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    in_memory_N, made = moved_by_rounds(CHARTERS[name]), FakeTrainer.made
+
+    def in_a_file(self: FakeTrainer, head: Head) -> Update:
+        update = made(self, head)
+        with (tmp_path / "update").open("w+b") as file:
+            update_N = HalvedVector(file.fileno(), update.update_N.size, tmp_path)
+        (tmp_path / "update").unlink()
+        update_N[:] = update.update_N[:]
+        return replace(update, update_N=update_N)
+
+    monkeypatch.setattr(FakeTrainer, "made", in_a_file)
+    monkeypatch.setattr(disk, "ChunkStores", lambda: ChunkStores(IN_FILES, tmp_path))
+    in_files_N = moved_by_rounds(CHARTERS[name])
+    assert 0 < np.linalg.norm(in_files_N - in_memory_N) < 0.01 * np.linalg.norm(in_memory_N)
