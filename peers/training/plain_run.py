@@ -70,7 +70,7 @@ def train_on_tokens(run: Run, packed_folder: Path, seed: int, inner_state: State
         train_plainly(optimizer, step, drawn, run.end, kept, at_base)
         if feed is not None:
             place.keep(feed.taken)
-    return optimizer.base_N
+    return optimizer.stored_base_N
 
 
 def told_path(ranks: Ranks, find: Callable[[], Path]) -> Path:

@@ -63,7 +63,7 @@ def train_on_records(run: Run, rules: DpRules, inner_state: States) -> Readable:
     run.tell_set_up(precision, 1, told + (", and activations are computed twice" if steps.computes_twice else ""))
     optimizer = run.join(inner, run.charter.training)
     train_privately(optimizer, steps, updater, Waiting(device, ranks, run.warn_of_wait), run.charter.training)
-    return optimizer.base_N
+    return optimizer.stored_base_N
 
 
 def _reader(run: Run) -> RecordReader:

@@ -47,7 +47,7 @@ from swarm.node.shared import SharedVectors
 from swarm.sovereignty.privacy import Receipt
 from swarm.vector.flatten import check_length, gather, places, put, schema, schema_digest
 from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid, Readable
+from swarm.vector.grid import Grid, Readable, Vector
 from swarm.vector.stored import StoredVector
 
 _REPORT_EVERY_S = 0.5
@@ -151,8 +151,13 @@ class SwarmOptimizer(torch.optim.Optimizer):
         return self._round
 
     @property
-    def base_N(self) -> Readable:
-        """The newest Shared Base. It can be read until the optimizer takes the next one."""
+    def base_N(self) -> Vector:
+        """A whole copy of the newest Shared Base."""
+        return self._base_N[:].copy() if self._base_N.grid.chunks == 1 else self._base_N[:]
+
+    @property
+    def stored_base_N(self) -> Readable:
+        """The newest Shared Base, without a copy. It can be read until the optimizer takes the next one."""
         return self._base_N
 
     @property

@@ -12,7 +12,7 @@ import math
 import select
 import socket
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import suppress
 
 import msgspec
 
@@ -237,12 +237,12 @@ class NodeEnd:
         rate = charter.training.inner_lr if head.rules.epoch else None
         order = Base(self._round, seconds, head.rules.lr_decay, keeps, is_fresh, since_s=since_s, inner_lr=rate)
         record = head.record_digest if charter.lr_decay.tokens or charter.is_clocked else None
-        self._giving = asyncio.create_task(self._give_base(order, record, _pinned(head.base_N)))
+        self._giving = asyncio.create_task(self._give_base(order, record, head.base_N.pin()))
         return self._update
 
-    async def _give_base(self, order: Base, record: bytes | None, pinned: AbstractContextManager[Readable]) -> None:
+    async def _give_base(self, order: Base, record: bytes | None, base_N: StoredVector) -> None:
         """`record` is the digest of the base's record, if the schedule follows tokens."""
-        with pinned as base_N:
+        with base_N:
             if record is not None:  # in a thread, since a newcomer's first count reads all records
                 tokens = await asyncio.to_thread(self.tokens_at, order.round - 1, record)
                 order = msgspec.structs.replace(order, tokens=tokens)
@@ -306,14 +306,10 @@ class NodeEnd:
 
     async def stop(self, head: Head, reason: str, limit_s: float) -> None:
         """Hands the trainer the final base, if the trainer lets go of the old one within `limit_s`."""
-        with _pinned(head.base_N) as base_N, suppress(TimeoutError):
+        with head.base_N.pin() as base_N, suppress(TimeoutError):
             async with asyncio.timeout(limit_s):
                 await self.release()
                 await self._give(Stop(head.round, reason), base_N)
 
     def _write(self, message: FromNode) -> None:
         self._control.write(msgspec.json.encode(message) + b"\n")
-
-
-def _pinned(base_N: Readable) -> AbstractContextManager[Readable]:
-    return base_N.pin() if isinstance(base_N, StoredVector) else nullcontext(base_N)

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from peers.founding.pacing import BESIDE, LONG, SHORT, Wish, paced
-from swarm.charter.manifest import Charter, SecureSum
+from peers.founding.pacing import ADAPTER, BESIDE, LONG, PRETRAINED, SHORT, Wish, paced
+from swarm.charter.manifest import Adapter, Charter, SecureSum
 from swarm.charter.rules import check_charter
 from tests.unit.charter.samples import charter
 
@@ -44,6 +44,15 @@ def test_two_bits_are_for_rounds_that_take_long_otherwise() -> None:
     rounds = replace(rules[1], result_codec="int8")
     assert paced(replace(of_size(100_000_000), reduce=replace(rounds, codec="int8")), Wish())[0].reduce == rounds
     assert paced(of_size(1_000_000_000), Wish(sets_codec=True))[0].reduce.codec == "int8"
+
+
+def test_only_the_adapter_of_three_members_or_more_takes_a_longer_outer_step() -> None:
+    made = of_size(1_000_000)
+    adopted = replace(made, model=replace(made.model, checkpoint_digest="ab" * 32))
+    adapted = replace(adopted, model=replace(adopted.model, adapter=Adapter(rank=8)))
+    of_two = replace(adapted, members=adapted.members[:2])
+    assert [paced(each, Wish())[0].outer for each in (adopted, adapted, of_two)] == [PRETRAINED, ADAPTER, PRETRAINED]
+    assert paced(adapted, Wish(sets_outer=True))[0].outer == made.outer
 
 
 def test_results_have_whole_blocks_in_chunks_of_any_size() -> None:
