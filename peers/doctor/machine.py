@@ -11,8 +11,8 @@ from pathlib import Path
 import swarm
 from peers.doctor.accelerator import accelerator
 from peers.doctor.finding import Finding, good, note, wrong
-from peers.machine import cgroup
 from peers.machine.accelerator import Choice
+from swarm.node import cgroup
 
 MIN_MEMORY_BYTES = 2 * 10**9
 """Enough for a node, a trainer with torch imported, and the pilot's model."""

@@ -35,6 +35,7 @@ from swarm.errors import ModelError, NetworkError, PolicyError, TapestryError, U
 from swarm.events import AnyEvent, NodeStopped, Note
 from swarm.net.invite import ways_in
 from swarm.node.config import ANY_PORT, NodeConfig
+from swarm.node.memory import for_vectors
 from swarm.node.paths import default_state
 from swarm.node.spawn import NodeProcess, wait_for_charter
 from swarm.node.unlabelled import require_label
@@ -251,6 +252,7 @@ def join(
     listen: Sequence[str] = ANY_PORT,
     run_id: str | None = None,
     max_rounds: int | None = None,
+    memory_gb: float | None = None,
 ) -> Swarm:
     """Starts the node process and waits until it has verified the run's charter.
 
@@ -269,6 +271,7 @@ def join(
         listen: multiaddrs to listen on.
         run_id: the run to insist on.
         max_rounds: stop when the Shared Base has reached this round.
+        memory_gb: the most memory for the node's vectors; half of what is free if left out. The rest lie in files.
 
     Raises:
         UsageError: nothing to join through, a damaged invite, or a file that does not exist.
@@ -302,6 +305,7 @@ def join(
                 charter=_text(charter),
                 run_id=ways.run_id,
                 max_rounds=max_rounds,
+                vectors_bytes=for_vectors(memory_gb),
                 needs_frozen=True,  # the node fetches them only once the loop has searched for them
                 began_s=process_s(),
             )

@@ -88,6 +88,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     """Whether the committed means of all rounds stay on disk, and state 0."""
     placement: Placement = IN_MEMORY
     """Which large vectors lie in files."""
+    vectors_bytes: int | None = None
+    """From a starter that does not know the charter: the memory for those vectors. The node then places them."""
     upload_bps: int = 0
     """Bits per second that this peer may send in rounds and to newcomers; 0 for no limit."""
     began_s: float = 0.0

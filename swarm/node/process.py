@@ -145,6 +145,7 @@ class Node:
         documents = await ask_documents(Caller(door), self._entries, self._say)
         self._run_at_start = await governed(run, documents, DiskStore(self._state))
         self._config = provided.labelled(self._config, self._run_at_start.charter)
+        self._config = session.placed(self._config, charter, self._sink)
         provided.begin(self._config, charter)
         papers.follow(self._config)
         passport = papers.passport(self._run_at_start, outlasts_run=self._hosting is not None)

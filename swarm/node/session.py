@@ -1,10 +1,14 @@
 """Makes the parts that last as long as a node: its store, its gate, and the record of the data it trains on."""
 
+import math
 import shutil
 from collections.abc import Callable
 from pathlib import Path
 
+import msgspec
+
 from swarm import events
+from swarm.charter.manifest import Charter
 from swarm.clock import unix_s
 from swarm.node.config import NodeConfig
 from swarm.sovereignty import trained
@@ -16,9 +20,26 @@ from swarm.sovereignty.privacy import Budget
 from swarm.state.chunk_stores import ChunkStores
 from swarm.state.disk import told
 from swarm.state.history import History
+from swarm.state.placement import IN_MEMORY, choose, footprint
 from swarm.state.run import Run
 from swarm.state.store import DiskStore
 from swarm.vector.chunk_store import ChunkStore
+
+
+def placed(config: NodeConfig, charter: Charter, sink: Callable[[events.AnyEvent], None]) -> NodeConfig:
+    """The settings with a placement that fits `vectors_bytes`, if they name that."""
+    if config.vectors_bytes is None:
+        return config
+    placement = choose(charter, config.vectors_bytes, has_trainer=config.has_trainer)
+    if placement != IN_MEMORY:
+        written = footprint(charter, placement, has_trainer=config.has_trainer).written_bytes
+        whole = footprint(charter, IN_MEMORY, has_trainer=config.has_trainer).memory_bytes
+        text = (
+            f"some of the node's vectors lie in files, which take {written / 1e9:,.3g} GB of writes a round: "
+            f"swarm.join(memory_gb={math.ceil(whole / 1e8) / 10:g}) keeps all in memory"
+        )
+        sink(events.Note(text=text, is_warning=True))
+    return msgspec.structs.replace(config, placement=placement)
 
 
 def open_store(config: NodeConfig, bases: ChunkStore | None = None) -> DiskStore:

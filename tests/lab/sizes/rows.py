@@ -19,9 +19,10 @@ _SEQUENCES = 32
 
 @dataclass(frozen=True, kw_only=True)
 class Row:
-    """A llama with the sizes of an open model."""
+    """A decoder with the sizes of an open model."""
 
     like: str
+    kind: str = "llama"
     words: int
     width: int
     inner_width: int
@@ -35,12 +36,14 @@ class Row:
     @property
     def parameters(self) -> int:
         of_layer = self.width * (2 * (self.heads + self.key_heads) * self.head_width + 3 * self.inner_width + 2)
+        biases, norms = self.heads + 2 * self.key_heads, self.heads + self.key_heads
+        of_layer += self.head_width * {"qwen2": biases, "olmo2": norms}.get(self.kind, 0)
         return (1 if self.is_tied else 2) * self.words * self.width + self.layers * of_layer + self.width
 
     @property
-    def charter(self) -> Charter:
+    def config_json(self) -> str:
         config = {
-            "model_type": "llama",
+            "model_type": self.kind,
             "vocab_size": self.words,
             "hidden_size": self.width,
             "intermediate_size": self.inner_width,
@@ -50,10 +53,14 @@ class Row:
             "head_dim": self.head_width,
             "tie_word_embeddings": self.is_tied,
         }
+        return json.dumps(config)
+
+    @property
+    def charter(self) -> Charter:
         charter = samples.charter()
         return replace(
             charter,
-            model=replace(charter.model, parameters=self.parameters, config_json=json.dumps(config)),
+            model=replace(charter.model, parameters=self.parameters, config_json=self.config_json),
             genesis=replace(charter.genesis, peers=charter.genesis.peers[:1] * PEERS),
             reduce=Reduce(codec="int2", block_elements=BLOCK_ELEMENTS["int2"], result_codec=RESULT_CODECS["int2"]),
             training=Training(
@@ -76,9 +83,9 @@ class Row:
         return self.needs.accelerator_bytes - DRIVER_BYTES
 
 
-def _row(like: str, sizes: tuple[int, ...], *, is_tied: bool, devices: int = 1) -> Row:
+def _row(like: str, sizes: tuple[int, ...], *, is_tied: bool, devices: int = 1, kind: str = "llama") -> Row:
     names = ("words", "width", "inner_width", "layers", "heads", "key_heads", "head_width")
-    return Row(like=like, **dict(zip(names, sizes, strict=True)), is_tied=is_tied, devices=devices)
+    return Row(like=like, **dict(zip(names, sizes, strict=True)), is_tied=is_tied, devices=devices, kind=kind)
 
 
 ROWS = (
@@ -87,3 +94,13 @@ ROWS = (
     _row("Qwen3-4B", (151936, 2560, 9728, 36, 32, 8, 128), is_tied=True, devices=4),
     _row("Llama-3.1-8B", (128256, 4096, 14336, 32, 32, 8, 128), is_tied=False, devices=8),
 )
+_OTHERS = (
+    _row("a plain 1.0 B", (32000, 2048, 5632, 20, 32, 4, 64), is_tied=False),
+    _row("Llama-3.2-3B", (128256, 3072, 8192, 28, 24, 8, 128), is_tied=True),
+    _row("Qwen2.5-3B", (151936, 2048, 11008, 36, 16, 2, 128), is_tied=True, kind="qwen2"),
+    _row("Llama-2-7B", (32000, 4096, 11008, 32, 32, 32, 128), is_tied=False),
+    _row("Mistral-7B", (32000, 4096, 14336, 32, 32, 8, 128), is_tied=False, kind="mistral"),
+    _row("OLMo-2-7B", (100352, 4096, 11008, 32, 32, 32, 128), is_tied=False, kind="olmo2"),
+    _row("Qwen2.5-7B", (152064, 3584, 18944, 28, 28, 4, 128), is_tied=False, kind="qwen2"),
+)
+MODELS = {row.like: row for row in (*ROWS, *_OTHERS)}

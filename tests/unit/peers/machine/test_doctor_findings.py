@@ -12,10 +12,10 @@ from peers.doctor import answers, machine, sandbox
 from peers.doctor.charters import charter_of
 from peers.doctor.finding import Finding, Verdict
 from peers.doctor.ports import ports
-from peers.machine import cgroup
 from swarm import events
 from swarm.errors import UsageError
 from swarm.net import wire
+from swarm.node import cgroup
 from swarm.node.paths import default_state
 from swarm.sandbox import levels
 from swarm.state.run import Run

@@ -1,0 +1,51 @@
+"""Open models on gaming PCs, and their predicted needs on the lean and streamed rungs. Imports no torch."""
+
+from dataclasses import dataclass
+
+from peers.founding.planned import Optimizer, planned_run
+from peers.machine.accelerator import Rung
+from peers.machine.fit import Planned, described
+from peers.machine.needs import Needs
+from swarm.charter.manifest import Charter
+from tests.lab.sizes.rows import MODELS
+
+
+@dataclass(frozen=True)
+class Case:
+    like: str
+    gpu_gb: int
+    memory_gb: int
+    rung: Rung
+    """The one that the machine should choose."""
+    optimizer: Optimizer = "adamw"
+
+    def __str__(self) -> str:
+        return f"{self.like} with {self.optimizer} on {self.gpu_gb} GB, {self.rung}"
+
+    @property
+    def charter(self) -> Charter:
+        row = MODELS[self.like]
+        return planned_run(row.config_json, row.parameters, self.optimizer)
+
+    @property
+    def planned(self) -> Planned:
+        return described(self.gpu_gb, self.memory_gb)
+
+    @property
+    def needs(self) -> Needs:
+        return self.planned.on(self.rung).needs(self.charter)
+
+
+CASES = (
+    Case("a plain 1.0 B", 12, 16, "lean"),
+    Case("Llama-3.2-1B", 12, 16, "lean"),
+    Case("Llama-3.2-1B", 12, 16, "lean", "muon"),
+    Case("Llama-3.2-3B", 12, 32, "streamed"),
+    Case("Qwen2.5-3B", 12, 32, "streamed"),
+    Case("Llama-2-7B", 16, 64, "streamed"),
+    Case("Mistral-7B", 16, 64, "streamed"),
+    Case("Mistral-7B", 16, 64, "streamed", "muon"),
+    Case("OLMo-2-7B", 16, 64, "streamed"),
+    Case("Qwen2.5-7B", 16, 64, "streamed"),
+    Case("Llama-3.1-8B", 16, 64, "streamed"),
+)

@@ -1,0 +1,153 @@
+"""A peer chooses the fastest rung that fits, and puts into files only what does not fit beside its trainer."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from peers.founding import machines
+from peers.founding.planned import llamas
+from peers.machine import wear
+from peers.machine.accelerator import cpu
+from peers.machine.daily import Company, Place
+from peers.machine.fit import Fit, check_fit, described
+from peers.machine.largest import largest
+from peers.machine.needs import Choices, is_cut, needs_of, rung_of, rungs_below
+from peers.machine.resources import room_here
+from swarm import events
+from swarm.errors import DeviceError, UsageError
+from swarm.node import cgroup, session
+from swarm.node.config import NodeConfig
+from swarm.node.memory import for_vectors
+from swarm.state.placement import IN_FILES, IN_MEMORY, PLACEMENTS
+from tests.lab.sizes.cases import CASES, Case
+from tests.unit.peers.machine.test_needs import large, written
+
+GB = 10**9
+BILLION, THREE, SEVEN = (Case(like, 0, 0, "lean").charter for like in ("a plain 1.0 B", "Llama-3.2-3B", "Llama-2-7B"))
+
+
+@pytest.mark.parametrize("case", [each for each in CASES if each.like != "Llama-3.1-8B"], ids=str)
+def test_gaming_pcs_take_open_models(case: Case) -> None:
+    assert case.planned.fit(case.charter) is not Fit.TOO_SMALL
+    assert rung_of(case.charter, case.planned.choices) == case.rung
+
+
+@pytest.mark.parametrize(
+    ("gpu_gb", "memory_gb", "rung", "has_files"),
+    [
+        (24, 32, "float32", False),
+        (12, 32, "lean", False),
+        (12, 8, "lean", True),
+        (6, 32, "streamed", False),
+        (0, 64, "float32", False),
+        (0, 30, "lean", False),  # float32 would fit with files, which wear the disk
+        (0, 10, "lean", True),
+    ],
+)
+def test_the_fastest_rung_that_fits(gpu_gb: int, memory_gb: int, rung: str, has_files: bool) -> None:
+    pc = described(gpu_gb, memory_gb)
+    needs = pc.needs(BILLION)
+    assert (needs.rung, needs.placement != IN_MEMORY) == (rung, has_files) and pc.fit(BILLION) is not Fit.TOO_SMALL
+
+
+def test_several_cards_replicate_then_shard_then_go_lean_then_stream() -> None:
+    def way(gpu_gb: float) -> tuple[str, bool]:
+        cards = replace(described(gpu_gb, 128).choices, devices=2)
+        return rung_of(BILLION, cards), is_cut(BILLION, cards)
+
+    ways = [way(gpu_gb) for gpu_gb in (24, 12, 9.5, 6)]
+    assert ways == [("float32", False), ("float32", True), ("lean", False), ("streamed", False)]
+
+
+def test_vectors_go_to_files_one_after_another_and_the_disk_counts_them() -> None:
+    found = [described(12, tenths / 10).needs(BILLION) for tenths in range(130, 35, -1)]
+    assert tuple(dict.fromkeys(each.placement for each in found)) == PLACEMENTS
+    roomy, tight = found[0], found[-1]
+    assert tight.disk_bytes - roomy.disk_bytes > 6 * roomy.parameters and not roomy.round_written_bytes
+    enough = Choices(on_accelerator=True, rung="lean", memory_bytes=tight.without_files_bytes)
+    assert needs_of(BILLION, enough).placement == IN_MEMORY
+    assert needs_of(BILLION, replace(enough, memory_bytes=enough.memory_bytes - 10)).placement != IN_MEMORY
+
+
+def test_a_small_server_keeps_a_large_model() -> None:
+    for charter in (BILLION, SEVEN):
+        needs = needs_of(charter, Choices(has_trainer=False, memory_bytes=2 * GB))
+        assert needs.memory_bytes < 2 * GB and needs.placement.state == "files" and needs.rung is None
+
+
+def test_a_days_writes_count_the_files() -> None:
+    def a_day(memory_gb: int) -> int:
+        choices, company = described(16, memory_gb).choices, Company(trainers=8, auxiliary=1, dialable=2)
+        place = Place(charter=SEVEN, company=company, is_dialable=False, choices=choices)
+        return place.daily(SEVEN.training.round_seconds).written_bytes
+
+    needs, round_s = described(16, 64).needs(SEVEN), SEVEN.training.round_seconds
+    assert a_day(64) - a_day(256) == pytest.approx(wear.file_bytes_a_day(needs, round_s))
+    assert wear.is_heavy(needs, round_s) and not wear.is_heavy(described(16, 256).needs(SEVEN), round_s)
+
+
+def test_a_trainer_steps_down_only_where_memory_is_left() -> None:
+    assert rungs_below(BILLION, described(24, 32).choices) == ("lean", "streamed")
+    assert rungs_below(BILLION, described(24, 17.5).choices) == ("lean",), "the node's vectors stay in memory"
+    assert rungs_below(BILLION, described(24, 32).on("float32").choices) == ()
+
+
+def test_other_trainers_stay_in_float32() -> None:
+    small = described(8, 64).choices
+    summed = msgspec.structs.replace(BILLION, training=msgspec.structs.replace(BILLION.training, mode="gradient"))
+    assert rung_of(summed, small) == rung_of(BILLION, replace(small, is_private=True)) == "float32"
+    assert needs_of(BILLION, replace(small, own_trainer=True)).rung is None
+
+
+def test_a_typed_rung_or_limit_that_cannot_work_is_refused_with_what_would(tmp_path: Path) -> None:
+    path = written(tmp_path, large())
+    with pytest.raises(DeviceError, match="it fits on the lean rung: leave out --rung"):
+        check_fit(path, described(12, 64).on("float32"))
+    with pytest.raises(UsageError, match="the CPU trains here"):
+        check_fit(path, described(0, 64).on("streamed"))
+    pc = described(0, 64).on("lean")
+    with pytest.raises(UsageError, match="differential privacy"):
+        check_fit(path, replace(pc, choices=replace(pc.choices, is_private=True)))
+    with pytest.raises(DeviceError, match=r"--memory-gb allows 7\.0 GB: raise --memory-gb"):
+        check_fit(path, described(0, 7))
+
+
+def test_the_tightest_limit_decides_and_swap_holds_no_vectors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def room(left_bytes: int | None, granted_bytes: int | None) -> tuple[int | None, int, bool, bool]:
+        monkeypatch.setattr(cgroup, "memory", lambda: cgroup.Memory(8 * GB, 16 * GB, left_bytes))
+        found = room_here(tmp_path, cpu(), granted_bytes)
+        return found.memory_bytes, found.planned_bytes, found.is_limited, found.is_granted
+
+    monkeypatch.setattr("psutil.swap_memory", lambda: type("Swap", (), {"free": 4 * GB}))
+    assert room(None, None) == room(None, 99 * GB) == (12 * GB, 8 * GB, False, False)
+    assert room(3 * GB, 5 * GB) == (3 * GB, 3 * GB, True, False)
+    assert room(3 * GB, 2 * GB) == (2 * GB, 2 * GB, False, True)
+    assert for_vectors(None) == 1.5 * GB
+
+
+def test_the_node_of_a_loop_places_its_vectors_once_it_has_the_charter() -> None:
+    said: list[events.AnyEvent] = []
+    roomy, tight = (NodeConfig(join=(), state="", vectors_bytes=for_vectors(gb)) for gb in (16, 0))
+    assert session.placed(roomy, BILLION, said.append).placement == IN_MEMORY and not said
+    assert session.placed(tight, BILLION, said.append).placement == IN_FILES and "memory_gb=" in str(said)
+    with pytest.raises(UsageError, match="memory_gb=nan"):
+        for_vectors(float("nan"))
+
+
+def test_the_largest_model_of_a_rung_is_the_last_that_fits() -> None:
+    runs, pc = llamas(), described(16, 64)
+    found = largest(runs, pc)
+    assert list(found) == ["float32", "lean", "streamed"] and "streamed" not in largest(runs, described(0, 64))
+    for rung, run in found.items():
+        assert run is not None and pc.needs(run).rung == rung
+        assert pc.on(rung).fit(runs[runs.index(run) + 1]) is Fit.TOO_SMALL
+    assert not any(largest(runs, described(0.5, 64)).values())
+
+
+def test_a_founder_reads_which_cards_train_the_model() -> None:
+    float32, lean, streamed = machines.lines(SEVEN, 16)
+    assert "float32 rung" in float32 and "lean rung" in lean and "with vectors in files" in streamed
+    assert len(machines.lines(BILLION, 24)) == 1 and not machines.warnings(BILLION, 12)
+    assert "of writes a day" in machines.warnings(THREE, 12)[0] and "too much" in machines.warnings(SEVEN, 12)[0]

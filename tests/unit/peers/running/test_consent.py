@@ -1,0 +1,123 @@
+"""A peer whose vectors go to files says so, asks in a terminal, and starts its node with that placement."""
+
+import shutil
+from contextlib import nullcontext
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import msgspec
+import pytest
+from typer.testing import CliRunner
+
+from peers.cli.app import app
+from peers.machine.accelerator import Device
+from peers.machine.resources import Room
+from peers.machine.sandbox_level import HIGHEST
+from peers.running.screen import Screen
+from swarm import events
+from swarm.charter import passport as passports
+from swarm.clock import unix_s
+from swarm.node.scouting import Found
+from swarm.state.placement import IN_FILES, IN_MEMORY
+from tests.simulated.acceptance.papers import table, write_data
+from tests.unit.charter import samples
+from tests.unit.peers.machine.test_needs import large, written
+from tests.unit.peers.running.test_checks import JOIN, PEER
+from tests.unit.peers.running.test_joining import INVITE
+
+CHARTER = large()
+CHARTER = msgspec.structs.replace(CHARTER, training=msgspec.structs.replace(CHARTER.training, round_seconds=300.0))
+WAYS_IN = pytest.mark.parametrize("way_in", [INVITE, f"--join {JOIN}"], ids=["invite", "address"])
+
+
+@pytest.fixture
+def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
+    """Types lines on a PC with a card of 12 GB. Its node gets the charter, and ends."""
+    monkeypatch.chdir(tmp_path)
+    write_data(tmp_path / "data", table())
+    charter = written(tmp_path, CHARTER)
+    PEER.save(tmp_path / "key")
+    signed = passports.issue(samples.ADA, CHARTER, PEER.peer_id, "FR", unix_s() + 86_400, unix_s())
+    Path("pass").write_bytes(passports.encode(signed))
+    seen = SimpleNamespace(started=[], is_terminal=False, card=Device("cuda", "a card", 12 * 10**9, ("bf16",)))
+    begin = "join --data data --identity key --passport pass --state state"
+    seen.type = lambda line, answer=None: CliRunner().invoke(app, f"{begin} {line}", input=answer)
+
+    def scout(config: Any, *_: object) -> object:
+        shutil.copy(charter, config.state)
+        return nullcontext(SimpleNamespace(found=lambda: Found(peer_id=PEER.peer_id)))
+
+    def run(peer: Any) -> None:
+        path = shutil.copy(charter, peer.settings.state)
+        peer._on_event(events.Stamped(at=0, event=events.CharterReady(path=path, run_id="", parameters=1, trust="")))
+        seen.started.append((peer.settings.placement, peer._training.rung, peer._training.devices))
+
+    def screen(*given: Any, may_ask: bool, **named: Any) -> Screen:
+        made = Screen(*given, **named)
+        made.asks = may_ask and seen.is_terminal
+        return made
+
+    def room(_: Path, device: Device, granted_bytes: int) -> Room:
+        return Room(memory_bytes=granted_bytes, is_granted=True, accelerator_bytes=device.memory_bytes)
+
+    for name, stand_in in {
+        "by_invite.ScoutProcess": scout,
+        "supervisor.Peer.run": run,
+        "run.stop_on_signals": lambda stop: None,
+        "configs.find": lambda *_: seen.card,
+        "configs.room_here": room,
+        "configs.choose_level": lambda _, ranks, *__, **___: replace(HIGHEST, ranks=ranks),
+        "screen.Screen": screen,
+    }.items():
+        monkeypatch.setattr(f"peers.running.{name}", stand_in)
+    return seen
+
+
+@WAYS_IN
+def test_with_enough_memory_it_names_the_rung(pc: Any, way_in: str) -> None:
+    said = pc.type(f"{way_in} --memory-gb 64").stdout
+    assert "on the lean rung" in said and "its vectors lie in memory" in said
+    assert pc.started == [(IN_MEMORY, "auto", 1)]
+
+
+@WAYS_IN
+@pytest.mark.parametrize(("is_terminal", "option"), [(False, ""), (True, "--yes")])
+def test_unattended_it_says_the_writes_and_goes_on(pc: Any, way_in: str, is_terminal: bool, option: str) -> None:
+    pc.is_terminal = is_terminal
+    for starts in (1, 2):  # the second start knows the charter
+        said = pc.type(f"{way_in} --memory-gb 5 {option}").stdout
+        assert said.count("TB of writes a day") == 1 and "of memory for the peer, none lies in a file" in said
+        assert pc.started == [(IN_FILES, "auto", 1)] * starts and "take part" not in said
+
+
+@WAYS_IN
+def test_a_terminal_is_asked_and_the_default_is_no(pc: Any, way_in: str) -> None:
+    pc.is_terminal = True
+    declined = pc.type(f"{way_in} --memory-gb 5", "\n")
+    assert "a day to this disk? [y/N]" in declined.stdout and declined.exit_code == 0 and not pc.started
+    assert pc.type(f"{way_in} --memory-gb 5", "y\n").exit_code == 0 and pc.started == [(IN_FILES, "auto", 1)]
+
+
+@WAYS_IN
+def test_of_several_small_cards_one_streams(pc: Any, way_in: str) -> None:
+    pc.card = replace(pc.card, memory_bytes=4 * 10**9, count=2)
+    assert "on the streamed rung" in pc.type(f"{way_in} --memory-gb 64").stdout
+    assert pc.started == [(IN_MEMORY, "streamed", 1)]
+
+
+@pytest.mark.parametrize(
+    ("line", "cause"),
+    [
+        ("--rung lean --split parts", "shards float32 weights"),
+        ("--rung streamed --device cpu", "through an accelerator"),
+        ("--rung streamed --devices 2", "uses one accelerator"),
+        ("--rung lean --trainer python", "for the built-in trainer"),
+        ("--memory-gb nan", "--memory-gb nan: give"),
+        ("--memory-gb -1", "--memory-gb -1: give"),
+    ],
+)
+def test_options_that_cannot_work_are_refused_at_once(pc: Any, line: str, cause: str) -> None:
+    result = pc.type(f"{INVITE} {line}")
+    assert result.exit_code == 2 and cause in result.stderr and not Path("state").exists()
