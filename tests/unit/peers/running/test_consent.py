@@ -18,6 +18,8 @@ from peers.machine.sandbox_level import HIGHEST
 from peers.running.screen import Screen
 from swarm import events
 from swarm.charter import passport as passports
+from swarm.charter.manifest import Training
+from swarm.charter.needs import stated
 from swarm.clock import unix_s
 from swarm.node.scouting import Found
 from swarm.state.placement import IN_FILES, IN_MEMORY
@@ -27,8 +29,7 @@ from tests.unit.peers.machine.test_needs import large, written
 from tests.unit.peers.running.test_checks import JOIN, PEER
 from tests.unit.peers.running.test_joining import INVITE
 
-CHARTER = large()
-CHARTER = msgspec.structs.replace(CHARTER, training=msgspec.structs.replace(CHARTER.training, round_seconds=300.0))
+CHARTER = stated(msgspec.structs.replace(large(), training=Training(waits=False, round_seconds=300.0)))
 WAYS_IN = pytest.mark.parametrize("way_in", [INVITE, f"--join {JOIN}"], ids=["invite", "address"])
 
 
@@ -43,7 +44,9 @@ def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
     Path("pass").write_bytes(passports.encode(signed))
     seen = SimpleNamespace(started=[], is_terminal=False, card=Device("cuda", "a card", 12 * 10**9, ("bf16",)))
     begin = "join --data data --identity key --passport pass --state state"
-    seen.type = lambda line, answer=None: CliRunner().invoke(app, f"{begin} {line}", input=answer)
+    seen.type = lambda line, answer=None: CliRunner().invoke(
+        app, f"{begin} {line}", input=answer, catch_exceptions=False
+    )
 
     def scout(config: Any, *_: object) -> object:
         shutil.copy(charter, config.state)
@@ -51,7 +54,9 @@ def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
 
     def run(peer: Any) -> None:
         path = shutil.copy(charter, peer.settings.state)
-        peer._on_event(events.Stamped(at=0, event=events.CharterReady(path=path, run_id="", parameters=1, trust="")))
+        peer._on_event(
+            events.Stamped(at=0, event=events.CharterReady(path=path, run_id="", parameters=1, trust="pinned"))
+        )
         seen.started.append((peer.settings.placement, peer._training.rung, peer._training.devices))
 
     def screen(*given: Any, may_ask: bool, **named: Any) -> Screen:
@@ -87,7 +92,7 @@ def test_with_enough_memory_it_names_the_rung(pc: Any, way_in: str) -> None:
 def test_unattended_it_says_the_writes_and_goes_on(pc: Any, way_in: str, is_terminal: bool, option: str) -> None:
     pc.is_terminal = is_terminal
     for starts in (1, 2):  # the second start knows the charter
-        said = pc.type(f"{way_in} --memory-gb 5 {option}").stdout
+        said = pc.type(f"{way_in} --memory-gb 6 {option}").stdout
         assert said.count("TB of writes a day") == 1 and "of memory for the peer, none lies in a file" in said
         assert pc.started == [(IN_FILES, "auto", 1)] * starts and "take part" not in said
 
@@ -95,9 +100,9 @@ def test_unattended_it_says_the_writes_and_goes_on(pc: Any, way_in: str, is_term
 @WAYS_IN
 def test_a_terminal_is_asked_and_the_default_is_no(pc: Any, way_in: str) -> None:
     pc.is_terminal = True
-    declined = pc.type(f"{way_in} --memory-gb 5", "\n")
+    declined = pc.type(f"{way_in} --memory-gb 6", "\n")
     assert "a day to this disk? [y/N]" in declined.stdout and declined.exit_code == 0 and not pc.started
-    assert pc.type(f"{way_in} --memory-gb 5", "y\n").exit_code == 0 and pc.started == [(IN_FILES, "auto", 1)]
+    assert pc.type(f"{way_in} --memory-gb 6", "y\n").exit_code == 0 and pc.started == [(IN_FILES, "auto", 1)]
 
 
 @WAYS_IN
