@@ -83,6 +83,28 @@ def trained(model: nn.Module) -> list[Tensor]:
     return [each for each in model.parameters() if each.requires_grad or not is_adapted]
 
 
+def make_states(inner: torch.optim.Optimizer) -> None:
+    """Allocates an optimizer's states. Most do so in their first step: this one changes nothing, and is not counted."""
+    if isinstance(inner, LeanOptimizer):
+        inner.make_states()
+        return
+    groups = inner.param_groups
+    rates = [group["lr"] for group in groups]
+    try:
+        for group in groups:
+            group["lr"] = 0.0
+            for parameter in group["params"]:
+                parameter.grad = torch.zeros_like(parameter) if parameter.requires_grad else None
+        inner.step()
+    finally:
+        for group, rate in zip(groups, rates, strict=True):
+            group["lr"] = rate
+    inner.zero_grad(set_to_none=True)
+    for state in inner.state.values():
+        if "step" in state:
+            state["step"] *= 0
+
+
 def _lean(model: nn.Module, training: Training, device: Device, ranks: Ranks) -> LeanOptimizer:
     recipe, lr, stepping = training.recipe, training.inner_lr, Stepping(device)
     matrices = _hidden_matrices(model, training) if recipe.optimizer == "muon" else []

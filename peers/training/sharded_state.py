@@ -5,13 +5,14 @@ They open on any number of devices.
 """
 
 import shutil
-from collections.abc import Mapping
+import warnings
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import torch
-from safetensors import SafetensorError, safe_open
+from safetensors import SafetensorError
 from torch import Tensor, nn
 from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.hf_storage import HuggingFaceStorageReader, HuggingFaceStorageWriter
@@ -20,17 +21,22 @@ from torch.distributed.checkpoint.state_dict_loader import load as load_checkpoi
 from torch.distributed.checkpoint.state_dict_saver import save as save_checkpoint
 
 from peers.machine.device import cause_of
+from peers.training.inner_optimizer import make_states
+from peers.training.lean.rounding import Noise
 from peers.training.sharding import local
 from peers.training.state_files import LEAST_FREE, PARTS, About, Saves, UnusableError, age_s, forget
 from peers.training.state_files import NAME as WHOLE
+from peers.training.state_forms import fill, sources_of
+from peers.training.whole_state import load_whole
 from swarm.clock import process_s
-from swarm.diloco.ranks import ALONE, Ranks
+from swarm.diloco.ranks import Ranks
 from swarm.errors import StateError
 from swarm.state.disk import replace_file
 
 _ABOUT = "about.json"
 _FILE_BYTES = 2**30
 """Size limit: each file is made in memory first."""
+_DAMAGE = (OSError, msgspec.DecodeError, KeyError, ValueError, RuntimeError, SafetensorError, CheckpointException)
 
 
 class InnerParts:
@@ -44,12 +50,14 @@ class InnerParts:
         made_with: str,
         ranks: Ranks,
         pause_s: float = 0.0,
+        alike: Sequence[str] = (),
     ) -> None:
-        """Loads the state that an earlier trainer left, if it fits. `pause_s` is as for `InnerState`."""
+        """Loads the state that an earlier trainer left, if it fits. The arguments are those of `InnerState`."""
         self._path = folder / PARTS
         self._named = dict(model.named_parameters())
         self._inner = inner
         self._made_with = made_with
+        self._marks = (made_with, *alike)
         self._ranks = ranks
         self.begins = self._take_up()
         """The optimizer's first state, in words; empty if new."""
@@ -61,7 +69,7 @@ class InnerParts:
         if not self._ranks.agree(path.exists()):
             return ""
         try:
-            round_number = load(path, self._named, self._inner, self._made_with, self._ranks)
+            round_number = self._load_whole(path) if path == whole else self._load_parts()
         except UnusableError as cause:
             self._inner.state.clear()
             self._ranks.wait()
@@ -69,6 +77,22 @@ class InnerParts:
                 forget(self._path.parent)
             return f"the inner optimizer begins anew, since its state on disk {cause}"
         return f"the inner optimizer goes on from round {round_number}"
+
+    def _load_whole(self, path: Path) -> int:
+        """Each rank reads its own rows, and all hear of a fault in any."""
+        if not self._inner.state:
+            make_states(self._inner)
+        round_number, cause = 0, b""
+        try:
+            round_number = load_whole(path, self._named, self._inner, self._marks)
+        except UnusableError as error:
+            cause = str(error).encode()
+        if cause := max(self._ranks.gather(cause)):
+            raise UnusableError(cause.decode())
+        return round_number
+
+    def _load_parts(self) -> int:
+        return _load(self._path, self._named, self._inner, self._marks, self._ranks)
 
     def keep(self, round_number: int, steps: int, *, is_last: bool = False) -> str:
         """Writes the state if it is due. Returns the reason if that failed, and "" otherwise."""
@@ -103,35 +127,53 @@ class InnerParts:
         return ""
 
 
-def load(
-    path: Path, named: Mapping[str, nn.Parameter], inner: torch.optim.Optimizer, made_with: str, ranks: Ranks = ALONE
+def load_from_parts(
+    path: Path, named: Mapping[str, nn.Parameter], inner: torch.optim.Optimizer, marks: Collection[str]
 ) -> int:
-    """Loads an optimizer's state from a folder of parts or a file of whole states.
+    """Fills a whole model's allocated states, of any rung, from a folder of parts: one parameter at a time.
 
     Returns the last round that the state has seen. Raises UnusableError.
     """
-    numbers: dict[str, float] = {}
+    try:
+        about, noise = _about(path, marks), Noise("cpu")
+        keys = HuggingFaceStorageReader(str(path)).read_metadata().state_dict_metadata.keys()
+        for name in dict.fromkeys(key.rpartition("/")[0] for key in keys):
+            tensors = {key: torch.zeros(named[name].shape) for key in keys if key.rpartition("/")[0] == name}
+            with warnings.catch_warnings(action="ignore"):  # torch warns of what `no_dist` asks for
+                load_checkpoint(tensors, storage_reader=HuggingFaceStorageReader(str(path)), no_dist=True)
+            if not all(bool(each.sum().isfinite()) for each in tensors.values()):
+                raise UnusableError("holds a NaN or an infinity")
+            state: dict[str, Any] = {key.rpartition("/")[2]: each for key, each in tensors.items()}
+            state["step"] = about.numbers.get(f"{name}/step", 0)
+            fill(inner.state[named[name]], sources_of(state), named[name], noise)
+    except _DAMAGE:
+        raise UnusableError("is damaged") from None
+    return about.round
+
+
+def _about(path: Path, marks: Collection[str]) -> About:
+    about = msgspec.json.decode((path / _ABOUT).read_bytes(), type=About)
+    if about.made_with not in marks:
+        raise UnusableError("was made with another model, recipe or data")
+    return about
+
+
+def _load(
+    path: Path, named: Mapping[str, nn.Parameter], inner: torch.optim.Optimizer, marks: Collection[str], ranks: Ranks
+) -> int:
+    """Loads each rank's shards from a folder of parts. Returns the last round that they have seen."""
     state: dict[str, Tensor] = {}
     try:
-        if path.is_dir():
-            folder, about = str(path), msgspec.json.decode((path / _ABOUT).read_bytes(), type=About)
-        else:
-            folder = str(path.parent)
-            with safe_open(path, "pt") as file:
-                about = msgspec.json.decode(file.metadata()["about"], type=About)
-                keys = [key for key in file.keys() if not file.get_slice(key).get_shape()]  # noqa: SIM118
-                numbers = {key: float(file.get_tensor(key)) for key in keys}
-        if about.made_with != made_with:
-            raise UnusableError("was made with another model, recipe or data")
+        folder, about = str(path), _about(path, marks)
         for key, stored in HuggingFaceStorageReader(folder).read_metadata().state_dict_metadata.items():
-            if key not in numbers and isinstance(stored, TensorStorageMetadata):
+            if isinstance(stored, TensorStorageMetadata):
                 name, _, part = key.rpartition("/")
                 made = inner.state.get(named[name], {}).get(part)  # a device may have no room for the state twice
                 state[key] = torch.zeros_like(named[name], requires_grad=False) if made is None else made
         load_checkpoint(state, storage_reader=HuggingFaceStorageReader(folder), no_dist=ranks.count == 1)
-    except (OSError, msgspec.DecodeError, KeyError, ValueError, RuntimeError, SafetensorError, CheckpointException):
+    except _DAMAGE:
         raise UnusableError("is damaged") from None
-    held: dict[str, Any] = {**state, **about.numbers, **numbers}
+    held: dict[str, Any] = {**state, **about.numbers}
     if ranks.any(is_so=not all(bool(local(value).sum().isfinite()) for value in state.values())):
         raise UnusableError("holds a NaN or an infinity")
     fused = {id(each) for group in inner.param_groups if group.get("fused") for each in group["params"]}

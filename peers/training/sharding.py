@@ -4,6 +4,7 @@ Shards and their gradients are float32. Layers are gathered in the precision of 
 would copy each gathered layer, and autograd would keep the copies: every device would hold the whole model.
 """
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -41,6 +42,14 @@ def own_part(tensor: Tensor, like: Any) -> Tensor:
         return tensor
     rows = -(-len(tensor) // like.device_mesh.size())
     return tensor[rows * like.device_mesh.get_local_rank() :][:rows]
+
+
+def first_element(tensor: Any) -> int:
+    """The place of this rank's shard in the flattened whole tensor; 0 for a plain one."""
+    if not is_shard(tensor):
+        return 0
+    rows = -(-len(tensor) // tensor.device_mesh.size())
+    return rows * tensor.device_mesh.get_local_rank() * math.prod(tensor.shape[1:])
 
 
 def shard(model: Any, kind: str, precision: Precision, ranks: Ranks) -> None:

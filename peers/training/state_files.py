@@ -13,6 +13,8 @@ from swarm.state.disk import told
 NAME = "inner-optimizer.safetensors"
 PARTS = "inner-optimizer"
 """The folder with the states of ranks that each had a part of the model."""
+LEAN_MARK = "+lean"
+"""Ends the digest of a lean state, so that a release without that form begins anew instead of failing on it."""
 _SHARE_OF_TIME = 0.02
 _AGAIN_AFTER_S = 600.0
 """Seconds to the next try after the disk has refused."""

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from peers.machine.accelerator import Device
 from peers.machine.device import NoMemoryError
 from peers.training.attempts import attempt, clean_up, require_room
-from peers.training.inner_optimizer import trained
+from peers.training.inner_optimizer import make_states, trained
 from peers.training.lean.optimizer import LeanOptimizer
 from peers.training.muon import scratch_bytes
 from peers.training.sharding import is_sharded, local, whole
@@ -59,8 +59,7 @@ class Updater:
             return
         what = "the optimizer's state"
         self._require_room_for_muon(what, 2 * sum(local(each).nbytes for each in trained(self._model)))
-        make = self._inner.make_states if isinstance(self._inner, LeanOptimizer) else self._step_in_place
-        if (failed := attempt(make, self._ranks)) is not None:
+        if (failed := attempt(lambda: make_states(self._inner), self._ranks)) is not None:
             self._inner.state.clear()
             clean_up(self._model)
             raise NoMemoryError(what, self._device, failed.cause)
@@ -125,24 +124,6 @@ class Updater:
         if self._is_finite:
             self._inner.step_with(factor)
         self._scaler.update()
-
-    def _step_in_place(self) -> None:
-        """Optimizers allocate their states in their first step. This one changes nothing, and is not counted."""
-        groups = self._inner.param_groups
-        rates = [group["lr"] for group in groups]
-        try:
-            for group in groups:
-                group["lr"] = 0.0
-                for parameter in group["params"]:
-                    parameter.grad = torch.zeros_like(parameter) if parameter.requires_grad else None
-            self._inner.step()
-        finally:
-            for group, rate in zip(groups, rates, strict=True):
-                group["lr"] = rate
-        self._model.zero_grad(set_to_none=True)
-        for state in self._inner.state.values():
-            if "step" in state:
-                state["step"] *= 0
 
     def _require_room_for_muon(self, what: str, besides_bytes: int) -> None:
         """Among ranks Muon has collectives, in which the others would wait for one that has failed."""

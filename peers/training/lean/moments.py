@@ -63,14 +63,14 @@ class Moment(NamedTuple):
         self.scales_B1.copy_(scales_B1)
 
 
-def new_state(parameter: Tensor, names: tuple[str, ...]) -> dict[str, Any]:
-    """A state before its first step, beside the parameter, with the moments of these names."""
+def new_state(parameter: Tensor, names: tuple[str, ...], device: torch.device) -> dict[str, Any]:
+    """A parameter's state before its first step, with the moments of these names."""
     size = block_of(parameter)
     blocks = parameter.numel() // size
     state: dict[str, Any] = {"step": 0}
     for name in names:
-        state[f"{name}_codes"] = parameter.new_zeros((blocks, size), dtype=_TYPES[name])
-        state[f"{name}_scales"] = parameter.new_zeros((blocks, 1), dtype=torch.float32)
+        state[f"{name}_codes"] = torch.zeros((blocks, size), dtype=_TYPES[name], device=device)
+        state[f"{name}_scales"] = torch.zeros((blocks, 1), device=device)
     return state
 
 

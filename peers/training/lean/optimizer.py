@@ -21,12 +21,26 @@ class LeanOptimizer(SideBySide):
         self._stepping = stepping
 
     def make_states(self) -> None:
-        """Allocates the missing states of the matrices, beside them. Those of vectors come with the first step."""
+        """Allocates the missing states, each beside its parameter."""
         for part in self._parts:
-            if isinstance(part, LeanAdamW | LeanMuon):
-                for parameter in (each for group in part.param_groups for each in group["params"]):
-                    if parameter.requires_grad:
+            for group in part.param_groups:
+                for parameter in (each for each in group["params"] if each.requires_grad and not self.state.get(each)):
+                    if isinstance(part, LeanAdamW | LeanMuon):
                         state_of(self, parameter, part.MOMENTS)
+                    else:  # as torch's AdamW would in its first step
+                        step = torch.zeros((), device=parameter.device if group["fused"] else "cpu")
+                        moments = {name: torch.zeros_like(parameter) for name in ("exp_avg", "exp_avg_sq")}
+                        self.state[parameter] = {"step": step} | moments
+
+    def take_place_of(self, old: torch.optim.Optimizer) -> None:
+        """Takes over another optimizer's rates, and puts its own states and groups into that one's containers."""
+        rates = {each: group["lr"] for group in old.param_groups for each in group["params"]}
+        for group in self.param_groups:
+            group["lr"] = rates[group["params"][0]]
+        old.state.update(self.state)
+        old.param_groups[:] = self.param_groups
+        self.state, self.param_groups = old.state, old.param_groups
+        self._share()
 
     def gradient_norm(self) -> Tensor:
         """The float32 norm [] of all gradients, on the device that computes."""

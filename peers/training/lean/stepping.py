@@ -48,7 +48,7 @@ def in_blocks(parameter: Tensor) -> tuple[Tensor, Tensor, Tensor]:
 
 
 def state_of(optimizer: torch.optim.Optimizer, parameter: Tensor, names: tuple[str, ...]) -> dict[str, Any]:
-    """A parameter's state, which is made if it has none."""
+    """A parameter's state, which is made beside it if it has none."""
     if not optimizer.state.get(parameter):
-        optimizer.state[parameter] = new_state(parameter, names)
+        optimizer.state[parameter] = new_state(parameter, names, parameter.device)
     return optimizer.state[parameter]

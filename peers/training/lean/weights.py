@@ -41,21 +41,22 @@ def make_lean(model: nn.Module, device_kind: str) -> None:
     widen_in_passes(model)
 
 
-def _is_matrix(parameter: Tensor) -> bool:
+def is_matrix(parameter: Tensor) -> bool:
+    """Whether a lean model has it in bfloat16."""
     return parameter.ndim >= 2 and parameter.numel() > 0 and parameter.is_floating_point()
 
 
 def _zeros(like: Tensor, kind: str) -> nn.Parameter:
-    dtype = torch.bfloat16 if _is_matrix(like) else like.dtype
+    dtype = torch.bfloat16 if is_matrix(like) else like.dtype
     made = nn.Parameter(torch.zeros(like.shape, dtype=dtype, device=kind), like.requires_grad)
-    if _is_matrix(like):
+    if is_matrix(like):
         corrected.attach(made, torch.zeros(like.shape, dtype=torch.int8, device=kind))
     return made
 
 
 def _convert(parameter: Tensor, kind: str) -> None:
     correction = corrected.correction_of(parameter)
-    if correction is not None or not _is_matrix(parameter):
+    if correction is not None or not is_matrix(parameter):
         if parameter.device.type != kind:
             moved = None if correction is None else correction.to(kind)  # first: both move, or neither
             parameter.data = parameter.data.to(kind)

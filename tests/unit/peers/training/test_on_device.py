@@ -1,4 +1,4 @@
-"""Runs the cases in `on_device/`, each file in one process for each of its simulated cards."""
+"""Runs the cases in `on_device/`, each machine's in one process for each of its simulated cards."""
 
 import os
 import subprocess
@@ -23,7 +23,8 @@ MACHINES["adapter_on_two"] = MACHINES["two_cards"]
 @LONG
 @pytest.mark.parametrize("name", lab_after(2, MACHINES))
 def test_cases_on_the_simulated_device(name: str, tmp_path: Path) -> None:
-    count, cases = len(MACHINES[name]), Path(__file__).with_name("on_device") / f"{name}.py"
+    count, folder = len(MACHINES[name]), Path(__file__).with_name("on_device")
+    cases = [folder / f"{name}.py", *sorted(folder.glob(f"*_{name}.py"))]  # one process saves seconds of imports
     meeting = {"WORLD_SIZE": str(count), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
     environment = {**os.environ, **Machine(tmp_path, MACHINES[name]).environment, **meeting}
     environment |= {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
@@ -38,7 +39,7 @@ def test_cases_on_the_simulated_device(name: str, tmp_path: Path) -> None:
         "no:cacheprovider",
         "-o",
         "addopts=",
-        cases,
+        *cases,
     ]
     ranks: list[subprocess.Popen[bytes]] = []
     with ExitStack() as stack:

@@ -1,0 +1,80 @@
+"""The optimizer's state goes on after a restart on any rung, and after a step down."""
+
+import itertools
+import json
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors import safe_open
+
+from peers.machine.accelerator import cpu
+from peers.training import state_forms
+from peers.training.inner_optimizer import inner_optimizer
+from peers.training.inner_state import InnerState
+from peers.training.lean.convert import step_down
+from peers.training.state_files import NAME
+from tests.unit.peers.training.lean.common import distance, made, step_randomly, training_with, weights_of
+
+FORMS = ("full", "8bit", "lean")
+
+
+@pytest.fixture(autouse=True)
+def several_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(state_forms, "_ELEMENTS_AT_ONCE", 3000)
+
+
+def next_move(model: torch.nn.Module, inner: torch.optim.Optimizer) -> torch.Tensor:
+    before = weights_of(model)
+    step_randomly(model, inner, 99)
+    return weights_of(model) - before
+
+
+@pytest.mark.parametrize("optimizer", ["adamw", "muon"])
+@pytest.mark.parametrize(("old", "new"), list(itertools.permutations(FORMS, 2)))
+def test_a_restart_in_another_form_goes_on(old: str, new: str, optimizer: str, tmp_path: Path) -> None:
+    first, second = (made(form, training_with(optimizer)) for form in (old, new))
+    for seed in range(4):
+        step_randomly(*first, seed)
+    assert not InnerState(tmp_path, *first, old).keep(7, 4)
+    assert InnerState(tmp_path, *second, new, alike=[old]).begins == "the inner optimizer goes on from round 7"
+    assert distance(next_move(*second), next_move(*first)) < 0.05
+
+
+@pytest.mark.parametrize("optimizer", ["adamw", "muon"])
+def test_a_lean_restart_goes_on_with_the_same_bits(optimizer: str, tmp_path: Path) -> None:
+    first, second = (made("lean", training_with(optimizer)) for _ in range(2))
+    for group in first[1].param_groups:
+        group["lr"] = 0.0
+    step_randomly(*first, 0)
+    for group, other in zip(first[1].param_groups, second[1].param_groups, strict=True):
+        group["lr"] = other["lr"]
+    assert not InnerState(tmp_path, *first, "these").keep(7, 1)
+    with safe_open(tmp_path / NAME, "pt") as file:
+        assert json.loads(file.metadata()["about"])["made_with"] != "these", "a release must not take it for its own"
+    assert "goes on" in InnerState(tmp_path, *second, "these").begins
+    assert torch.equal(next_move(*second), next_move(*first))
+
+
+def test_a_state_of_other_shapes_is_dropped(tmp_path: Path) -> None:
+    assert not InnerState(tmp_path, *made("full", training_with("adamw")), "these").keep(1, 1)
+    larger = made("lean", training_with("adamw"), intermediate_size=200)
+    assert "is damaged" in InnerState(tmp_path, *larger, "these").begins
+
+
+@pytest.mark.parametrize(
+    ("form", "optimizer"), [("full", "adamw"), ("full", "muon"), ("8bit", "adamw"), ("lean", "muon")]
+)
+def test_a_step_down_keeps_weights_states_rates_and_their_holders(form: str, optimizer: str) -> None:
+    training = training_with(optimizer)
+    (model, old), staying = made(form, training), made(form, training)
+    for each in ((model, old), staying):
+        for group in each[1].param_groups:
+            group["lr"] = 2e-4
+        for seed in range(4):
+            step_randomly(*each, seed)
+    state, groups = old.state, old.param_groups
+    new = step_down(model, old, lambda: inner_optimizer(model, training, device=cpu()), "cpu")
+    assert new.state is state and new.param_groups is groups
+    torch.testing.assert_close(weights_of(model), weights_of(staying[0]), rtol=2**-16, atol=0)
+    assert distance(next_move(model, new), next_move(*staying)) < 0.05

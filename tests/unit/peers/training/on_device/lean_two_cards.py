@@ -1,0 +1,58 @@
+"""The lean rung on two ranks. Both run every case."""
+
+import json
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from peers.machine.device import NoMemoryError
+from peers.models.model import build
+from peers.training.inner_state import InnerState
+from peers.training.sharded_state import InnerParts
+from peers.training.step import InnerStep, StepOptions
+from tests.unit.peers.training.lean.common import distance, first_moments_of, training_with, weights_of
+from tests.unit.peers.training.on_device.common import MODEL, TRAINING, failing, flat, step_on
+from tests.unit.peers.training.on_device.two_cards import CARDS, OURS_BL, PARTS, RANKS, on_second
+
+LEAN = StepOptions(ranks=RANKS, rung="lean")
+
+
+def lean_step(training: Any) -> InnerStep:
+    return InnerStep(build(json.dumps(MODEL)), training, CARDS, LEAN)
+
+
+def is_same_on_both(step: InnerStep) -> bool:
+    held = weights_of(step.model), first_moments_of(step.model, step.inner)
+    return len(set(RANKS.gather(b"".join(each.numpy().tobytes() for each in held)))) == 1
+
+
+def test_lean_replicas_keep_the_same_bits_also_if_one_runs_out_of_memory() -> None:
+    step = lean_step(training_with("muon", batch_size=4))
+    before = weights_of(step.model)
+    step(OURS_BL)
+    with failing(None) as callers:
+        step.updater.step()
+    assert is_same_on_both(step) and distance(weights_of(step.model), before) > 0
+    in_adamw = len(callers) - callers[::-1].index("swarm.vector.corrected.join") - 1
+    with failing(on_second(in_adamw)), pytest.raises(NoMemoryError):
+        step.updater.step()
+    assert is_same_on_both(step)
+
+
+def test_states_go_from_lean_replicas_to_parts_and_back(tmp_path: Path) -> None:
+    folder = Path(RANKS.tell(lambda: bytes(tmp_path)).decode())
+    lean, cut, again = lean_step(TRAINING), step_on(CARDS, replace(PARTS, precision=None)), lean_step(TRAINING)
+    lean(OURS_BL)
+    right = first_moments_of(lean.model, lean.inner)
+    assert not InnerState(folder, lean.model, lean.inner, "these", RANKS).keep(3, 1)
+    RANKS.wait()
+    parts = InnerParts(folder, cut.model, cut.inner, "these", RANKS)
+    assert "goes on from round 3" in parts.begins
+    assert distance(flat(cut.inner.state[each]["exp_avg"] for each in cut.model.parameters()), right) == 0
+    assert not parts.keep(4, 1)
+    RANKS.wait()
+    assert "goes on from round 4" in InnerState(folder, again.model, again.inner, "these", RANKS).begins
+    assert distance(first_moments_of(again.model, again.inner), right) < 0.02 and is_same_on_both(again)
+    assert {int(state["step"]) for state in again.inner.state.values()} == {1}
