@@ -20,6 +20,8 @@ from swarm.vector.grid import Readable, Vector, Writable
 Schema = tuple[tuple[str, tuple[int, ...]], ...]
 """(name, shape) of every parameter, sorted by name."""
 _PIECE_ELEMENTS = 2**20
+_CPU_PIECE_ELEMENTS = 2**17
+"""Such a piece stays in the processor's cache. An accelerator wants few transfers instead."""
 _WINDOW_ELEMENTS = 2**23
 
 
@@ -94,11 +96,11 @@ class Place:
 
     def pieces(self, chunk_elements: int = _PIECE_ELEMENTS) -> Iterator["Piece"]:
         """Small pieces, none of which crosses the end of a chunk. A tensor that is not contiguous is one piece."""
-        start = self.start
-        is_contiguous = self.tensor.is_contiguous()
+        start, tensor = self.start, self.tensor
+        most = _CPU_PIECE_ELEMENTS if tensor.device.type == "cpu" else _PIECE_ELEMENTS
         while start < self.stop:
             chunk_end = (start // chunk_elements + 1) * chunk_elements
-            stop = min(self.stop, chunk_end, start + _PIECE_ELEMENTS) if is_contiguous else self.stop
+            stop = min(self.stop, chunk_end, start + most) if tensor.is_contiguous() else self.stop
             yield Piece(self, slice(start, stop))
             start = stop
 
