@@ -289,7 +289,8 @@ class TakingHome:
         """Saves the results of a round in the scratch store. Returns whether donors gave all."""
         chunks = range(len(decided.value.chunk_digests))
         holders = [donor for donor, status in self.donors.items() if status.phase != BOOTSTRAP]
-        found = await fetch_results(self._run, self._caller, holders, decided.value, decided.digest, chunks)
+        hold = Archive(self._run, self._scratch).hold
+        found = await fetch_results(self._run, self._caller, holders, decided.value, decided.digest, chunks, hold=hold)
         if len(found) < len(chunks):
             return False
         await self._scratch.save_results(decided.value.round, decided.digest, [found[chunk] for chunk in chunks])

@@ -22,7 +22,6 @@ class Gathered:
         self._run = run
         self._roster = roster
         self._store = store
-        store.trim(run.grid.chunks)  # late readers may have made an earlier attempt take more slots
         self._on_result = on_result
         self._results: dict[int, ChunkResult] = {}
         self._digests: dict[int, bytes] = {}

@@ -51,11 +51,13 @@ async def complete(
             continue
         kept = archive.result(value, digest, chunk)
         if kept is not None:
-            found[chunk] = kept
+            found[chunk] = archive.hold(kept)
         await others.after(run.grid.length(chunk))
     chunks = range(run.grid.chunks)
     missing = [chunk for chunk in chunks if chunk not in found]
-    found |= await fetch_results(run, caller, holders, value, digest, missing, check=run.check_result)
+    found |= await fetch_results(
+        run, caller, holders, value, digest, missing, check=run.check_result, hold=archive.hold
+    )
     missing = [chunk for chunk in missing if chunk not in found]
     if missing:
         raise StreamLostError(f"nobody reachable holds {len(missing)} chunks of round {value.round}")

@@ -61,7 +61,7 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None) -> 
         caller=ctx.caller,
         gate=ctx.gate,
         sums=sums,
-        store=ctx.store.chunks.of("results", run.whole.encoded_bytes(0)),
+        store=ctx.archive.slots,
         limit_s=reduce_limit_s(ctx.run, roster, plan),
         sink=ctx.sink,
         inspector=inspector,

@@ -1,11 +1,15 @@
 """Reads results from this peer's disk, by the digest of the value that they belong to."""
 
+from contextlib import suppress
+
+from swarm.errors import StateError
 from swarm.net import wire
 from swarm.state.records import Decided, Record, Value, kept_rules, value_digest
 from swarm.state.roster import read_roster, result_digest
 from swarm.state.run import Run
 from swarm.state.store import Store
 from swarm.vector.bounds import Buffer
+from swarm.vector.chunk_store import ChunkStore
 
 
 class Archive:
@@ -32,6 +36,18 @@ class Archive:
         chunks = range(len(value.chunk_digests))
         found: list[Buffer] = [whole[chunk * stride :][: run.encoded_bytes(chunk)] for chunk in chunks]
         return found if tuple(map(result_digest, value.contributors, found)) == value.chunk_digests else None
+
+    @property
+    def slots(self) -> ChunkStore:
+        """For the results of rounds that are not saved yet. Raises StateError."""
+        return self._store.chunks.of("results", self._run.whole.encoded_bytes(0))
+
+    def hold(self, result: bytes) -> Buffer:
+        """A result that waits for the others of its round: in a file, if the state lies there and the disk has room."""
+        with suppress(StateError):
+            if self._store.chunks.placement.state == "files":
+                return self.slots.copy(result)
+        return result
 
     def committed(self, round_number: int) -> Decided | None:
         """The decision of a round, from a record that was verified before it was saved; None if there is no record."""

@@ -37,6 +37,7 @@ from swarm.state.records_ahead import RecordsAhead
 from swarm.state.run import Run
 from swarm.state.store import Store
 from swarm.state.survey import Survey, survey
+from swarm.vector.bounds import Buffer
 
 _MOST_LOOKS = 6
 """Most tries to catch up with rounds that are quicker than a try. The leader hands over the last records."""
@@ -91,7 +92,7 @@ class CatchUp:
         """Whether a donor of the last download had no place for this peer yet."""
         self._head: Head | None = None
         self._has_begun = self._has_downloaded = False
-        self._collected: dict[bytes, dict[int, bytes]] = {}
+        self._collected: dict[bytes, dict[int, Buffer]] = {}
         """Results that no outer step has used yet, by the digest of their value and by chunk."""
         self._told_s = monotonic_s()
 
@@ -213,10 +214,11 @@ class CatchUp:
         wanted = range(len(value.chunk_digests)) if chunks is None else chunks
         for chunk in wanted:  # a voter has them on its own disk
             if chunk not in found and (kept := archive.result(value, digest, chunk)) is not None:
-                found[chunk] = kept
+                found[chunk] = archive.hold(kept)
                 await asyncio.sleep(0)
         while missing := [chunk for chunk in wanted if chunk not in found]:
-            more = await fetch_results(self._run, self._caller, self.answers.donors, value, digest, missing)
+            donors = self.answers.donors
+            more = await fetch_results(self._run, self._caller, donors, value, digest, missing, hold=archive.hold)
             if not more:
                 return False
             self.received_bytes += sum(map(len, more.values()))

@@ -52,13 +52,14 @@ class ChunkStores:
             return pin_all(stored)
 
     async def trim(self, fragments: Fragments, outer_vectors: int) -> None:
-        """Returns the state's spare slots to the system, but for those that the next outer step takes.
+        """Returns spare slots of the state and of results to the system, but for those that the next round takes.
 
         A catch-up, a repair, a download or a slow checkpoint leaves more than that.
         """
         whole, others = fragments.whole, Turns()
-        for number, vectors in enumerate((1, outer_vectors)):
-            store, kept = self.of_vector(whole, number), vectors * len(fragments.chunks(0))
+        results = [(store, 1) for (kind, _), store in self._stores.items() if kind == "results"]
+        for store, vectors in ((self.of_vector(whole, 0), 1), (self.of_vector(whole, 1), outer_vectors), *results):
+            kept = vectors * len(fragments.chunks(0))
             do = on_disk if store.slots.is_on_disk else in_memory
             while store.spare_slots > kept and await do(store.trim, kept, _TRIMMED_AT_ONCE):
                 await others.after(_TRIMMED_AT_ONCE * whole.chunk_elements)

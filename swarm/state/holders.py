@@ -33,16 +33,20 @@ async def fetch_results(
     chunks: Sequence[int],
     *,
     check: Callable[[Buffer, int], None] | None = None,
-) -> dict[int, bytes]:
+    hold: Callable[[bytes], Buffer] = bytes,
+) -> dict[int, Buffer]:
     """The encoded results of some chunks of a value, as far as `holders` give them. The first holders are preferred.
 
     A holder may be slow as long as it does not stall, since often no other peer has the results.
 
     Args:
         check: gets a result and its number of elements; raises ProtocolError if no peer may vote for it.
+        hold: gives each result its place when it arrives (`Archive.hold`).
     """
     others = [holder for holder in dict.fromkeys(holders) if holder != caller.peer_id]
-    fetch = _Fetch(others, chunks, lambda holder, some: results_from(run, caller, holder, value, digest, some, check))
+    fetch = _Fetch(
+        others, chunks, lambda holder, some: results_from(run, caller, holder, value, digest, some, check), hold
+    )
     if chunks and others:
         await fetch.run()
     return fetch.found
@@ -54,15 +58,17 @@ class _Fetch:
         holders: list[PeerId],
         chunks: Sequence[int],
         ask: Callable[[PeerId, Sequence[int]], AsyncGenerator[tuple[int, bytes | None]]],
+        hold: Callable[[bytes], Buffer],
     ) -> None:
         self._unasked = holders
         self._lacking: list[PeerId] = []
         self._chunks = chunks
         self._ask = ask
+        self._hold = hold
         self._owing = Counter[int]()
         self._changed = Signal()
         self._complete = Signal()
-        self.found: dict[int, bytes] = {}
+        self.found: dict[int, Buffer] = {}
 
     async def run(self) -> None:
         await first_of(self._complete.wait(), self._ask_all())
@@ -107,7 +113,7 @@ class _Fetch:
                     if data is None:
                         batch = len(order)  # it probably lacks the whole round, and one more request shows that
                         continue
-                    self.found[chunk] = data
+                    self.found[chunk] = self._hold(data)
                     if len(self.found) == len(order):
                         self._complete.fire()
             self._owing.subtract(wanted)

@@ -1,6 +1,7 @@
 """The means of a round are fetched by their digest, for catching up and for a vote, even if one holder lacks some."""
 
 import asyncio
+from pathlib import Path
 
 import pytest
 
@@ -10,9 +11,11 @@ from swarm.net.audited import AuditedStream
 from swarm.round.results import complete
 from swarm.state import fetching
 from swarm.state.archive import Archive
+from swarm.state.chunk_stores import ChunkStores
 from swarm.state.fetching import MOST_ASKED
 from swarm.state.holders import fetch_results
 from swarm.state.memory_store import MemoryStore
+from swarm.state.placement import IN_FILES
 from swarm.state.run import Run
 from tests.simulation import make_charter
 from tests.unit.state.crowd import Crowd, assert_is
@@ -33,6 +36,18 @@ async def lack_the_first(stream: AuditedStream, request: wire.Request) -> bool:
         given = wire.ChunkResult(chunk, made.value.contributors[chunk], made.results[chunk])
         await stream.send(given if chunk else wire.Missing(), CROWD.permit(stream.remote) if chunk else None)
     return True
+
+
+def test_fetched_results_lie_in_a_file_if_the_state_does(tmp_path: Path) -> None:
+    async def main() -> None:
+        store = MemoryStore()
+        store.chunks = ChunkStores(IN_FILES, tmp_path)
+        archive, holders = Archive(RUN, store), [await CROWD.add(49)]
+        found = await fetch_results(RUN, CROWD.caller(), holders, MADE.value, MADE.digest, [0, 1], hold=archive.hold)
+        assert found == {chunk: MADE.results[chunk] for chunk in (0, 1)}
+        assert archive.slots.slots.is_on_disk and archive.slots.used_slots == 2
+
+    run_virtual(main())
 
 
 def test_what_a_holder_lacks_comes_from_the_next() -> None:
