@@ -53,6 +53,7 @@ from swarm.state.chain import Chain
 from swarm.state.head import Head
 from swarm.state.history import History
 from swarm.state.memory_store import MemoryStore
+from swarm.state.placement import IN_MEMORY
 from swarm.state.records import Decided
 from swarm.state.resume import state_zero
 from swarm.state.run import Run
@@ -60,6 +61,7 @@ from swarm.vector.digest import state_digest
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid, Readable
 from tests.simulated.chaos.checks import check_all
+from tests.simulated.chaos.chunks import StrictStores
 from tests.simulated.chaos.disk import Disk, Mount
 
 CREATED_S = 1_750_000_000
@@ -284,6 +286,7 @@ class Simulation:
         """Runs with a peer's number before and after each of its writes to disk: tests inject deaths there."""
         self.write_s: Callable[[], float] = lambda: 0.0
         self.disk_bytes_per_s = math.inf
+        self.placement = IN_MEMORY
         self.scores: dict[int, Callable[[np.ndarray], float | None]] = {}
         """How a peer's trainer scores a base, by the peer's number. Other peers have no held-out data."""
         self.trainers: dict[int, FakeTrainer] = {}
@@ -410,6 +413,7 @@ class Simulation:
                 self.on_write(peer.number)
 
         peer.mount = Mount(peer.disk, lambda: self.write_s(), on_write)
+        peer.mount.chunks = StrictStores(self.placement)
         peer.mount.bytes_per_s = self.disk_bytes_per_s
         return peer.mount
 

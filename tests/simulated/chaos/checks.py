@@ -7,6 +7,7 @@ promises   no acceptor ever took a promise back, voted below one, or voted for t
 agreement  one value per ballot; once a quorum voted for a value, no higher ballot of that round has another, and every
            record is of such a value
 bugs       no task of any peer died of an exception
+slots      no live peer has left a version of its state to the garbage collector, or piles versions up
 """
 
 from collections.abc import Iterator
@@ -18,6 +19,7 @@ import numpy as np
 from swarm import events
 from swarm.net import wire
 from swarm.round.acceptor import AcceptorState
+from swarm.state.donor import HELD_STATES
 from swarm.state.records import NO_RECORD, Decided, Electorate, value_digest, verify_record
 from swarm.vector.digest import state_digest
 
@@ -26,6 +28,8 @@ if TYPE_CHECKING:
 
 Vote = tuple[int, wire.Ballot, bytes]
 """Round, ballot, value digest."""
+_MOST_STATES = 3 + HELD_STATES
+"""The head, its successor or the head before it, a checkpoint, and those for downloads."""
 
 
 def check_all(sim: "Simulation") -> None:
@@ -59,6 +63,16 @@ def check_heads(sim: "Simulation") -> None:
             )
     split = {number: digests for number, digests in by_round.items() if len(digests) > 1}
     assert not split, f"rounds with more than one committed state: {split}"
+
+
+def check_slots(sim: "Simulation") -> None:
+    """Not in `check_all`: the trainers of some tests leave their pins to the garbage collector."""
+    state_slots = sim.run_info.grid.chunks * (1 + sim.run_info.rule.vectors)
+    for peer in sim.peers.values():
+        if peer.mount is not None and sim.is_alive(peer.number):
+            chunks = peer.mount.chunks
+            assert not any(store.forgotten for store in chunks.of_state), f"peer {peer.number} forgot a release"
+            assert chunks.used_slots <= _MOST_STATES * state_slots, f"peer {peer.number} piles up states"
 
 
 def check_records(sim: "Simulation") -> list[Decided]:

@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 import msgspec
 
 from swarm.round.acceptor import AcceptorState
-from swarm.state.chunk_stores import ChunkStores
 from swarm.state.memory_store import MemoryStore
 from swarm.vector.grid import Readable
+from tests.simulated.chaos.chunks import StrictStores
 
 
 @dataclass
@@ -34,7 +34,7 @@ class Mount:
     keeps_residual = True
 
     def __init__(self, disk: Disk, write_s: Callable[[], float], on_write: Callable[[], None]) -> None:
-        self.chunks = ChunkStores()
+        self.chunks = StrictStores()
         self._disk = disk
         self._write_s = write_s
         self._on_write = on_write

@@ -28,12 +28,14 @@ from swarm import events
 from swarm.charter.manifest import Charter
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.state.placement import IN_FILES, IN_MEMORY
 from swarm.state.records import Electorate, Value, value_digest
 from swarm.state.roster import read_roster
 from tests.faulty_owner import faulty_owners
 from tests.hash_seed import hold_hash_seed, replay
 from tests.memo import memoised
 from tests.simulated.chaos.chains import electorate_after, is_whole, last_round
+from tests.simulated.chaos.checks import check_slots
 from tests.simulated.chaos.interrupt import interrupt, say_goodbye
 from tests.simulated.chaos.seeds import Outcome, OverdueError, at_most, chained, play_all
 from tests.simulated.chaos.shapes import JURISDICTIONS, Shape
@@ -98,6 +100,7 @@ class Schedule:
             self.sim.network.declare_rates(peer_identity(number).peer_id, *self.shape.rates(self.random))
         self.sim.write_s = lambda: self.random.uniform(0.0, 0.004)
         self.sim.may_give_up = True
+        self.sim.placement = IN_FILES if self.seed % 5 == 4 else IN_MEMORY  # the events are the same
         self.sim.trainers_go_on = not self.shape.waits
         self.slow_trainers: dict[int, float] = {}
         self.at_frame: list[Trap] = []
@@ -151,6 +154,7 @@ class Schedule:
             stand = {number: sim.committed(number) for number in live}
             raise AssertionError(f"no progress to round {target} in {RECOVERY_LIMIT_S:.0f} s: {stand}") from None
         recovery_s = asyncio.get_running_loop().time() - began_s
+        check_slots(sim)
         await sim.finish()
         sim.check()
         self.check_nothing_was_refused()

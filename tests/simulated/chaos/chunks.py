@@ -1,0 +1,43 @@
+"""Chunk stores that show wrong lifetimes: no garbage collector helps them, and freed slots hold NaN."""
+
+import tempfile
+from array import array
+from pathlib import Path
+
+from swarm.state.chunk_stores import ChunkStores, Kind
+from swarm.state.placement import IN_MEMORY, Placement
+from swarm.vector.chunk_store import ChunkStore
+
+
+class StrictStore(ChunkStore):
+    forgotten = 0
+    """Versions that ended without `release`. Their slots stay in use."""
+
+    def forget(self, table: "array[int]") -> None:
+        self.forgotten += 1
+
+    def _give_back(self, table: "array[int]") -> None:
+        """A view that outlives its pin then spoils a digest."""
+        before = len(self._spare)
+        super()._give_back(table)
+        for slot in self._spare[before:]:
+            with self.slots.writing(slot, self.slots.slot_bytes) as data:
+                data[:] = 0xFF
+
+
+class StrictStores(ChunkStores):
+    """Strict with the vectors of the state."""
+
+    def __init__(self, placement: Placement = IN_MEMORY) -> None:
+        super().__init__(placement, Path(tempfile.gettempdir()))
+        self.of_state: list[StrictStore] = []
+
+    def of(self, kind: Kind, size_bytes: int) -> ChunkStore:
+        if kind in ("base", "outer") and (kind, size_bytes) not in self._stores:
+            self.of_state.append(StrictStore(size_bytes, self.backing(kind)))
+            self._stores[kind, size_bytes] = self.of_state[-1]
+        return super().of(kind, size_bytes)
+
+    @property
+    def used_slots(self) -> int:
+        return sum(store.used_slots for store in self.of_state)

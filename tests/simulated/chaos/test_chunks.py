@@ -1,0 +1,123 @@
+"""The state takes room for itself and one fragment, in memory and in files, and outlasts a full disk."""
+
+import asyncio
+import errno
+import os
+
+import pytest
+from msgspec.structs import replace
+
+from benchmarks.memory_network import run_virtual
+from swarm import events
+from swarm.errors import StateError
+from swarm.node.full_disk import _is_of_full_disk
+from swarm.round import successors
+from swarm.state.donor import HELD_S
+from swarm.state.placement import IN_FILES, IN_MEMORY, Placement
+from swarm.vector import slots
+from swarm.vector.digest import state_digest
+from tests.simulated.chaos.checks import check_slots
+from tests.simulated.chaos.chunks import StrictStores
+from tests.simulated.home import ROUND_S, context, end, flip_bit, more_rounds, until
+from tests.simulation import REGIONS, Simulation, clocked, make_charter
+
+CHUNKS, FRAGMENTS = 8, 4
+
+
+async def swarm(placement: Placement) -> Simulation:
+    """An auxiliary peer and two trainers, after every fragment had its round."""
+    charter = clocked(make_charter(1, elements=256 * CHUNKS, chunk_elements=256, regions=REGIONS[:1]), ROUND_S)
+    sim = Simulation(replace(charter, training=replace(charter.training, fragments=FRAGMENTS)))
+    sim.placement = placement
+    for number in range(3):
+        await sim.start(number, trains=number > 0)
+    await sim.until_round(FRAGMENTS + 1)
+    return sim
+
+
+def stores(sim: Simulation, number: int) -> StrictStores:
+    mount = sim.peers[number].mount
+    assert mount is not None
+    return mount.chunks
+
+
+@pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES])
+def test_room_for_one_more_fragment_is_all_that_stays(placement: Placement) -> None:
+    async def main() -> None:
+        sim = await swarm(placement)
+        flip_bit(sim, 0, context(sim, 0).run.fragments.of_round(sim.committed(0) + 2) * 256)
+        sim.kill(2)
+        await more_rounds(sim, FRAGMENTS)
+        assert [fault.is_repaired for fault in sim.peers[0].of(events.HardwareFault)] == [True]
+        await sim.start(2)
+        await sim.start(3)
+        await more_rounds(sim, 2)
+        sim.kill(1)
+        sim.kill(2)
+        await asyncio.sleep(HELD_S)
+        await more_rounds(sim, 2)
+        for number in (0, 3):
+            for store in stores(sim, number).of_state:
+                assert store.slots.is_on_disk == (placement is IN_FILES)
+                assert CHUNKS <= store.used_slots + store.spare_slots <= CHUNKS + CHUNKS // FRAGMENTS
+        check_slots(sim)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_successors_do_not_pile_up_and_a_released_one_is_computed_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    adopt, grown = successors.adopt, list[int]()
+
+    async def after_other_values(ctx, outcome) -> None:
+        if (results := outcome.successor.results) is not None:
+            used = ctx.store.chunks.used_slots
+            for _ in range(3):
+                await successors.compute(ctx, results[::-1], outcome.successor.peers)
+            assert outcome.successor.is_released
+            grown.append(ctx.store.chunks.used_slots - used)
+        await adopt(ctx, outcome)
+
+    async def main() -> None:
+        sim = await swarm(IN_MEMORY)
+        assert grown and max(grown) <= 0
+        await end(sim)
+
+    monkeypatch.setattr("swarm.round.round.adopt", after_other_values)
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("number", [0, 1])
+@pytest.mark.parametrize("fault", ["full disk", "kill"])
+def test_a_peer_goes_on_after_a_fault_in_the_middle_of_an_outer_step(
+    fault: str, number: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def main() -> None:
+        sim = await swarm(IN_FILES)
+        ctx, write_all, writes = context(sim, number), slots.write_all, list[int]()
+        files = {store.slots._fd for store in stores(sim, number).of_state}
+
+        def write(fd: int, data: memoryview, offset: int) -> None:
+            # The strict store's own writes are those of NaN.
+            if fd in files and data[0:4] != b"\xff" * 4:
+                writes.append(fd)
+                if len(writes) == 3 and fault == "kill":
+                    sim.kill(number)
+                elif len(writes) == 3:
+                    write_all(fd, data[: len(data) // 2], offset)
+                    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+            write_all(fd, data, offset)
+
+        monkeypatch.setattr(slots, "write_all", write)
+        await until(sim.peers[number].task.done)
+        if fault == "full disk":
+            error = sim.errors.pop()
+            assert isinstance(error, StateError) and _is_of_full_disk(error)
+            sim.kill(number)
+        assert state_digest(sim.run_info.grid, ctx.head.base_N, ctx.head.outer_VN) == ctx.head.state_digest
+        await sim.start(number, trains=number > 0)
+        await more_rounds(sim, 3)
+        assert sim.peers[number].of(events.StateReady)[-1].source in ("disk", "replay")
+        await end(sim)
+
+    run_virtual(main())

@@ -1,0 +1,123 @@
+"""The outer step beside a head and in its place, in memory and in files."""
+
+import asyncio
+import threading
+import tracemalloc
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from swarm.state.chunk_stores import ChunkStores
+from swarm.state.head import Head, foresee, replay_round
+from swarm.state.placement import IN_FILES, IN_MEMORY, Placement
+from swarm.state.resume import resume, state_zero
+from swarm.state.run import Run
+from swarm.state.store import DiskStore
+from swarm.vector import slots
+from swarm.vector.digest import state_digest
+from swarm.vector.grid import Grid
+from swarm.vector.stored import StoredVector
+from tests.simulation import make_charter
+from tests.unit.state.samples import keep, make_chain, small_charter
+
+RUN = Run(small_charter())
+CHAIN = make_chain(RUN, 2)
+STATE_SLOTS = RUN.grid.chunks * (1 + RUN.rule.vectors)
+
+
+async def first_head(chunks: ChunkStores) -> Head:
+    head = CHAIN[0].after
+    return Head.at(head.mark, await chunks.take_in(RUN.grid, head.vectors), head.leaves)
+
+
+def digest(head: Head) -> bytes:
+    return state_digest(head.base_N.grid, head.base_N, head.outer_VN)
+
+
+def taken_slots(chunks: ChunkStores) -> int:
+    return sum(store.used_slots + store.spare_slots for store in chunks.all)
+
+
+@pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES])
+@pytest.mark.parametrize("is_pinned", [False, True])
+def test_a_replay_writes_over_a_head_that_is_not_pinned(
+    placement: Placement, is_pinned: bool, tmp_path: Path
+) -> None:
+    async def main() -> None:
+        chunks = ChunkStores(placement, tmp_path)
+        head = await first_head(chunks)
+        pinned = head.pin() if is_pinned else None
+        after = await replay_round(RUN, head, head.mark.verify(RUN, CHAIN[1].record), CHAIN[1].results)
+        assert after is not None and digest(after) == CHAIN[1].after.state_digest
+        assert head.base_N.version.is_released and taken_slots(chunks) == STATE_SLOTS * (1 + is_pinned)
+        assert pinned is None or digest(pinned) == CHAIN[0].after.state_digest
+
+    asyncio.run(main())
+
+
+def test_a_replay_of_other_results_gives_no_head_and_keeps_no_slot() -> None:
+    async def main() -> None:
+        chunks = ChunkStores()
+        head = await first_head(chunks)
+        assert await replay_round(RUN, head, head.mark.verify(RUN, CHAIN[1].record), CHAIN[0].results) is None
+        assert not any(store.used_slots for store in chunks.all)
+
+    asyncio.run(main())
+
+
+def test_a_disk_that_stands_still_holds_up_no_other_task(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nor may a cancelled step free a slot that its thread still writes to."""
+    is_writing, may_go_on, write_all = threading.Event(), threading.Event(), slots.write_all
+
+    def write(fd: int, data: memoryview, offset: int) -> None:
+        is_writing.set()
+        assert may_go_on.wait(30), "the event loop waited for the disk"
+        write_all(fd, data, offset)
+
+    async def main() -> None:
+        chunks = ChunkStores(IN_FILES, tmp_path)
+        head = await first_head(chunks)
+        monkeypatch.setattr(slots, "write_all", write)
+        stepping = asyncio.create_task(foresee(RUN, head, CHAIN[1].results, [3.0] * RUN.grid.chunks))
+        await asyncio.to_thread(is_writing.wait, 30)
+        for _ in range(2):
+            stepping.cancel()
+            await asyncio.wait([stepping], timeout=0.01)
+        assert not stepping.done() and sum(store.used_slots for store in chunks.all) > STATE_SLOTS
+        may_go_on.set()
+        await asyncio.wait([stepping])
+        assert stepping.cancelled() and sum(store.used_slots for store in chunks.all) == STATE_SLOTS
+        assert digest(head) == head.state_digest
+
+    asyncio.run(main())
+
+
+def test_a_restart_on_files_holds_no_whole_vector(tmp_path: Path) -> None:
+    elements = 2**20
+    run = Run(make_charter(3, elements=elements, chunk_elements=2**14))
+    chain = make_chain(run, 2)
+
+    async def main() -> None:
+        store = DiskStore(tmp_path, chunks=ChunkStores(IN_FILES, tmp_path))
+        await keep(store, chain[0])
+        await keep(store, chain[1], snapshot=False)
+        tracemalloc.start()
+        try:
+            head = await resume(run, store, print)
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        assert head is not None and head.base_N.is_on_disk and digest(head) == chain[1].after.state_digest
+        assert peak_bytes < 4 * elements / 2
+
+    asyncio.run(main())
+
+
+def test_zeros_take_no_room_and_negative_zeros_stay() -> None:
+    chunks = ChunkStores()
+    with state_zero(RUN, CHAIN[0].before.base_N, chunks) as head:
+        assert digest(head) == head.state_digest and taken_slots(chunks) == RUN.grid.chunks
+    values_N = np.array([0.0, 0.0, 0.0, -0.0], np.float32)
+    stored = StoredVector.of(Grid(4, 2), values_N)
+    assert stored[:].tobytes() == values_N.tobytes() and stored.version.store.used_slots == 1
