@@ -1,6 +1,7 @@
 """A simulated machine's disk: reads and writes take the time of their real size, and written bytes are counted.
 
-The trainer's files and a download's file are only counted. Ledger and receipts are counted in `usage.py`.
+The trainer's files, a download's file and a PC's vectors in files are only counted.
+Ledger and receipts are counted in `usage.py`.
 """
 
 import asyncio
@@ -9,16 +10,20 @@ from collections.abc import Callable, Iterable, Sequence
 
 from benchmarks.home.scale import Scale, pass_s
 from peers.machine.daily import PAGE_BYTES
-from peers.machine.needs import Choices, inner_state_bytes
+from peers.machine.needs import Choices, inner_state_bytes, needs_of
 from peers.training.state_files import Saves
 from swarm.clock import monotonic_s
 from swarm.state import saves
+from swarm.state.history import state_bytes
 from swarm.state.memory_store import MemoryStore
 from swarm.state.partial import Partial, Partials
+from swarm.state.store import last_round
 from swarm.vector.bounds import Buffer
 from swarm.vector.grid import Readable
 
 _SYNC_S = 0.01
+PC = Choices(on_accelerator=True, device_bytes=12 * 2**30, memory_bytes=32 * 2**30)
+"""Assumed for every PC. It decides the rung, and which vectors lie in files."""
 
 
 class Disk(MemoryStore):
@@ -33,7 +38,10 @@ class Disk(MemoryStore):
         self.written_bytes = 0.0
         self.record_bytes = 0.0
         charter = scale.real.charter
-        self._inner_bytes = inner_state_bytes(charter, Choices()) * charter.model.parameters
+        needs = needs_of(charter, PC)
+        self._inner_bytes = inner_state_bytes(charter, PC, needs.rung or "float32") * charter.model.parameters
+        self._round_written_bytes = needs.round_written_bytes
+        self._filed_state_bytes = (needs.placement.state == "files") * state_bytes(scale.real)
         self._inner_saves: Saves | None = None
         self._inner_saved_s = -math.inf
 
@@ -51,6 +59,7 @@ class Disk(MemoryStore):
 
     async def save_results(self, round_number: int, digest: bytes, results: Sequence[Buffer]) -> None:
         await self._write(sum(map(len, results)) * self._scale.times)
+        self.written_bytes += self._round_written_bytes  # an outer step has led to these results' state
         await super().save_results(round_number, digest, results)
 
     async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
@@ -60,6 +69,9 @@ class Disk(MemoryStore):
     async def fetch_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         vectors = await super().fetch_snapshot(round_number)
         await asyncio.sleep(pass_s(sum(4 * vector_N.size for vector_N in vectors or ()) * self._scale.times))
+        if vectors is not None:  # the checkpoint goes into the files, and then each round after it
+            replayed = last_round(lambda number: self.load_record(number) is not None) - round_number
+            self.written_bytes += self._filed_state_bytes * (1 + replayed / self._scale.run.fragments.count)
         return vectors
 
     async def save_residual(self, parts: Iterable[Buffer]) -> None:
@@ -68,10 +80,10 @@ class Disk(MemoryStore):
         await super().save_residual([data])
 
     def count_downloads(self, partials: Partials) -> None:
-        """Counts the pieces that a process would write into its download's file."""
+        """Counts the pieces that a process would write into its download's file, and into a state in files."""
 
         async def write(partial: Partial, index: int, data: Buffer) -> None:
-            self.written_bytes += len(data) * self._scale.times
+            self.written_bytes += len(data) * self._scale.times * (2 if self._filed_state_bytes else 1)
 
         partials._write = write
 

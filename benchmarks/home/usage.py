@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 
 from benchmarks.home.day import DAY_S
-from benchmarks.home.disk import Disk
+from benchmarks.home.disk import PC, Disk
 from benchmarks.home.links import HostLink
 from peers.machine.daily import (
     DIGEST_BYTES,
@@ -140,7 +140,9 @@ class Usage:
                 return None
             peers = [peer for peer in peers if peer not in stretch.leaders] or peers
             days = [stretch.totals[peer] * DAY_S / stretch.seconds[peer] for peer in peers]
-            place = Place(charter=charter, company=company, is_dialable=is_dialable, link_bps=hosts[peers[0]].up_bps)
+            place = Place(
+                charter=charter, company=company, is_dialable=is_dialable, choices=PC, link_bps=hosts[peers[0]].up_bps
+            )
             round_s = charter.training.round_seconds or max(stretch.seconds.values()) / stretch.rounds
             return Pair(_mean(days), place.daily(round_s))
 

@@ -1,6 +1,5 @@
 """The state takes room for itself and one fragment, in memory and in files, and outlasts a full disk."""
 
-import asyncio
 import errno
 import os
 
@@ -12,7 +11,6 @@ from swarm import events
 from swarm.errors import StateError
 from swarm.node.full_disk import _is_of_full_disk
 from swarm.round import successors
-from swarm.state.donor import HELD_S
 from swarm.state.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.vector import slots
 from swarm.vector.digest import state_digest
@@ -42,7 +40,9 @@ def stores(sim: Simulation, number: int) -> StrictStores:
 
 
 @pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES])
-def test_room_for_one_more_fragment_is_all_that_stays(placement: Placement) -> None:
+def test_room_for_one_more_fragment_is_all_that_stays(placement: Placement, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("swarm.state.donor.HELD_S", ROUND_S)
+
     async def main() -> None:
         sim = await swarm(placement)
         flip_bit(sim, 0, context(sim, 0).run.fragments.of_round(sim.committed(0) + 2) * 256)
@@ -54,8 +54,7 @@ def test_room_for_one_more_fragment_is_all_that_stays(placement: Placement) -> N
         await more_rounds(sim, 2)
         sim.kill(1)
         sim.kill(2)
-        await asyncio.sleep(HELD_S)
-        await more_rounds(sim, 2)
+        await more_rounds(sim, 4)
         for number in (0, 3):
             for store in stores(sim, number).of_state:
                 assert store.slots.is_on_disk == (placement is IN_FILES)

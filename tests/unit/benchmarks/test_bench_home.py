@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from typer.testing import CliRunner
 
 from benchmarks.home import charters, day
+from benchmarks.home.disk import Disk
 from benchmarks.home.figures import all_count_within
 from benchmarks.home.links import RELAYED, HostLink
 from benchmarks.home.log import Log, Session
@@ -152,6 +153,14 @@ def test_a_small_run_of_a_founders_charter_meets_the_bars(tmp_path: Path, days: 
     assert 1 < on["pcs"]["mean"] < on["pcs"]["peak"] == 4 < on["gpus"]["peak"] <= 40
     assert found["enough"]["gpus"] == predicted(charter).gpus
     assert (tmp_path / "home.png").read_bytes().startswith(b"\x89PNG")
+
+
+@pytest.mark.parametrize(("parameters", "is_filed"), [(10**9, False), (3 * 10**9, True)])
+def test_a_pcs_writes_count_a_state_in_files(parameters: int, is_filed: bool) -> None:
+    scale = Scale(charters.of_found(parameters, 20), 4)
+    disk = Disk(scale, {}, print)
+    run_virtual(disk.save_results(1, b"", []))
+    assert (disk.written_bytes >= 2 * scale.fragment_bytes) if is_filed else not disk.written_bytes
 
 
 def test_the_rules_of_0_8_keep_the_first_gpu_waiting() -> None:

@@ -132,6 +132,24 @@ def test_nobody_waits_for_the_disk_and_the_newest_wins() -> None:
     assert [event.round for event in said if isinstance(event, events.CheckpointSaved)] == [1, 3]
 
 
+def test_a_checkpoint_pins_its_head_for_two_rounds_at_most() -> None:
+    store = SlowStore()
+
+    async def play(checkpoints: Checkpoints) -> None:
+        with CHAIN[0].after.pin() as head:
+            checkpoints.keep_state(head)
+        await asyncio.sleep(0)
+        await checkpoints.keep_head(CHAIN[1].after)
+        keeping = asyncio.create_task(checkpoints.keep_head(CHAIN[2].after))
+        await asyncio.wait([keeping], timeout=0.01)
+        assert not keeping.done()
+        store.go_on.set()
+        await keeping
+
+    played(store, play)
+    assert store.load_snapshot(1)[0][:].tobytes() == CHAIN[0].after.base_N[:].tobytes()
+
+
 def test_a_residual_does_not_wait_for_a_checkpoint_that_is_being_written() -> None:
     """A kill in a long write would find the residual of the round before, which that round's update has used up."""
 

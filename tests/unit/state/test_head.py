@@ -41,9 +41,7 @@ def taken_slots(chunks: ChunkStores) -> int:
 
 @pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES])
 @pytest.mark.parametrize("is_pinned", [False, True])
-def test_a_replay_writes_over_a_head_that_is_not_pinned(
-    placement: Placement, is_pinned: bool, tmp_path: Path
-) -> None:
+def test_a_replay_writes_over_a_head_that_is_not_pinned(placement: Placement, is_pinned: bool, tmp_path: Path) -> None:
     async def main() -> None:
         chunks = ChunkStores(placement, tmp_path)
         head = await first_head(chunks)
