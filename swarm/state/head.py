@@ -3,7 +3,7 @@
 A round goes through the state once. Before the vote, `foresee` writes the next state into pins of the head's vectors,
 so only the round's fragment takes new room. The commit adopts them (`head_after`), and a failed round releases them.
 
-Every head and every successor holds pins of its own. Whoever got one from a function releases it.
+Every head and every successor holds pins of its own. The caller of a function that returns one releases it.
 """
 
 import asyncio

@@ -11,10 +11,9 @@ from swarm.net import wire
 from swarm.state.archive import Archive
 from swarm.state.chain import Mark, kept_digest, kept_state
 from swarm.state.head import Head
-from swarm.state.resume import resume
+from swarm.state.resume import digest_of_snapshot, resume
 from swarm.state.run import Run
 from swarm.state.store import Store
-from swarm.vector.digest import leaves_by_turns, root_of_state
 
 
 class Restorer:
@@ -82,9 +81,7 @@ class Restorer:
             return False
         if self._checked.get(number) == files:
             return True
-        vectors = await store.fetch_snapshot(number) or ()
-        is_whole = [vector_N.size for vector_N in vectors] == [run.grid.elements] * (1 + run.rule.vectors)
-        if is_whole and root_of_state(await leaves_by_turns(run.grid, vectors)) == wanted:
+        if await digest_of_snapshot(run, await store.fetch_snapshot(number) or ()) == wanted:
             kept = set(store.snapshots())
             self._checked = {each: seen for each, seen in self._checked.items() if each in kept} | {number: files}
             return True

@@ -3,7 +3,8 @@
 Damaged files are reported and set aside under another name. The swarm has their content.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import numpy as np
@@ -79,18 +80,35 @@ def outer_zeros(run: Run, chunks: ChunkStores | None = None) -> tuple[StoredVect
     return tuple(StoredVector.zeros(grid, store) for _ in range(run.rule.vectors))
 
 
+async def digest_of_snapshot(run: Run, vectors: Sequence[Readable]) -> bytes | None:
+    """The state digest of a snapshot's vectors; None if they are not those of this run, or cannot be read."""
+    with suppress(StateError):
+        if _is_whole(run, vectors):
+            return root_of_state(await leaves_by_turns(run.fragments.whole, vectors))
+    return None
+
+
+def _is_whole(run: Run, vectors: Sequence[Readable]) -> bool:
+    return len(vectors) == 1 + run.rule.vectors and all(_fits(run, vector_N) for vector_N in vectors)
+
+
 def _fits(run: Run, vector_N: Readable) -> bool:
     return vector_N.size == run.fragments.whole.elements and (vector_N[:0].dtype, vector_N[:0].ndim) == (np.float32, 1)
 
 
 async def _head_at(run: Run, store: Store, round_number: int) -> Head | None:
     found, grid = await store.fetch_snapshot(round_number), run.fragments.whole
-    if found is None or len(found) != 1 + run.rule.vectors or not all(_fits(run, vector_N) for vector_N in found):
+    if found is None or not _is_whole(run, found):
         return None
     mark = kept_mark(run, store.load_record, round_number) if round_number else Mark.genesis(run)
     if mark is None:
         return None
-    vectors = await store.chunks.take_in(grid, found if round_number else found[:1])
+    try:
+        vectors = await store.chunks.take_in(grid, found if round_number else found[:1])
+    except StateError:
+        if await digest_of_snapshot(run, found) is None:
+            return None
+        raise  # the chunk store has refused, and the snapshot is not to blame
     with Head.at(mark, vectors if round_number else (*vectors, *outer_zeros(run, store.chunks))) as head:
         leaves = await leaves_by_turns(grid, head.vectors)
         return Head.at(mark, head.pin().vectors, leaves) if root_of_state(leaves) == mark.state_digest else None

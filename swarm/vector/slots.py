@@ -31,7 +31,7 @@ class Backing:
     """The place of some slots."""
 
     fd: int = -1
-    """Of shared memory or of a file. Whoever opened it closes it; slots keep a copy."""
+    """Of shared memory or of a file. Its opener closes it; slots keep a copy."""
     folder: Path | None = None
     """The folder on the disk. Without `fd`, the slots get a nameless file in it, which ends with its process."""
     offset: int = 0

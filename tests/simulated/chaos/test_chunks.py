@@ -102,7 +102,7 @@ def test_a_peer_goes_on_after_a_fault_in_the_middle_of_an_outer_step(
                 writes.append(fd)
                 if len(writes) == 3 and fault == "kill":
                     sim.kill(number)
-                elif len(writes) == 3:
+                elif len(writes) >= 3 and fault == "full disk":
                     write_all(fd, data[: len(data) // 2], offset)
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             write_all(fd, data, offset)
@@ -114,6 +114,7 @@ def test_a_peer_goes_on_after_a_fault_in_the_middle_of_an_outer_step(
             assert isinstance(error, StateError) and _is_of_full_disk(error)
             sim.kill(number)
         assert state_digest(sim.run_info.grid, ctx.head.base_N, ctx.head.outer_VN) == ctx.head.state_digest
+        files.clear()
         await sim.start(number, trains=number > 0)
         await more_rounds(sim, 3)
         assert sim.peers[number].of(events.StateReady)[-1].source in ("disk", "replay")

@@ -160,7 +160,7 @@ def test_a_pcs_writes_count_a_state_in_files(parameters: int, is_filed: bool) ->
     scale = Scale(charters.of_found(parameters, 20), 4)
     disk = Disk(scale, {}, print)
     run_virtual(disk.save_results(1, b"", []))
-    assert (disk.written_bytes >= 2 * scale.fragment_bytes) if is_filed else not disk.written_bytes
+    assert disk.written_bytes == pytest.approx(is_filed * scale.fragment_bytes * (1 + scale.run.rule.vectors))
 
 
 def test_the_rules_of_0_8_keep_the_first_gpu_waiting() -> None:

@@ -1,6 +1,8 @@
 """The outer step beside a head and in its place, in memory and in files."""
 
 import asyncio
+import errno
+import os
 import threading
 import tracemalloc
 from pathlib import Path
@@ -8,6 +10,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from swarm.errors import StateError
 from swarm.state.chunk_stores import ChunkStores
 from swarm.state.head import Head, foresee, replay_round
 from swarm.state.placement import IN_FILES, IN_MEMORY, Placement
@@ -110,6 +113,24 @@ def test_a_restart_on_files_holds_no_whole_vector(tmp_path: Path) -> None:
         assert peak_bytes < 4 * elements / 2
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(("call", "code"), [("preadv", errno.EIO), ("pwrite", errno.ENOSPC)])
+def test_only_an_unreadable_checkpoint_is_set_aside(
+    call: str, code: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> int:
+        raise OSError(code, os.strerror(code))
+
+    store = DiskStore(tmp_path, chunks=ChunkStores(IN_FILES, tmp_path))
+    asyncio.run(keep(store, CHAIN[0]))
+    monkeypatch.setattr(os, call, refuse)
+    if code == errno.EIO:
+        assert asyncio.run(resume(RUN, store, print)) is None and not store.snapshots()
+    else:
+        with pytest.raises(StateError, match="No space left"):
+            asyncio.run(resume(RUN, store, print))
+        assert store.snapshots() == [1]
 
 
 def test_zeros_take_no_room_and_negative_zeros_stay() -> None:
