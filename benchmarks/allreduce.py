@@ -35,6 +35,8 @@ ENGINES = {
     "tapestry": Engine(
         "benchmarks.tapestry_worker", {codec: codec for codec in CODECS}, memory_module="benchmarks.stored_worker"
     ),
+    "tapestry-disk": Engine("benchmarks.stored_worker", {codec: codec for codec in CODECS}),
+    "tapestry-files": Engine("benchmarks.files_worker", {codec: codec for codec in CODECS}),
     "hivemind": Engine("benchmarks.hivemind_baseline", dict.fromkeys(CODECS, "int8") | {"float32": "float32"}),
     "gloo": Engine("benchmarks.gloo_baseline", dict.fromkeys(CODECS, "float32")),
 }
@@ -43,7 +45,7 @@ ENGINES = {
 def run(
     peers: int, mb: int, codec: str, rounds: int, baselines: Sequence[str], say: Say, fragments: int = 1
 ) -> report.Document:
-    """Measures our engine, then each baseline. Our memory is measured in a run with so many `fragments`.
+    """Measures our engine, then each of the `baselines` in `ENGINES`. Our memory is measured in a run with so many `fragments`.
 
     Raises:
         UsageError: the machine has not the memory, or there are too few peers for secure aggregation.

@@ -29,6 +29,13 @@ class Baseline(StrEnum):
     GLOO = "gloo"
 
 
+class Variant(StrEnum):
+    """Our engine with more of a real peer's work."""
+
+    DISK = "disk"
+    FILES = "files"
+
+
 class CurveCodec(StrEnum):
     """Codecs in which updates can travel."""
 
@@ -67,13 +74,18 @@ def allreduce(
     fragments: Annotated[
         int, typer.Option(min=1, max=64, help="Measure our memory with so many fragments (Streaming DiLoCo).")
     ] = 1,
+    variant: Annotated[
+        list[Variant] | None,
+        typer.Option(help="Measure ours also with momentum and a disk, or with its state in files too; repeatable."),
+    ] = None,
     json: Json = False,
 ) -> None:
     """Measure the all-reduce and the whole round between local peers: seconds, CPU seconds, bytes, memory."""
     from benchmarks import report
     from benchmarks.allreduce import run
 
-    document = run(peers, mb, codec, rounds, [one.value for one in baseline or []], say, fragments)
+    others = [*(one.value for one in baseline or []), *(f"{report.OURS}-{one.value}" for one in variant or [])]
+    document = run(peers, mb, codec, rounds, others, say, fragments)
     say(str(document.machine))
     show(document, report.table(document.results), as_json=json)
 

@@ -1,10 +1,11 @@
 """Our engine with all the memory that a peer needs: a store on a disk, outer momentum, vectors shared with a trainer.
 
-`benchmarks.memory` measures it. The other benches keep their store in memory and have no outer state, so that their
-seconds hold no disk and no digest of two vectors.
+`benchmarks.memory` measures it, and `bench allreduce --variant disk` times it. The other benches keep their store in
+memory and have no outer state, so that their seconds hold no disk and no digest of two vectors.
 """
 
 import os
+from pathlib import Path
 
 import msgspec
 import numpy as np
@@ -21,6 +22,7 @@ from swarm.node.shared import SharedVectors
 from swarm.node.spawn import make_shared_fd
 from swarm.sovereignty.ledger import Ledger
 from swarm.state.chunk_stores import ChunkStores
+from swarm.state.run import Run
 from swarm.state.store import DiskStore
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid
@@ -33,11 +35,8 @@ class StoredWorker(TapestryWorker):
         torch.set_num_threads(1)
         keep_freed_chunks()
         footing = await meet(seat, _charter)
-        descriptor = make_shared_fd()
-        shared = SharedVectors.lay_out(descriptor, footing.run.fragments)
-        os.close(descriptor)  # it is mapped
-        seat.vector.data = torch.from_numpy(shared.update_F[:])
-        store = DiskStore(seat.rendezvous.folder / f"state-{seat.rank}", chunks=ChunkStores(bases=shared.bases))
+        folder = seat.rendezvous.folder / f"state-{seat.rank}"
+        store = DiskStore(folder, chunks=self._chunk_stores(seat, footing.run, folder))
         zeros_N = np.zeros(footing.run.grid.elements, np.float32)
         await store.save_snapshot(0, (zeros_N, zeros_N))
         del zeros_N
@@ -50,6 +49,13 @@ class StoredWorker(TapestryWorker):
         figures = await super().round()
         await self._peer.engine.checkpoints.finish()
         return figures
+
+    def _chunk_stores(self, seat: Seat, run: Run, folder: Path) -> ChunkStores:
+        descriptor = make_shared_fd()
+        shared = SharedVectors.lay_out(descriptor, run.fragments)
+        os.close(descriptor)  # it is mapped
+        seat.vector.data = torch.from_numpy(shared.update_F[:])
+        return ChunkStores(bases=shared.bases)
 
 
 def _charter(seat: Seat, cards: list[Card], now_s: int) -> Charter:

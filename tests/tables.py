@@ -28,6 +28,7 @@ PAGES = (ROOT / "README.md", ROOT / "docs/performance.md", ROOT / "docs/adapters
 _LOSS_BAR_PERCENT = 1.5
 _COMPUTE_BARS = {"1b-100mbit": 0.97, "7b-1gbit": 0.95}
 _STEPS_BAR = 1.5
+_ROUND_BAR = 3.5
 _TRAIN_BAR = 0.97
 _FORMS = {"bf16": "bf16", "nf4": "NF4"}
 _HEADLINE = "allreduce/4x128.json"
@@ -61,7 +62,7 @@ def _whole_s(one: Any) -> str:
 
 
 def headline() -> Rows:
-    ours, hivemind, gloo = _read(_HEADLINE)["results"]
+    ours, hivemind, gloo, *_ = _read(_HEADLINE)["results"]
     assert (ours["engine"], hivemind["engine"], gloo["engine"]) == ("tapestry", "hivemind", "gloo")
     yield "", "seconds", "CPU seconds a peer", "MB sent by a peer"
     cpu_s, sent_mb = ours["cpu_s_per_peer"] + ours["commit_cpu_s_per_peer"], round(ours["wire_bytes_per_peer"] / 1e6)
@@ -69,18 +70,22 @@ def headline() -> Rows:
     for name, one in (("Tapestry, int8", ours), ("hivemind, int8", hivemind), ("gloo, float32, unencrypted", gloo)):
         sent_mb = round(one["wire_bytes_per_peer"] / 1e6)
         yield f"{name}: all-reduce alone", f"{one['round_s']:.2f}", f"{one['cpu_s_per_peer']:.2f}", sent_mb
+    ratio = hivemind["round_s"] / (ours["round_s"] + ours["commit_s"])
+    yield f"The whole round is {ratio:.1f} times as fast as hivemind's averaging."
+    yield f"The bar is {_ROUND_BAR}: {_verdict(ratio >= _ROUND_BAR)}."
     yield f"Source: {_origin(_HEADLINE)}."
 
 
 def allreduce() -> Rows:
     times = "all-reduce, s", "vote and outer step, s", "whole round, s"
-    yield "peers x MB", "engine", *times, "error", "peak bytes a parameter"
+    yield "peers x MB", "engine", *times, "error", "outer step, CPU s", "peak bytes a parameter"
     names = [f"allreduce/{path.name}" for path in sorted(RESULTS.glob("allreduce/*.json"))]
     for one in (one for name in names for one in _read(name)["results"]):
         whole = (_spread(one, "commit_s"), _whole_s(one)) if one["commit_s"] else ("", "")
         peak = f"{one['peak_bytes_per_parameter']:.1f}" if "peak_bytes_per_parameter" in one else ""
         setup = f"{one['peers']} x {one['mb']}", f"{one['engine']}, {one['codec']}"
-        yield *setup, _spread(one, "round_s"), *whole, f"{100 * one['rms_error']:.2f} %", peak
+        step = f"{one['commit_cpu_s_per_peer']:.2f}" if one["commit_s"] else ""
+        yield *setup, _spread(one, "round_s"), *whole, f"{100 * one['rms_error']:.2f} %", step, peak
     yield from (f"- {_origin(name)}" for name in names)
 
 

@@ -142,10 +142,8 @@ class BlockCodec(ABC):
 
     def _parts(self, data: Buffer, elements: int) -> tuple[ScaleBits, Codes]:
         """The bits of the scales (K,) and the codes (N,) inside encoded bytes."""
-        raw = np.frombuffer(data, np.uint8)
-        split = self._blocks(elements) * _SCALE.itemsize
-        # a copy: the bytes of a frame may begin anywhere
-        return raw[:split].copy().view(_SCALE).astype(np.uint16, copy=False), self._unpack(raw[split:], elements)
+        bits_K = np.frombuffer(data, _SCALE, self._blocks(elements)).astype(np.uint16)  # a copy: frames begin anywhere
+        return bits_K, self._unpack(np.frombuffer(data, np.uint8, offset=bits_K.nbytes), elements)
 
     def _blocks(self, elements: int) -> int:
         return -(-elements // self._block)

@@ -19,7 +19,7 @@ from swarm.errors import TapestryError
 from swarm.vector.grid import Vector
 from swarm.vector.plain_outer import Mean, Vectors
 
-_SUBNORMAL = np.array([1e-40], np.float32)
+_SUBNORMAL = 1e-310
 
 
 class Loops(Protocol):
@@ -151,7 +151,7 @@ class AdamWRule:
 
 
 def _rounded(*constants: float) -> Vector:
-    with np.errstate(all="ignore"):
+    with np.errstate(all="ignore"):  # the error settings of a trainer's process must not decide the step
         return np.array(constants, np.float32)
 
 
@@ -171,10 +171,7 @@ def _check(before: Vectors, after: Vectors, round_number: int) -> None:
     assert round_number >= 1, round_number
     for vector_N in (*before, *after):
         assert (vector_N.dtype, vector_N.shape) == (np.float32, before[0].shape), (vector_N.dtype, vector_N.shape)
-    # The numpy error settings of a trainer's process must not decide whether the step succeeds.
-    with np.errstate(all="ignore"):
-        is_flushing = not (_SUBNORMAL * np.float32(0.5))[0] > 0
-    if is_flushing:
+    if not _SUBNORMAL * 0.5 > 0:  # a CPU has one switch for float32 and for Python's floats
         raise TapestryError(
             "this thread flushes subnormal numbers to zero, so its base would drift from the swarm's: "
             "unload the library that turned this on, or call torch.set_flush_denormal(False)"

@@ -1,0 +1,18 @@
+"""As `stored_worker`, with base, momentum, results and residual in files. The update stays in memory."""
+
+from pathlib import Path
+
+from benchmarks.stored_worker import StoredWorker
+from benchmarks.worker import Seat, Worker
+from swarm.state.chunk_stores import ChunkStores
+from swarm.state.placement import Placement
+from swarm.state.run import Run
+
+
+class FilesWorker(StoredWorker):
+    def _chunk_stores(self, seat: Seat, run: Run, folder: Path) -> ChunkStores:
+        return ChunkStores(Placement(state="files", residual="files"), folder)
+
+
+def make_worker() -> Worker:
+    return FilesWorker()
