@@ -25,6 +25,7 @@ from swarm.node.config import NodeConfig
 from swarm.node.papers import run_before
 from swarm.node.state_lock import StateLock
 from swarm.state.history import History, room_for_rounds
+from swarm.state.placement import footprint
 from swarm.state.run import Run
 from swarm.state.store import DiskStore
 
@@ -58,7 +59,9 @@ def outlast_full_disk(config: NodeConfig, life: Life, sink: Callable[[events.Any
 def _wait_for_room(
     config: NodeConfig, run: Run, cause: str, stopping: threading.Event, sink: Callable[[events.AnyEvent], None]
 ) -> None:
-    state, needed_bytes = Path(config.state), room_for_rounds(run)
+    # The files of the chunk stores have gone with the node, and the next one needs their room again.
+    needed_bytes = room_for_rounds(run) + footprint(run.charter, config.placement, has_trainer=False).file_bytes
+    state = Path(config.state)
     store = DiskStore(state, kept_snapshots=config.checkpoints, read_only=True)  # it only removes files
     store.keeps_zero = True
 

@@ -10,10 +10,14 @@ tmpfs in a mount namespace), which is filled and emptied again:
 Then the same happens to two auxiliary peers of a run of `found`: its bootstrap node as the only voter, and a
 `join --no-trainer`. Each gives up older checkpoints, rests on a disk without any room, and goes on by itself.
 
+At last a trainer and an auxiliary peer keep their vectors in files, and start on a disk with room for half an outer
+step. The trainer ends with one line, and the auxiliary peer rests. With room again, both go on.
+
 No round has two state digests. Needs root, or unprivileged user namespaces.
 """
 
 import argparse
+import json
 import os
 import signal
 import subprocess
@@ -24,8 +28,12 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from swarm import events
+from swarm.charter import files
+from swarm.state.history import state_bytes
+from swarm.state.run import Run
 from swarm.state.store import KEPT_SNAPSHOTS, snapshot_rounds
 from tests.processes.conftest import Bootstrap, Crew
+from tests.processes.on_files import IN_FILES
 from tests.processes.papers import MODEL, Papers
 from tests.processes.processes import Peer, wait_for
 from tests.processes.test_found import Founded
@@ -39,7 +47,7 @@ WIDE_MODEL = {**MODEL, "hidden_size": 128, "intermediate_size": 256, "num_hidden
 ROUNDS_BEFORE = 10
 """Rounds before the disk fills up: from then on old results make room for new ones."""
 ROUNDS_ON = 3
-_BLOCK_BYTES = 4096
+_NO_CHUNKS = "cannot write the model's chunks"
 
 
 class Ballast:
@@ -154,6 +162,47 @@ def _fill_auxiliary(peer: Peer, trainer: Peer, say: Callable[[str], None]) -> No
     say(f"the same process has its seat again, in round {peer.round}")
 
 
+def play_on_files(folder: Path, say: Callable[[str], None]) -> None:
+    """Raises AssertionError if a check fails."""
+    with ExitStack() as stack:
+        for name in ("helper", "bo"):
+            stack.enter_context(_mounted(folder / name))
+        (folder / "wide.json").write_text(json.dumps(WIDE_MODEL | {"max_position_embeddings": 256}))
+        run = Founded(folder, stack, "--config", folder / "wide.json", "--round-seconds", 1)
+        founded = Run(files.read(folder / "run" / "charter.toml").charter)
+        room_bytes = int(state_bytes(founded) * (1 + 0.5 / founded.fragments.count))
+        peers = [run.bootstrap(), run.train("ada")]
+
+        def on_too_little_room(start: Callable[[], Peer]) -> Peer:
+            peers.append(first := start())
+            first.wait_for(events.RoundCommitted)
+            assert first.end(signal.SIGINT) == 0, first.stderr
+            Ballast(first.state).leave(room_bytes)
+            return start()
+
+        def goes_on(peer: Peer) -> None:
+            stood = peers[0].round
+            peer.wait_for(events.RoundCommitted, lambda event: event.round > stood and peer.id in event.peers)
+            say(f"room again: {peer.state.name} has its seat in round {peer.round}")
+            assert peer.end(signal.SIGINT) == 0 and "Traceback" not in peer.stderr, peer.stderr
+
+        bo = on_too_little_room(lambda: run.train("bo", *IN_FILES))
+        assert bo.end() == 1 and _NO_CHUNKS in bo.stderr.splitlines()[-1], bo.stderr
+        say(f"on files: the trainer ends with {bo.stderr.splitlines()[-1]!r}")
+        Ballast(bo.state).drop()
+        goes_on(run.train("bo", *IN_FILES))
+
+        helper = on_too_little_room(lambda: run.join("helper", "--no-trainer", "--checkpoint-disk", 0, *IN_FILES))
+        wait_for("a rest", lambda: "This peer rests" in helper.stdout or not helper.is_running)
+        assert _NO_CHUNKS in helper.stdout, helper.stdout + helper.stderr
+        peers[0].wait_for_round(peers[0].round + ROUNDS_ON)
+        assert "room again" not in helper.stdout, helper.stdout
+        say("on files: the auxiliary peer rests, though its files have gone with its node")
+        Ballast(helper.state).drop()
+        goes_on(helper)
+        _check_one_state_a_round(peers)
+
+
 def _check_one_state_a_round(peers: list[Peer]) -> None:
     digests: dict[int, set[str]] = {}
     for peer in peers:
@@ -174,6 +223,7 @@ def main() -> None:
         try:
             play(Path(folder), lambda text: print(text, flush=True))
             play_auxiliary(Path(folder) / "founded", lambda text: print(text, flush=True))
+            play_on_files(Path(folder) / "on-files", lambda text: print(text, flush=True))
         except AssertionError as error:
             print(f"failed: {error}", file=sys.stderr)
             sys.exit(1)

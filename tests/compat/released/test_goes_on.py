@@ -1,8 +1,8 @@
 """A run that began under a release goes on under today's code: real processes in the folders that it left.
 
 The bootstrap node and three peers are started as their owners would: with the same keys, data and state folders. One of
-the peers was killed in the middle of a round. Then a build is put on the newer Shared Base, and in another copy of the
-run a peer goes on from the bundle that it had left with.
+the peers was killed in the middle of a round, and now keeps its vectors in files. Then a build is put on the newer
+Shared Base, and in another copy of the run a peer goes on from the bundle that it had left with.
 """
 
 import json
@@ -19,6 +19,7 @@ from swarm.sovereignty.audit import audit
 from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, Stored, unpack
 from tests.long import LONG, lab_after
 from tests.processes.conftest import Bootstrap, Crew
+from tests.processes.on_files import IN_FILES, vector_files
 from tests.processes.processes import tapestry, wait_for
 
 pytestmark = LONG
@@ -52,6 +53,7 @@ def crew(stored: Stored, tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
     left = copied(stored, tmp_path_factory.mktemp("goes-on"))
     with crew_of(left, left.folder) as crew:
         crew.start("state1", "--archive")
+        crew.start("state3", *IN_FILES)
         yield crew.muster()
 
 
@@ -71,6 +73,7 @@ def test_peers_go_on_at_their_rounds_and_on_one_base(crew: Crew, stored: Stored)
             digests.setdefault(event.round, set()).add(event.state_digest)
         assert not peer.happened(events.FrameRefused) and not peer.happened(events.LedgerForked)
     assert all(len(each) == 1 for each in digests.values()), digests
+    assert vector_files(crew["state3"])
 
 
 def test_the_ledger_goes_on_under_the_heads_of_then(crew: Crew, stored: Stored) -> None:

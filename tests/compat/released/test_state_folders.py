@@ -35,7 +35,9 @@ from swarm.sovereignty.witness import Witnesses
 from swarm.state.archive import Archive
 from swarm.state.chain import kept_chain
 from swarm.state.checkpoints import Checkpoints
+from swarm.state.chunk_stores import ChunkStores
 from swarm.state.head import Head
+from swarm.state.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.state.policies import kept_policies, policies_of
 from swarm.state.records import Record, Value
 from swarm.state.resume import resume
@@ -43,6 +45,7 @@ from swarm.state.shared_base import EXPORT
 from swarm.state.shelf import Shelf
 from swarm.state.store import KEPT_SNAPSHOTS, DiskStore
 from swarm.state.trails import read_trail
+from swarm.vector.digest import state_digest
 from tests.compat.released.stored import PEERS, WITNESS, Stored
 
 READ_HERE = {
@@ -58,9 +61,9 @@ def fail(said: object) -> None:
     pytest.fail(f"not as it should be: {said}")
 
 
-def head_of(stored: Stored, state: Path, until: int = wire.MAX_ROUND) -> Head:
+def head_of(stored: Stored, state: Path, until: int = wire.MAX_ROUND, placement: Placement = IN_MEMORY) -> Head:
     """The head that a state folder leads to."""
-    head = asyncio.run(resume(stored.run, DiskStore(state), fail, until=until))
+    head = asyncio.run(resume(stored.run, DiskStore(state, chunks=ChunkStores(placement, state)), fail, until=until))
     assert head is not None
     return head
 
@@ -98,7 +101,8 @@ def test_what_is_written_today_is_what_the_release_reads(state: Path) -> None:
         assert (wire.encode(value), wire.encode(record)) == (record.value, data)
 
 
-def test_each_checkpoint_is_the_base_of_its_round(stored: Stored, peer: Path) -> None:
+@pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES], ids=["memory", "files"])
+def test_each_checkpoint_is_the_base_of_its_round(stored: Stored, peer: Path, placement: Placement) -> None:
     """An archive has state 0 as well, and replays all means from there to a round before its other checkpoints.
 
     State 0 is also there in a peer that was killed before it had as many others as it keeps.
@@ -109,8 +113,10 @@ def test_each_checkpoint_is_the_base_of_its_round(stored: Stored, peer: Path) ->
     assert (0 in snapshots) == (peer.name == "state1" or (len(snapshots) == KEPT_SNAPSHOTS and snapshots[-1] == 0))
     replayed = {min(filter(None, snapshots)) - 1} if peer.name == "state1" else set[int]()
     for number in {*snapshots, max(committed), *replayed}:
-        head = head_of(stored, peer, until=number)
+        head = head_of(stored, peer, until=number, placement=placement)
         assert (head.round, head.state_digest.hex()) == (number, committed[number])
+        assert state_digest(stored.run.grid, head.base_N, head.outer_VN) == head.state_digest
+        assert head.base_N.version.store.slots.is_on_disk == (placement == IN_FILES)
 
 
 def test_votes_and_promises_hold(stored: Stored, state: Path) -> None:
@@ -129,8 +135,9 @@ def test_votes_and_promises_hold(stored: Stored, state: Path) -> None:
     assert asyncio.run(acceptor.promise(newest, promised))
 
 
-def test_what_was_left_over_of_updates_is_taken_up(stored: Stored, peer: Path) -> None:
-    head, store = head_of(stored, peer), DiskStore(peer)
+@pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES], ids=["memory", "files"])
+def test_what_was_left_over_of_updates_is_taken_up(stored: Stored, peer: Path, placement: Placement) -> None:
+    head, store = head_of(stored, peer), DiskStore(peer, chunks=ChunkStores(placement, peer))
     left = asyncio.run(Checkpoints(stored.run, stored.peers[peer.name].peer_id, store, fail).left_over_at(head))
     assert left.round == head.round and not left.residual.is_empty
 

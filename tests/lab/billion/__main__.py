@@ -11,8 +11,10 @@ Exits with 1 if a stage fails, or if a peer takes more anonymous and shared memo
 import argparse
 import json
 import math
+import random
 import shutil
 import signal
+import string
 import sys
 import tempfile
 import time
@@ -71,6 +73,14 @@ def config_of(parameters: float) -> dict[str, object]:
     }
 
 
+def _text_in(folder: Path) -> Path:
+    """A labelled folder with enough different words for the whole vocabulary."""
+    letters = random.Random(0)
+    words = ["".join(letters.choices(string.ascii_lowercase, k=6)) for _ in range(_VOCABULARY)]
+    (write_data(folder, "") / "text.txt").write_text(" ".join(letters.choices(words, k=4 * _VOCABULARY)))
+    return folder
+
+
 class Lab:
     """Runs the commands in one folder, and measures each."""
 
@@ -85,7 +95,8 @@ class Lab:
     def found(self, parameters: float, round_s: float) -> Charter:
         folder = self._folder
         (folder / "model.json").write_text(json.dumps(config_of(parameters)))
-        self._to_the_end(Running("corpus", "pack", write_data(folder / "text", "ada"), "--out", folder / "packed"))
+        text = _text_in(folder / "text")
+        self._to_the_end(Running("corpus", "pack", text, "--out", folder / "packed", "--vocabulary", _VOCABULARY))
         with self._timed("found"):
             words = ("--name", "billion", "--open", "--corpus", folder / "packed", "--config", folder / "model.json")
             recipe = ("--inner-optimizer", "adamw", "--batch-size", 1, "--sequence-length", 32, "--tokens", "1M")

@@ -1,0 +1,21 @@
+"""Puts the vectors of a small peer into files, and sees that they lie there."""
+
+from contextlib import suppress
+from pathlib import Path
+
+from tests.processes.processes import Peer, descendants
+
+IN_FILES = ("--memory-gb", 0.1, "--anyway")
+"""Options of a peer. They leave no memory for any vector."""
+
+
+def vector_files(peer: Peer) -> set[Path]:
+    """The nameless files in a running peer's state folder that have content."""
+    found = set[Path]()
+    for pid in (peer.pid, *descendants(peer.pid)):
+        with suppress(OSError):  # the process has ended
+            for fd in Path(f"/proc/{pid}/fd").iterdir():
+                with suppress(FileNotFoundError):
+                    if fd.readlink().parent == peer.state and not fd.stat().st_nlink and fd.stat().st_blocks:
+                        found.add(fd.readlink())
+    return found

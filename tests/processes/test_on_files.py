@@ -1,0 +1,90 @@
+"""Peers with their vectors in files, beside one with its vectors in memory. Outer steps on files are cut off."""
+
+import json
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from swarm import events
+from tests.processes.on_files import IN_FILES, vector_files
+from tests.processes.papers import MODEL
+from tests.processes.processes import ENVIRONMENT, Peer, digests_of, wait_for
+from tests.processes.test_found import Founded
+
+_WIDE = MODEL | {"hidden_size": 128, "intermediate_size": 512, "num_hidden_layers": 2, "max_position_embeddings": 256}
+"""It has several chunks."""
+
+
+class Mixed:
+    """An auxiliary peer `server` and a trainer `ada` on files, and a trainer `bo` in memory. All three vote."""
+
+    def __init__(self, folder: Path, stack: ExitStack) -> None:
+        (folder / "wide.json").write_text(json.dumps(_WIDE))
+        self._run = Founded(folder, stack, "--config", folder / "wide.json", "--round-seconds", 1)
+        (site := folder / "site-packages").mkdir()  # a node reads modules only from folders of this name
+        shutil.copy(Path(__file__).with_name("failing_step.py"), site / "sitecustomize.py")
+        stack.enter_context(pytest.MonkeyPatch.context()).setitem(ENVIRONMENT, "PYTHONPATH", str(site))
+        self.peers: dict[str, Peer] = {}
+        self._all: list[Peer] = []
+        for name in ("server", "ada", "bo"):
+            self.start(name)
+        self.peers["bo"].wait_for(events.VotersChanged, lambda event: len(event.voters) == len(self.peers))
+
+    def start(self, name: str) -> None:
+        words = () if name == "bo" else IN_FILES
+        self.peers[name] = self._run.bootstrap(*words) if name == "server" else self._run.train(name, *words)
+        self._all.append(self.peers[name])
+
+    def goes_on(self, name: str, starts: int) -> None:
+        """Waits until a peer's node has come up so often and has a seat, and compares all states so far."""
+        peer = self.peers[name]
+        wait_for(f"the state of {name}", lambda: len(peer.happened(events.StateReady)) >= starts)
+        front = max(each.round for each in self.peers.values())
+        seated = peer.wait_for(events.RoundCommitted, lambda event: event.round > front and peer.id in event.peers)
+        self.peers["bo"].wait_for_round(seated.round)
+        digests = digests_of(*self._all)
+        ready = peer.happened(events.StateReady)[-1]
+        assert all(len(found) == 1 for found in digests.values()), digests
+        assert not ready.round or {ready.digest} in digests.values()
+        assert not any(each.happened(events.HardwareFault) or "Traceback" in each.stderr for each in self._all)
+
+
+@pytest.fixture(scope="module")
+def mixed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Mixed]:
+    with ExitStack() as stack:
+        yield Mixed(tmp_path_factory.mktemp("on-files"), stack)
+
+
+def test_peers_with_both_placements_hold_the_same_state(mixed: Mixed) -> None:
+    server, ada, bo = mixed.peers.values()
+    both = bo.wait_for(events.RoundCommitted, lambda event: {ada.id, bo.id} <= set(event.trained))
+    for peer in (server, ada):
+        peer.wait_for_round(both.round + 1)
+        mixed.goes_on(peer.state.name, starts=1)
+    assert vector_files(server) and vector_files(ada) and not vector_files(bo)
+
+
+@pytest.mark.parametrize(("name", "fault"), [("ada", "kill"), ("server", "kill"), ("ada", "full")])
+def test_a_peer_that_ends_in_an_outer_step_goes_on_from_its_own_disk(mixed: Mixed, name: str, fault: str) -> None:
+    peer = mixed.peers[name]
+    (order := peer.state / f"order-{fault}").touch()
+    assert peer.end() != 0
+    assert fault == "kill" or "No space left on device" in peer.stderr.splitlines()[-1], peer.stderr
+    order.unlink()
+    last = peer.round
+    mixed.start(name)
+    mixed.goes_on(name, starts=1)
+    again = mixed.peers[name]
+    assert again.happened(events.StateReady)[0].round >= last and not again.happened(events.StateProgress)
+
+
+def test_an_auxiliary_peer_outlasts_a_full_disk_in_an_outer_step(mixed: Mixed) -> None:
+    server = mixed.peers["server"]
+    (order := server.state / "order-full").touch()
+    wait_for("a new node", lambda: "the disk has room again" in server.stderr)
+    order.unlink()
+    mixed.goes_on("server", starts=2)
+    assert server.is_running and not server.happened(events.StateProgress)
