@@ -45,7 +45,7 @@ ENGINES = {
 def run(
     peers: int, mb: int, codec: str, rounds: int, baselines: Sequence[str], say: Say, fragments: int = 1
 ) -> report.Document:
-    """Measures our engine, then each of the `baselines` in `ENGINES`. Our memory is measured in a run with so many `fragments`.
+    """Measures our engine, then each other one. Our memory is measured in a run with so many `fragments`.
 
     Raises:
         UsageError: the machine has not the memory, or there are too few peers for secure aggregation.
