@@ -176,6 +176,9 @@ languages: setup #: guards on real updates of honest peers with different langua
 factors: setup #: three members' LoRA adapters on pythia-14m: the mean of factors beside that of products (20 minutes)
 	$(BIN)/python -m tests.lab.factors --out benchmarks/results/adapters/factors.json
 
+founding: setup #: the peak memory of found and export with 1.2 B parameters; 15 GB of disk
+	$(BIN)/python -m tests.lab.founding --out benchmarks/results/rungs/founding.json
+
 merging: setup #: an adapter's merge: its peak memory at the widths of an 8 B model, and the loss from rounding
 	$(BIN)/python -m tests.lab.merging --out benchmarks/results/adapters/merging.json
 

@@ -25,7 +25,7 @@ def own(state: Path, tmp_path: Path) -> Path:
 def test_each_round_on_record_is_a_base(state: Path, tmp_path: Path) -> None:
     bases = [verify_base(state, number) for number in range(ROUNDS + 1)]
     assert [base.mark.round for base in bases] == [0, 1, 2]
-    assert len({base.base_N.tobytes() for base in bases}) == ROUNDS + 1
+    assert len({base.base_N[:].tobytes() for base in bases}) == ROUNDS + 1
     assert verify_base(state, None).mark == bases[-1].mark
     digest = write_base(bases[-1], tmp_path / "base")
     assert digest == weights_digest(tmp_path / "base") and is_base(tmp_path / "base", bases[-1].base_N)

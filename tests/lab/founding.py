@@ -1,0 +1,109 @@
+"""Measures the peak memory of founding and export, with the shape of Llama 3.2 1B: `make lab NAME=founding`.
+
+Each command is a process of its own. The fresh weights, in bfloat16, are the checkpoint that is adopted next.
+It needs 15 GB of disk space in TMPDIR.
+"""
+
+import argparse
+import asyncio
+import json
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from pathlib import Path
+from resource import RUSAGE_CHILDREN, getrusage
+from typing import Any
+
+from benchmarks.machine import fingerprint
+from peers.models.weights import save_model
+from swarm.charter import files
+from swarm.corpora import model_files
+from swarm.identity.key import Identity
+from swarm.state.resume import outer_zeros, read_state_zero
+from swarm.state.run import Run
+from swarm.state.store import DiskStore
+from tests.summary import write_summary
+from tests.unit.peers.models.architectures import make_model
+
+LLAMA_1B = {
+    "model_type": "llama",
+    "vocab_size": 128_256,
+    "hidden_size": 2048,
+    "intermediate_size": 8192,
+    "num_hidden_layers": 16,
+    "num_attention_heads": 32,
+    "num_key_value_heads": 8,
+    "tie_word_embeddings": True,
+}
+_LOOK_EVERY_S = 0.02
+
+
+def _measured(name: str, folder: Path, *arguments: str) -> dict[str, Any]:
+    """The peak of a command's anonymous and shared memory. Pages of files do not count: the kernel can drop them."""
+    before, peak_kib = sum(getrusage(RUSAGE_CHILDREN)[:2]), 0
+    command = [Path(sys.executable).with_name("tapestry"), *arguments]
+    with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL) as child:
+        while child.poll() is None:
+            with suppress(OSError):
+                status = Path(f"/proc/{child.pid}/status").read_text()
+                peak_kib = max(peak_kib, sum(map(int, re.findall(r"Rss(?:Anon|Shmem):\s*(\d+)", status))))
+            time.sleep(_LOOK_EVERY_S)
+    if child.returncode:
+        sys.exit(f"{name} has failed")
+    row = {"command": name, "peak_bytes": 1024 * peak_kib, "cpu_s": round(sum(getrusage(RUSAGE_CHILDREN)[:2]) - before)}
+    print(row, flush=True)
+    return row
+
+
+def _as_checkpoint(run: Path, folder: Path) -> None:
+    base_N = read_state_zero(run / "charter.state0.safetensors")
+    assert base_N is not None
+    make_model("llama", folder)  # for its tokenizer
+    save_model(files.read(run / "charter.toml").charter.model, base_N, None, folder, "bfloat16")
+    shutil.rmtree(run)
+
+
+def _as_state(run: Path, state: Path) -> None:
+    """The state folder of the run's first peer."""
+    charter, state0 = files.read(run / "charter.toml").charter, run / "charter.state0.safetensors"
+    base_N = read_state_zero(state0)
+    assert base_N is not None
+    asyncio.run(DiskStore(state).save_snapshot(0, (base_N, *outer_zeros(Run(charter)))))
+    model_files.unpack(state0, charter.model.files_digest, state)
+    shutil.copy(run / "charter.toml", state)
+    Identity.generate().save(state / "identity.key")
+    shutil.rmtree(run)
+
+
+def measure(folder: Path, config: dict[str, Any]) -> dict[str, Any]:
+    (folder / "config.json").write_text(json.dumps(config))
+    rows = [_measured("found --config", folder, "found", "fresh", "--name", "x", "--config", "config.json")]
+    parameters = files.read(folder / "fresh/charter.toml").charter.model.parameters
+    _as_checkpoint(folder / "fresh", folder / "checkpoint")
+    rows.append(_measured("found --adopt", folder, "found", "adopted", "--name", "x", "--adopt", "checkpoint"))
+    shutil.rmtree(folder / "checkpoint")
+    _as_state(folder / "adopted", folder / "state")
+    rows.append(_measured("export", folder, "export", "state", "--out", "hf"))
+    rows.append(_measured("lineage sign", folder, "lineage", "sign", "hf", "--state", "state"))
+    shutil.rmtree(folder / "hf")
+    rows.append(_measured("export --format gguf", folder, "export", "state", "--out", "gguf", "--format", "gguf"))
+    largest = config["vocab_size"] * config["hidden_size"]
+    return {"parameters": parameters, "largest_tensor_elements": largest, "rows": rows}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--out", type=Path, required=True)
+    options, machine = parser.parse_args(), fingerprint()
+    with tempfile.TemporaryDirectory() as scratch:
+        found = measure(Path(scratch), LLAMA_1B)
+    options.out.parent.mkdir(parents=True, exist_ok=True)
+    write_summary(options.out, machine, "make lab NAME=founding", found)
+
+
+if __name__ == "__main__":
+    main()
