@@ -14,10 +14,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from peers.lineage.history import Step
-from peers.machine import cgroup
 from peers.machine.temporary import folder_on_disk
 from peers.terminal.figures import in_bytes
 from swarm.errors import LineageError, StateError
+from swarm.node import cgroup
 from swarm.state.archive import Archive
 from swarm.state.chain import Mark
 from swarm.state.chunk_stores import ChunkStores

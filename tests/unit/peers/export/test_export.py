@@ -25,10 +25,11 @@ from peers.cli.long_work import ended_by_signals
 from peers.export.source import run_until_signal
 from peers.lineage import base, replay
 from peers.lineage.base import verify_base
-from peers.machine import cgroup, temporary
+from peers.machine import temporary
 from peers.models.card import model_card
 from peers.models.weights import flat, load_model
 from swarm.errors import StateError
+from swarm.node import cgroup
 from swarm.state.chain import Mark
 from swarm.state.run import Run
 from swarm.vector.stored import StoredVector
