@@ -189,7 +189,7 @@ def _trainer(charter: Charter, choices: Choices, rung: Rung) -> Taken:
         case "lean":
             return trainer_memory.lean(charter, choices)
         case "streamed":
-            return trainer_memory.streamed(charter)
+            return trainer_memory.streamed(charter, choices)
 
 
 def _for_vectors(choices: Choices, trainer: Taken) -> int | None:

@@ -7,6 +7,7 @@ import json
 from dataclasses import dataclass
 from typing import Any, cast
 
+from peers.machine.accelerator import Precision
 from swarm.charter.manifest import Model
 from swarm.charter.model_config import text_config
 
@@ -104,7 +105,7 @@ def least_whole_bytes(shape: Shape, length: int) -> int:
 
     Each new gradient exists beside the sum of earlier micro-batches until it is added.
     """
-    inputs = FLOAT_BYTES * length * shape.layers * shape.width
+    inputs = _inputs_bytes(shape, length)
     of_head = FLOAT_BYTES * shape.of_embedding
     # A tied head's gradient waits for the embedding's through the whole backward pass. Their sum is a third tensor.
     waiting, at_end = (of_head, 3 * of_head) if shape.is_tied else (0, of_head)
@@ -125,19 +126,32 @@ def least_sharded_bytes(shape: Shape, length: int, ranks: int) -> int:
     return round(max(in_passes, at_end))
 
 
-def least_lean_bytes(shape: Shape, length: int) -> int:
-    """The same on the lean rung, whose weights need no cast, and whose gradients and activations are bf16."""
-    inputs = HALF_BYTES * length * shape.layers * shape.width
-    of_head = HALF_BYTES * shape.of_embedding
+def least_lean_bytes(shape: Shape, length: int, precision: Precision) -> int:
+    """The same on the lean rung, whose gradients are bf16."""
+    inputs, of_head = _inputs_bytes(shape, length), HALF_BYTES * shape.of_embedding
     waiting, at_end = (of_head, 3 * of_head) if shape.is_tied else (0, of_head)
-    in_layer = HALF_BYTES * length * shape.kept_by_layer
+    in_layer = _lean_layer_bytes(shape, length, precision)
     return max(inputs + of_head + piece_bytes(shape, length), inputs + waiting + in_layer, at_end)
 
 
-def least_streamed_bytes(shape: Shape, length: int) -> int:
-    """All that the device holds on the streamed rung: a layer with its gradient, and the next one on its way."""
-    largest = max(shape.of_layer, shape.of_embedding)
-    return least_lean_bytes(shape, length) + 3 * HALF_BYTES * largest
+def least_streamed_bytes(shape: Shape, length: int, precision: Precision) -> int:
+    """All that the device holds on the streamed rung, for one sequence in a passage."""
+    summed = 2 * HALF_BYTES + FLOAT_BYTES  # a weight, its gradient, and the sum of its gradients
+    at_head = summed * shape.of_embedding + piece_bytes(shape, length)
+    # Beside a layer lie the next one, and the last one's gradient on its way to the host.
+    in_layer = (summed + 2 * HALF_BYTES) * shape.of_layer + _lean_layer_bytes(shape, length, precision)
+    return _inputs_bytes(shape, length) + max(at_head, in_layer)
+
+
+def _inputs_bytes(shape: Shape, length: int) -> int:
+    """Each layer's input, which activation checkpointing keeps."""
+    return FLOAT_BYTES * length * shape.layers * shape.width
+
+
+def _lean_layer_bytes(shape: Shape, length: int, precision: Precision) -> int:
+    """One layer's activations. Products in another type than bf16 need copies of its weights and their gradients."""
+    product_bytes = FLOAT_BYTES if precision == "fp32" else HALF_BYTES
+    return product_bytes * (length * shape.kept_by_layer + (precision != "bf16") * 2 * shape.of_layer)
 
 
 def muon_bytes(largest: int, total: int) -> int:

@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from peers.machine import adapter_memory, step_memory
-from peers.machine.accelerator import Rung
+from peers.machine.accelerator import Precision, Rung
 from peers.machine.choices import Choices, Holding, ranks_of
 from peers.machine.step_memory import FLOAT_BYTES, HALF_BYTES, shape_of
 from swarm.charter.manifest import Charter, QualityVotes, Recipe, Training
@@ -26,6 +26,10 @@ _CORRECTED_BYTES = 3
 """Of a weight in bf16 with its correction."""
 _STATE_BYTES = 1 + 4 / 256
 """Of an element of an 8-bit state, with its share of a block's scale."""
+_PIECE_ELEMENTS, _PIECE_BYTES = 2**23, 48
+"""A lean optimizer's largest piece, and the bytes for each element of it (peers.training.lean.pieces)."""
+_MOST_PINNED_BYTES = 2**30
+"""Streamed layers pass through pinned buffers (peers.training.streamed.copies)."""
 
 
 class Taken(NamedTuple):
@@ -76,7 +80,8 @@ def in_float32(charter: Charter, choices: Choices, *, is_sharded: bool) -> Taken
 def lean(charter: Charter, choices: Choices) -> Taken:
     """Each rank has the whole model."""
     shape, length, ranks = shape_of(charter.model), charter.training.sequence_length, ranks_of(charter, choices)
-    held, passing = _lean_bytes(charter), step_memory.least_lean_bytes(shape, length)
+    held = lean_bytes(charter)
+    passing = max(step_memory.least_lean_bytes(shape, length, _precision(choices)), _stepping_bytes(charter, choices))
     # Weights that lie in the machine's memory make room for a scored base in their own gradients.
     aside = round(_aside_bytes(charter, HALF_BYTES * choices.on_accelerator, HALF_BYTES) * charter.model.parameters)
     if not choices.on_accelerator:
@@ -84,18 +89,33 @@ def lean(charter: Charter, choices: Choices) -> Taken:
     return Taken(ranks * (_TRAINER_BYTES + _ACCELERATOR_HOST_BYTES + aside), DRIVER_BYTES + held + passing)
 
 
-def streamed(charter: Charter) -> Taken:
+def streamed(charter: Charter, choices: Choices) -> Taken:
     """One accelerator works."""
     shape, length = shape_of(charter.model), charter.training.sequence_length
     aside = round(_aside_bytes(charter, 0, HALF_BYTES) * charter.model.parameters)
-    host = _TRAINER_BYTES + _ACCELERATOR_HOST_BYTES + _lean_bytes(charter) + aside
-    return Taken(host, DRIVER_BYTES + step_memory.least_streamed_bytes(shape, length))
+    pinned = min(_MOST_PINNED_BYTES, 4 * HALF_BYTES * shape.of_layer)  # a layer each way, in powers of two
+    passing = step_memory.least_streamed_bytes(shape, length, _precision(choices))
+    host = _TRAINER_BYTES + _ACCELERATOR_HOST_BYTES + lean_bytes(charter) + aside + pinned
+    return Taken(host, DRIVER_BYTES + max(passing, _stepping_bytes(charter, choices)))
 
 
-def _lean_bytes(charter: Charter) -> int:
-    """Weights, gradients and optimizer state."""
+def lean_bytes(charter: Charter) -> int:
+    """Weights, gradients and optimizer state on the lean and streamed rungs."""
     states = inner_state_bytes(charter, Choices(), "lean")
     return round((_CORRECTED_BYTES + HALF_BYTES + states) * charter.model.parameters)
+
+
+def _precision(choices: Choices) -> Precision:
+    return "fp32" if not choices.on_accelerator else "bf16" if choices.has_bf16 else "fp16"
+
+
+def _stepping_bytes(charter: Charter, choices: Choices) -> int:
+    """For the step of a lean optimizer. The passes are over then."""
+    shape = shape_of(charter.model)
+    largest = shape.width * shape.inner_width
+    in_pieces = choices.on_accelerator * _PIECE_BYTES * min(_PIECE_ELEMENTS, max(largest, shape.of_embedding))
+    is_muon = charter.training.recipe.optimizer == "muon"
+    return max(in_pieces, is_muon * step_memory.muon_bytes(largest, shape.layers * shape.of_layer))
 
 
 def with_adapter(charter: Charter, choices: Choices, holding: Holding) -> Taken:

@@ -1,0 +1,63 @@
+"""Counts a step on the lean and streamed rungs, as `tracker.py` counts one in float32.
+
+Fake tensors all lie on one device. On the streamed rung, what exists before the step is host memory: weights,
+corrections, gradients and optimizer state. What the step allocates is the device's. The optimizer then works on its
+pieces in place, so their copies on a real device are not counted, and neither are the pinned buffers.
+"""
+
+from typing import Any, NamedTuple
+from unittest.mock import patch
+
+import numpy as np
+import torch
+from torch._subclasses.fake_tensor import FakeTensor, FakeTensorMode
+from torch.distributed._tools.mem_tracker import MemTracker
+
+from peers.machine.accelerator import Device, Rung
+from peers.training.held_out import HeldOutText
+from peers.training.lean import pieces
+from peers.training.step import InnerStep, StepOptions, model_for
+from swarm.charter.manifest import Charter
+from swarm.vector.corrected import correction_of
+
+_MICRO_BATCHES = 2
+"""The second pass has the gradients of the first beside it."""
+
+
+class Tracked(NamedTuple):
+    device_bytes: int
+    host_bytes: int
+
+
+def tracked(charter: Charter, rung: Rung, card_bytes: int) -> Tracked:
+    """The peak of a whole step with its optimizer, one sequence at a time, and of the scoring after it."""
+    model = model_for(charter.model.config_json, rung=rung)
+    assert sum(each.numel() for each in model.parameters()) == charter.model.parameters
+    card, options = Device("cpu", "a card", card_bytes, ("bf16",)), StepOptions(rung=rung, precision="bf16", boundary=0)
+    tokens_BL = np.ones((_MICRO_BATCHES, charter.training.sequence_length + 1), np.int64)
+    with (
+        FakeTensorMode(allow_non_fake_inputs=True),
+        patch.object(pieces, "CPU_ELEMENTS", pieces.MOST_ELEMENTS),
+        patch.object(FakeTensor, "__bool__", lambda _: True),  # the step asks whether its gradient is finite
+    ):
+        step = InnerStep(model, charter.training, card, options)
+        step.make_states()
+        step.accumulator.setting = (1, True)
+        tracker: Any = MemTracker()
+        tracker.track_external(*_held(step))
+        tracker._mod_tracker.register_user_hooks = lambda *hooks: None  # statistics by module allow one pass only
+        host_bytes = _total(tracker, "current") if rung == "streamed" else 0
+        with tracker:
+            step(torch.from_numpy(tokens_BL))
+            assert HeldOutText(tokens_BL[:1], step).loss_of(model) is not None
+    return Tracked(_total(tracker, "peak") - host_bytes, host_bytes)
+
+
+def _held(step: InnerStep) -> list[torch.Tensor]:
+    weights = (each for weight in step.model.parameters() for each in (weight, correction_of(weight), weight.grad))
+    states = (each for state in step.inner.state.values() for each in state.values())
+    return [each for each in (*weights, *states, *step.model.buffers()) if isinstance(each, torch.Tensor)]
+
+
+def _total(tracker: Any, when: str) -> int:
+    return tracker.get_tracker_snapshot(when)[torch.device("cpu")]["Total"]
