@@ -136,7 +136,10 @@ proxy: setup #: peers whose only way out is squid, to port 443, beside dialable 
 billion: setup #: 1 B parameters are founded, trained in 10 GB beside a server with 2 GB, and exported (40 GB of disk)
 	$(BIN)/python -m tests.lab.billion --out benchmarks/results/rungs/billion.json
 
-sizes: setup #: the README's table of GPU memory beside torch's memory tracker, on fake tensors (a minute)
+rung_sizes: setup #: open models on the lean and streamed rungs by torch's memory tracker (four minutes)
+	$(BIN)/python -m tests.lab.sizes.rungs --out benchmarks/results/rungs/sizes.json
+
+sizes: setup #: predicted GPU memory in float32 beside torch's memory tracker, on fake tensors (a minute)
 	$(BIN)/python -m tests.lab.sizes --out benchmarks/results/sizes.json
 
 frozen: setup #: an 8 B llama's adapter by the memory tracker, and real peaks at two smaller sizes (ten minutes, 6 GB)

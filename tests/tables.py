@@ -20,6 +20,7 @@ from peers.machine.needs import DRIVER_BYTES, Choices, needs_of
 from peers.terminal.figures import in_bytes
 from tests.lab.adapter_memory import cases as adapter_cases
 from tests.lab.race.verdict import PATCHED
+from tests.lab.sizes import tables as size_tables
 from tests.lab.sizes.rows import FRAGMENTS, ROWS
 
 ROOT = Path(__file__).parents[1]
@@ -425,6 +426,20 @@ def train() -> Rows:
     yield f"{sizes}. Source: {_origin('train.json')}."
 
 
+def machines() -> Rows:
+    return size_tables.machines()
+
+
+def servers() -> Rows:
+    return size_tables.servers()
+
+
+def rung_sizes() -> Rows:
+    name = "rungs/sizes.json"
+    yield from size_tables.tracked_rungs(_read(name)["rows"])
+    yield f"Source of the tracked columns: {_origin(name)}."
+
+
 def sizes() -> Rows:
     name = "sizes.json"
     yield "parameters", "like", "GPU memory", "by the tracker", "memory", "disk", "wire time of all fragments"
@@ -433,7 +448,7 @@ def sizes() -> Rows:
         gpus = (f"{cards}{n / 1e9:.1f} GB" for n in (needs.accelerator_bytes, tracked["tracked_bytes"] + DRIVER_BYTES))
         others = (f"{n / 1e9:.0f} GB" for n in (needs.memory_bytes, needs.disk_bytes))
         yield f"{row.parameters / 1e9:.1f} billion", row.like, *gpus, *others, f"{FRAGMENTS * needs.round_s(1e8):.0f} s"
-    yield f"Source of the tracker's column: {_origin(name, 'benchmarks/results')}."
+    yield f"Source of the tracker's column: {_origin(name)}."
 
 
 def factors() -> Rows:

@@ -12,6 +12,7 @@ from peers.machine.drivers import AcceleratorError
 from peers.machine.fit import Fit, Planned, compare, frozen_in_words, traffic
 from peers.machine.needs import Choices, Needs
 from peers.machine.resources import Room, room_here
+from peers.terminal.figures import in_bytes
 from swarm.charter.manifest import Charter
 from swarm.state.placement import IN_MEMORY
 
@@ -43,7 +44,8 @@ def needs(charter: Charter, planned: Planned) -> list[Finding]:
     held = [] if found.frozen is None else [good("frozen weights", frozen_in_words(found.frozen))]
     if planned.fit(charter) is not Fit.TOO_SMALL:
         held += _held(found, wear.least_round_s(charter, found, room.link_bps))
-    return [*held, *_compared(found, room), good("round", traffic(found, room.link_bps))]
+    unknown = [good("disk", f"the run needs {in_bytes(found.disk_bytes)} of it")] * (room.disk_bytes is None)
+    return [*held, *_compared(found, room), *unknown, good("round", traffic(found, room.link_bps))]
 
 
 def _held(found: Needs, round_s: float) -> Iterator[Finding]:

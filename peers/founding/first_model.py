@@ -17,6 +17,8 @@ from swarm.state.placement import IN_MEMORY
 
 _USUAL_MEMORY_GB = {0: 16, 12: 32, 16: 64}
 """Of a gaming PC, by the least GB of its card."""
+_LEAST_LEAN = 10**8
+"""Parameters. Smaller models are for trials on a CPU, where float32 is faster."""
 _PEERS = 8
 """Peers in the assumed run. In a larger run a peer sends hardly more."""
 
@@ -90,7 +92,7 @@ def usual_memory_gb(gpu_gb: float) -> int:
 
 def _holds_with_ease(charter: Charter, gpu_gb: float) -> bool:
     pc = described(gpu_gb, usual_memory_gb(gpu_gb) / 2)
-    ways = (pc.on("float32"), pc.on("lean"))
+    ways = [pc.on("float32"), *([pc.on("lean")] if charter.model.parameters >= _LEAST_LEAN else [])]
     return any(way.fit(charter) is Fit.GOOD and way.needs(charter).placement == IN_MEMORY for way in ways)
 
 

@@ -55,7 +55,7 @@ def wear(needs: Needs, round_s: float) -> str:
 
 
 def remedy(needs: Needs) -> str:
-    return f"with {math.ceil(needs.without_files_bytes / 1e8) / 10:,g} GB of memory for the peer, none lies in a file"
+    return f"with {math.ceil(needs.without_files_bytes / 1e8) / 10:,.1f} GB of memory for the peer, none lies in a file"
 
 
 def lines(needs: Needs, round_s: float) -> list[tuple[str, str]]:

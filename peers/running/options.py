@@ -86,7 +86,9 @@ class Options:
     split: Annotated[
         Literal["auto", "whole", "parts"], _trainer("whole: a replica on each rank; parts: FSDP; auto: FSDP if needed.")
     ] = "auto"
-    inner_state: Annotated[Literal["full", "8bit"], _trainer("Precision of the inner AdamW's state.")] = "full"
+    inner_state: Annotated[Literal["full", "8bit"], _trainer("Precision of AdamW's state on the float32 rung.")] = (
+        "full"
+    )
     frozen: Annotated[
         Literal["auto", "bf16", "nf4"], _trainer("The frozen weights of an adapter run; auto: bf16 if that fits.")
     ] = "auto"

@@ -1,1 +1,1 @@
-"""The README's table of sizes, beside torch's memory tracker."""
+"""Predicted memory of open models, beside torch's memory tracker."""

@@ -1,4 +1,4 @@
-"""Counts the GPU memory of each row of the README's table of sizes with torch's memory tracker: `make lab NAME=sizes`.
+"""Counts the GPU memory of open models in float32 with torch's memory tracker: `make lab NAME=sizes`.
 
 Exits with 1 if a prediction is off by more than a tenth.
 """

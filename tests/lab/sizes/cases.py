@@ -5,7 +5,8 @@ from dataclasses import dataclass
 from peers.founding.planned import Optimizer, planned_run
 from peers.machine.accelerator import Rung
 from peers.machine.fit import Planned, described
-from peers.machine.needs import Needs
+from peers.machine.needs import DRIVER_BYTES, Needs
+from peers.machine.trainer_memory import lean_bytes
 from swarm.charter.manifest import Charter
 from tests.lab.sizes.rows import MODELS
 
@@ -34,6 +35,16 @@ class Case:
     @property
     def needs(self) -> Needs:
         return self.planned.on(self.rung).needs(self.charter)
+
+    @property
+    def device_bytes(self) -> int:
+        """The predicted tensors on the card."""
+        return self.needs.accelerator_bytes - DRIVER_BYTES
+
+    @property
+    def host_bytes(self) -> int:
+        """The predicted weights, gradients and optimizer state in the machine's memory."""
+        return lean_bytes(self.charter) if self.rung == "streamed" else 0
 
 
 CASES = (

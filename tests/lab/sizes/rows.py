@@ -1,4 +1,4 @@
-"""The models of the README's table of sizes, and their predicted needs. Imports no torch."""
+"""The sizes of open models, and their predicted needs in float32. Imports no torch."""
 
 import json
 from dataclasses import dataclass

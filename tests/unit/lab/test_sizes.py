@@ -1,4 +1,4 @@
-"""The README's table of sizes beside torch's memory tracker."""
+"""Predicted memory beside torch's memory tracker."""
 
 import pytest
 

@@ -1,0 +1,39 @@
+"""Counts open models on the lean and streamed rungs with torch's memory tracker: `make lab NAME=rung_sizes`.
+
+Exits with 1 if a prediction is off by more than a tenth.
+"""
+
+import argparse
+import sys
+from pathlib import Path
+
+from benchmarks.machine import fingerprint
+from tests.lab.sizes.cases import CASES
+from tests.lab.sizes.rows import LENGTH, TOLERANCE
+from tests.lab.sizes.rung_tracker import tracked
+from tests.summary import write_summary
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.lab.sizes.rungs", description=__doc__)
+    parser.add_argument("--out", type=Path, help="a JSON file for the result")
+    out, machine = parser.parse_args().out, fingerprint()
+    rows: list[dict[str, object]] = []
+    worst = 0.0
+    for case in CASES:
+        found = tracked(case.charter, case.rung, case.gpu_gb * 10**9)
+        row: dict[str, object] = {"like": case.like, "optimizer": case.optimizer, "rung": case.rung}
+        for place, counted, predicted in zip(
+            ("device", "host"), found, (case.device_bytes, case.host_bytes), strict=True
+        ):
+            row[place] = {"tracked_bytes": counted, "predicted_bytes": predicted}
+            if counted:
+                worst = max(worst, abs(error := predicted / counted - 1))
+                print(f"{case}: {counted / 1e9:.2f} GB tracked on the {place}, prediction {error:+.1%}", flush=True)
+        rows.append(row)
+    write_summary(out, machine, "make lab NAME=rung_sizes", {"sequence_length": LENGTH, "rows": rows})
+    return int(worst > TOLERANCE)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
