@@ -47,10 +47,12 @@ def run_of_config(config_json: str, optimizer: Optimizer) -> Charter:
     from peers.models.model import build
 
     with torch.device("meta"):
-        parameters = sum(each.numel() for each in build(config_json).parameters())
+        model = build(config_json)
+    parameters = sum(each.numel() for each in model.parameters())
     if not 0 < parameters <= MAX_PARAMETERS:
         raise ModelError(f"the config makes {parameters:,} parameters, and a run has 1 to {MAX_PARAMETERS:,}")
-    return planned_run(config_json, parameters, optimizer)
+    # A file may leave out the sizes that are its class's defaults.
+    return planned_run(model.config.to_json_string(use_diff=False), parameters, optimizer)
 
 
 @cache

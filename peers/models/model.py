@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
+from transformers import CONFIG_MAPPING, AutoConfig, AutoModelForCausalLM, PreTrainedModel
 from transformers.utils import logging as transformers_logging
 
 from peers.data.shards.encoding import BYTE_VALUES
@@ -71,6 +71,8 @@ def build(config_json: str, seed: int = 0) -> PreTrainedModel:
         model_type = fields.pop("model_type")
     except (ValueError, KeyError, AttributeError, TypeError):
         raise ModelError("the model config must be a JSON object with a model_type, such as llama") from None
+    if not isinstance(model_type, str) or model_type not in CONFIG_MAPPING:  # its own message lists 600 types
+        raise ModelError(f"transformers refuses the model config: it knows no model_type {model_type!r}")
     torch.manual_seed(seed)
     try:
         config = AutoConfig.for_model(model_type, **fields)
@@ -228,4 +230,5 @@ def _special_float(fields: dict[str, Any]) -> Any:
 
 def first_line(error: BaseException) -> str:
     """The beginning of a library's message, for a sentence of ours."""
-    return next(iter(str(error).splitlines()), type(error).__name__)
+    first, *more = str(error).splitlines() or [type(error).__name__]
+    return f"{first} {more[0].strip()}" if more and first.endswith(":") else first
