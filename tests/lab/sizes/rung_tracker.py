@@ -5,6 +5,7 @@ corrections, gradients and optimizer state. What the step allocates is the devic
 pieces in place, so their copies on a real device are not counted, and neither are the pinned buffers.
 """
 
+from contextlib import nullcontext
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -29,6 +30,16 @@ class Tracked(NamedTuple):
     host_bytes: int
 
 
+class _NoModules(nullcontext[None]):
+    """In place of the statistics by module. They allow one pass only, and their hooks keep streamed layers alive."""
+
+    is_bw = False
+
+    def register_user_hooks(self, *_: object) -> None: ...
+
+    def clear_user_hooks(self) -> None: ...
+
+
 def tracked(charter: Charter, rung: Rung, card_bytes: int) -> Tracked:
     """The peak of a whole step with its optimizer, one sequence at a time, and of the scoring after it."""
     model = model_for(charter.model.config_json, rung=rung)
@@ -45,7 +56,7 @@ def tracked(charter: Charter, rung: Rung, card_bytes: int) -> Tracked:
         step.accumulator.setting = (1, True)
         tracker: Any = MemTracker()
         tracker.track_external(*_held(step))
-        tracker._mod_tracker.register_user_hooks = lambda *hooks: None  # statistics by module allow one pass only
+        tracker._mod_tracker = _NoModules()
         host_bytes = _total(tracker, "current") if rung == "streamed" else 0
         with tracker:
             step(torch.from_numpy(tokens_BL))
