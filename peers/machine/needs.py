@@ -1,7 +1,7 @@
 """Computes from a charter what a run needs of a peer's machine, and chooses the rung and the placement that fit.
 
 Nothing slow is imported, so that a peer can refuse before torch is loaded. The figures are peaks.
-`python -m tests.lab.large` compares them with real peers.
+`make lab NAME=billion` compares them with real peers.
 """
 
 import math

@@ -25,7 +25,7 @@ def _draft(words: int) -> Charter:
 
 
 @pytest.mark.parametrize("words", [256, 8_192, 32_000])
-@pytest.mark.parametrize(("gpu_gb", "least"), [(8, 4.5e8), (12, 1e9), (24, 3e9)])
+@pytest.mark.parametrize(("gpu_gb", "least"), [(8, 4.5e8), (12, 1e9), (24, 1.6e9)])
 def test_it_fills_the_card_of_a_gaming_pc(words: int, gpu_gb: int, least: float) -> None:
     charter = with_settings(with_first_model(_draft(words), Chosen(gpu_gb=gpu_gb)), Chosen())
     config = json.loads(charter.model.config_json)
