@@ -559,6 +559,22 @@ def merge_rounding() -> Rows:
     yield f"Nats for each of {found['targets']} held-out answer tokens. Source: {_origin('adapters/merging.json')}."
 
 
+def rung_quality() -> Rows:
+    document = _read(name := "rungs/quality.json")
+    yield "case", "steps x tokens", "rung", "held-out loss", "share of float32's fall", "after the first round", "bar"
+    for case in document["cases"]:
+        plain, *others = case["rows"]
+        size = f"{case['steps']} x {case['step_tokens']:,}"
+        yield case["name"], size, plain["rung"], f"{case['before']:.3f} to {plain['loss']:.3f}", "", "", ""
+        for row in others:
+            shares = (f"{100 * row[field]:.1f} %" for field in ("share", "share_after_first_round"))
+            yield "", "", row["rung"], f"{row['loss']:.3f}", *shares, _verdict(row["share"] >= document["bar"])
+    idle = [row["largest_update"] for case in document["cases"] for row in case["rows"] if "largest_update" in row]
+    no_steps, zero_rate = (max(each[field] for each in idle) for field in ("no_steps", "zero_rate"))
+    yield f"On any rung, an update's largest element is {no_steps:g} after no step, and {zero_rate:g} at a rate of zero."
+    yield f"Source: {_origin(name)}."
+
+
 def privacy() -> Rows:
     document = _read(name := "adapters/privacy.json")
     before, plain, *_ = rows = document["rows"]

@@ -1,0 +1,93 @@
+"""Checks that each rung reaches 95 % of float32's fall in held-out loss, and that rounding never looks like an update.
+
+All rungs get the same batches, and their passes run in bf16 as on a GPU. The compute device is the CPU, also for the
+streamed rung. The float32 Shared Base is scored. Plain bf16 weights are the control, which must miss the bar at 3e-5.
+"""
+
+import argparse
+import dataclasses
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+from msgspec.structs import replace
+
+from benchmarks.machine import fingerprint
+from benchmarks.scaling.fortunes import fetch_fortunes
+from tests.lab.rungs.cases import OPEN_MODEL, Case, cases
+from tests.lab.rungs.products import quick_bfloat16
+from tests.lab.rungs.trainers import CONTROL, Way, bases_of, held_out_loss, idle_updates
+from tests.summary import write_summary
+
+BAR = 0.95
+NAMES = ("scratch", "open", "micro", "muon")
+_RUNGS: tuple[Way, ...] = ("lean", "streamed")
+
+
+def _measure(case: Case, rungs: tuple[Way, ...]) -> dict[str, Any]:
+    training, is_open = case.training, case.model == OPEN_MODEL
+    idle = dataclasses.replace(case, training=replace(training, inner_lr=0.0, inner_steps=2))
+    before, rows = held_out_loss(case, case.start.base_N), list[dict[str, Any]]()
+    ways: tuple[Way, ...] = ("float32", *rungs, CONTROL) if is_open else ("float32", *rungs)
+    trained_N, first = case.start.base_N, before
+    for way in ways:
+        began_s, bases = time.process_time(), bases_of(case, way)
+        loss = held_out_loss(case, bases[-1])
+        if way == "float32":
+            trained_N, first = bases[-1], held_out_loss(case, bases[0])
+        reached = rows[0]["loss"] if rows else loss
+        row = {"rung": way, "loss": loss, "share": (before - loss) / (before - reached)}
+        row["share_after_first_round"] = (first - loss) / (first - reached)
+        if is_open:  # open weights have 16 bits, which every rung holds exactly. Trained ones have 32
+            row["largest_update"] = idle_updates(idle, way, trained_N)
+        rows.append(row | {"cpu_s": round(time.process_time() - began_s, 1)})
+        print(f"{case.name}: {before:.4f} before, {rows[-1]}", flush=True)
+    return {
+        "name": case.name,
+        "model": case.model,
+        "parameters": case.start.base_N.size,
+        "inner_lr": training.inner_lr,
+        "rounds": case.rounds,
+        "steps": case.rounds * training.inner_steps,
+        "step_tokens": training.batch_size * training.sequence_length,
+        "micro_batches": training.batch_size // case.micro_batch,
+        "held_out_tokens": case.held_out_tokens,
+        "before": before,
+        "float32_after_first_round": first,
+        "rows": rows,
+    }
+
+
+def _faults(found: dict[str, Any]) -> list[str]:
+    faults: list[str] = []
+    for row in found["rows"]:
+        if (row["share"] >= BAR) == (row["rung"] == CONTROL):
+            faults.append(f"{found['name']}: {row['rung']} reaches {row['share']:.1%} of float32's fall")
+        if row["rung"] != CONTROL and any(row.get("largest_update", {}).values()):
+            faults.append(f"{found['name']}: {row['rung']} makes an update without training")
+    return faults
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--out", type=Path)
+    parser.add_argument("--cases", nargs="+", choices=NAMES, default=NAMES)
+    parser.add_argument("--rungs", nargs="*", choices=_RUNGS, default=_RUNGS)
+    options, machine = parser.parse_args(), fingerprint()
+    torch.set_num_threads(1)
+    with tempfile.TemporaryDirectory() as scratch:
+        made = cases(fetch_fortunes(Path(scratch), print))
+    with quick_bfloat16():
+        found = [_measure(made[name](), tuple(options.rungs)) for name in options.cases]
+    if options.out is not None:
+        options.out.parent.mkdir(parents=True, exist_ok=True)
+    write_summary(options.out, machine, "make lab NAME=rungs", {"bar": BAR, "cases": found})
+    if faults := [fault for each in found for fault in _faults(each)]:
+        sys.exit("\n".join(faults))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,105 @@
+"""One trainer on a rung, with the product's inner step and optimizer, in a swarm of one."""
+
+from collections.abc import Callable
+from contextlib import closing
+from typing import Literal
+
+import numpy as np
+import torch
+
+from peers.founding.usual_recipe import usual_decay
+from peers.machine.accelerator import Device, Rung
+from peers.models.model import build
+from peers.models.weights import around
+from peers.training.learning_rate import share_at
+from peers.training.step import InnerStep, StepOptions, model_for
+from swarm.node.messages import Base
+from swarm.state.run import outer_rule
+from swarm.vector.grid import Vector
+from tests.lab.rungs.cases import Case
+from tests.unit.diloco.fake_node import FakeNode, Script, rounds
+
+CONTROL = "plain bf16"
+"""The float32 rung's code with bfloat16 matrices: no correction, and torch's own optimizer."""
+Way = Rung | Literal["plain bf16"]
+_DEVICE = Device("cpu", "a CPU that computes in bf16", 2**33, ("bf16", "fp32"))
+_SCORED_TOKENS = 512
+
+
+def bases_of(case: Case, way: Way) -> list[Vector]:
+    """The Shared Base after each round."""
+    rule, bases = outer_rule(case.outer), list[Vector]()
+    state_VN = tuple(np.zeros_like(case.start.base_N) for _ in range(rule.vectors))
+
+    def outer_step(base_N: Vector, update_N: Vector, round_number: int) -> Vector:
+        bases.append(base_N.copy())
+        rule.step(bases[-1], state_VN, update_N, round_number)
+        return bases[-1]
+
+    _train(case, way, lambda node: rounds(node, case.start.base_N, case.rounds, outer_step))
+    return bases
+
+
+def idle_updates(case: Case, way: Way, base_N: Vector) -> dict[str, float]:
+    """The largest element of an update after no step, and after a round's steps at a rate of zero."""
+    found: dict[str, float] = {}
+
+    def play(node: FakeNode) -> None:
+        node.hear()
+        node.put(base_N)
+        node.send(Base(1, seconds=0.0))
+        found["no_steps"] = float(np.abs(node.hear_update()).max())
+        node.send(Base(2))
+        found["zero_rate"] = float(np.abs(node.hear_update()).max())
+        node.stop(base_N, 2)
+
+    assert case.training.inner_lr == 0
+    _train(case, way, play)
+    return found
+
+
+@torch.no_grad()
+def held_out_loss(case: Case, base_N: Vector) -> float:
+    """Nats a token, with float32 weights and passes."""
+    model = around(case.start.config_json, base_N, {})
+    pieces = case.held_out_BL.split(_SCORED_TOKENS // case.training.sequence_length)
+    return float(np.mean([float(_loss(model(each[:, :-1]).logits, each[:, 1:])) for each in pieces]))
+
+
+def _loss(logits_BLV: torch.Tensor, targets_BL: torch.Tensor) -> torch.Tensor:
+    return torch.nn.functional.cross_entropy(logits_BLV.flatten(0, 1), targets_BL.flatten())
+
+
+def _train(case: Case, way: Way, play: Callable[[FakeNode], object]) -> None:
+    step, batches = _inner_step(case, way), iter(case.batches_SBL)
+    node = FakeNode(case.start.base_N.size)
+
+    def script() -> None:
+        try:
+            play(node)
+        finally:
+            node.die()
+
+    # Whichever side fails closes its socket, so that the other one ends too.
+    with Script(script), closing(node._trainer_socket):
+        optimizer = node.wrap(step.model, step.inner, case.training)
+        while not optimizer.is_finished:
+            share = share_at(case.training, usual_decay(case.rounds), optimizer.round, optimizer.steps)
+            for group in optimizer.param_groups:
+                group["lr"] = share * case.training.inner_lr
+            step(next(batches))
+            optimizer.count_step()
+    assert all(step.updater.were_made()), "a step was skipped"
+    assert step.accumulator.micro_batch == case.micro_batch
+
+
+def _inner_step(case: Case, way: Way) -> InnerStep:
+    if way == CONTROL:
+        rung, model = "float32", build(case.start.config_json)
+        for parameter in model.parameters():
+            parameter.data = parameter.data.bfloat16() if parameter.ndim > 1 else parameter.data
+    else:
+        rung, model = way, model_for(case.start.config_json, rung=way)
+    step = InnerStep(model, case.training, _DEVICE, StepOptions(rung=rung, precision="bf16"))
+    step.accumulator.setting = (case.micro_batch, step.accumulator.setting[1])
+    return step
