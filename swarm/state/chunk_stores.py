@@ -33,9 +33,7 @@ class ChunkStores:
     def of(self, kind: Kind, size_bytes: int) -> ChunkStore:
         """The store for such chunks; the same one in every call. Raises StateError."""
         if (kind, size_bytes) not in self._stores:
-            medium = self.placement.residual if kind == "residual" else self.placement.state
-            backing = Backing(folder=self._folder if medium == "files" else None)
-            self._stores.setdefault((kind, size_bytes), ChunkStore(size_bytes, backing))
+            self._stores.setdefault((kind, size_bytes), ChunkStore(size_bytes, self.backing(kind)))
         return self._stores[kind, size_bytes]
 
     def of_vector(self, grid: Grid, number: int) -> ChunkStore:
@@ -63,6 +61,11 @@ class ChunkStores:
             do = on_disk if store.slots.is_on_disk else in_memory
             while store.spare_slots > kept and await do(store.trim, kept, _TRIMMED_AT_ONCE):
                 await others.after(_TRIMMED_AT_ONCE * whole.chunk_elements)
+
+    def backing(self, kind: Kind) -> Backing:
+        """The place of a kind's slots. Results lie where the state does."""
+        medium = self.placement.residual if kind == "residual" else self.placement.state
+        return Backing(folder=self._folder if medium == "files" else None)
 
     @property
     def all(self) -> tuple[ChunkStore, ...]:

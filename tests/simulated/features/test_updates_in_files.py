@@ -12,11 +12,9 @@ from swarm import events
 from swarm.charter import needs
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.node.trainer import Update
-from swarm.state.chunk_stores import ChunkStores
 from swarm.state.head import Head
-from swarm.state.placement import IN_FILES
+from swarm.state.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.vector.halved import HalvedVector
-from tests.simulated.chaos import disk
 from tests.simulated.chaos.checks import check_all
 from tests.simulation import FakeTrainer, Simulation, clocked, make_charter
 
@@ -35,11 +33,12 @@ CHARTERS = {
 }
 
 
-def moved_by_rounds(charter: Charter) -> np.ndarray:
+def moved_by_rounds(charter: Charter, placement: Placement = IN_MEMORY) -> np.ndarray:
     """The change of the Shared Base. Where rounds go by the clock, the first peer is an auxiliary one."""
 
     async def main() -> np.ndarray:
         sim = Simulation(charter, seed=1, rounds=ROUNDS)
+        sim.placement = placement
         for number in range(3):
             await sim.start(number, trains=number > 0 or not charter.is_clocked)
         await sim.until_round(ROUNDS)
@@ -65,6 +64,5 @@ def test_only_the_updates_bfloat16_differs(name: str, tmp_path: Path, monkeypatc
         return replace(update, update_N=update_N)
 
     monkeypatch.setattr(FakeTrainer, "made", in_a_file)
-    monkeypatch.setattr(disk, "ChunkStores", lambda: ChunkStores(IN_FILES, tmp_path))
-    in_files_N = moved_by_rounds(CHARTERS[name])
+    in_files_N = moved_by_rounds(CHARTERS[name], IN_FILES)
     assert 0 < np.linalg.norm(in_files_N - in_memory_N) < 0.01 * np.linalg.norm(in_memory_N)
