@@ -571,7 +571,7 @@ def rung_quality() -> Rows:
             yield "", "", row["rung"], f"{row['loss']:.3f}", *shares, _verdict(row["share"] >= document["bar"])
     idle = [row["largest_update"] for case in document["cases"] for row in case["rows"] if "largest_update" in row]
     no_steps, zero_rate = (max(each[field] for each in idle) for field in ("no_steps", "zero_rate"))
-    yield f"On any rung, an update's largest element is {no_steps:g} after no step, and {zero_rate:g} at a rate of zero."
+    yield f"An update's largest element is {no_steps:g} after no step, and {zero_rate:g} at a rate of zero."
     yield f"Source: {_origin(name)}."
 
 
