@@ -28,12 +28,12 @@ from swarm.corpora.model_files import Files
 from swarm.errors import ModelError, UsageError
 from swarm.state.run import outer_rule
 from swarm.vector.digest import state_digest
-from swarm.vector.flatten import elements, named_parameters, places, schema, schema_digest, trained_parameters
+from swarm.vector.flatten import elements, named_parameters, places, scatter, schema, schema_digest, trained_parameters
 from swarm.vector.grid import Grid, Readable, Vector
 from swarm.vector.stored import StoredVector
 
 PIECE_ELEMENTS = 2**22
-"""So much of a base is read at once."""
+"""So much of a tensor is checked at once."""
 _QUICK_ELEMENTS = 2**26
 """Work on fewer elements is over before anybody asks for progress."""
 
@@ -160,24 +160,7 @@ def write_state0(path: Path, base_N: Vector, files: Files | None = None) -> None
 
 def load_vector(model: PreTrainedModel, vector_N: Readable) -> None:
     """Puts a flat base into a model. Raises ValueError if the base is another model's."""
-    named = vector_parameters(model)
-    require_length(named, vector_N)
-    for place in places(named):
-        read_into(place.tensor, vector_N, place.start)
-
-
-def require_length(named: Mapping[str, torch.Tensor], vector_N: Readable) -> None:
-    """Raises ValueError unless the vector has as many elements as the tensors together."""
-    if vector_N.size != (due := sum(tensor.numel() for tensor in named.values())):
-        raise ValueError(f"the parameters have {due} elements, the vector has {vector_N.size}")
-
-
-def read_into(tensor: torch.Tensor, vector_N: Readable, start: int) -> torch.Tensor:
-    """Fills a contiguous tensor of any dtype with the elements from `start` on, piece by piece. Returns it."""
-    for piece_n in tensor.detach().view(-1).split(PIECE_ELEMENTS):
-        piece_n.copy_(torch.tensor(vector_N[start : start + len(piece_n)]))
-        start += len(piece_n)
-    return tensor
+    scatter(vector_N, vector_parameters(model))
 
 
 def progress(say: Say, work: str, total_elements: int) -> Callable[[int], None]:

@@ -8,6 +8,7 @@ import json
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,9 +17,9 @@ from torch import Tensor
 from transformers.core_model_loading import revert_weight_conversion
 
 from peers.models.hub import INDEX_NAME, WEIGHTS_NAME
-from peers.models.model import Say, progress, read_into, require_length
+from peers.models.model import Say, progress
 from swarm.node.heap import return_freed
-from swarm.vector.flatten import named_parameters, places
+from swarm.vector.flatten import check_length, named_parameters, places, put
 from swarm.vector.grid import Readable
 from swarm.vector.slots import write_all
 
@@ -51,7 +52,7 @@ def save_weights(
         OSError: the disk refuses.
     """
     named = named_parameters(made)
-    require_length(named, base_N)
+    check_length(named, base_N)
     at = {id(place.whole): place for place in places(named)}
     saved = _saved(made)
 
@@ -62,7 +63,10 @@ def save_weights(
 
     def read(name: str) -> Tensor:
         place, tensor = at.get(id(saved[name])), empty(name, "cpu")
-        return tensor.copy_(saved[name]) if place is None else read_into(tensor, base_N, place.start)
+        if place is None:
+            return tensor.copy_(saved[name])
+        put(base_N, [replace(place, whole=tensor)])
+        return tensor
 
     def converted() -> Iterator[tuple[str, Tensor]]:
         yield from ((key, read(name)) for name, key in renamed.items())
@@ -106,21 +110,29 @@ def _saved(made: Any) -> dict[str, Tensor]:
 def _write(folder: Path, planned: Mapping[str, Tensor], tensors: Iterable[tuple[str, Tensor]], say: Say) -> None:
     shards, total_bytes = _in_shards(planned), sum(each.nbytes for each in planned.values())
     left: dict[str, tuple[Path, int]] = {}
+    headers: dict[Path, bytes] = {}
+    for name in (WEIGHTS_NAME, INDEX_NAME):  # of an earlier model; transformers would prefer it to shards
+        (folder / name).unlink(missing_ok=True)
     for name, keys in zip(shard_names(len(shards)), shards, strict=True):
-        header, starts = _header({key: planned[key] for key in keys})
-        (folder / name).write_bytes(header)
-        left |= {key: (folder / name, len(header) + start) for key, start in starts.items()}
+        (path := folder / name).write_bytes(b"")
+        headers[path], starts = _header({key: planned[key] for key in keys})
+        left |= {key: (path, len(headers[path]) + start) for key, start in starts.items()}
     done = progress(say, "writing the weights", sum(each.numel() for each in planned.values()))
     for key, tensor in tensors:
         assert (tensor.shape, tensor.dtype) == (planned[key].shape, planned[key].dtype), key
-        path, start = left.pop(key)
-        with path.open("r+b") as file:
-            write_all(file.fileno(), tensor.contiguous().view(-1).view(torch.uint8).numpy().data, start)
+        _write_at(*left.pop(key), tensor.contiguous().view(-1).view(torch.uint8).numpy().data)
         done(tensor.numel())
         del tensor  # before the next one is read
         return_freed(planned[key].nbytes)
     assert not left, min(left)
+    for path, header in headers.items():  # last, so that no reader takes the holes of an unfinished file for zeros
+        _write_at(path, 0, memoryview(header))
     write_index(folder, shards, total_bytes)
+
+
+def _write_at(path: Path, start: int, data: memoryview) -> None:
+    with path.open("r+b") as file:
+        write_all(file.fileno(), data, start)
 
 
 def _in_shards(planned: Mapping[str, Tensor]) -> list[list[str]]:

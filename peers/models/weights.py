@@ -8,6 +8,7 @@ import os
 from collections import Counter
 from collections.abc import Callable, Generator, Mapping
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -23,12 +24,12 @@ from transformers.utils import logging as transformers_logging
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, GENERATION_NAME, put_files
 from peers.models.hub import CONFIG_NAME, weight_names
 from peers.models.mapped import forget_pages, mapped_tensors
-from peers.models.model import Say, build, first_line, quiet, read_into, require_length
+from peers.models.model import Say, build, first_line, quiet
 from peers.models.outline import Outline, Take, weightless
 from peers.models.shards import save_weights
 from swarm.charter.manifest import Dtype, Model
 from swarm.errors import ModelError
-from swarm.vector.flatten import gather, named_parameters, places
+from swarm.vector.flatten import check_length, gather, named_parameters, places, put
 from swarm.vector.grid import Readable
 
 _IN_TURN = "HF_DEACTIVATE_ASYNC_LOAD"
@@ -162,12 +163,13 @@ def around(config_json: str, base_N: Readable, buffers: Mapping[str, Tensor]) ->
     with weightless():
         model: Any = build(config_json)
     named = named_parameters(model)
-    require_length(named, base_N)
+    check_length(named, base_N)
     for place in places(named):
         if isinstance(base_N, np.ndarray) and base_N.flags.writeable:  # torch has no read-only tensors
             piece = torch.from_numpy(base_N[place.start : place.stop])
         else:
-            piece = read_into(torch.empty(place.stop - place.start), base_N, place.start)
+            piece = torch.empty(place.stop - place.start)
+            put(base_N, [replace(place, whole=piece)])
         view = nn.Parameter(piece.view(place.whole.shape), place.whole.requires_grad)
         torch.utils.swap_tensors(place.whole, view)  # in place, so that tied parameters stay tied
     model.load_state_dict(buffers, strict=False)

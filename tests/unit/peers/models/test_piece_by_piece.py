@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -69,6 +70,21 @@ def test_shards_with_stacked_experts_are_loaded_adopted_and_verified(
     assert not is_base(tmp_path, made.base)
 
 
+def test_an_export_that_stops_leaves_no_weights_that_can_be_loaded(tmp_path: Path) -> None:
+    config = config_of("llama", tie_word_embeddings=False)
+    base_N, reads = initial_state(config, 0, OUTER, REDUCE).base, iter(range(10))
+    save_model(model_of(config), base_N, None, tmp_path)
+
+    def stop(text: str = "") -> None:
+        if next(reads, None) is None:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        save_model(model_of(config), Watched(base_N, stop), None, tmp_path)
+    with pytest.raises(ModelError, match="damaged"):
+        load_model(tmp_path)
+
+
 def test_a_head_that_should_be_tied_and_is_not_is_neither_adopted_nor_verified(tmp_path: Path) -> None:
     config, file = config_of("llama", **BYTES), tmp_path / "model.safetensors"
     made = initial_state(config, 0, OUTER, REDUCE)
@@ -124,7 +140,7 @@ class Watch:
 
 
 class Watched:
-    def __init__(self, base_N: Readable, watch: Watch) -> None:
+    def __init__(self, base_N: Readable, watch: Callable[[], None]) -> None:
         self._base_N, self._watch, self.size = base_N, watch, base_N.size
 
     def __getitem__(self, part: slice, /) -> Vector:
