@@ -39,6 +39,7 @@ STEP_SOURCES = (
     "peers/training/inner_optimizer.py",
     "peers/training/muon.py",
     "peers/training/newton_schulz.py",
+    "peers/training/side_by_side.py",
     "peers/training/learning_rate.py",
     "peers/models/loss.py",
     "peers/models/scoring.py",

@@ -1,7 +1,7 @@
 """Adds up the bfloat16 gradients of many micro-batches.
 
 A sum that is rounded to nearest loses terms below 1/512 of itself, so in a long batch it stops growing. Stochastic
-rounding loses nothing on average, but reads and writes ten times the bytes. So it begins only after `PLAIN_TERMS`.
+rounding loses nothing on average, but takes six operations instead of one. So it begins only after `PLAIN_TERMS`.
 """
 
 from collections.abc import Generator, Iterable

@@ -1,4 +1,4 @@
-"""What the lean AdamW and the lean Muon share: the device, the gradients' factor, and the change of weights.
+"""Reads gradients and changes corrected weights, for both the lean AdamW and the lean Muon.
 
 Shapes: B blocks of K values (moments.py).
 """
