@@ -600,6 +600,26 @@ def privacy() -> Rows:
     yield f"Source: {_origin(name)}."
 
 
+def billion() -> Rows:
+    document = _read(name := "rungs/billion.json")
+    yield "command", "peak memory", "predicted", "bar", "in files", "written to disk", "CPU seconds"
+    for command, used in document["commands"].items():
+        planned = "", "", ""
+        if "bar_bytes" in used:
+            bar = f"{used['bar_bytes'] / 1e9:g} GB: {_verdict(used['peak_bytes'] <= used['bar_bytes'])}"
+            in_files = ", ".join(vector for vector, medium in used["placement"].items() if medium == "files")
+            planned = f"{used['predicted_bytes'] / 1e9:.2f} GB", bar, in_files or "nothing"
+        peak, written = f"{used['peak_bytes'] / 1e9:.2f} GB", f"{used['written_bytes'] / 1e9:.1f} GB"
+        yield f"`{command}`", peak, *planned, written, f"{used['cpu_s']:.0f}"
+    yield (
+        f"The model has {document['parameters']:,} parameters, and travels as {document['codec']} in "
+        f"{document['fragments']} fragments. The trainer took the {document['rung']} rung."
+    )
+    stages = "; ".join(f"{stage} {seconds:.0f}" for stage, seconds in document["seconds"].items())
+    yield f"Seconds of the stages, beside other work on the machine: {stages}."
+    yield f"Source: {_origin(name)}."
+
+
 def _markdown(given: Rows) -> str:
     try:
         header, *lines = given
