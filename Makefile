@@ -108,6 +108,9 @@ partitions: setup #: a real swarm of five on two sides of a cable that is cut fo
 fulldisk: setup #: a trainer and auxiliary peers whose disks fill up in the middle of their rounds, in a mount namespace
 	$(BIN)/python -m tests.lab.fulldisk
 
+streamed: setup #: a whole peer on a simulated card that holds a quarter of the weights (two minutes of one core)
+	$(BIN)/python -m tests.lab.streamed --out benchmarks/results/rungs/simulated-device.json
+
 rollback: setup #: the public run of `bench home` goes back, and 48 PCs download the old state at once (two minutes)
 	$(BIN)/python -m tests.lab.rollback > benchmarks/results/home/rollback.json
 

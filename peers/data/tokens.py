@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from peers.data.batches import as_one
 from peers.data.text import Text
 from peers.data.tokenizer import TOKENIZER_NAME
+from peers.machine.compute_device import compute_device
 from swarm.errors import DataError, ModelError
 
 if TYPE_CHECKING:
@@ -239,7 +240,7 @@ def bits_per_byte_of_tokens(
     if not ids:
         raise ValueError("the text is too short: it has no token")
     rows = max(1, min(at_once, _MAX_LOGITS // (window * max(1, words.size))))
-    device = next(model.parameters()).device
+    device = compute_device(model)
     was_training = model.training
     model.eval()
     nats = 0.0

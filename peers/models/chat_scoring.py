@@ -17,6 +17,7 @@ from peers.data.masks import count_targets, ids_of, is_target, masked, sequence_
 from peers.data.shards.chat_files import rows_of
 from peers.data.shards.conversations import fill
 from peers.data.tokens import Words
+from peers.machine.compute_device import compute_device
 from peers.models.loss import causal_loss
 from peers.models.packing import within_documents
 from peers.models.reading import Reading
@@ -58,7 +59,7 @@ def first_answers(files: Sequence[DataFile], reading: Reading, length: int) -> l
 
 def bits_per_answer_byte(model: Any, answers: Answers) -> float:
     """One sequence at a time, in evaluation mode. The model's mode is restored."""
-    loss, device = within_documents(model, causal_loss, boundary=0), next(model.parameters()).device
+    loss, device = within_documents(model, causal_loss, boundary=0), compute_device(model)
     was_training = model.training
     model.eval()
     try:

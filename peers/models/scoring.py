@@ -7,6 +7,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from peers.machine.compute_device import compute_device
 from peers.machine.device import is_out_of_memory, release_memory
 
 WINDOWS_AT_ONCE = 16
@@ -48,8 +49,7 @@ def bits_per_byte(
     data = torch.tensor(list(text[:limit_bytes]), dtype=torch.uint8)
     if len(data) < 2:
         raise ValueError("the text is too short: at least 2 bytes are needed to predict one")
-    parameter = next(model.parameters(), None)
-    device = torch.device("cpu") if parameter is None else parameter.device
+    device = compute_device(model)
     was_training = model.training
     model.eval()
     nats = 0.0

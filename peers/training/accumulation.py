@@ -184,8 +184,12 @@ class Accumulator:
         self._untold = f"out of memory with {tried}{twice}: {cause}"
         return True
 
+    @property
+    def _has_shrunk(self) -> bool:
+        return self.setting != self._largest
+
     def _grow(self) -> None:
-        if self.setting == self._largest:
+        if not self._has_shrunk:
             return
         if self.ranks.any(is_so=process_s() - self._grown_s > GROWS_EVERY_S and self._shortage.has_eased()):
             self._grown_s = process_s()

@@ -53,7 +53,7 @@ def train_plainly(
     Raises:
         NoMemoryError: no step fits, although the device is all but free.
     """
-    training, tell = step.training, step.accumulator.tell
+    training, tell = step.training, step.tell
     optimizer.least_tokens = training.sequence_length
 
     def look() -> None:

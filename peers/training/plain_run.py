@@ -45,8 +45,8 @@ def train_on_tokens(run: Run, packed_folder: Path, seed: int, inner_state: State
     shared = ranks.tell(lambda: b"" if run.provided is None else run.provided.shared_held_out().tobytes())
     scored = np.frombuffer(shared or ranks.tell(lambda: sampler.held_out().tobytes()), np.int64).copy()
     held_out = HeldOutText(scored.reshape(-1, training.sequence_length + 1), step, run.warn)
-    if device.kind != "cpu" and not run.is_cut:
-        step.accumulator.tell(run.when_it_fits(lambda: _compile(run, step)))  # while the node fetches the state
+    if device.kind != "cpu" and step.may_compile:
+        step.tell(run.when_it_fits(lambda: _compile(run, step)))  # while the node fetches the state
     optimizer = run.join(step.inner, training)
     with ExitStack() as stack:
         feed, source = None, "the disk" if run.provided is None else "other peers"
@@ -59,9 +59,9 @@ def train_on_tokens(run: Run, packed_folder: Path, seed: int, inner_state: State
                 place.keep(feed.taken)
             for sentence in sampler.sentences:  # the run's shards are opened one by one, in the feed's thread
                 warn_once(sentence)
-            if not run.is_cut and ranks.agree(step.compiling.is_due):
+            if step.may_compile and ranks.agree(step.compiling.is_due):
                 with suppress(NoMemoryError):  # the next step waits for memory
-                    step.accumulator.tell(_compile(run, step))
+                    step.tell(_compile(run, step))
             if (nats := optimizer.of_base(held_out.loss_of)) is not None:
                 loss = float(nats) if math.isfinite(nats) else None
                 run.end.send(HeldOut(optimizer.round - 1, loss, is_shared=bool(shared)))
@@ -112,6 +112,8 @@ def _step(run: Run, packed: PackedText, inner_state: States) -> InnerStep:
         boundary=packed.boundary,
         bos=run.reading.bos,
         frozen=run.frozen,
+        rungs=run.rungs,
+        host_bytes=0 if run.rungs is None else run.rungs.host_bytes,
     )
 
     def on_change(micro_batch: int, reason: str) -> None:
@@ -127,11 +129,13 @@ def _step(run: Run, packed: PackedText, inner_state: States) -> InnerStep:
 def _kept(run: Run, step: InnerStep) -> Kept:
     """Loads the inner optimizer's state of an earlier trainer, into memory that is allocated first."""
     run.when_it_fits(step.make_states)
-    mark = made_with(run.charter, [file.path for file in run.given.trained], step.options.inner_state)
-    size_bytes = inner_state_bytes(run.charter, Choices(inner_state=step.options.inner_state))
+    files, states = [file.path for file in run.given.trained], step.options.inner_state
+    mark = made_with(run.charter, files, states)
+    alike = [made_with(run.charter, files, "8bit" if states == "full" else "full")]
+    size_bytes = inner_state_bytes(run.charter, Choices(inner_state=states), step.rung)
     pause_s = saves.pause_s(run.charter, size_bytes * run.charter.model.parameters)
     if not run.is_cut:
-        return InnerState(run.scratch, run.model, step.inner, mark, run.ranks, pause_s)
+        return InnerState(run.scratch, run.model, step.inner, mark, run.ranks, pause_s, alike=alike)
     from peers.training.sharded_state import InnerParts  # torch's distributed checkpoints take a second to import
 
-    return InnerParts(run.scratch, run.model, step.inner, mark, run.ranks, pause_s)
+    return InnerParts(run.scratch, run.model, step.inner, mark, run.ranks, pause_s, alike=alike)

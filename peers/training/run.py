@@ -11,6 +11,7 @@ from peers.machine.accelerator import Device
 from peers.models.packing import PackedText
 from peers.models.reading import Reading
 from peers.training.frozen_weights import FrozenWeights
+from peers.training.rungs import Rungs
 from peers.training.waiting import Waiting
 from swarm import events
 from swarm.charter.manifest import Charter, Training
@@ -38,6 +39,8 @@ class Run:
     """Not yet on its device."""
     frozen: FrozenWeights | None = None
     """In an adapter run: puts the model on its device."""
+    rungs: Rungs | None = None
+    """In a run that trains all weights."""
     device: Device
     end: TrainerEnd
     shared: SharedVectors
@@ -55,6 +58,7 @@ class Run:
 
     def tell_set_up(self, precision: str, micro_batch: int, reason: str) -> None:
         """Reports how the trainer trains."""
+        weights = self.frozen or self.rungs
         event = events.TrainerSetUp(
             device=self.device.kind,
             name=self.device.name if self.ranks.count == 1 else f"{self.ranks.count} x {self.device.name}",
@@ -62,7 +66,8 @@ class Run:
             precision=precision,
             micro_batch=micro_batch,
             batch=self.charter.training.batch_size,
-            reason=reason if self.frozen is None else f"{self.frozen.in_words}; {reason}",
+            reason=reason if weights is None else f"{weights.in_words}; {reason}",
+            rung="float32" if self.rungs is None else self.rungs.rung,
         )
         self.end.send(SetUp(event))
 

@@ -7,14 +7,18 @@
 On fake tensors, pass a device of the kind "cpu" with a card's memory, a `precision`, and `Ranks(0, count)` over torch's
 `fake` process group. `step.accumulator.setting = (1, True)` is the setting that needs least.
 
+When not even that fits, the weights take a smaller form if they may: a lower rung, or NF4 for frozen ones. Parameters
+stay the same objects, and so do the optimizer's `state` and `param_groups`.
+
 Shapes: B sequences of L tokens each, plus the token to predict.
 """
 
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
+import torch
 from torch import Tensor
 
 from peers.machine.accelerator import Device, Precision, Rung
@@ -26,12 +30,18 @@ from peers.models.model import build
 from peers.models.packing import after_bos, within_documents
 from peers.models.weights import weightless
 from peers.training.accumulation import Accumulator, computes_activations_twice
-from peers.training.attempts import require, require_room
+from peers.training.attempts import attempt, clean_up, require, require_room
 from peers.training.compiling import Compiling
 from peers.training.frozen_weights import FrozenWeights
-from peers.training.inner_optimizer import States, inner_optimizer
+from peers.training.inner_optimizer import States, inner_optimizer, trained
 from peers.training.lean import make_lean
+from peers.training.lean.convert import step_down
+from peers.training.rungs import Rungs
 from peers.training.sharding import shard
+from peers.training.streamed.accumulator import StreamedAccumulator
+from peers.training.streamed.gradients import make_gradients
+from peers.training.streamed.parts import NotStreamableError, parts_of
+from peers.training.streamed.trial import try_chain
 from peers.training.updating import Updater
 from swarm.charter.manifest import Training
 from swarm.diloco.ranks import ALONE, Ranks
@@ -55,6 +65,10 @@ class StepOptions:
     is_cut: bool = False
     """Whether each rank gets a part of the model (FSDP) instead of all of it."""
     rung: Rung = "float32"
+    rungs: Rungs | None = None
+    """Names the rung instead, and lets the step go to a lower one when memory runs out."""
+    host_bytes: int = 0
+    """On the streamed rung: host memory for the layers' inputs that the device has no room for."""
     inner_state: States = "full"
     precision: Precision | None = None
     """By default the device's own choice."""
@@ -85,42 +99,27 @@ class InnerStep:
         Raises:
             NoMemoryError: the model does not fit. The same model may be given again.
             DeviceError: 8-bit states do not work on this device.
+            NotStreamableError: on the streamed rung, the model's layers cannot run one after the other.
         """
-        ranks, frozen = options.ranks, options.frozen
-        precision = options.precision or (device.precision if frozen is None else frozen.precision)
+        frozen = options.frozen
         self.model, self.training, self.device, self.options = model, training, device, options
-        self.rows = training.batch_size // ranks.count
+        self.rows = training.batch_size // options.ranks.count
         """This rank's sequences of each batch."""
-
-        def place() -> None:
-            if options.is_cut:
-                shard(model, device.kind, precision, ranks)
-            elif options.rung == "lean":
-                make_lean(model, device.kind)
-            else:
-                model.to(device.kind)
-
+        self._precision: Precision = options.precision or (device.precision if frozen is None else frozen.precision)
+        self._on_change = on_change
+        self._set_up_for: Rung | None = None
+        self._closed: Any = None
+        """A hook that keeps scorers from a model which is between two rungs."""
         keep_within_free(device)
-        if frozen is None:
-            require("the model", place, device, ranks)
-        else:
-            frozen.place()
-        require_room("the model", _PROBES_BYTES, device, ranks)
-        model.train()
-        is_short = frozen is not None and frozen.computes_twice and device.kind == "cpu"
-        is_widened = options.rung == "lean" and precision == "fp32"  # autograd would keep a float32 copy of the model
-        # Under FSDP each micro-batch gathers the model, so few large ones are faster.
-        if options.is_cut or is_short or is_widened:
-            computes_activations_twice(model)
-        self.inner = inner_optimizer(model, training, options.inner_state, device, ranks)
-        loss = self._loss(router=training.router_loss)
-        self.loss_of_text = self._loss(router=False) if training.router_loss else loss
-        """Without a router's term."""
-        on_cpu = 1 if is_short or options.rung == "lean" else cpu_micro_batch(training, is_adapter=frozen is not None)
-        most = min(self.rows, on_cpu) if device.kind == "cpu" else self.rows
-        self.accumulator = Accumulator(model, loss, device, most, on_change, precision, ranks)
-        self.updater = Updater(model, self.inner, training, device, self.accumulator.scaler, ranks)
-        self.compiling = Compiling(self.accumulator, loss, model, device, (self.rows, training.sequence_length + 1))
+        self._or_in_less(lambda: None)
+
+    @property
+    def rung(self) -> Rung:
+        return self.options.rung if self.options.rungs is None else self.options.rungs.rung
+
+    @property
+    def may_compile(self) -> bool:
+        return not self.options.is_cut and self.rung != "streamed"
 
     def __call__(self, tokens_BL: Tensor) -> Tensor:
         """Makes one step on this rank's sequences, and returns the loss [] of all ranks. The device may still compute.
@@ -128,43 +127,171 @@ class InnerStep:
         Raises:
             NoMemoryError: no way to make the step fits at present. It may be called again.
         """
-        self.make_states()
-        while not self.updater.step(loss := self._or_in_nf4(lambda: self.accumulator.backward(tokens_BL))):
-            pass  # fp16 overflowed, and the scale is smaller now
-        return loss
+
+        def step() -> Tensor:
+            self._make_states()
+            while not self.updater.step(loss := self.accumulator.backward(tokens_BL)):
+                pass  # fp16 overflowed, and the scale is smaller now
+            return loss
+
+        return self._or_in_less(step)
 
     def compile(self) -> str:
         """Compiles the passes if that makes them faster, and returns the outcome in words. Raises NoMemoryError."""
-        if self.options.is_cut:
-            return "steps are not compiled, since each rank has a part of the model"
-        self.make_states()
-        return self._or_in_nf4(self.compiling.attempt)
+
+        def compile_if_possible() -> str:
+            if not self.may_compile:
+                why = "each rank has a part of the model" if self.options.is_cut else "the layers are streamed"
+                return f"steps are not compiled, since {why}"
+            self._make_states()
+            return self.compiling.attempt()
+
+        return self._or_in_less(compile_if_possible)
 
     def make_states(self) -> None:
         """Allocates the optimizer's states if it has none. Raises NoMemoryError."""
-        self._or_in_nf4(self.updater.make_states)
+        self._or_in_less(self._make_states)
 
-    def _or_in_nf4(self, work: Callable[[], T]) -> T:
-        """Does some work. If memory runs out, frozen weights that may do so go to NF4, and the work is repeated."""
-        if (frozen := self.options.frozen) is None:
-            return work()
-        frozen.place()  # an earlier change to NF4 may be half done
-        try:
-            return work()
-        except NoMemoryError:
-            if not frozen.step_down():
+    def tell(self, reason: str) -> None:
+        """Reports the micro-batch, with a reason."""
+        self.accumulator.tell(reason)
+
+    def _make_states(self) -> None:
+        self.updater.make_states()
+        if self.rung == "streamed":
+            make_gradients(trained(self.model))
+
+    # --- smaller forms of the weights ---------------------------------------------------------------------------------
+
+    def _or_in_less(self, work: Callable[[], T]) -> T:
+        """Does some work. If memory runs out and the weights may take a smaller form, the work is repeated in that."""
+        while True:
+            try:
+                self._place()  # an earlier change of form may be half done
+                return work()
+            except NoMemoryError as error:
+                if not self._step_down(error.what):
+                    raise
+
+    def _step_down(self, what: str) -> bool:
+        """Chooses the form for the next `_place`; False if there is no smaller one."""
+        frozen, rungs = self.options.frozen, self.options.rungs
+        if frozen is not None and self._set_up_for is not None and frozen.step_down():
+            self.accumulator.compiled = None
+            self.accumulator.search_anew("memory ran out with the smallest step")
+            return True
+        if rungs is None or (lower := rungs.lower()) is None:
+            return False
+        if lower == "streamed" and self._set_up_for == self.rung:  # else a refusal would end a trainer that can wait
+            try:
+                if attempt(self._try_streaming, self.options.ranks) is not None:
+                    return False
+            except NotStreamableError as refusal:
+                rungs.rule_out(lower, refusal.why)
+                self.tell("memory has run out")
+                return False
+        rungs.step_down(lower, what)
+        return True
+
+    def _try_streaming(self) -> None:
+        def loss_of(tokens_BL: Tensor) -> Tensor:
+            with self.accumulator.autocast():
+                return loss(self.model, tokens_BL)
+
+        loss = self._loss(router=self.training.router_loss)
+        try_chain(parts_of(self.model), loss_of, self.device.kind, self.training.sequence_length)
+
+    def _place(self) -> None:
+        """Puts the weights into their present form, unless they have it. Raises NoMemoryError; it may be repeated."""
+        if self.options.frozen is not None:
+            self.options.frozen.place()
+        if self._set_up_for is None:
+            self._move_model()
+            self._set_up()
+        elif self._set_up_for != self.rung:
+            if self._closed is not None:
+                self._closed.remove()
+            try:
+                self._move_model_and_states()
+                self._set_up()
+            except NoMemoryError:
+                self._closed = self.model.register_forward_pre_hook(_refuse, prepend=True)
                 raise
+            self.accumulator.search_anew("weights and optimizer state are kept")
+
+    @property
+    def _home(self) -> str:
+        """The kind of device that holds the weights."""
+        return "cpu" if self.rung == "streamed" else self.device.kind
+
+    def _move_model(self) -> None:
+        model, options = self.model, self.options
+
+        def move() -> None:
+            if options.is_cut:
+                shard(model, self.device.kind, self._precision, options.ranks)
+            elif self.rung == "float32":
+                model.to(self.device.kind)
+            else:
+                make_lean(model, self._home)
+
+        if options.frozen is None:
+            require("the model", move, self.device, options.ranks)
+        require_room("the model", _PROBES_BYTES, self.device, options.ranks)
+        self.inner = self._optimizer()
+
+    def _move_model_and_states(self) -> None:
+        def move() -> None:
+            self.inner = step_down(self.model, self.inner, self._optimizer, self._home)
+
         self.accumulator.compiled = None
-        self.accumulator.search_anew("memory ran out with the smallest step")
-        frozen.place()
-        return work()
+        clean_up(self.model)
+        require("the model", move, self.device, self.options.ranks)
+
+    def _optimizer(self) -> torch.optim.Optimizer:
+        return inner_optimizer(self.model, self.training, self.options.inner_state, self.device, self.options.ranks)
+
+    # --- passes -------------------------------------------------------------------------------------------------------
+
+    def _set_up(self) -> None:
+        """Makes all that depends on the rung, for weights that are in their place."""
+        model, training, device = self.model, self.training, self.device
+        model.train()
+        if self.options.rungs is not None and getattr(model, "is_activation_checkpointing", False):
+            model.activation_checkpointing_disable()  # a higher rung needed it
+        loss = self._loss(router=training.router_loss)
+        self.loss_of_text = self._loss(router=False) if training.router_loss else loss
+        """Without a router's term."""
+        self.accumulator = self._streamed(loss) if self.rung == "streamed" else self._resident(loss)
+        self.updater = Updater(model, self.inner, training, device, self.accumulator.scaler, self.options.ranks)
+        self.compiling = Compiling(self.accumulator, loss, model, device, (self.rows, training.sequence_length + 1))
+        self._set_up_for = self.rung
+
+    def _resident(self, loss: Loss) -> Accumulator:
+        options, is_on_cpu, is_lean = self.options, self.device.kind == "cpu", self.rung == "lean"
+        is_short = options.frozen is not None and options.frozen.computes_twice and is_on_cpu
+        is_widened = is_lean and self._precision == "fp32"  # autograd would keep a float32 copy of the model
+        # Under FSDP each micro-batch gathers the model, so few large ones are faster.
+        if options.is_cut or is_short or is_widened:
+            computes_activations_twice(self.model)
+        on_cpu = 1 if is_short or is_lean else cpu_micro_batch(self.training, is_adapter=options.frozen is not None)
+        most = min(self.rows, on_cpu) if is_on_cpu else self.rows
+        return Accumulator(self.model, loss, self.device, most, self._on_change, self._precision, options.ranks)
+
+    def _streamed(self, loss: Loss) -> Accumulator:
+        shape, host_bytes = (self.rows, self.training.sequence_length), self.options.host_bytes
+        return StreamedAccumulator(self.model, loss, self.device, shape, self._on_change, self._precision, host_bytes)
 
     def _loss(self, *, router: bool) -> Loss:
         options, tokens = self.options, self.rows * self.training.sequence_length
         # A model is cut because memory is short, so none of it is spent on whole logits.
         # Beside frozen or lean weights it is short too.
-        is_short = options.is_cut or options.frozen is not None or options.rung != "float32"
+        is_short = options.is_cut or options.frozen is not None or self.rung != "float32"
         loss = loss_for(self.model, tokens, 0 if is_short else self.device.memory_bytes, router=router)
         if options.boundary is not None:
             loss = within_documents(self.model, loss, options.boundary, options.bos)
         return loss if options.bos is None else after_bos(loss, options.bos)
+
+
+def _refuse(*_: object) -> NoReturn:
+    raise torch.OutOfMemoryError("the weights wait for memory on their way to a lower rung")

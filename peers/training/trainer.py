@@ -103,6 +103,7 @@ def train(config: TrainerConfig) -> None:
     from peers.training.held_out import for_votes
     from peers.training.plain_run import told_path, train_on_tokens
     from peers.training.run import Run
+    from peers.training.rungs import Rungs
     from peers.training.step import model_for
     from swarm.charter import files
     from swarm.diloco.ranked_end import RankedEnd
@@ -136,7 +137,8 @@ def train(config: TrainerConfig) -> None:
     is_cut = needs.is_cut(charter, choices)
     if is_cut and config.inner_state == "8bit":
         raise DeviceError("--inner-state 8bit is for devices that have the whole model: leave it out, or --split whole")
-    if charter.model.is_adapter:
+    rungs = None if charter.model.is_adapter else Rungs(charter, choices, device, ranks)
+    if rungs is None:
         end.send(Busy("the trainer waits for the frozen weights"))
         frozen = told_path(ranks, lambda: await_frozen(cast("TrainerEnd", node), Path(config.state), charter.model))
         end.send(Busy("the trainer loads the frozen weights"))
@@ -146,7 +148,7 @@ def train(config: TrainerConfig) -> None:
         )
     else:
         end.send(Busy("the trainer builds the model"))
-        model, weights = model_for(charter.model.config_json, is_cut=is_cut), None
+        model, weights = model_for(charter.model.config_json, is_cut=is_cut, rung=rungs.rung), None
     gc.freeze()
     gc.enable()
     packed = packed_among(given.trained)
@@ -181,6 +183,7 @@ def train(config: TrainerConfig) -> None:
     if held_chats and not answers:
         end.send(Warned(f"no held-out conversation counts in quality votes: none has an answer in {length:,} tokens"))
     score = for_votes(reading, held_out, length, ranks, lambda text: end.send(Warned(text)), answers)
+    shared = SharedVectors(config.shared_fd, config.file_fd)
     run = Run(
         charter=charter,
         given=given,
@@ -189,9 +192,10 @@ def train(config: TrainerConfig) -> None:
         reading=reading,
         model=model,
         frozen=weights,
+        rungs=rungs,
         device=device,
         end=end,
-        shared=SharedVectors(config.shared_fd, config.file_fd),
+        shared=shared,
         score=score if held_out or answers else None,
         scratch=scratch,
         ranks=ranks,
@@ -204,6 +208,9 @@ def train(config: TrainerConfig) -> None:
 
         base_N = train_on_records(run, config.dp, config.inner_state)
     if ranks.is_first:
+        del model, weights, run  # the export needs their memory
+        gc.unfreeze()
+        gc.collect()
         with told(Path(config.export)):
             save = save_adapter if charter.model.is_adapter else save_model
             save(charter.model, base_N, model_files, Path(config.export))

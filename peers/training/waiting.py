@@ -13,7 +13,7 @@ from swarm.diloco.ranks import Ranks
 LOOK_EVERY_S = 1.0
 _TRY_EVERY_S = 60.0
 """Also without a sign of more memory, since not every driver tells. Each try takes memory from the other program."""
-_OF_DRIVER_AND_DESKTOP = 1 / 8
+OF_DRIVER_AND_DESKTOP = 1 / 8
 """A share of a card that is not expected to come back."""
 T = TypeVar("T")
 Idle = Callable[[float], bool]
@@ -52,7 +52,7 @@ class Waiting:
                 return result
             release_memory()
             held_bytes = max(map(int, self._ranks.gather(str(self._shortage.note()).encode())))
-            if self.has_stepped or held_bytes > _OF_DRIVER_AND_DESKTOP * self._device.memory_bytes:
+            if self.has_stepped or held_bytes > OF_DRIVER_AND_DESKTOP * self._device.memory_bytes:
                 if not is_waiting:
                     held = f", since other programs hold {in_bytes(held_bytes)}" if held_bytes else " at present"
                     self._warn(f"the trainer waits: {what} does not fit into the memory of {self._device.name}{held}")

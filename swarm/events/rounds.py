@@ -122,18 +122,20 @@ class RoundPlanned(Event, frozen=True, kw_only=True):
 
 
 class TrainerSetUp(Event, frozen=True, kw_only=True):
-    """The device and settings of the built-in trainer. Comes again whenever it has to take smaller micro-batches."""
+    """The device and settings of the built-in trainer. Comes again with smaller micro-batches or a lower rung."""
 
     device: str
     """"cpu", or as torch calls the accelerator: "cuda" (ROCm as well), "mps" or "xpu"."""
     name: str
     memory_bytes: int
     precision: str
-    """"fp32", "bf16" or "fp16" (with loss scaling); the weights are float32 in all of them."""
+    """"fp32", "bf16" or "fp16" (with loss scaling), for the forward and backward pass."""
     micro_batch: int
     """Sequences in memory at once. Gradients are accumulated over as many micro-batches as make a batch."""
     batch: int
     reason: str
+    rung: str = "float32"
+    """How the trained weights are held: "float32", "lean" or "streamed"."""
 
 
 class StepsSkipped(Event, frozen=True, kw_only=True):

@@ -55,6 +55,42 @@ def test_peers_in_bf16_and_in_fp16_train_one_model_and_outlast_a_game(tmp_path: 
             assert (peer.state / "shared-base" / "model.safetensors").exists()
 
 
+def test_peers_on_all_rungs_commit_one_base_and_one_restarts_on_another(tmp_path: Path) -> None:
+    papers = Papers(tmp_path / "papers")
+    machine = Machine(tmp_path, [Card(pinnable_bytes=0)])
+    with ExitStack() as stack:
+        bootstrap = Bootstrap(papers, tmp_path / "bootstrap")
+        stack.callback(bootstrap.kill)
+
+        def start(name: str, rung: str) -> Peer:
+            words = (*papers.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK, "--rung", rung)
+            peer = Peer(tmp_path / name, *words, environment=machine.environment if rung == "streamed" else None)
+            stack.callback(peer.kill)
+            return peer
+
+        def await_round_of_all(peers: list[Peer], after: int) -> None:
+            three = {papers.peers[name].peer_id for name in papers.members}
+            for peer in peers:
+                peer.wait_for(
+                    events.RoundCommitted, lambda made: made.round > after and three <= set(made.contributors)
+                )
+
+        rungs = {"ada": "float32", "bo": "lean", "cy": "streamed"}
+        ada, bo, cy = peers = [start(name, rung) for name, rung in rungs.items()]
+        await_round_of_all(peers, 2)
+        for peer, rung in zip(peers, rungs.values(), strict=True):
+            assert {each.rung for each in peer.happened(events.TrainerSetUp)} == {rung}
+            assert f"on the {rung} rung, as asked" in peer.stdout
+        assert "pinned memory was refused" in cy.stdout
+        assert cy.end(signal.SIGINT) == 0, cy.stderr
+        again = start("cy", "float32")
+        await_round_of_all([ada, bo, again], cy.round + 1)
+        (set_up,) = again.happened(events.TrainerSetUp)
+        assert set_up.rung == "float32" and "the inner optimizer goes on from round" in set_up.reason
+        assert again.happened(events.UpdateReady)[-1].loss < cy.happened(events.UpdateReady)[0].loss
+        assert all(len(each) == 1 for each in digests_of(*peers, again).values())
+
+
 @LAB
 @pytest.mark.parametrize("split", ["parts", "whole"])
 def test_a_peer_on_unequal_cards_outlasts_a_game_on_one(split: str, tmp_path: Path) -> None:

@@ -16,33 +16,10 @@ from torch.utils.backend_registration import _setup_privateuseone_for_python_bac
 from . import kernels
 from .driver import DRIVER
 from .machine import KIND
+from .streams import Event, Stream, synchronize_all, using
 
 _DTYPES = {"bf16": torch.bfloat16, "fp16": torch.float16}
 _LIBRARIES: list[torch.library.Library] = []
-
-
-class Event:
-    """A place in the queue of copies."""
-
-    def __init__(self, *_: object, **__: object) -> None:
-        self._issued = 0
-
-    def record(self, stream: object = None) -> None:
-        self._issued = DRIVER.issued
-
-    def synchronize(self) -> None:
-        DRIVER.synchronize(self._issued)
-
-    def wait(self, stream: object = None) -> None:
-        """Kernels run at once, so no stream has to wait."""
-
-
-class Stream(torch.cpu.Stream):
-    def record_event(self) -> Event:
-        return Event()
-
-    def synchronize(self) -> None:
-        DRIVER.synchronize()
 
 
 class _AnyEvent(type):
@@ -89,6 +66,7 @@ def install() -> None:
     _LIBRARIES.extend(kernels.register())
     for name, answer in _accelerator().items():
         setattr(torch._C, f"_accelerator_{name}", answer)
+    torch.Tensor.pin_memory = lambda self, device=None: DRIVER.pin(self)
     torch.Event = _AnyEvent("Event", (), {})
     dist.Backend.default_device_backend_map[KIND] = "gloo"
     dist.Backend.backend_capability["gloo"].append(KIND)
@@ -96,7 +74,7 @@ def install() -> None:
 
 def _device_module() -> ModuleType:
     """`torch.sim`."""
-    module, stream = ModuleType(f"torch.{KIND}"), Stream()
+    module = ModuleType(f"torch.{KIND}")
     vars(module).update(
         is_available=lambda: True,
         is_initialized=lambda: True,
@@ -108,14 +86,14 @@ def _device_module() -> ModuleType:
         get_amp_supported_dtype=lambda: [_DTYPES[name] for name in DRIVER.card.precisions],
         set_per_process_memory_fraction=lambda fraction: setattr(DRIVER, "fraction", fraction),
         empty_cache=lambda: None,
-        synchronize=lambda device=None: DRIVER.synchronize(),
+        synchronize=lambda device=None: synchronize_all(),
         manual_seed_all=lambda seed: None,
         get_rng_state=lambda device=None: torch.get_rng_state(),
         set_rng_state=lambda state, device=None: torch.set_rng_state(state),
         Event=Event,
         Stream=Stream,
-        current_stream=lambda device=None: stream,
-        stream=lambda stream: nullcontext(),
+        current_stream=lambda device=None: Stream.current,
+        stream=using,
     )
     return module
 
@@ -133,7 +111,7 @@ def _accelerator() -> dict[str, Any]:
     return {
         "getDeviceIndex": lambda: DRIVER.index,
         "setDeviceIndex": lambda index: setattr(DRIVER, "index", index),
-        "synchronizeDevice": lambda index: DRIVER.synchronize(),
+        "synchronizeDevice": lambda index: synchronize_all(),
         "getDeviceCapability": capability,
         "getMemoryInfo": DRIVER.memory_info,
         "isAllocatorInitialized": lambda: True,

@@ -1,4 +1,4 @@
-"""The simulated driver of one process: its start, its card's memory, and its queue of copies.
+"""The simulated driver of one process: its start, its card's memory, and its pinned memory.
 
 A process computes on one card, which `torch.accelerator.set_device_index` chooses. Its tensors always have the index 0,
 since torch knows one device of a backend in Python.
@@ -8,8 +8,7 @@ import os
 import socket
 import tempfile
 import threading
-from collections import deque
-from collections.abc import Callable
+import weakref
 from pathlib import Path
 
 import torch
@@ -24,9 +23,7 @@ class Driver:
         self.used_bytes = self.peak_bytes = 0
         self.fraction = 1.0
         """The share of the card that this process has limited itself to."""
-        self.issued = 0
-        """The number of non-blocking copies so far."""
-        self._copies: deque[tuple[int, Callable[[], object]]] = deque()
+        self.pinned_bytes = 0
         self._is_started = not machine.starts_like_cuda
 
     @property
@@ -50,14 +47,17 @@ class Driver:
     def free(self, size_bytes: int) -> None:
         self.used_bytes -= size_bytes
 
-    def issue(self, finish: Callable[[], object]) -> None:
-        """Queues the end of a non-blocking copy."""
-        self.issued += 1
-        self._copies.append((self.issued, finish))
+    def pin(self, tensor: torch.Tensor) -> torch.Tensor:
+        """A copy that counts as pinned memory."""
+        if self.pinned_bytes + tensor.nbytes > self.card.pinnable_bytes:
+            raise RuntimeError("CUDA error: out of memory")
+        pinned = tensor.clone()
+        self.pinned_bytes += pinned.nbytes
+        weakref.finalize(pinned.untyped_storage(), self._unpin, pinned.nbytes)
+        return pinned
 
-    def synchronize(self, up_to: int | None = None) -> None:
-        while self._copies and (up_to is None or self._copies[0][0] <= up_to):
-            self._copies.popleft()[1]()
+    def _unpin(self, size_bytes: int) -> None:
+        self.pinned_bytes -= size_bytes
 
     def _start(self) -> None:
         if self._is_started:

@@ -3,13 +3,14 @@
 import warnings
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
 
 from .driver import DRIVER
 from .machine import KIND
+from .streams import FIRST, Stream, next_kernel
 
 aten: Any = torch.ops.aten
 _C: Any = torch._C
@@ -33,6 +34,8 @@ class _Allocation:
         DRIVER.allocate(host.nbytes())
         self._free = partial(DRIVER.free, host.nbytes())
         self.host = host
+        self.kernel = next_kernel()
+        """The last kernel that used this memory. An allocator hands out memory that queued kernels still use."""
 
     def __del__(self) -> None:
         self._free()
@@ -121,6 +124,7 @@ def _on_host(op: Any, *args: Any, **kwargs: Any) -> Any:
             return value
         if value.device.type == KIND:
             host = _host(value)
+            _note_kernel(value)
             given[id(host)] = value, host
             return host
         if value.ndim and op.overloadpacket not in _TAKE_CPU_INDICES:
@@ -140,7 +144,7 @@ def _on_host(op: Any, *args: Any, **kwargs: Any) -> Any:
         for value, declared in zip(_mapped(down, args), op._schema.arguments, strict=False)
     ]
     if op is aten._local_scalar_dense.default:
-        DRIVER.synchronize()
+        Stream.current.synchronize()
     if op.overloadpacket in (aten.mm, aten.addmm, aten.bmm, aten.baddbmm):
         PRODUCTS.add(words[1].dtype)
     result = op(*words, **{name: _mapped(down, value) for name, value in kwargs.items()})
@@ -150,20 +154,36 @@ def _on_host(op: Any, *args: Any, **kwargs: Any) -> Any:
     return _mapped(up, result)
 
 
+def _note_kernel(tensor: Any) -> None:
+    if tensor.numel():
+        tensor.untyped_storage().allocation.kernel = next_kernel()
+
+
 def _copy(source: Tensor, target: Tensor, non_blocking: bool = False) -> Tensor:
     read, written = (_host(each) if each.device.type == KIND else each.detach() for each in (source, target))
+    stream, on_card = Stream.current, target if target.device.type == KIND else source
     if source.device == target.device:
         written.copy_(read)
+        _note_kernel(target)
+    elif on_card.numel() and cast("Any", on_card.untyped_storage()).allocation.kernel > stream.kernels:
+        _spoil(written)  # this stream has not waited for the kernels
     elif not non_blocking:
-        DRIVER.synchronize()
+        stream.synchronize()
         written.copy_(read)
     elif target.device == _CPU:
-        written.fill_(torch.nan if written.is_floating_point() else 1)
-        DRIVER.issue(partial(written.copy_, read.clone()))
-    else:
+        _spoil(written)
+        stream.issue(partial(written.copy_, read.clone()))
+    elif stream is FIRST:
         written.copy_(read)
-        DRIVER.issue(partial(_require_unchanged, read, read.clone()))
+        stream.issue(partial(_require_unchanged, read, read.clone()))
+    else:
+        _spoil(written)
+        stream.issue(partial(_require_unchanged, read, read.clone()), partial(written.copy_, read))
     return target
+
+
+def _spoil(tensor: Tensor) -> None:
+    tensor.fill_(torch.nan if tensor.is_floating_point() else 1)
 
 
 def _to_copy(source: Tensor, **options: Any) -> Tensor:
@@ -198,8 +218,8 @@ def _attention(
 def _autocast(op: Any, *args: Any, **kwargs: Any) -> Any:
     dtype = torch.get_autocast_dtype(KIND)
 
-    def cast(value: Any) -> Any:
+    def narrow(value: Any) -> Any:
         return value.to(dtype) if isinstance(value, Tensor) and value.is_floating_point() else value
 
     with _C._ExcludeDispatchKeyGuard(_C.DispatchKeySet(_C.DispatchKey.AutocastPrivateUse1)):
-        return op(*_mapped(cast, args), **{name: cast(value) for name, value in kwargs.items()})
+        return op(*_mapped(narrow, args), **{name: narrow(value) for name, value in kwargs.items()})

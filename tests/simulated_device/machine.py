@@ -22,6 +22,8 @@ class Card:
     precisions: Sequence[str] = ("bf16", "fp16")
     """Besides float32."""
     has_float64: bool = True
+    pinnable_bytes: int = 2**30
+    """The host memory that its driver pins for one process."""
 
 
 class Machine:

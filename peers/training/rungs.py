@@ -1,0 +1,67 @@
+"""The rung that a trainer is on, and whether it steps down when memory runs out.
+
+A trainer never steps up again while it runs. So it rather waits for a program that leaves no rung any room.
+"""
+
+from dataclasses import replace
+
+from peers.machine import needs
+from peers.machine.accelerator import Device, Rung
+from peers.machine.device import memory_info, release_memory
+from peers.machine.device_memory import Shortage
+from peers.training.waiting import OF_DRIVER_AND_DESKTOP
+from swarm.charter.manifest import Charter
+from swarm.diloco.ranks import ALONE, Ranks
+
+_FOR_INPUTS = 1 / 2
+"""A share of the machine's spare memory, for the layers' inputs on the streamed rung."""
+
+
+class Rungs:
+    """All ranks make the same calls."""
+
+    def __init__(self, charter: Charter, choices: needs.Choices, device: Device, ranks: Ranks = ALONE) -> None:
+        self.rung: Rung = needs.rung_of(charter, choices)
+        self.host_bytes = 0
+        """The machine's memory for the layers' inputs on the streamed rung."""
+        self._charter, self._choices, self._device, self._ranks = charter, choices, device, ranks
+        self._below: list[Rung] = list(needs.rungs_below(charter, choices))
+        if "streamed" in (self.rung, *self._below):
+            self.host_bytes = max(0, int(_FOR_INPUTS * needs.spare_memory_bytes(charter, choices, "streamed")))
+        if choices.rung == self.rung:
+            self._why = "as asked"
+        elif len(needs.rungs_for(charter, choices)) == 1:
+            self._why = "the only one for this kind of training"
+        else:
+            self._why = "the fastest that fits"
+
+    @property
+    def in_words(self) -> str:
+        """For the screen."""
+        return f"on the {self.rung} rung, {self._why}"
+
+    def lower(self) -> Rung | None:
+        """The rung to step down to now that memory has run out; None if the trainer should wait or end instead."""
+        if not self._below:
+            return None
+        release_memory()
+        held_bytes = max(map(int, self._ranks.gather(str(Shortage(self._device).note()).encode())))
+        if held_bytes <= OF_DRIVER_AND_DESKTOP * self._device.memory_bytes:
+            return self._below[0]  # waiting would bring nothing
+        if self._ranks.any(is_so=memory_info(self._device.kind)[0] == 0):
+            return None  # another program has taken what the trainer freed, and would take more
+        left_bytes = self._device.memory_bytes - held_bytes  # the driver is among those that hold some
+        return next((rung for rung in self._below if self._takes_bytes(rung) <= left_bytes), None)
+
+    def step_down(self, rung: Rung, what: str) -> None:
+        """Notes the step, and what did not fit."""
+        self._why = f"since {what} did not fit on the {self.rung} rung (a restart chooses anew)"
+        self.rung, self._below = rung, self._below[self._below.index(rung) + 1 :]
+
+    def rule_out(self, rung: Rung, why: str) -> None:
+        self._below.remove(rung)
+        self._why += f" ({why})"
+
+    def _takes_bytes(self, rung: Rung) -> int:
+        predicted = needs.needs_of(self._charter, replace(self._choices, rung=rung))
+        return predicted.accelerator_bytes - needs.DRIVER_BYTES

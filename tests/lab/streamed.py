@@ -1,0 +1,85 @@
+"""A whole peer trains a model whose weights, in bfloat16, are four times the memory of its simulated card."""
+
+import argparse
+import signal
+import sys
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+from msgspec.structs import replace
+
+from benchmarks.document import say, to_json
+from benchmarks.machine import fingerprint
+from swarm import events
+from swarm.charter.manifest import Training
+from swarm.charter.signing import run_id
+from tests.processes.conftest import LOOPBACK, Bootstrap
+from tests.processes.papers import MODEL, Papers
+from tests.processes.processes import Peer
+from tests.simulated_device import Card, Machine
+
+DEEP = MODEL | {"hidden_size": 128, "intermediate_size": 512, "num_hidden_layers": 48}
+TRAINING = Training(inner_steps=1, batch_size=2, sequence_length=16, inner_lr=1e-3)
+TIMES = 4
+
+
+def train_on_a_small_card(folder: Path, rounds: int) -> dict[str, Any]:
+    """The peer chooses its rung by itself. The card refuses every allocation beyond its memory."""
+    papers = Papers(folder / "papers", model=DEEP, training=TRAINING, chunk_elements=2**16)
+    alone = replace(papers.charter.genesis, peers=(papers.peers["ada"].peer_id,))
+    papers.charter = replace(papers.charter, genesis=alone)
+    papers.run_id = run_id(papers.charter)
+    papers.sign(papers.charter, papers.charter_path)
+    weights_bytes = 2 * papers.charter.model.parameters
+    card = Card(memory_bytes=weights_bytes // TIMES)
+    with ExitStack() as stack:
+        bootstrap = Bootstrap(papers, folder / "bootstrap")
+        stack.callback(bootstrap.kill)
+        # `--anyway`, since a real card's driver alone takes more than this card has.
+        words = (*papers.of("ada").words(), "--join", bootstrap.start(), "--listen", LOOPBACK, "--anyway")
+        peer = Peer(folder / "ada", *words, environment=Machine(folder, [card]).environment)
+        stack.callback(peer.kill)
+        for count in range(1, rounds + 1):
+            peer.wait_for(events.RoundCommitted, lambda _, count=count: len(_counted(peer)) >= count)
+            say(f"{count} of {rounds} rounds")
+        exit_status = peer.end(signal.SIGINT)
+    set_up = peer.happened(events.TrainerSetUp)[-1]
+    losses = [round(each.loss, 3) for each in peer.happened(events.UpdateReady) if each.tokens]
+    return {
+        "parameters": papers.charter.model.parameters,
+        "weights_bytes": weights_bytes,
+        "card_bytes": set_up.memory_bytes,
+        "rung": set_up.rung,
+        "reason": set_up.reason,
+        "rounds": len(_counted(peer)),
+        "losses": losses,
+        "bars": {
+            "weights_are_four_times_the_card": weights_bytes >= TIMES * set_up.memory_bytes,
+            "loss_falls": losses[-1] < losses[0] - 0.1 and not peer.happened(events.StepsSkipped),
+            "exported": exit_status == 0 and (peer.state / "shared-base" / "config.json").exists(),
+        },
+    }
+
+
+def _counted(peer: Peer) -> list[events.RoundCommitted]:
+    return [each for each in peer.happened(events.RoundCommitted) if peer.id in each.contributors]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--out", type=Path, help="a file for the result")
+    options = parser.parse_args()
+    result: dict[str, Any] = {"command": "python -m tests.lab.streamed", "machine": fingerprint()}
+    with tempfile.TemporaryDirectory() as scratch:
+        result |= train_on_a_small_card(Path(scratch), options.rounds)
+    print(text := to_json(result))
+    if options.out:
+        options.out.write_text(text + "\n")
+    return 0 if all(result["bars"].values()) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

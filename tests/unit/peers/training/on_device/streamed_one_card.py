@@ -1,0 +1,242 @@
+"""The streamed rung on one card, and the steps down to it."""
+
+import gc
+import json
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import numpy as np
+import pytest
+import torch
+from simulated_device import machine, streams
+from simulated_device.driver import DRIVER
+
+from benchmarks.home.charters import draft
+from peers.machine.accelerator import cpu
+from peers.machine.device import NoMemoryError, probe
+from peers.machine.needs import DRIVER_BYTES, Choices
+from peers.models.model import build
+from peers.models.reading import Reading
+from peers.training.held_out import HeldOutText, for_votes
+from peers.training.inner_state import InnerState
+from peers.training.rungs import Rungs
+from peers.training.step import InnerStep, StepOptions
+from peers.training.streamed.copies import Copies
+from swarm.diloco.optimizer import SwarmOptimizer
+from swarm.diloco.ranks import ALONE
+from swarm.node.messages import TrainerHello
+from tests.unit.diloco.fake_node import FakeNode, Script, vector_of
+from tests.unit.peers.training.on_device.common import (
+    MODEL,
+    TOKENS_BL,
+    TRAINING,
+    distance,
+    extra_bytes,
+    failing,
+    flat,
+    leave,
+    step_on,
+)
+
+CARD = probe()
+STREAMED = StepOptions(rung="streamed", precision="fp32")
+HEAVY = {"hidden_size": 64, "intermediate_size": 256, "num_hidden_layers": 8}
+"""Its weights outweigh the passes of `SHORT`."""
+SHORT = msgspec.structs.replace(TRAINING, batch_size=1, sequence_length=8, inner_steps=3)
+
+
+@pytest.fixture(autouse=True)
+def free_card() -> Iterator[None]:
+    gc.freeze()  # each failed attempt collects garbage
+    yield
+    leave(None)
+    DRIVER.fraction = 1.0
+
+
+@pytest.fixture(scope="module")
+def right_N() -> torch.Tensor:
+    return gradient(step_on(CARD, replace(STREAMED, rung="lean")))
+
+
+def gradient(step: InnerStep, tokens_BL: torch.Tensor = TOKENS_BL) -> torch.Tensor:
+    step.accumulator.backward(tokens_BL)
+    return flat(each.grad.float() for each in step.model.parameters()) / step.accumulator.scaler.get_scale()
+
+
+@pytest.mark.parametrize("precision", ["bf16", "fp16"])
+def test_gradients_are_those_of_the_plain_pass(precision: Any, right_N: torch.Tensor) -> None:
+    step = step_on(CARD, replace(STREAMED, precision=precision))
+    assert distance(gradient(step), right_N) < 0.02
+    assert {each.device.type for each in step.model.parameters()} == {"cpu"}
+
+
+def test_each_layer_is_uploaded_twice_for_all_micro_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    step, upload, uploads = step_on(CARD, STREAMED), Copies.upload, Counter[int]()
+
+    def counted(copies: Copies, sources: Sequence[torch.Tensor]) -> Any:
+        uploads.update(map(id, sources))
+        return upload(copies, sources)
+
+    monkeypatch.setattr(Copies, "upload", counted)
+    step.accumulator.setting = (1, True)
+    gradient(step)
+    assert {uploads[id(each)] for each in step.model.model.layers.parameters()} == {2}
+
+
+@pytest.mark.parametrize("forgotten", [(streams.Event, "synchronize"), (streams.Stream, "wait_stream"), None])
+def test_a_missing_wait_shows(forgotten: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    copies, arrived = Copies(CARD.kind, 0), torch.zeros(9)
+    if forgotten is None:
+        assert copies.upload([torch.ones(9)])._tensors[0].isnan().all()
+        return
+    monkeypatch.setattr(*forgotten, lambda *_: None)
+    copies.download(torch.ones(9, device=CARD.kind), arrived)
+    copies.finish()
+    assert arrived.isnan().all()
+
+
+def test_it_goes_on_and_says_so_if_pinned_memory_is_refused(
+    right_N: torch.Tensor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(DRIVER, "machine", replace(DRIVER.machine, cards=[replace(DRIVER.card, pinnable_bytes=0)]))
+    step = step_on(CARD, STREAMED, said=(said := []))
+    step.tell("")
+    assert "copies are slower, since pinned memory was refused" in said[0]
+    assert distance(gradient(step), right_N) < 0.01
+
+
+@pytest.mark.parametrize(
+    ("host_bytes", "words"), [(2**20, "4 of 4 sequences in one passage, and the inputs of"), (0, "2 of 4 sequences")]
+)
+def test_inputs_that_do_not_fit_go_to_the_host_or_to_another_passage(
+    host_bytes: int, words: str, right_N: torch.Tensor
+) -> None:
+    small = replace(CARD, free_bytes=144_000)
+    step = step_on(small, replace(STREAMED, host_bytes=host_bytes), said=(said := []))
+    step.accumulator.setting = (2, True)
+    step.tell("")
+    assert words in said[0] and distance(gradient(step), right_N) < 0.01
+
+
+def test_a_passage_that_does_not_fit_is_made_smaller() -> None:
+    deep = {"num_hidden_layers": 5, "intermediate_size": 16}
+    step = step_on(CARD, replace(STREAMED, host_bytes=2**20), said=(said := []), **deep)
+    step.accumulator.setting = (1, True)
+    right_N = gradient(step)
+    leave(extra_bytes(lambda: step.accumulator.backward(TOKENS_BL)) - 2**12)
+    assert distance(gradient(step), right_N) == 0
+    assert "layers wait in the machine's memory; out of memory with a passage of 4" in said[-1]
+
+
+def test_a_card_that_holds_a_quarter_of_the_weights_makes_their_gradient() -> None:
+    """`make lab NAME=streamed` trains such a model: the optimizer's many small pieces are too slow here."""
+    deep, tokens_BL = HEAVY | {"num_hidden_layers": 32}, TOKENS_BL[:1, :9]
+    plain = step_on(cpu(), replace(STREAMED, rung="lean"), SHORT, **deep)
+    leave(2 * sum(each.numel() for each in plain.model.parameters()) // 4)
+    ours, right = (gradient(step, tokens_BL) for step in (step_on(CARD, STREAMED, SHORT, **deep), plain))
+    assert distance(ours, right) < 0.01
+
+
+def test_a_pass_that_fails_anywhere_is_made_again(right_N: torch.Tensor) -> None:
+    step = step_on(CARD, STREAMED)
+    with failing(None) as callers:
+        gradient(step)
+    before_bytes = DRIVER.used_bytes
+    for number in range(2, len(callers), len(callers) // 4):
+        step.accumulator.search_anew("")
+        with failing(number):
+            assert distance(gradient(step), right_N) < 0.01
+        assert step.accumulator.micro_batch == 2 and DRIVER.used_bytes == before_bytes
+
+
+def test_scores_are_those_of_the_lean_rung() -> None:
+    score = for_votes(Reading(None, None, 10), bytes(range(128)), 64, ALONE, pytest.fail)
+    ours, right = (
+        [float(HeldOutText(TOKENS_BL.numpy(), step).loss_of(step.model)), *score(step.model)]
+        for step in (step_on(CARD, STREAMED), step_on(CARD, replace(STREAMED, rung="lean")))
+    )
+    assert ours == right and len(ours) == 3
+
+
+def rungs_for(config: dict[str, Any], **choices: Any) -> Rungs:
+    parameters = sum(each.numel() for each in build(json.dumps(config)).parameters())
+    charter = draft(parameters)
+    model = msgspec.structs.replace(charter.model, config_json=json.dumps(config))
+    on_card = Choices(on_accelerator=True, device_bytes=2 * DRIVER_BYTES, **choices)
+    return Rungs(msgspec.structs.replace(charter, model=model, training=SHORT), on_card, CARD)
+
+
+def squeeze(step: InnerStep, free_bytes: int | None) -> None:
+    """Another program takes the memory of the gradients too, and leaves only so much."""
+    step.model.zero_grad()
+    leave(free_bytes)
+
+
+def test_both_steps_down_in_one_round_keep_its_steps_and_the_optimizer_state(tmp_path: Path) -> None:
+    base_N, updates = vector_of(build(json.dumps(MODEL | HEAVY))), list[np.ndarray]()
+
+    def script(node: FakeNode) -> None:
+        assert isinstance(node.hear(), TrainerHello)
+        node.give_base(1, base_N)
+        updates.append(node.hear_update().copy())
+        node.stop(base_N, 1)
+
+    def one_round(spare_bytes: Sequence[int | None]) -> list[str]:
+        rungs, node, used = rungs_for(MODEL | HEAVY), FakeNode(base_N.size), list[str]()
+        step = step_on(CARD, StepOptions(rungs=rungs), SHORT, **HEAVY)
+        with Script(lambda: script(node)), closing(node._trainer_socket):
+            kept = InnerState(tmp_path, step.model, step.inner, "")
+            optimizer = SwarmOptimizer(step.model, step.inner, node.trainer, node.shared, SHORT)
+            for number, each in enumerate(spare_bytes):
+                squeeze(step, each)
+                step(TOKENS_BL[number : number + 1, :9])
+                used.append(rungs.in_words)
+                optimizer.count_step()
+        node.close()
+        assert {int(state["step"]) for state in optimizer.state.values()} == {3}
+        assert kept._inner.state is step.inner.state and optimizer.param_groups is step.inner.param_groups
+        return used
+
+    assert one_round([None, None, None]) == 3 * ["on the float32 rung, the fastest that fits"]
+    _, lean, streamed = one_round([None, 2**18, 2**18])
+    assert lean.startswith("on the lean rung, since one sequence of 8 tokens did not fit on the float32 rung")
+    assert streamed.startswith("on the streamed rung, since one sequence of 8 tokens did not fit on the lean rung")
+    assert distance(*map(torch.from_numpy, updates)) < 0.1
+
+
+def test_it_steps_down_at_set_up_unless_the_rung_was_asked_for_or_the_host_is_too_small() -> None:
+    leave(2 * 10**6)
+    for choices in ({"rung": "float32"}, {"memory_bytes": 10**9}):
+        with pytest.raises(NoMemoryError):
+            step_on(CARD, StepOptions(rungs=rungs_for(MODEL | HEAVY, **choices)), SHORT, **HEAVY).make_states()
+        leave(2 * 10**6)
+    step = step_on(CARD, StepOptions(rungs=rungs_for(MODEL | HEAVY)), SHORT, **HEAVY)
+    step.make_states()
+    assert step.rung == "streamed" and step.accumulator.backward(TOKENS_BL[:1, :9]).isfinite()
+
+
+def test_it_waits_on_its_rung_for_a_game_that_takes_all() -> None:
+    step = step_on(CARD, StepOptions(rungs=rungs_for(MODEL)), SHORT)
+    machine.fill(Path(machine.__file__).parent, CARD.memory_bytes, 0)
+    with pytest.raises(NoMemoryError):
+        step(TOKENS_BL[:1, :9])
+    leave(None)
+    assert step(TOKENS_BL[:1, :9]).isfinite() and step.rung == "float32"
+
+
+def test_a_step_down_that_runs_out_of_memory_is_finished_later(monkeypatch: pytest.MonkeyPatch) -> None:
+    rungs, tokens_BL = rungs_for(MODEL), TOKENS_BL[:1, :9]
+    step = step_on(CARD, StepOptions(rungs=rungs), SHORT)
+    first = float(step(tokens_BL))
+    rungs.step_down("lean", "a test")
+    monkeypatch.setattr(rungs, "lower", lambda: None)
+    with failing(20), pytest.raises(NoMemoryError):
+        step(tokens_BL)
+    assert HeldOutText(TOKENS_BL.numpy(), step).loss_of(step.model) is None, "half of the weights are lean"
+    assert float(step(tokens_BL)) < first
+    assert HeldOutText(TOKENS_BL.numpy(), step).loss_of(step.model) is not None
