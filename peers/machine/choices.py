@@ -18,7 +18,7 @@ class Choices:
     device_bytes: int = 0
     """The memory of the smallest accelerator, which decides the rung and the split `auto`; 0 if unknown."""
     device_free_bytes: int = 0
-    """The part of it that other programs have left; 0 if unknown. Ranks shard a model that fits only an empty device."""
+    """Its free part; 0 if unknown. Ranks shard a model that fits only an empty device."""
     rung: Rung | Literal["auto"] = "auto"
     is_private: bool = False
     """Whether the trainer uses differential privacy."""

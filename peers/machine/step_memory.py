@@ -18,6 +18,8 @@ _KEPT_WIDTHS, _KEPT_INNER_WIDTHS, _KEPT_LOGITS = 10, 4, 3
 """Floats kept for each token: per layer, for its width and its inner layer's width; at the end, for each word."""
 _PIECE_WORDS = 4096
 """The loss holds two floats for each token and each of so many words (peers.models.cross_entropy)."""
+_CARRIED = 3
+"""Copies of the hidden states, and of their gradient, that a streamed passage holds beside the layers' inputs."""
 MUON_STACK_ELEMENTS = 2**21
 """Of the matrices that Muon steps together. A larger matrix goes alone, and keeps a device busy by itself."""
 _MUON_COPIES = 6
@@ -140,7 +142,8 @@ def least_streamed_bytes(shape: Shape, length: int, precision: Precision) -> int
     at_head = summed * shape.of_embedding + piece_bytes(shape, length)
     # Beside a layer lie the next one, and the last one's gradient on its way to the host.
     in_layer = (summed + 2 * HALF_BYTES) * shape.of_layer + _lean_layer_bytes(shape, length, precision)
-    return _inputs_bytes(shape, length) + max(at_head, in_layer)
+    carried = _CARRIED * FLOAT_BYTES * length * shape.width
+    return _inputs_bytes(shape, length) + carried + max(at_head, in_layer)
 
 
 def _inputs_bytes(shape: Shape, length: int) -> int:

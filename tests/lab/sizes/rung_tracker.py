@@ -44,7 +44,8 @@ def tracked(charter: Charter, rung: Rung, card_bytes: int) -> Tracked:
     """The peak of a whole step with its optimizer, one sequence at a time, and of the scoring after it."""
     model = model_for(charter.model.config_json, rung=rung)
     assert sum(each.numel() for each in model.parameters()) == charter.model.parameters
-    card, options = Device("cpu", "a card", card_bytes, ("bf16",)), StepOptions(rung=rung, precision="bf16", boundary=0)
+    card = Device("cpu", "a card without room for a second sequence", card_bytes, ("bf16",), free_bytes=1)
+    options = StepOptions(rung=rung, precision="bf16", boundary=0)
     tokens_BL = np.ones((_MICRO_BATCHES, charter.training.sequence_length + 1), np.int64)
     with (
         FakeTensorMode(allow_non_fake_inputs=True),
