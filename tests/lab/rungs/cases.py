@@ -91,7 +91,7 @@ def cases(texts: Mapping[str, Sequence[str]]) -> dict[str, Callable[[], Case]]:
             held_out_tokens=32_768,
         )
 
-    many = replace(training, inner_steps=12, batch_size=64, sequence_length=32)
+    many = replace(training, inner_steps=10, batch_size=64, sequence_length=32)
     muon = replace(training, inner_steps=40, inner_lr=7e-3, recipe=replace(_RECIPE, optimizer="muon"))
     return {
         "scratch": lambda: fresh("from scratch, AdamW", training, 8),
