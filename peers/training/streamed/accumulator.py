@@ -70,8 +70,8 @@ class StreamedAccumulator(Accumulator):
             self._fetching.remove()
             raise
         set_compute_device(model, device.kind)
-        # In bfloat16's bytes: weights, a gradient and its float32 sum; of layers also the one before and the one after.
-        held_bytes = max(4 * parts.embedding.size_bytes, 4 * parts.head.size_bytes, 6 * parts.layer_bytes)
+        # Weights, a gradient and its float32 sum. Beside a layer also the next one, and two gradients on their way.
+        held_bytes = max(4 * parts.embedding.size_bytes, 4 * parts.head.size_bytes, 7 * parts.layer_bytes)
         spare_bytes = (device.free_bytes or device.memory_bytes) - held_bytes - 4 * parts.rest.size_bytes
         self._room_bytes = self._most_room_bytes = max(0, int(_FOR_INPUTS * spare_bytes))
 

@@ -116,7 +116,7 @@ def test_it_goes_on_and_says_so_if_pinned_memory_is_refused(
 def test_inputs_that_do_not_fit_go_to_the_host_or_to_another_passage(
     host_bytes: int, words: str, right_N: torch.Tensor
 ) -> None:
-    small = replace(CARD, free_bytes=144_000)
+    small = replace(CARD, free_bytes=151_000)
     step = step_on(small, replace(STREAMED, host_bytes=host_bytes), said=(said := []))
     step.accumulator.setting = (2, True)
     step.tell("")
@@ -135,7 +135,7 @@ def test_a_passage_that_does_not_fit_is_made_smaller() -> None:
 
 def test_a_card_that_holds_a_quarter_of_the_weights_makes_their_gradient() -> None:
     """`make lab NAME=streamed` trains such a model: the optimizer's many small pieces are too slow here."""
-    deep, tokens_BL = HEAVY | {"num_hidden_layers": 32}, TOKENS_BL[:1, :9]
+    deep, tokens_BL = HEAVY | {"num_hidden_layers": 48}, TOKENS_BL[:1, :9]
     plain = step_on(cpu(), replace(STREAMED, rung="lean"), SHORT, **deep)
     leave(2 * sum(each.numel() for each in plain.model.parameters()) // 4)
     ours, right = (gradient(step, tokens_BL) for step in (step_on(CARD, STREAMED, SHORT, **deep), plain))
