@@ -33,7 +33,7 @@ class _Entry(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def safetensors_header(sizes: Mapping[str, int]) -> bytes:
-    """What comes before float32 vectors of so many elements, in the order of the mapping."""
+    """The bytes before float32 vectors of so many elements, in the order of the mapping."""
     header: dict[str, object] = {}
     end = 0
     for name, size in sizes.items():

@@ -125,8 +125,8 @@ class Lab:
             self._peers.remove(peer)
             peer.process.send_signal(signal.SIGINT)
             self._to_the_end(peer)
-        _trained(peer)  # reads the last events, before their file goes
-        shutil.rmtree(peer.state)
+        for name in ("snapshots", "shared-base"):  # the export needs their room
+            shutil.rmtree(peer.state / name)
         return peer
 
     def export(self, invite: str) -> tuple[dict[str, Any], int, float]:
@@ -213,7 +213,7 @@ def measure(folder: Path, parameters: float, round_s: float) -> dict[str, Any]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--parameters", type=float, default=1e9, help="at least so many; 3e7 takes a minute")
+    parser.add_argument("--parameters", type=float, default=1e9, help="at least so many; 2e7 takes a minute")
     parser.add_argument("--round-seconds", type=float, default=20.0)
     parser.add_argument("--folder", type=Path, help="where 40 bytes a parameter have room; not in memory")
     parser.add_argument("--out", type=Path, help="the result file")

@@ -15,11 +15,11 @@ _BLOCK_BYTES = 512
 
 
 class Used(msgspec.Struct, kw_only=True):
-    """What a command took, as of the last look."""
+    """A command's figures, as of the last look."""
 
     peak_bytes: int = 0
     """RssAnon of all processes, and their shared memory once."""
-    peak_stage: str = ""
+    peak_by_stage: dict[str, int] = {}
     anonymous_by_process: dict[str, int] = {}
     """Each process's own peak. They need not have come at the same time."""
     shared_bytes: int = 0
@@ -52,8 +52,9 @@ class Watch:
         # The pages of a memfd take memory even while no process has them mapped.
         memfds = {inode: size for pid in pids for inode, size in _memfds(pid).items()}
         shared = max(sum(memfds.values()), *(_bytes(status, "RssShmem") for status in statuses.values()))
-        if (total := sum(anonymous.values()) + shared) > used.peak_bytes:
-            used.peak_bytes, used.peak_stage = total, self.stage
+        total, stage = sum(anonymous.values()) + shared, self.stage
+        used.peak_bytes = max(used.peak_bytes, total)
+        used.peak_by_stage[stage] = max(used.peak_by_stage.get(stage, 0), total)
         used.shared_bytes = max(used.shared_bytes, shared)
         for pid, size in anonymous.items():
             words = command_line(pid)
