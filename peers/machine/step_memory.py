@@ -140,8 +140,9 @@ def least_streamed_bytes(shape: Shape, length: int, precision: Precision) -> int
     """All that the device holds on the streamed rung, for one sequence in a passage."""
     summed = 2 * HALF_BYTES + FLOAT_BYTES  # a weight, its gradient, and the sum of its gradients
     at_head = summed * shape.of_embedding + piece_bytes(shape, length)
-    # Beside a layer lie the next one, and the last one's gradient on its way to the host.
-    in_layer = (summed + 2 * HALF_BYTES) * shape.of_layer + _lean_layer_bytes(shape, length, precision)
+    # Beside a layer lie the next one, and a gradient on its way to the host. Activations end before the sum begins.
+    in_passes = HALF_BYTES * shape.of_layer + _lean_layer_bytes(shape, length, precision)
+    in_layer = 3 * HALF_BYTES * shape.of_layer + max(in_passes, FLOAT_BYTES * shape.of_layer)
     carried = _CARRIED * FLOAT_BYTES * length * shape.width
     return _inputs_bytes(shape, length) + carried + max(at_head, in_layer)
 

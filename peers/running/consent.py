@@ -15,6 +15,7 @@ from swarm.charter.manifest import Charter
 
 def tell(charter: Charter, planned: Planned, screen: Screen) -> None:
     needs = planned.needs(charter)
+    screen.rung = needs.rung or ""
     for text, style in wear.lines(needs, wear.least_round_s(charter, needs, planned.room.link_bps)):
         screen.say(text, style)
 

@@ -53,6 +53,8 @@ class Screen(InPlace):
         self._traffic = self._alarm = ""
         self.reach = ""
         """How others reach this machine, as the user was last told."""
+        self.rung = ""
+        """The trainer's rung, as the user was last told."""
         super().__init__(console, self._lines())
 
     def warn(self, warnings: Iterable[str]) -> None:
@@ -117,6 +119,9 @@ class Screen(InPlace):
             case events.Reachable() if event.how != self.reach and not self._is_detailed:
                 self.reach = event.how
                 self.say(*reachability.sentence(event))
+            case events.TrainerSetUp() if self.rung not in ("", event.rung) and not self._is_detailed:
+                self.rung = event.rung
+                self.say(f"the trainer is now {event.reason}", "yellow")
             case events.Traffic():
                 self._traffic = f"traffic both ways: {in_bytes(event.bytes)}, {in_bytes(event.bytes_per_day)} a day"
                 if not self.console.is_terminal:

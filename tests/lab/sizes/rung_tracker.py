@@ -1,8 +1,8 @@
 """Counts a step on the lean and streamed rungs, as `tracker.py` counts one in float32.
 
 Fake tensors all lie on one device. On the streamed rung, what exists before the step is host memory: weights,
-corrections, gradients and optimizer state. New tensors count for the device. The optimizer then works on its
-pieces in place, so their copies on a real device are not counted, and neither are the pinned buffers.
+corrections, gradients and optimizer state. New tensors count for the device. Copies take no time here, so
+the count lacks a gradient on its way to the host, and the pinned buffers.
 """
 
 from contextlib import nullcontext

@@ -1,9 +1,14 @@
 """Predicted memory beside torch's memory tracker."""
 
+from dataclasses import replace
+
 import pytest
 
+from peers.machine.accelerator import Rung
 from peers.machine.needs import DRIVER_BYTES
-from tests.lab.sizes.rows import ROWS, TOLERANCE, Row
+from tests.lab.sizes import rung_tracker
+from tests.lab.sizes.cases import Case
+from tests.lab.sizes.rows import MODELS, ROWS, TOLERANCE, Row
 from tests.lab.sizes.tracker import peak_bytes
 from tests.long import LONG
 
@@ -15,3 +20,13 @@ def test_the_trainers_step_takes_the_predicted_memory(row: Row) -> None:
     assert row.tensor_bytes == pytest.approx(tracked, rel=TOLERANCE)
     if row.devices == 8:
         assert tracked + DRIVER_BYTES < 24e9, "8 billion parameters fit eight cards of 24 GB"
+
+
+@LONG
+@pytest.mark.parametrize("rung", ["lean", "streamed"])
+def test_the_lower_rungs_take_the_predicted_memory(rung: Rung, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two layers of Llama-3.2-1B; `make lab NAME=rung_sizes` counts whole models."""
+    monkeypatch.setitem(MODELS, "shallow", replace(MODELS["Llama-3.2-1B"], layers=2, words=65_536))
+    case = Case("shallow", 12, 16, rung)
+    found = rung_tracker.tracked(case.charter, rung, 12 * 10**9)
+    assert (case.device_bytes, case.host_bytes) == pytest.approx(tuple(found), rel=TOLERANCE)

@@ -1,5 +1,6 @@
 """A peer whose vectors go to files says so, asks in a terminal, and starts its node with that placement."""
 
+import io
 import shutil
 from contextlib import nullcontext
 from dataclasses import replace
@@ -9,6 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from rich.console import Console
 from typer.testing import CliRunner
 
 from peers.cli.app import app
@@ -16,6 +18,7 @@ from peers.machine.accelerator import Device
 from peers.machine.resources import Room
 from peers.machine.sandbox_level import HIGHEST
 from peers.running.screen import Screen
+from peers.running.totals import Totals
 from swarm import events
 from swarm.charter import passport as passports
 from swarm.charter.manifest import Training
@@ -126,3 +129,14 @@ def test_of_several_small_cards_one_streams(pc: Any, way_in: str) -> None:
 def test_options_that_cannot_work_are_refused_at_once(pc: Any, line: str, cause: str) -> None:
     result = pc.type(f"{INVITE} {line}")
     assert result.exit_code == 2 and cause in result.stderr and not Path("state").exists()
+
+
+def test_a_volunteer_reads_of_a_step_down_once(tmp_path: Path) -> None:
+    output = io.StringIO()
+    screen = Screen(Console(file=output, width=200), Totals(tmp_path), is_detailed=False)
+    screen.rung = "lean"
+    for rung in ("lean", "streamed", "streamed"):
+        card = {"device": "cuda", "name": "a card", "memory_bytes": 10**10, "precision": "bf16"}
+        event = events.TrainerSetUp(**card, batch=2, micro_batch=1, rung=rung, reason=f"on the {rung} rung")
+        screen.see(events.Stamped(at=1e9, event=event))
+    assert output.getvalue() == "the trainer is now on the streamed rung\n"
