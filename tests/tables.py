@@ -549,6 +549,15 @@ def merge_memory() -> Rows:
         yield each["layers"], f"{each['parameters'] / 1e9:.1f} B", *sizes
 
 
+def founding_memory() -> Rows:
+    found = _read(name := "rungs/founding.json")
+    yield "command", "peak memory", "CPU time"
+    for each in found["rows"]:
+        yield f"`{each['command']}`", in_bytes(each["peak_bytes"]), f"{each['cpu_s']} s"
+    whole, largest = (in_bytes(4 * found[key]) for key in ("parameters", "largest_tensor_elements"))
+    yield f"In float32 the model has {whole}, and its largest tensor {largest}. Source: {_origin(name)}."
+
+
 def merge_rounding() -> Rows:
     found = _read("adapters/merging.json")["rounding"]
     yield "steps", "frozen model", "with the adapter", "merged to bf16", "share of the fall that is lost"
