@@ -69,7 +69,7 @@ def _counted(peer: Peer) -> list[events.RoundCommitted]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--out", type=Path, help="a file for the result")
     options = parser.parse_args()
     result: dict[str, Any] = {"command": "python -m tests.lab.streamed", "machine": fingerprint()}
