@@ -328,13 +328,16 @@ def device(
     largest: Annotated[
         int | None, typer.Option(min=1, help="Begin with a micro-batch of so many sequences, not the trainer's own.")
     ] = None,
+    rung: Annotated[
+        Literal["all", "float32", "lean", "streamed"], typer.Option(help="Measure only this way to hold the model.")
+    ] = "all",
     json: Json = False,
 ) -> None:
-    """Measure the trainer's step on this machine: memory, dtypes, tokens per second, optimizer memory."""
+    """Measure the trainer's step on this machine: rungs, memory, dtypes, tokens per second, optimizer memory."""
     from benchmarks import device_report
     from benchmarks.device import run
 
-    document = run(charter, on, largest, say)
+    document = run(charter, on, largest, say, () if rung == "all" else (rung,))
     show(document, *device_report.lines(document), as_json=json)
 
 

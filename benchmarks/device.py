@@ -1,45 +1,38 @@
 """`tapestry bench device`: measures how well this machine can train for a run, with the trainer's own step.
 
-For each precision the device has: the micro-batch that the trainer finds, and its tokens per second. The tokens are
-random words of the model's vocabulary, in packed documents. For each kind of optimizer state: whether it works here,
-its memory, and the seconds of a step. Nothing here is estimated. If something does not run, the result names the cause.
+For each rung: speed, memory and losses (`rungs.py`). On the float32 rung also, for each precision the device has: the
+micro-batch that the trainer finds, and its tokens per second. For each kind of optimizer state: whether it works here,
+its memory, and the seconds of a step. The tokens are random words of the model's vocabulary, in packed documents. If
+something does not run, the result names the cause.
 """
 
 import json
-import resource
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import msgspec
-import psutil
 import torch
 
-from benchmarks.machine import Machine, available_memory_bytes, fingerprint
+from benchmarks.copies import Link, link_of
+from benchmarks.machine import Machine, fingerprint
+from benchmarks.rungs import Job, RungFacts, compared, measure_apart
+from benchmarks.stepping import BOUNDARY, documents, limit_memory, reset_peak, seconds_of
 from peers.demo.terms import PILOT_MODEL
 from peers.founding.usual_recipe import usual_recipe
-from peers.machine.accelerator import Choice, Device, Precision
-from peers.machine.device import NoMemoryError, cause_of, is_out_of_memory, peak_bytes, probe, release_memory, wait_for
-from peers.machine.device_memory import keep_within_free
+from peers.machine.accelerator import Choice, Device, Precision, Rung
+from peers.machine.device import NoMemoryError, cause_of, is_out_of_memory, peak_bytes, probe, release_memory
 from peers.machine.discovery import find
 from peers.training.inner_optimizer import inner_optimizer
 from peers.training.step import InnerStep, StepOptions, model_for
 from swarm.charter import files
 from swarm.charter.manifest import Training
-from swarm.clock import process_s
-from swarm.errors import CharterError, DeviceError
+from swarm.errors import CharterError, DeviceError, UsageError
 
 WORDS = 49_152
 """The vocabulary of SmolLM2. With 256 words the loss would cost nothing, and in a small model it costs most."""
-BOUNDARY = 0
-_DOCUMENT_TOKENS = 500
-"""The mean length of a document."""
 MEASURED_S = 2.0
 """Steps are repeated for so long, after one that warms up."""
-_OF_FREE_MEMORY = 0.9
-"""Share of the free memory that a bench on the CPU may take. Beyond it an allocation fails, before the kernel ends the
-bench.
-"""
 
 
 class DeviceFacts(msgspec.Struct, frozen=True, kw_only=True):
@@ -90,26 +83,47 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     model: ModelFacts
     results: tuple[Throughput, ...]
     optimisers: tuple[OptimiserFacts, ...]
+    """Like `results`, they are of the float32 rung, and empty without it."""
+    rungs: tuple[RungFacts, ...] = ()
+    link: Link | None = None
+    """None on a CPU."""
 
 
-def run(charter: Path | None, choice: Choice, largest: int | None, say: Callable[[str], None]) -> Document:
-    """Measures one device of this machine with the charter's model, or with `sample_model`.
+def run(
+    charter: Path | None, choice: Choice, largest: int | None, say: Callable[[str], None], rungs: Sequence[Rung] = ()
+) -> Document:
+    """Measures one device of this machine with the charter's model, or with `sample_model` and both optimizers.
 
     Args:
-        largest: the micro-batch to begin with, if not the trainer's own.
+        largest: the micro-batch to begin with in each precision, if not the trainer's own.
+        rungs: by default all that the device has.
 
     Raises:
         DeviceError: an accelerator does not start, the one asked for is not there, or it has no room for the model.
         CharterError, ModelError: the charter or its model cannot be used.
+        UsageError: the device does not have such a rung.
     """
     chosen = None if charter is None else charter_model(charter)
-    device = probe(find(choice).kind)  # `find` says why a device does not start
-    config_json, training, source = chosen or sample_model(device)
-    _limit_memory() if device.kind == "cpu" else keep_within_free(device)
-    model = model_for(config_json)
-    say(f"{device.kind}: {device.name}, {source} model")
+    found = find(choice)  # says why a device does not start, and takes none of its memory
+    if found.kind == "cpu" and "streamed" in rungs:
+        raise UsageError("the streamed rung needs an accelerator: on a CPU, take --rung float32 or --rung lean")
+    config_json, training, source = chosen or sample_model(found)
+    say(f"{found.kind}: {found.name}, {source} model")
+    rungs = rungs or (("float32", "lean") if found.kind == "cpu" else get_args(Rung))
+    jobs = [
+        Job(kind=found.kind, config_json=config_json, training=each, rung=rung)
+        for each in ((training,) if chosen else with_each_optimizer(training))
+        for rung in rungs
+    ]
+    of_rungs = compared([measure_apart(job, say) for job in jobs])
+    working = {each.rung for each in of_rungs if not each.cause}
+    has_float32 = "float32" in (working or rungs)
+    device = probe(found.kind)
+    limit_memory(device)
+    link = None if device.kind == "cpu" else link_of(device)
+    model = model_for(config_json, rung="float32" if has_float32 else "lean")
     results: list[Throughput] = []
-    for precision in device.precisions:
+    for precision in device.precisions if has_float32 else ():
         # A trainer on an accelerator compiles at its start, and only its own precision is worth that wait.
         compiles = device.kind != "cpu" and precision == device.precision
         say(f"{precision}: {'compiling, which can take minutes, and ' * compiles}making steps")
@@ -131,8 +145,17 @@ def run(charter: Path | None, choice: Choice, largest: int | None, say: Callable
             vocabulary=len(model.get_input_embeddings().weight),
         ),
         results=tuple(results),
-        optimisers=optimisers(model, device, training),
+        optimisers=optimisers(model, device, training) if has_float32 else (),
+        rungs=of_rungs,
+        link=link,
     )
+
+
+def with_each_optimizer(training: Training) -> list[Training]:
+    return [
+        msgspec.structs.replace(training, recipe=usual_recipe("diloco", optimizer, training.inner_steps, None))
+        for optimizer in ("adamw", "muon")
+    ]
 
 
 def measure(
@@ -157,7 +180,7 @@ def measure(
         compiling = step.compile() if compiles else ""
         step(tokens_BL)
         reset_peak(device)  # the attempts that failed have filled the device
-        step_s = _seconds(lambda: step(tokens_BL), device, MEASURED_S)
+        step_s = seconds_of(lambda: step(tokens_BL), device, MEASURED_S)
         return Throughput(
             dtype=precision,
             micro_batch=step.accumulator.micro_batch,
@@ -173,29 +196,6 @@ def measure(
         step.inner.state.clear()
         model.zero_grad(set_to_none=True)
         release_memory()
-
-
-def documents(model: Any, rows: int, length: int) -> torch.Tensor:
-    """Random tokens [rows, length + 1] of the model's whole vocabulary, with `BOUNDARY` between documents."""
-    generator = torch.Generator().manual_seed(0)
-    tokens_BL = torch.randint(1, len(model.get_input_embeddings().weight), (rows, length + 1), generator=generator)
-    return tokens_BL.masked_fill(torch.rand(tokens_BL.shape, generator=generator) < 1 / _DOCUMENT_TOKENS, BOUNDARY)
-
-
-def reset_peak(device: Device) -> None:
-    if peak_bytes(device) is not None:
-        torch.accelerator.reset_peak_memory_stats()
-
-
-def _seconds(work: Callable[[], object], device: Device, least_s: float) -> float:
-    """The mean time of work that is repeated for `least_s`."""
-    wait_for(device)
-    began_s, count = process_s(), 0
-    while count == 0 or process_s() - began_s < least_s:
-        work()
-        wait_for(device)
-        count += 1
-    return (process_s() - began_s) / count
 
 
 def optimisers(model: Any, device: Device, training: Training) -> tuple[OptimiserFacts, ...]:
@@ -214,7 +214,7 @@ def _optimiser(name: str, make: Callable[[], torch.optim.Optimizer], model: Any,
             parameter.grad = torch.full_like(parameter, 1e-3)
         optimiser = make()
         optimiser.step()
-        step_s = _seconds(optimiser.step, device, MEASURED_S / 2)
+        step_s = seconds_of(optimiser.step, device, MEASURED_S / 2)
     except (DeviceError, RuntimeError, MemoryError) as error:
         cause = "out of memory" if is_out_of_memory(error) else cause_of(error)
         return OptimiserFacts(name=name, cause=cause, state_bytes=0, step_s=0.0)
@@ -254,10 +254,3 @@ def charter_model(charter: Path | None) -> tuple[str, Training, str]:
     if not found.model.config_json:
         raise CharterError("the charter's members bring their model themselves: there is none in it to measure")
     return found.model.config_json, found.training, "the charter's"
-
-
-def _limit_memory() -> None:
-    """Limits this process to the free memory of a CPU machine, so that running out raises an error."""
-    held = psutil.Process().memory_info().data
-    _, hard = resource.getrlimit(resource.RLIMIT_DATA)
-    resource.setrlimit(resource.RLIMIT_DATA, (held + int(_OF_FREE_MEMORY * available_memory_bytes()), hard))

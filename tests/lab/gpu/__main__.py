@@ -63,7 +63,7 @@ def _run(check: Check, device: str, limit_s: float) -> dict[str, Any]:
 
 
 def _line(found: dict[str, Any]) -> str:
-    return ", ".join(f"{key} {value}" for key, value in found.items() if key != "passed")
+    return ", ".join(f"{key} {value}" for key, value in found.items() if key not in ("passed", "rungs"))
 
 
 def _arguments() -> argparse.Namespace:

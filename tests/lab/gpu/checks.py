@@ -1,4 +1,4 @@
-"""The checks of `make gpu`: each prints its figures as one line of JSON, and raises where something does not work.
+"""The checks of `make gpu`: each prints its figures as one line of JSON, and raises or says `passed: false` on a fault.
 
 python -m tests.lab.gpu.checks NAME DEVICE
 """
@@ -10,13 +10,13 @@ import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, cast, get_args
 
 import msgspec
 import torch
 from msgspec.structs import replace
 
-from peers.machine.accelerator import Choice, Device
+from peers.machine.accelerator import Choice, Device, Rung
 from peers.machine.device import DTYPES, peak_bytes, probe, release_memory, wait_for
 from peers.machine.discovery import LIMIT_S, find
 from swarm.charter.manifest import Training
@@ -30,6 +30,8 @@ _SLOW = ("cpu", KIND)
 """Kinds of device that get tiny sizes."""
 _BYTES_A_PARAMETER = 22
 """Needed by a training step, with the embedding and activations. Sizes that cannot fit are left out."""
+_LOSS_GAP = 0.01
+"""How far a rung's losses may lie from float32's, as a share of them."""
 _INSIDE = """
 import json, sys, torch
 kind = sys.argv[1]
@@ -103,7 +105,7 @@ def steps(found: Device) -> dict[str, Any]:
 
 def memory(found: Device) -> dict[str, Any]:
     """The peak of the step that needs least, and of scoring after it, beside the prediction. A CPU counts no peak."""
-    from benchmarks.device import BOUNDARY, documents, reset_peak
+    from benchmarks.stepping import BOUNDARY, documents, reset_peak
     from peers.machine.needs import DRIVER_BYTES, Choices, needs_of
     from peers.training.held_out import HeldOutText
     from peers.training.step import InnerStep, StepOptions
@@ -127,9 +129,47 @@ def memory(found: Device) -> dict[str, Any]:
     return {"parameters": parameters, "peak_bytes": peak, "predicted_bytes": predicted}
 
 
+def link(found: Device) -> dict[str, Any]:
+    """The speed of copies between host and device, with and without pinned memory."""
+    from benchmarks.copies import link_of
+
+    return msgspec.to_builtins(link_of(found))
+
+
+def rungs(found: Device) -> dict[str, Any]:
+    """Every rung with AdamW and with Muon, on the same weights and tokens. The last job gets no pinned memory."""
+    from benchmarks.device import with_each_optimizer
+    from benchmarks.rungs import Job, compared, measure_apart
+    from tests.lab.sizes.rows import TOLERANCE
+
+    training = _training(found)
+    config_json = json.dumps(_config(_sizes(found)[0], training.sequence_length))
+    jobs = [
+        Job(kind=found.kind, config_json=config_json, training=each, rung=rung)
+        for each in with_each_optimizer(training)
+        for rung in get_args(Rung)
+    ]
+    jobs.append(replace(jobs[2], refuses_pinning=True))
+    results = compared([measure_apart(job, lambda line: None) for job in jobs])
+    faults: list[str] = []
+    for job, each in zip(jobs, results, strict=True):
+        name = f"{each.rung} with {each.optimizer}"
+        if each.cause:
+            faults.append(f"{name}: {each.cause}")
+            continue
+        if not (each.losses[-1] < each.losses[0] and (each.loss_gap or 0.0) < _LOSS_GAP):
+            faults.append(f"{name}: its losses do not fall like float32's")
+        # The float32 rung spends a larger card's memory on whole logits: `memory` checks that rung.
+        if each.rung != "float32" and (each.least_bytes or 0) > (1 + TOLERANCE) * each.predicted_bytes:
+            faults.append(f"{name}: its smallest step takes more of the device than predicted")
+        if job.refuses_pinning and found.kind != "cpu" and not each.pinning_refusal:
+            faults.append(f"{name}: it does not say that pinned memory was refused")
+    return {"rungs": msgspec.to_builtins(results)} | ({"passed": False, "cause": "; ".join(faults)} if faults else {})
+
+
 def adapter(found: Device) -> dict[str, Any]:
     """An adapter's step on frozen weights in bf16 and in NF4: its loss, and its peak beside the prediction."""
-    from benchmarks.device import BOUNDARY, documents, reset_peak
+    from benchmarks.stepping import BOUNDARY, documents, reset_peak
     from peers.models.frozen import mapped
     from peers.training.frozen_weights import FrozenWeights
     from peers.training.step import InnerStep, StepOptions
@@ -186,7 +226,7 @@ def hand_over(found: Device) -> dict[str, Any]:
 
 def out_of_memory(found: Device) -> dict[str, Any]:
     """A batch that does not fit is cut until it does, and the step is made."""
-    from benchmarks.device import BOUNDARY, documents
+    from benchmarks.stepping import BOUNDARY, documents
     from peers.training.step import InnerStep, StepOptions
 
     model, most = _model(_sizes(found)[0], found, 64), 8
@@ -254,6 +294,8 @@ CHECKS = (
     Check(out_of_memory, 60),
     Check(memory, 90),
     Check(adapter, 90),
+    Check(link, 30),
+    Check(rungs, 240),
     Check(rounds, 300),
     Check(steps, 300),
 )
@@ -272,14 +314,18 @@ def _training(found: Device) -> Training:
     return replace(training, batch_size=2, sequence_length=32) if found.kind in _SLOW else training
 
 
-def _model(millions: int, found: Device, length: int) -> Any:
+def _config(millions: int, length: int) -> dict[str, object]:
     from benchmarks.device import WORDS
-    from peers.models.model import build
     from tests.lab.gpu.papers import config_of
 
     config = config_of(millions) | {"max_position_embeddings": length, "vocab_size": WORDS}
-    config["num_key_value_heads"] = 2  # grouped queries, which need a kernel of their own on older cards
-    model: Any = build(json.dumps(config))
+    return config | {"num_key_value_heads": 2}  # grouped queries, which need a kernel of their own on older cards
+
+
+def _model(millions: int, found: Device, length: int) -> Any:
+    from peers.models.model import build
+
+    model: Any = build(json.dumps(_config(millions, length)))
     return model.to(found.kind).train()
 
 

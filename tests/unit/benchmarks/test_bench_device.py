@@ -9,13 +9,14 @@ import torch
 from torch import nn
 
 from benchmarks import device as bench
-from benchmarks import device_report
+from benchmarks import device_report, rungs
 from benchmarks.document import to_json
 from benchmarks.machine import fingerprint
 from peers.demo.terms import PILOT_MODEL
 from peers.machine.device import Device
 from peers.training.step import model_for
 from swarm.charter.manifest import Training
+from swarm.errors import UsageError
 from tests.long import LONG
 
 CPU = Device("cpu", "a small machine", 2**34, ("fp32",))
@@ -82,6 +83,18 @@ def test_what_runs_out_of_memory_is_an_entry_and_the_rest_is_measured(monkeypatc
     assert "not even one sequence fits" in device_report._throughput(none, "bf16")
     assert bench.optimisers(model, device, TRAINING)[0].cause == "out of memory"
     assert all(parameter.grad is None for parameter in model.parameters())
+
+
+def test_a_rung_that_the_machine_has_no_memory_for_is_not_begun() -> None:
+    config = PILOT_MODEL | {"num_hidden_layers": 2, "hidden_size": 2**18, "intermediate_size": 2**20}
+    found = rungs.measure(rungs.Job(kind="cpu", config_json=json.dumps(config), training=TRAINING, rung="lean"), CPU)
+    assert "GB of the machine's memory" in found.cause
+    assert device_report._rung(found) == [f"lean rung, adamw: does not run here ({found.cause})"]
+
+
+def test_a_cpu_has_no_streamed_rung() -> None:
+    with pytest.raises(UsageError, match="--rung lean"):
+        bench.run(None, "cpu", None, print, ["streamed"])
 
 
 def test_errors_that_are_not_of_memory_are_not_taken_for_it() -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.rungs import Job, RungFacts, measure
 from peers.machine.accelerator import cpu
 from tests.lab.gpu import checks
 from tests.long import LONG
@@ -27,6 +28,36 @@ def test_the_steps_have_a_real_vocabulary(monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.setattr(checks, "ON_CPU", (1,))
     (step,) = checks.steps(cpu())["steps"]
     assert step["parameters"] > 49_152 * 256 and step["tokens_per_s"] > 0
+
+
+@pytest.fixture
+def in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("benchmarks.device.WORDS", 512)
+    monkeypatch.setattr("benchmarks.rungs.MEASURED_S", 0.0)
+    monkeypatch.setattr("benchmarks.rungs.measure_apart", lambda job, say: measure(job, cpu()))
+
+
+@pytest.mark.usefixtures("in_this_process")
+def test_every_rung_learns_like_float32_with_both_optimizers() -> None:
+    found = checks.rungs(cpu())
+    assert "cause" not in found, found
+    pairs = {(each["rung"], each["optimizer"]) for each in found["rungs"]}
+    assert pairs == {(rung, name) for rung in ("float32", "lean", "streamed") for name in ("adamw", "muon")}
+    for each in found["rungs"]:
+        assert each["tokens_per_s"] > 0 and each["host_bytes"] > 0 and each["predicted_host_bytes"] > 0
+        assert (each["loss_gap"] is None) == (each["rung"] == "float32")
+        assert (each["copy_wait_share"] is None) == (each["rung"] != "streamed")
+
+
+def test_a_rung_that_learns_otherwise_fails_and_keeps_its_figures(monkeypatch: pytest.MonkeyPatch) -> None:
+    def given(job: Job, say: object) -> RungFacts:
+        losses = (6.0, 5.5 if job.rung == "lean" else 5.0)
+        return RungFacts(rung=job.rung, optimizer=job.training.recipe.optimizer, losses=losses)
+
+    monkeypatch.setattr("benchmarks.rungs.measure_apart", given)
+    found = checks.rungs(cpu())
+    assert not found["passed"] and "lean with muon" in found["cause"] and "streamed" not in found["cause"]
+    assert found["rungs"][1]["loss_gap"] == pytest.approx(0.1)
 
 
 @LONG
