@@ -6,12 +6,12 @@ from unittest.mock import patch
 
 import msgspec
 import torch
-from peers.training.streamed.copies import Copies, Upload
 from torch import Tensor
 
 from benchmarks.stepping import seconds_of
 from peers.machine.accelerator import Device
 from peers.machine.device import cause_of
+from peers.training.streamed.copies import Copies, Upload
 
 _MOST_BYTES = 2**28
 _MEASURED_S = 0.3

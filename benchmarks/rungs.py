@@ -10,24 +10,24 @@ import sys
 import threading
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, nullcontext
-from typing import Any, cast
+from typing import Any
 
 import msgspec
 import psutil
 import torch
 from msgspec.structs import replace
-from peers.training.streamed.accumulator import StreamedAccumulator
 
 from benchmarks import process_group
 from benchmarks.copies import without_copies, without_pinning
 from benchmarks.machine import available_memory_bytes
 from benchmarks.stepping import BOUNDARY, documents, limit_memory, reset_peak, seconds_of
-from peers.machine.accelerator import Choice, Device, Rung
+from peers.machine.accelerator import Device, Rung
 from peers.machine.device import NoMemoryError, peak_bytes, probe
 from peers.machine.needs import DRIVER_BYTES, Choices, Needs, needs_of
 from peers.models.model import build
 from peers.models.weights import weightless
 from peers.training.step import InnerStep, StepOptions, model_for
+from peers.training.streamed.accumulator import StreamedAccumulator
 from swarm.charter.manifest import Charter, Founders, Genesis, Model, RunTable, Training
 from swarm.vector import corrected
 
@@ -205,7 +205,7 @@ def _host_bytes() -> int:
 
 def main() -> None:
     job = msgspec.json.decode(sys.stdin.buffer.read(), type=Job)
-    device = probe(cast(Choice, job.kind))
+    device = probe(job.kind)
     limit_memory(device)
     print(msgspec.json.encode(measure(job, device)).decode(), flush=True)
 

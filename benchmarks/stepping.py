@@ -1,4 +1,4 @@
-"""What the benches of the trainer's step share: its tokens, its clock, and its limit on memory."""
+"""Makes tokens for the benches of the trainer's step, times their work, and limits their memory."""
 
 import resource
 from collections.abc import Callable

@@ -19,9 +19,10 @@ from benchmarks.train_report import with_spread
 from peers.machine.needs import DRIVER_BYTES, Choices, needs_of
 from peers.terminal.figures import in_bytes
 from tests.lab.adapter_memory import cases as adapter_cases
+from tests.lab.gpu import predicted as speeds
 from tests.lab.race.verdict import PATCHED
 from tests.lab.sizes import tables as size_tables
-from tests.lab.sizes.rows import FRAGMENTS, ROWS
+from tests.lab.sizes.rows import FRAGMENTS, LENGTH, MODELS, ROWS
 
 ROOT = Path(__file__).parents[1]
 RESULTS = ROOT / "benchmarks/results"
@@ -465,6 +466,21 @@ def factors() -> Rows:
         f"rank {made['rank']}, rate {made['rate']:g}, {made['steps']} steps of {made['batch']} conversations a member"
     )
     yield f"Nats an answer token; {before:.3f} before. Simulated with {sizes}. Source: {_origin(name)}."
+
+
+def rung_speeds() -> Rows:
+    yield "model", "rung", "operations a step", "GB over PCIe", "predicted seconds", "predicted tokens/s"
+    for row in (MODELS[name] for name in ("Llama-3.2-1B", "Llama-3.2-3B", "Llama-2-7B")):
+        for rung, step in (
+            ("float32 or lean", speeds.resident(row, computes_twice=False)),
+            ("the same with activation checkpointing", speeds.resident(row, computes_twice=True)),
+            ("streamed", speeds.streamed(row)),
+        ):
+            work = f"{step.operations / 1e15:.2f} x 10¹⁵", f"{step.copied_bytes / 1e9:.0f}", f"{step.seconds:.0f}"
+            yield row.like, rung, *work, f"{round(speeds.SEQUENCES * LENGTH / step.seconds, -1):,.0f}"
+    tflops, gb_s = speeds.OPERATIONS_PER_S / 1e12, speeds.COPIED_BYTES_PER_S / 1e9
+    yield f"The card is assumed to compute {tflops:.0f} TFLOP/s, and to copy {gb_s:.0f} GB/s."
+    yield f"A step has {speeds.SEQUENCES} sequences of {LENGTH:,} tokens, and a passage has {speeds.IN_A_PASSAGE}."
 
 
 def adapter_cards() -> Rows:

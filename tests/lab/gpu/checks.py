@@ -10,13 +10,13 @@ import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, cast, get_args
+from typing import Any, get_args
 
 import msgspec
 import torch
 from msgspec.structs import replace
 
-from peers.machine.accelerator import Choice, Device, Rung
+from peers.machine.accelerator import Device, Rung
 from peers.machine.device import DTYPES, peak_bytes, probe, release_memory, wait_for
 from peers.machine.discovery import LIMIT_S, find
 from swarm.charter.manifest import Training
@@ -350,7 +350,7 @@ def _driver() -> str:
 
 
 def main() -> None:
-    name, choice = sys.argv[1], cast(Choice, sys.argv[2])
+    name, choice = sys.argv[1], sys.argv[2]
     try:
         found = find(choice) if name == CHECKS[0].name else probe(choice)  # the first one says why none starts
     except DeviceError as error:

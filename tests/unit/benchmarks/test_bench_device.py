@@ -85,8 +85,9 @@ def test_what_runs_out_of_memory_is_an_entry_and_the_rest_is_measured(monkeypatc
     assert all(parameter.grad is None for parameter in model.parameters())
 
 
-def test_a_rung_that_the_machine_has_no_memory_for_is_not_begun() -> None:
-    config = PILOT_MODEL | {"num_hidden_layers": 2, "hidden_size": 2**18, "intermediate_size": 2**20}
+def test_a_rung_that_the_machine_has_no_memory_for_is_not_begun(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rungs, "available_memory_bytes", lambda: 10**9)
+    config = PILOT_MODEL | {"num_hidden_layers": 24, "hidden_size": 4096, "intermediate_size": 11008}
     found = rungs.measure(rungs.Job(kind="cpu", config_json=json.dumps(config), training=TRAINING, rung="lean"), CPU)
     assert "GB of the machine's memory" in found.cause
     assert device_report._rung(found) == [f"lean rung, adamw: does not run here ({found.cause})"]
