@@ -36,6 +36,9 @@ from swarm.state.resume import leaves_of_zero, outer_zeros, read_state_zero
 from swarm.state.run import Run
 from swarm.state.store import Store
 
+_SLOW_ELEMENTS = 10**8
+"""From this size on, taking state 0 in lasts seconds."""
+
 
 class Papers:
     """One peer's charter and passport. Every refusal is an error whose message says what a person must mend."""
@@ -158,6 +161,8 @@ async def adopt_state_zero(config: NodeConfig, run: Run, store: Store, say: Call
     # In threads: gigabytes are read and hashed, and others may wait for this peer's answers.
     await asyncio.to_thread(model_files.unpack, path, run.charter.model.files_digest, state)
     base_N = None if store.snapshots() else await asyncio.to_thread(read_state_zero, path)
+    if base_N is not None and base_N.size >= _SLOW_ELEMENTS:
+        say(f"checking and copying the model of round 0 ({4e-9 * base_N.size:.1f} GB)")
     if base_N is not None and await asyncio.to_thread(leaves_of_zero, run, base_N):
         await store.save_snapshot(0, (base_N, *outer_zeros(run)))
     elif base_N is not None:

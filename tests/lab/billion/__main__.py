@@ -42,6 +42,7 @@ _LIMIT_S = 900.0
 """For each stage."""
 _LEAST_FREE_BYTES = 10**9
 """With less free memory or disk the lab ends itself. Otherwise the kernel would kill some process."""
+_LARGE_BYTES = 5 * 10**8
 _VOCABULARY = 32_000
 _LOADS = """
 import sys, torch, transformers
@@ -125,8 +126,11 @@ class Lab:
             self._peers.remove(peer)
             peer.process.send_signal(signal.SIGINT)
             self._to_the_end(peer)
-        for name in ("snapshots", "shared-base"):  # the export needs their room
-            shutil.rmtree(peer.state / name)
+        say(peer.stdout + peer.stderr)
+        for path in peer.state.rglob("*"):  # the export needs their room
+            if path.is_file() and path.stat().st_size > _LARGE_BYTES:
+                say(f"it has left {path.relative_to(peer.state)}, {path.stat().st_size / 1e9:.2f} GB")
+                path.unlink()
         return peer
 
     def export(self, invite: str) -> tuple[dict[str, Any], int, float]:
