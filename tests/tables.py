@@ -565,6 +565,14 @@ def merge_memory() -> Rows:
         yield each["layers"], f"{each['parameters'] / 1e9:.1f} B", *sizes
 
 
+def small_card() -> Rows:
+    found = _read(name := "rungs/simulated-device.json")
+    yield "weights in bf16", "memory of the card", "rung", "training loss in each round"
+    sizes = (in_bytes(found[key]) for key in ("weights_bytes", "card_bytes"))
+    yield *sizes, found["rung"], ", ".join(f"{loss:.2f}" for loss in found["losses"])
+    yield f"Source: {_origin(name)}."
+
+
 def founding_memory() -> Rows:
     found = _read(name := "rungs/founding.json")
     yield "command", "peak memory", "CPU time"
