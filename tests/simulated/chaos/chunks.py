@@ -8,6 +8,9 @@ from swarm.state.chunk_stores import ChunkStores, Kind
 from swarm.state.placement import IN_MEMORY, Placement
 from swarm.vector.chunk_store import ChunkStore
 
+_SPOILED_BYTES = 4096
+"""Of each freed slot. Filling large slots would count as a pause of the peer."""
+
 
 class StrictStore(ChunkStore):
     forgotten = 0
@@ -21,7 +24,7 @@ class StrictStore(ChunkStore):
         before = len(self._spare)
         super()._give_back(table)
         for slot in self._spare[before:]:
-            with self.slots.writing(slot, self.slots.slot_bytes) as data:
+            with self.slots.writing(slot, min(_SPOILED_BYTES, self.slots.slot_bytes)) as data:
                 data[:] = 0xFF
 
 
