@@ -444,7 +444,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         if base.keeps and has_begun and self._gradient_N is None:
             changed = self._fragments.changed(self._round, base.round - 1)
             self._inner_steps.follow(self._base_N, changed)
-            self._ranks.copy(place.tensor for place in self._copied)
+            self._ranks.copy(tensor for place in self._copied for tensor in place.tensors)
         else:
             self._inner_steps.begin(self._base_N)
             put(self._base_N, () if self._ranks.is_first else self._copied)

@@ -87,6 +87,12 @@ class Place:
         """Whether the tensor has a correction now (`swarm.vector.corrected`)."""
         return corrected.correction_of(self.whole) is not None
 
+    @property
+    def tensors(self) -> tuple[torch.Tensor, ...]:
+        """The local data, and its correction if it has one."""
+        correction = corrected.correction_of(self.whole)
+        return (self.tensor,) if correction is None else (self.tensor, correction)
+
     def as_held(self, values_n: Vector) -> Vector:
         """Float32 values as this tensor would hold them."""
         if self.is_corrected:

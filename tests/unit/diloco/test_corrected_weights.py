@@ -1,18 +1,24 @@
 """Updates of bfloat16 weights with a correction: rounding is never an update, and no step is lost or counted twice."""
 
+from collections.abc import Iterable
+
 import numpy as np
 import pytest
 import torch
 from torch import nn
 
+from swarm.charter.manifest import Training
 from swarm.diloco.inner_steps import InnerSteps
 from swarm.diloco.looking import holding
+from swarm.diloco.optimizer import SwarmOptimizer
+from swarm.diloco.ranks import Ranks
+from swarm.node.messages import Base
 from swarm.vector import corrected
 from swarm.vector.flatten import named_parameters, places
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid, Vector
 from swarm.vector.stored import StoredVector
-from tests.unit.diloco.fake_node import vector_of
+from tests.unit.diloco.fake_node import FakeNode, vector_of
 
 ELEMENTS = 60 * 50 + 50
 GRID = Grid(ELEMENTS, 256)
@@ -84,3 +90,36 @@ def test_a_base_is_scored_without_a_trace_in_the_weights(has_gradients: bool) ->
     with holding(model, places(named_parameters(model)), np.full(ELEMENTS, 0.5, np.float32)):
         assert (model.weight == 0.5).all() and (model.bias == 0.5).all()
     assert np.array_equal(vector_of(model), before_N)
+
+
+class OneAfterTheOther(Ranks):
+    """Two ranks in one process: the first one runs to its end, and leaves its broadcasts in `sent`."""
+
+    def __init__(self, number: int, sent: list[torch.Tensor]) -> None:
+        super().__init__(number, 2)
+        self._sent = sent
+
+    def copy(self, tensors: Iterable[torch.Tensor], source: int = 0) -> None:
+        for tensor in tensors:
+            if self.is_first:
+                self._sent.append(tensor.clone())
+            else:
+                tensor.copy_(self._sent.pop(0))
+
+
+def test_replicas_have_the_same_corrections_after_a_base_under_their_steps() -> None:
+    first_N, second_N = np.random.default_rng(0).normal(0, 0.02, (2, ELEMENTS)).astype(np.float32)
+    sent, held = list[torch.Tensor](), list[Vector]()
+    for number in range(2):
+        model, node = correct(nn.Linear(60, 50)), FakeNode(ELEMENTS)
+        node.give_base(1, first_N)
+        inner, ranks = torch.optim.SGD(model.parameters()), OneAfterTheOther(number, sent)
+        optimizer = SwarmOptimizer(model, inner, node.trainer, node.shared, Training(inner_steps=9), ranks=ranks)
+        move(model, np.full(ELEMENTS, RATE, np.float32))
+        node.put(second_N)
+        node.send(Base(2, keeps=True))
+        optimizer.count_step()
+        held.append(vector_of(model))
+        node.close()
+    assert np.allclose(held[0], second_N - RATE, rtol=0, atol=RATE / 10)
+    assert np.array_equal(held[0], held[1])
