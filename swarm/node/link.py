@@ -140,6 +140,8 @@ class NodeEnd:
         self._score: asyncio.Future[Losses | None] | None = None
         self._given: list[StoredVector] = []
         """Pins of the newest base, and of older ones that the trainer may still follow from."""
+        self._is_base_last = False
+        """Whether a base went out after the last `Release`. The answer to that then comes before it is followed."""
         self._is_free = asyncio.Event()
         """Set while the trainer makes no step for a base."""
         self._is_free.set()
@@ -206,8 +208,9 @@ class NodeEnd:
                 case Released():
                     self._releases = max(0, self._releases - 1)
                     if not self._releases:
-                        self._drop_older_bases()  # a trainer that waits for memory reports nothing else
                         self._is_free.set()
+                        if not self._is_base_last:
+                            self._drop_older_bases()  # a trainer that waits for memory reports nothing else
                 case Scored(number, loss, has_diverged, pieces) if number == self._asked:
                     if self._score is not None and not self._score.done():
                         self._score.set_result(math.inf if has_diverged else pieces or loss)
@@ -253,6 +256,7 @@ class NodeEnd:
 
     async def _give(self, order: Base | Stop, base_N: Readable) -> None:
         self._given.append(given := await self._share(base_N))
+        self._is_base_last = True
         self._is_free.clear()
         self._control.grant()
         self._write(msgspec.structs.replace(order, table=given.version.table))
@@ -277,6 +281,7 @@ class NodeEnd:
             self._giving.add_done_callback(lambda _: self.pause())  # behind the base
             return
         self._is_free.clear()
+        self._is_base_last = False
         self._releases += 1
         self._write(Release())
 

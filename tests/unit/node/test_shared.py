@@ -68,3 +68,30 @@ def test_a_trainer_that_makes_no_step_holds_only_the_newest_base() -> None:
         await listening
 
     asyncio.run(main())
+
+
+def test_a_pause_just_before_a_base_leaves_the_trainer_the_one_that_it_follows_from() -> None:
+    """A peer that falls behind pauses its trainer at any time, and then writes the missed rounds into free slots."""
+
+    async def main() -> None:
+        ours, theirs = socket.socketpair()
+        trainer, head, heard = TrainerEnd(theirs), zero_head(Run(small_charter())), asyncio.Queue[object]()
+        shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
+        end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", heard.put_nowait)
+        listening = asyncio.create_task(end.listen())
+        trainer.await_charter()
+        end.begin(head)
+        first = await asyncio.to_thread(trainer.receive)
+        assert isinstance(first, Base)
+        end.pause()
+        end.begin(head, keeps=True)
+        assert await asyncio.to_thread(trainer.receive) == Release()
+        assert isinstance(await asyncio.to_thread(trainer.receive), Base)
+        trainer.send(Released())
+        await heard.get()
+        with StoredVector.of(shared.grid, np.ones(head.base_N.size, np.float32), shared.bases):
+            assert np.array_equal(shared.base(first.table)[:], head.base_N[:])
+        theirs.close()
+        await listening
+
+    asyncio.run(main())
