@@ -84,6 +84,7 @@ class Swarm:
         self.run_id = signing.run_id(self.charter)
         self._score: Callable[[torch.nn.Module], float] | None = None
         self._optimizer: SwarmOptimizer | None = None
+        self._has_left = False
         self._happened: list[AnyEvent] = []
         """Events that were read during a wait or at the end, for the next call of `events`."""
         self._interrupts = Interrupts(self._end_after_the_step)
@@ -112,6 +113,8 @@ class Swarm:
         from swarm.diloco.sketch import SKETCH_NAME, check_frozen
         from swarm.node.shared import SharedVectors
 
+        if self._has_left:
+            raise NetworkError("this loop has left the run: call run.wrap inside `with swarm.join(...)`")
         if self._ranks.count > 1 and not is_kept_together(model):
             raise ModelError(
                 f"{self._ranks.count} ranks would train {self._ranks.count} models: put the model into "
@@ -207,6 +210,7 @@ class Swarm:
 
     def close(self) -> None:
         """Leaves the swarm; the node saves its state first."""
+        self._has_left = True
         self._node.close()
 
     def __enter__(self) -> Self:

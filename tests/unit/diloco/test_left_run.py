@@ -1,0 +1,24 @@
+"""A run that was left has given up its shared vectors, whose descriptors may name other files by then."""
+
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+from swarm.diloco.library import Swarm
+from swarm.errors import NetworkError
+from swarm.node.config import NodeConfig
+from swarm.node.spawn import NodeProcess
+from tests.simulation import make_charter
+from tests.unit.charter.samples import signed_charter
+
+
+def test_a_model_that_is_wrapped_too_late_is_told_so(tmp_path: Path) -> None:
+    model = nn.Linear(2, 2)
+    node = NodeProcess(NodeConfig(join=(), state=str(tmp_path), listen=("/ip4/127.0.0.1/tcp/0",)))
+    node.kill()
+    run = Swarm(node, signed_charter(make_charter(2)))
+    run.close()
+    with pytest.raises(NetworkError, match="has left the run"):
+        run.wrap(model, torch.optim.SGD(model.parameters()))
