@@ -55,7 +55,7 @@ from swarm.state.history import History
 from swarm.state.memory_store import MemoryStore
 from swarm.state.placement import IN_MEMORY
 from swarm.state.records import Decided
-from swarm.state.resume import state_zero
+from swarm.state.resume import leaves_of_zero, outer_zeros
 from swarm.state.run import Run
 from swarm.vector.digest import state_digest
 from swarm.vector.fragments import Fragments
@@ -321,9 +321,9 @@ class Simulation:
         peer = self._machine(number)
         ledger = ledger or Ledger(None, lambda: 0.0)
         if number < len(self.charter.genesis.peers) and not peer.store.snapshots():
-            head = state_zero(self.run_info, self.base_zero())
-            assert head is not None
-            await peer.store.save_snapshot(0, (head.base_N, *head.outer_VN))
+            base_N = self.base_zero()
+            assert leaves_of_zero(self.run_info, base_N)
+            await peer.store.save_snapshot(0, (base_N, *outer_zeros(self.run_info)))
         expires_s = CREATED_S + expires_in_s
         is_volunteer = self.charter.quorum.kind == "committee" and number >= len(self.charter.genesis.peers)
         if self.charter.members and not is_volunteer:

@@ -56,15 +56,6 @@ def read_state_zero(path: Path) -> FileVector | None:
         raise StateError(f"{path} is not a state 0 file: {error}") from None
 
 
-def state_zero(run: Run, base_N: Readable, chunks: ChunkStores | None = None) -> Head | None:
-    """State 0 from its base, or None if it is not the one in the charter. The base is copied into `chunks`."""
-    leaves, grid, chunks = leaves_of_zero(run, base_N), run.fragments.whole, chunks or ChunkStores()
-    if leaves is None:
-        return None
-    base = StoredVector.of(grid, base_N, chunks.of_vector(grid, 0))
-    return Head.at(Mark.genesis(run), (base, *outer_zeros(run, chunks)), leaves)
-
-
 def leaves_of_zero(run: Run, base_N: Readable) -> tuple[bytes, ...] | None:
     """The Merkle leaves of state 0, or None if this is not the base in the charter. Nothing is copied."""
     if not _fits(run, base_N):

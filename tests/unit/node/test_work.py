@@ -37,12 +37,12 @@ from swarm.round.outcome import Offer
 from swarm.state.head import Head
 from swarm.state.memory_store import MemoryStore
 from swarm.state.residual import Residual
-from swarm.state.resume import state_zero
 from swarm.state.rulebook import Rulebook
 from swarm.state.run import Run
 from swarm.state.shelf import Shelf
 from swarm.vector.kept import slot_bytes
-from tests.simulation import base_zero, make_charter, peer_identity
+from tests.simulation import make_charter, peer_identity
+from tests.unit.state.samples import zero_head
 from tests.unit.vector.test_kept import full_store
 
 ME = peer_identity(0).peer_id
@@ -106,9 +106,7 @@ class Stage:
     ) -> None:
         training = Training(late=late, target_tokens=target_tokens)
         self.run = Run(msgspec.structs.replace(make_charter(2, elements=N, chunk_elements=256), training=training))
-        head = state_zero(self.run, base_zero(N))
-        assert head is not None
-        self._head = head
+        self._head = zero_head(self.run)
         self.trainer = Stepper()
         self.residual = Residual(self.run.fragments)
         self.late: list[events.UpdateLate] = []

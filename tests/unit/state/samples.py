@@ -14,12 +14,14 @@ from swarm.charter.manifest import Charter
 from swarm.charter.passport import issue
 from swarm.identity.key import Identity
 from swarm.net import wire
+from swarm.state.chain import Mark
 from swarm.state.head import Head, foresee, head_after
 from swarm.state.records import Record, Value, value_digest, verify_record
-from swarm.state.resume import state_zero
+from swarm.state.resume import leaves_of_zero, outer_zeros
 from swarm.state.roster import Roster, read_roster, result_digest
 from swarm.state.run import Run
 from swarm.state.store import Store
+from swarm.vector.stored import StoredVector
 from tests.simulation import CREATED_S, MEMBER_KEYS, base_zero, make_charter, peer_identity
 
 ELEMENTS = 700
@@ -34,9 +36,10 @@ def small_charter(genesis: int = 3, *, witnesses: int = 0) -> Charter:
 
 
 def zero_head(run: Run) -> Head:
-    head = state_zero(run, base_zero(run.charter.model.parameters))
-    assert head is not None
-    return head
+    base_N = StoredVector.of(run.fragments.whole, base_zero(run.charter.model.parameters))
+    leaves = leaves_of_zero(run, base_N)
+    assert leaves is not None
+    return Head.at(Mark.genesis(run), (base_N, *outer_zeros(run)), leaves)
 
 
 def passport_of(run: Run, identity: Identity, *, member: int = 0, jurisdiction: str = "DE") -> bytes:

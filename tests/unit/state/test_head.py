@@ -14,7 +14,7 @@ from swarm.errors import StateError
 from swarm.state.chunk_stores import ChunkStores
 from swarm.state.head import Head, foresee, replay_round
 from swarm.state.placement import IN_FILES, IN_MEMORY, Placement
-from swarm.state.resume import resume, state_zero
+from swarm.state.resume import resume
 from swarm.state.run import Run
 from swarm.state.store import DiskStore
 from swarm.vector import slots
@@ -135,7 +135,8 @@ def test_only_an_unreadable_checkpoint_is_set_aside(
 
 def test_zeros_take_no_room_and_negative_zeros_stay() -> None:
     chunks = ChunkStores()
-    with state_zero(RUN, CHAIN[0].before.base_N, chunks) as head:
+    zero = CHAIN[0].before
+    with Head.at(zero.mark, asyncio.run(chunks.take_in(RUN.grid, zero.vectors))) as head:
         assert digest(head) == head.state_digest and taken_slots(chunks) == RUN.grid.chunks
     values_N = np.array([0.0, 0.0, 0.0, -0.0], np.float32)
     stored = StoredVector.of(Grid(4, 2), values_N)

@@ -10,11 +10,12 @@ from swarm.net import wire
 from swarm.state.head import Head
 from swarm.state.memory_store import MemoryStore
 from swarm.state.records import Record
-from swarm.state.resume import resume, state_zero
+from swarm.state.resume import leaves_of_zero, resume
 from swarm.state.run import Run
 from swarm.state.store import DiskStore, Store
+from swarm.vector.digest import root_of_state
 from tests.simulation import base_zero, make_charter
-from tests.unit.state.samples import ELEMENTS, keep, make_chain, small_charter, zero_head
+from tests.unit.state.samples import ELEMENTS, keep, make_chain, small_charter
 
 RUN = Run(small_charter())
 CHAIN = make_chain(RUN, 3)
@@ -147,8 +148,8 @@ def test_the_state_of_another_charter_is_not_taken() -> None:
 
 def test_state_zero_is_the_charters_and_no_other() -> None:
     base_N = base_zero(ELEMENTS)
-    assert_is(state_zero(RUN, base_N), zero_head(RUN))
+    assert root_of_state(leaves_of_zero(RUN, base_N) or ()).hex() == RUN.charter.model.state_digest
     bent_N = base_N.copy()
     bent_N[5] = np.nextafter(bent_N[5], np.float32(9))
     for wrong in (bent_N, base_N[:-1], base_N.astype(np.float64), base_N.reshape(1, -1)):
-        assert state_zero(RUN, wrong) is None
+        assert leaves_of_zero(RUN, wrong) is None
