@@ -139,7 +139,7 @@ proxy: setup #: peers whose only way out is squid, to port 443, beside dialable 
 billion: setup #: 1 B parameters are founded, trained in 10 GB beside a server with 2 GB, and exported (40 GB of disk)
 	$(BIN)/python -m tests.lab.billion --out benchmarks/results/rungs/billion.json
 
-rung_sizes: setup #: open models on the lean and streamed rungs by torch's memory tracker (four minutes)
+rung_sizes: setup #: open models on the lean and streamed rungs by torch's memory tracker (seven minutes)
 	$(BIN)/python -m tests.lab.sizes.rungs --out benchmarks/results/rungs/sizes.json
 
 sizes: setup #: predicted GPU memory in float32 beside torch's memory tracker, on fake tensors (a minute)
