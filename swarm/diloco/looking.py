@@ -25,10 +25,8 @@ def holding(model: nn.Module, weights: Sequence[Place], base_N: Readable) -> Gen
 
 
 def _put_aside(place: Place) -> Tensor:
-    """A copy on the CPU: an accelerator may have no room for the model twice."""
     gradient = place.whole.grad if place.is_corrected else None
-    if gradient is not None and gradient.device.type == "cpu" and gradient.dtype == place.tensor.dtype:
-        # Nor has a host that holds a streamed model. Only the built-in trainer has corrections, and it begins each
-        # step with new gradients.
+    if gradient is not None and gradient.dtype == place.tensor.dtype:
+        # This takes no memory. Only the built-in trainer has corrections, and it begins each step with new gradients.
         return gradient.copy_(place.tensor)
-    return place.tensor.to("cpu", copy=True)
+    return place.tensor.to("cpu", copy=True)  # an accelerator may have no room for the model twice
