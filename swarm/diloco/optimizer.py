@@ -12,6 +12,7 @@ on at once, and takes the new base under its steps later. Only floating-point pa
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from statistics import mean
 from typing import Any, SupportsFloat, TypeVar
 
@@ -26,7 +27,7 @@ from swarm.diloco.looking import holding
 from swarm.diloco.parameters import forget_gathered, shared_parameters
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.diloco.token_count import TokenCount
-from swarm.errors import ModelError
+from swarm.errors import ModelError, NetworkError
 from swarm.node.link import TrainerEnd
 from swarm.node.messages import (
     Base,
@@ -244,7 +245,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         if self._gradient_N is not None:
             self._accumulate(self._gradient_N)
         self._count_tokens()
-        self._show_progress()
+        with suppress(NetworkError):  # a node may have said `Stop` and ended during a long step; else `poll` raises
+            self._show_progress()
         while not self.is_finished and (message := self._end.poll()) is not None:
             self._hear(message)
         self._hand_over_if_due()

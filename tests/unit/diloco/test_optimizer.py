@@ -295,6 +295,20 @@ def test_a_dead_node_is_a_network_error_with_a_sentence(model: nn.Module, node: 
         train(model, optimizer, 1000)
 
 
+def test_a_node_that_stops_and_ends_during_a_long_step_leaves_its_last_base(
+    model: nn.Module, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("swarm.diloco.optimizer._REPORT_EVERY_S", 0.0)
+    final_N = np.full(node.elements, 0.3, np.float32)
+    node.give_base(5, np.zeros_like(final_N))
+    optimizer = node.wrap(model, adamw(model), DILOCO)
+    node.stop(final_N, 4)
+    node.die()
+    train(model, optimizer, 1)
+    assert (optimizer.is_finished, optimizer.final_round) == (True, 4)
+    np.testing.assert_array_equal(vector_of(model), final_N)
+
+
 def test_a_scheduler_changes_the_inner_rate(model: nn.Module, node: FakeNode) -> None:
     with Script(lambda: rounds(node, vector_of(model), 2, halve)):
         inner = adamw(model)
