@@ -649,7 +649,7 @@ def billion() -> Rows:
         f"{document['fragments']} fragments. The trainer took the {document['rung']} rung."
     )
     stages = "; ".join(f"{stage} {seconds:.0f}" for stage, seconds in document["seconds"].items())
-    yield f"Seconds of the stages, beside other work on the machine: {stages}."
+    yield f"Seconds of the stages: {stages}."
     yield f"Source: {_origin(name)}."
 
 
