@@ -26,6 +26,7 @@ from swarm.diloco.inner_steps import InnerSteps
 from swarm.diloco.looking import holding
 from swarm.diloco.parameters import forget_gathered, shared_parameters
 from swarm.diloco.ranks import ALONE, Ranks
+from swarm.diloco.replicas import copy_from_first
 from swarm.diloco.token_count import TokenCount
 from swarm.errors import ModelError, NetworkError
 from swarm.node.link import TrainerEnd
@@ -446,7 +447,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         if base.keeps and has_begun and self._gradient_N is None:
             changed = self._fragments.changed(self._round, base.round - 1)
             self._inner_steps.follow(self._base_N, changed)
-            self._ranks.copy(tensor for place in self._copied for tensor in place.tensors)
+            copy_from_first(self._copied, self._ranks)
         else:
             self._inner_steps.begin(self._base_N)
             put(self._base_N, () if self._ranks.is_first else self._copied)

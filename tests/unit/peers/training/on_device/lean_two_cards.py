@@ -1,6 +1,7 @@
 """The lean rung on two ranks. Both run every case."""
 
 import json
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,10 @@ from peers.models.model import build
 from peers.training.inner_state import InnerState
 from peers.training.sharded_state import InnerParts
 from peers.training.step import InnerStep, StepOptions
+from swarm.diloco.optimizer import SwarmOptimizer
+from swarm.node.messages import Base
+from swarm.vector import corrected
+from tests.unit.diloco.fake_node import FakeNode, vector_of
 from tests.unit.peers.training.lean.common import distance, first_moments_of, training_with, weights_of
 from tests.unit.peers.training.on_device.common import MODEL, TRAINING, failing, flat, step_on
 from tests.unit.peers.training.on_device.two_cards import CARDS, OURS_BL, PARTS, RANKS, on_second
@@ -56,3 +61,24 @@ def test_states_go_from_lean_replicas_to_parts_and_back(tmp_path: Path) -> None:
     assert "goes on from round 4" in InnerState(folder, again.model, again.inner, "these", RANKS).begins
     assert distance(first_moments_of(again.model, again.inner), right) < 0.02 and is_same_on_both(again)
     assert {int(state["step"]) for state in again.inner.state.values()} == {1}
+
+
+def test_replicas_take_a_new_base_in_the_middle_of_a_step_down() -> None:
+    """A step down that ran out of memory has not come equally far on all ranks."""
+    training = training_with("adamw", batch_size=4, inner_steps=4)
+    step = lean_step(training)
+    base_N, weight = vector_of(step.model), step.model.lm_head.weight
+    with closing(FakeNode(base_N.size)) as node:  # each rank hears the same
+        node.give_base(1, base_N)
+        optimizer = SwarmOptimizer(step.model, step.inner, node.trainer, node.shared, training, ranks=RANKS)
+        step(OURS_BL)
+        optimizer.count_step()
+        stepped_N = vector_of(step.model)
+        if not RANKS.is_first:
+            weight.data = corrected.values(weight).view(weight.shape).to(weight.device)
+            corrected.attach(weight, None)
+        node.put(1.1 * base_N)
+        node.send(Base(2, keeps=True))
+        optimizer.idle(1.0)
+    assert vector_of(step.model) == pytest.approx(stepped_N + 0.1 * base_N, abs=1e-5)
+    assert len(set(RANKS.gather(vector_of(step.model).tobytes()))) == 1
