@@ -51,14 +51,14 @@ def attach(parameter: Tensor, correction: Tensor | None) -> None:
 
 
 def values(parameter: Tensor, part: slice = slice(None)) -> Tensor:
-    """Some of a corrected parameter's flattened weights, as a new float32 tensor on its device."""
+    """Some of a corrected parameter's flattened weights, as a new float32 tensor on the CPU: its device may be full."""
     correction = correction_of(parameter)
     assert correction is not None
-    return join(parameter.detach().view(-1)[part], correction.view(-1)[part])
+    return join(parameter.detach().view(-1)[part].cpu(), correction.view(-1)[part].cpu())
 
 
 def assign(parameter: Tensor, new: Tensor, part: slice = slice(None)) -> None:
-    """Sets some of a corrected parameter's flattened weights from flat float32 values on any device."""
+    """Sets some of a corrected parameter's flattened weights from flat float32 values, and computes where those lie."""
     correction = correction_of(parameter)
     assert correction is not None
     weights, rest = split(new)

@@ -215,7 +215,7 @@ def write_pieces(pieces: Iterable[tuple[Piece, Vector]]) -> None:
         for piece, values_n in pieces:
             source = _as_tensor(values_n)
             if piece.place.is_corrected:
-                corrected.assign(piece.place.whole, source.to(piece.place.tensor.device), piece.inside)
+                corrected.assign(piece.place.whole, source, piece.inside)
             elif _travels(piece.place):
                 yield piece.tensor, source
             else:
@@ -242,9 +242,9 @@ def _as_tensor(values_n: Vector) -> torch.Tensor:
 
 
 def _travels(place: Place) -> bool:
-    """Whether a plain tensor lies on an accelerator, in one piece."""
+    """Whether a float32 tensor lies on an accelerator, in one piece. Other types would be converted in its memory."""
     tensor = place.tensor
-    return tensor.device.type != "cpu" and tensor.is_contiguous() and not place.is_corrected
+    return tensor.device.type != "cpu" and tensor.is_contiguous() and tensor.dtype == torch.float32
 
 
 def check_length(named: Mapping[str, torch.Tensor], vector_N: Readable) -> None:

@@ -162,6 +162,8 @@ def _note_kernel(tensor: Any) -> None:
 def _copy(source: Tensor, target: Tensor, non_blocking: bool = False) -> Tensor:
     read, written = (_host(each) if each.device.type == KIND else each.detach() for each in (source, target))
     stream, on_card = Stream.current, target if target.device.type == KIND else source
+    if non_blocking and source.device != target.device and source.dtype != target.dtype:
+        _Allocation(torch.UntypedStorage(on_card.nbytes))  # CUDA converts on the card then, in a temporary tensor
     if source.device == target.device:
         written.copy_(read)
         _note_kernel(target)

@@ -4,6 +4,7 @@ import json
 from collections.abc import Iterator
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 from simulated_device import kernels
@@ -16,6 +17,10 @@ from peers.training.inner_optimizer import inner_optimizer, make_states
 from peers.training.lean import make_lean, pieces
 from peers.training.lean.convert import step_down
 from peers.training.step import InnerStep, StepOptions
+from swarm.diloco.inner_steps import InnerSteps
+from swarm.diloco.looking import holding
+from swarm.vector.flatten import named_parameters, places
+from tests.unit.diloco.fake_node import vector_of
 from tests.unit.peers.training.lean.common import (
     LLAMA,
     distance,
@@ -56,7 +61,7 @@ def test_a_lean_step_is_that_of_the_cpu(optimizer: str, precision: str) -> None:
 def test_tensors_in_host_memory_get_the_same_step_through_little_memory(
     optimizer: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pieces, "MOST_ELEMENTS", 4096)
+    monkeypatch.setattr(pieces, "MOST_ELEMENTS", 8192)  # smaller pieces would get more than their share of staging
     found: list[torch.Tensor] = []
     for home in ("cpu", "sim"):
         model = build(json.dumps(LLAMA))
@@ -64,7 +69,7 @@ def test_tensors_in_host_memory_get_the_same_step_through_little_memory(
         inner = inner_optimizer(model, training_with(optimizer), device=CARD)
         step_randomly(model, inner, 0)
         if home == "cpu" and optimizer == "adamw":
-            assert 0 < extra_bytes(inner.step) <= pieces.SCRATCH_BYTES * 4096
+            assert 0 < extra_bytes(inner.step) <= pieces.SCRATCH_BYTES * 8192
         else:
             inner.step()
         found += [weights_of(model), inner.gradient_norm().cpu()]  # pyright: ignore[reportAttributeAccessIssue]
@@ -106,3 +111,15 @@ def test_a_full_card_steps_down_to_lean_and_then_to_the_host() -> None:
     inner = step_down(model, inner, again, "cpu")
     assert lean_bytes - DRIVER.used_bytes > 5 * model.num_parameters()
     assert distance(weights_of(model), weights) < 2**-16 and distance(first_moments_of(model, inner), moments) < 0.02
+
+
+def test_a_trainer_that_waits_on_a_full_card_follows_the_run() -> None:
+    model = lean_step(CARD, "adamw", "bf16").model
+    weights, before_N = places(named_parameters(model)), vector_of(model)
+    steps, update_N = InnerSteps(weights, before_N), np.ones_like(before_N)
+    leave(0)
+    steps.take_update(0, update_N, goes_on=True)
+    steps.follow(2 * before_N, [0])
+    with holding(model, weights, before_N):
+        pass
+    assert not update_N.any() and np.array_equal(vector_of(model), 2 * before_N)
