@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from peers.machine import trainer_memory
 from peers.machine.accelerator import Form, Rung
 from peers.machine.choices import Choices, Holding, ranks_of, shared_sequences
+from peers.machine.step_memory import shape_of
 from peers.machine.trainer_memory import DRIVER_BYTES, Taken, cpu_micro_batch, inner_state_bytes
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.sizes import FLOAT_BYTES, part_bytes, result_bytes, state_bytes
@@ -106,7 +107,8 @@ def rungs_for(charter: Charter, choices: Choices) -> tuple[Rung, ...]:
     wants_parts = choices.split == "parts" and ranks_of(charter, choices) > 1
     if not is_plain or choices.own_trainer or not choices.has_trainer or wants_parts:
         return ("float32",)
-    return ("float32", "lean", "streamed") if choices.on_accelerator else ("float32", "lean")
+    streams = choices.on_accelerator and shape_of(charter.model).is_chain
+    return ("float32", "lean", "streamed") if streams else ("float32", "lean")
 
 
 def rung_of(charter: Charter, choices: Choices) -> Rung:
@@ -119,7 +121,8 @@ def rung_of(charter: Charter, choices: Choices) -> Rung:
     taken = {rung: _trainer(charter, choices, rung) for rung in rungs}
     if choices.on_accelerator:
         # A rung may fill the device: a trainer whose memory runs out steps down.
-        held: list[Rung] = [each for each in rungs[:-1] if taken[each].accelerator_bytes <= choices.device_bytes]
+        resident = (each for each in rungs if each != "streamed")
+        held: list[Rung] = [each for each in resident if taken[each].accelerator_bytes <= choices.device_bytes]
         rungs = tuple(held) or rungs[-1:]
     # Files wear the disk for as long as the run lasts, which is worse than the lean rung.
     for placement in (IN_MEMORY, IN_FILES):

@@ -35,6 +35,8 @@ _NAMES = {
     "dense_layers": ("first_k_dense_replace",),
 }
 """Their names in configs of transformers."""
+_BESIDE_HIDDEN_STATES = ("hidden_size_per_layer_input", "num_kv_shared_layers")
+"""Fields that give a layer further inputs. The trainer's trial finds any others (peers.training.streamed.trial)."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,6 +54,8 @@ class Shape:
     dense_layers: int = 0
     is_tied: bool = True
     """Whether the head is the embedding."""
+    is_chain: bool = True
+    """Whether each layer takes only the hidden states of the one before, as streaming needs."""
 
     @property
     def of_embedding(self) -> int:
@@ -94,7 +98,8 @@ def shape_of(model: Model) -> Shape:
     if not found["width"] or not found["layers"]:
         return Shape(parameters=model.adapter.frozen_parameters)
     found["inner_width"] = found["inner_width"] or 4 * found["width"]
-    return Shape(parameters=model.all_parameters, is_tied=fields.get("tie_word_embeddings") is not False, **found)
+    is_tied, is_chain = fields.get("tie_word_embeddings") is not False, not any(map(fields.get, _BESIDE_HIDDEN_STATES))
+    return Shape(parameters=model.all_parameters, is_tied=is_tied, is_chain=is_chain, **found)
 
 
 def on_cpu_bytes(shape: Shape, tokens: int) -> int:

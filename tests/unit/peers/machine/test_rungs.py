@@ -1,5 +1,6 @@
 """A peer chooses the fastest rung that fits, and puts into files only what does not fit beside its trainer."""
 
+import json
 from dataclasses import replace
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from peers.machine.largest import largest
 from peers.machine.needs import Choices, is_cut, needs_of, rung_of, rungs_below
 from peers.machine.resources import room_here
 from swarm import events
+from swarm.charter.manifest import Charter
 from swarm.errors import DeviceError, UsageError
 from swarm.node import cgroup, session
 from swarm.node.config import NodeConfig
@@ -151,3 +153,18 @@ def test_a_founder_reads_which_cards_train_the_model() -> None:
     assert "float32 rung" in float32 and "lean rung" in lean and "with vectors in files" in streamed
     assert len(machines.lines(BILLION, 24)) == 1 and not machines.warnings(BILLION, 12)
     assert "of writes a day" in machines.warnings(THREE, 12)[0] and "too much" in machines.warnings(SEVEN, 12)[0]
+
+
+@pytest.mark.parametrize("field", ["hidden_size_per_layer_input", "num_kv_shared_layers"])
+def test_a_model_whose_layers_are_no_chain_is_refused_before_its_download(field: str, tmp_path: Path) -> None:
+    def gemma(value: int) -> Charter:
+        config_json = json.dumps(
+            {"model_type": "gemma4", "text_config": json.loads(BILLION.model.config_json) | {field: value}}
+        )
+        return msgspec.structs.replace(BILLION, model=msgspec.structs.replace(BILLION.model, config_json=config_json))
+
+    small = described(6, 32)
+    assert small.fit(gemma(0)) is Fit.GOOD and small.fit(gemma(8)) is Fit.TOO_SMALL
+    assert rungs_below(gemma(8), described(24, 32).choices) == ("lean",)
+    with pytest.raises(UsageError, match="layers of this model take more"):
+        check_fit(written(tmp_path, msgspec.structs.replace(large(), model=gemma(8).model)), small.on("streamed"))
