@@ -44,6 +44,8 @@ def needs(charter: Charter, planned: Planned) -> list[Finding]:
     held = [] if found.frozen is None else [good("frozen weights", frozen_in_words(found.frozen))]
     if planned.fit(charter) is not Fit.TOO_SMALL:
         held += _held(found, wear.least_round_s(charter, found, room.link_bps))
+    elif found.rung is not None:
+        held.append(note("rung", f"these needs are those of the {found.rung} rung, which comes nearest", ""))
     unknown = [good("disk", f"the run needs {in_bytes(found.disk_bytes)} of it")] * (room.disk_bytes is None)
     return [*held, *_compared(found, room), *unknown, good("round", traffic(found, room.link_bps))]
 

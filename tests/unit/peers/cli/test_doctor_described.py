@@ -37,6 +37,7 @@ def test_a_config_or_its_folder(tmp_path: Path) -> None:
     assert fitting["needs"]["parameters"] == row.parameters and fitting["written_gb_per_day"] > 100
     code, small = said("--config", tmp_path, "--gpu-gb", 12, "--memory-gb", 16)
     assert (code, small["fits"], small["rung"]) == (1, False, None)
+    assert "these needs are those of the streamed rung" in str(small["findings"])
 
 
 def test_a_charter_and_a_cpu(tmp_path: Path) -> None:
