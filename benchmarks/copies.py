@@ -11,7 +11,7 @@ from torch import Tensor
 from benchmarks.stepping import seconds_of
 from peers.machine.accelerator import Device
 from peers.machine.device import cause_of
-from peers.training.streamed.copies import Copies, Upload
+from peers.training.copies import Copies, Upload
 
 _MOST_BYTES = 2**28
 _MEASURED_S = 0.3

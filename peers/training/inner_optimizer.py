@@ -106,7 +106,7 @@ def make_states(inner: torch.optim.Optimizer) -> None:
 
 
 def _lean(model: nn.Module, training: Training, device: Device, ranks: Ranks) -> LeanOptimizer:
-    recipe, lr, stepping = training.recipe, training.inner_lr, Stepping(device)
+    recipe, lr, stepping = training.recipe, training.inner_lr, Stepping(device, trained(model)[0].device.type)
     matrices = _hidden_matrices(model, training) if recipe.optimizer == "muon" else []
     apart, betas = set(map(id, matrices)), (recipe.beta1, recipe.beta2)
     others = [each for each in trained(model) if id(each) not in apart]

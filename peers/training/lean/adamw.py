@@ -33,7 +33,7 @@ class LeanAdamW(torch.optim.Optimizer):
         with torch.enable_grad():
             loss = None if closure is None else closure()
         with torch.no_grad():
-            work_through(self._pieces(), self._stepping.device)
+            work_through(self._pieces(), self._stepping.copies)
         return loss
 
     def _pieces(self) -> Iterator[Piece]:

@@ -69,7 +69,7 @@ class LeanMuon(MuonSteps[_Matrix]):
                     work = partial(self._follow, momentum, ahead_BK, (*matrix.seed, part.start, 1))
                     yield Piece(work, [matrix.gradient_BK[part]], matrix.momentum.part(part))
 
-        work_through(pieces(), self._stepping.device)
+        work_through(pieces(), self._stepping.copies)
         return torch.stack([widthwise(each, each) for each in ahead if each is not None]) if is_own else None
 
     def _follow(self, kept: float, ahead_BK: Tensor | None, seed: Seed, stored_BK: Tensor, *moment: Tensor) -> None:
@@ -92,4 +92,4 @@ class LeanMuon(MuonSteps[_Matrix]):
                     work = partial(change, step_BK[part], (*matrix.seed, part.start))
                     yield Piece(work, [], [matrix.rounded_BK[part], matrix.correction_BK[part]])
 
-        work_through(pieces(), self._stepping.device)
+        work_through(pieces(), self._stepping.copies)

@@ -51,7 +51,8 @@ class LeanOptimizer(SideBySide):
             norms.append(torch.linalg.vector_norm(piece, dtype=torch.float32))
 
         whole = (gradient.reshape(-1) for gradient, _ in self._gradients())
-        work_through((Piece(add, [part]) for each in whole for part in each.split(piece_elements(device))), device)
+        pieces = (Piece(add, [part]) for each in whole for part in each.split(piece_elements(device)))
+        work_through(pieces, self._stepping.copies)
         return torch.linalg.vector_norm(torch.stack(norms))
 
     def step_with(self, factor: Tensor) -> None:

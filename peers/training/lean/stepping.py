@@ -11,7 +11,7 @@ from torch import Tensor
 
 from peers.machine.accelerator import Device
 from peers.training.lean.moments import block_of, new_state
-from peers.training.lean.pieces import parts, piece_elements
+from peers.training.lean.pieces import copies_for, parts, piece_elements
 from peers.training.lean.rounding import Noise, Seed, write_corrected
 from swarm.vector import corrected
 
@@ -19,8 +19,10 @@ from swarm.vector import corrected
 class Stepping:
     """One for all parts of an optimizer."""
 
-    def __init__(self, device: Device) -> None:
+    def __init__(self, device: Device, home: str) -> None:
+        """`home` is the kind of device that holds the weights."""
         self.device = device
+        self.copies = None if home == device.kind else copies_for(device)
         self.noise = Noise(device.kind)
         self.factor: Tensor | None = None
         """[] on the device. Gradients are multiplied as they are read: in bfloat16 that would round them again."""

@@ -17,7 +17,7 @@ from peers.machine.accelerator import Device, Precision
 from peers.machine.compute_device import set_compute_device
 from peers.training.accumulation import Accumulator, Loss
 from peers.training.attempts import require
-from peers.training.streamed.copies import Copies
+from peers.training.copies import Copies
 from peers.training.streamed.fetching import Fetching
 from peers.training.streamed.gradients import Gradients
 from peers.training.streamed.parts import parts_of

@@ -5,7 +5,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any
 
-from peers.training.streamed.copies import Copies, Upload
+from peers.training.copies import Copies, Upload
 from peers.training.streamed.parts import Parts
 
 

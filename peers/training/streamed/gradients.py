@@ -5,8 +5,8 @@ from collections.abc import Iterable, Sequence
 import torch
 from torch import Tensor
 
+from peers.training.copies import Copies
 from peers.training.lean.gradients import GradientSums
-from peers.training.streamed.copies import Copies
 from peers.training.streamed.parts import Part
 
 

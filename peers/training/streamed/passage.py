@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from peers.training.streamed.copies import Ahead, Copies, Upload
+from peers.training.copies import Ahead, Copies, Upload
 from peers.training.streamed.gradients import Gradients, Sums
 from peers.training.streamed.parts import NotStreamableError, Parts
 from peers.training.streamed.stand_ins import (

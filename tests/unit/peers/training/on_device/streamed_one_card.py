@@ -22,11 +22,11 @@ from peers.machine.device import NoMemoryError, probe
 from peers.machine.needs import DRIVER_BYTES, Choices
 from peers.models.model import build
 from peers.models.reading import Reading
+from peers.training.copies import Copies
 from peers.training.held_out import HeldOutText, for_votes
 from peers.training.inner_state import InnerState
 from peers.training.rungs import Rungs
 from peers.training.step import InnerStep, StepOptions
-from peers.training.streamed.copies import Copies
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import ALONE
 from swarm.node.messages import TrainerHello
@@ -240,3 +240,19 @@ def test_a_step_down_that_runs_out_of_memory_is_finished_later(monkeypatch: pyte
     assert HeldOutText(TOKENS_BL.numpy(), step).loss_of(step.model) is None, "half of the weights are lean"
     assert float(step(tokens_BL)) < first
     assert HeldOutText(TOKENS_BL.numpy(), step).loss_of(step.model) is not None
+
+
+def test_the_optimizer_copies_only_to_and_from_pinned_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A GPU would wait for every copy of ordinary memory."""
+    step, copy, strays = step_on(CARD, STREAMED), torch.Tensor.copy_, list[bool]()
+    gradient(step, TOKENS_BL[:1, :9])
+    held = {each.untyped_storage().data_ptr() for weight in step.model.parameters() for each in (weight, weight.grad)}
+
+    def noted(target: torch.Tensor, source: torch.Tensor, **options: bool) -> torch.Tensor:
+        if target.device != source.device:
+            strays.append((target if target.is_cpu else source).untyped_storage().data_ptr() in held)
+        return copy(target, source, **options)
+
+    monkeypatch.setattr(torch.Tensor, "copy_", noted)
+    step.updater.step()
+    assert strays and not any(strays)

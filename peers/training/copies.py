@@ -62,8 +62,8 @@ class Copies:
         self.refusal = ""
         """The cause, if pinned memory was refused."""
         self._up = self._down = None
-        self._awaited: set[int] = set()
-        """Ids of the host tensors whose downloads may not have ended."""
+        self._awaited: dict[int, Tensor] = {}
+        """The host tensors whose downloads may not have ended, by id. Held, or a new tensor could get such an id."""
         module: Any = torch.get_device_module(kind)
         if kind == "cpu" or not hasattr(module, "Stream"):
             return
@@ -94,7 +94,7 @@ class Copies:
             target.copy_(source)
             return
         source = source.contiguous()
-        self._awaited.add(id(target))
+        self._awaited[id(target)] = target
         with self._down.after_kernels():
             for part, staged in self._down.pieces(source):
                 staged.copy_(source.view(-1)[part], non_blocking=True)
