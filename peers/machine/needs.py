@@ -121,7 +121,7 @@ def rung_of(charter: Charter, choices: Choices) -> Rung:
     taken = {rung: _trainer(charter, choices, rung) for rung in rungs}
     if choices.on_accelerator:
         # A rung may fill the device: a trainer whose memory runs out steps down.
-        resident = (each for each in rungs if each != "streamed")
+        resident: list[Rung] = [each for each in rungs if each != "streamed"]
         held: list[Rung] = [each for each in resident if taken[each].accelerator_bytes <= choices.device_bytes]
         rungs = tuple(held) or rungs[-1:]
     # Files wear the disk for as long as the run lasts, which is worse than the lean rung.
