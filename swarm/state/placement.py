@@ -9,7 +9,7 @@ from typing import Literal
 
 import msgspec
 
-from swarm.charter.manifest import Charter
+from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.sizes import FLOAT_BYTES, result_bytes, state_bytes
 
 Medium = Literal["memory", "files"]
@@ -69,7 +69,8 @@ def footprint(charter: Charter, placement: Placement, *, has_trainer: bool) -> F
         files += state * (whole + fragment) + results
         written += state * fragment + results
     # The losses from quantising a round's sums lie beside those of earlier rounds, in which any chunk may have one.
-    residual = _CODE_BYTES * (whole + fragment)
+    # Secure sums keep those from rounding this peer's own parts, too.
+    residual = _CODE_BYTES * (whole + fragment * (1 + (has_trainer and isinstance(charter.aggregation, SecureSum))))
     if placement.residual == "memory":
         own += residual
     else:

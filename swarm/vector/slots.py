@@ -74,6 +74,7 @@ class Slots:
         Raises:
             StateError: the disk refuses. The slot's content is arbitrary then.
         """
+        assert size_bytes <= self.slot_bytes, (size_bytes, self.slot_bytes)
         if not self.is_on_disk:
             yield self.read(slot)[:size_bytes]
             return

@@ -59,7 +59,7 @@ class Gradients:
 
 
 def make_gradients(parameters: Iterable[Tensor]) -> None:
-    """Gives parameters memory for a gradient. It serves every step: fresh pages would cost seconds each time."""
+    """Gives parameters memory for a gradient. It serves all steps until a base is scored: fresh pages are slow."""
     for parameter in parameters:
         if parameter.grad is None:
             parameter.grad = torch.empty_like(parameter)
