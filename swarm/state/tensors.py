@@ -24,11 +24,18 @@ _PIECE_ELEMENTS = 2**20
 _ALIGNMENT = 8
 _LENGTH = struct.Struct("<Q")
 _MAX_HEADER_BYTES = 2**20
+_NO_VECTOR = "a tensor that is no vector of float32"
 
 
 class _Entry(msgspec.Struct, forbid_unknown_fields=True):
     dtype: str
-    shape: tuple[int, ...]
+    shape: tuple[int]
+    data_offsets: tuple[int, int]
+
+
+class _Extent(msgspec.Struct):
+    """Of a tensor of any type and shape."""
+
     data_offsets: tuple[int, int]
 
 
@@ -100,19 +107,24 @@ def open_vectors(path: Path, only: str | None = None) -> dict[str, FileVector]:
             raise ValueError(f"{path} has no header of a safetensors file")
         try:
             raw = msgspec.json.decode(file.read(length), type=dict[str, msgspec.Raw])
-            entries = {name: msgspec.json.decode(raw[name], type=_Entry) for name in raw if name != "__metadata__"}
+            raw.pop("__metadata__", None)
+            ends = [msgspec.json.decode(each, type=_Extent).data_offsets[1] for each in raw.values()]
         except msgspec.DecodeError as error:
             raise ValueError(f"{path} has a header that is none: {error}") from None
         begin, size = _LENGTH.size + length, os.fstat(file.fileno()).st_size
-        if begin + max((entry.data_offsets[1] for entry in entries.values()), default=0) != size:
+        if begin + max(ends, default=0) != size:
             raise ValueError(f"{path} has not the length that its header says")
-        names = (name for name in entries if only in (None, name))
-        return {name: FileVector(path, file.fileno(), *_place(begin, entries[name])) for name in names}
+        names = (name for name in raw if only in (None, name))
+        return {name: FileVector(path, file.fileno(), *_place(begin, raw[name])) for name in names}
 
 
-def _place(begin: int, entry: _Entry) -> tuple[int, int]:
+def _place(begin: int, described: msgspec.Raw) -> tuple[int, int]:
     """A vector's first byte in the file, and its elements."""
+    try:
+        entry = msgspec.json.decode(described, type=_Entry)
+    except msgspec.DecodeError:
+        raise ValueError(_NO_VECTOR) from None
     first, end = entry.data_offsets
-    if entry.dtype != "F32" or len(entry.shape) != 1 or not 0 <= first <= end or end - first != 4 * entry.shape[0]:
-        raise ValueError("a tensor that is no vector of float32")
+    if entry.dtype != "F32" or not 0 <= first <= end or end - first != 4 * entry.shape[0]:
+        raise ValueError(_NO_VECTOR)
     return begin + first, entry.shape[0]
