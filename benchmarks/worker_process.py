@@ -92,7 +92,7 @@ def main(assignment: Assignment, connection: Connection) -> None:
     try:
         uvloop.run(_serve(assignment, connection))
     except (EOFError, BrokenPipeError):
-        pass  # the harness is gone; so are we
+        process_group.kill(os.getpid())  # the harness is gone, and the watching thread may not get another turn
     except Exception as error:  # noqa: BLE001 (the supervisor of foreign code: any failure is one line for a person)
         connection.send(Failed(_one_line(error)))
     # Engines leave non-daemon threads and processes behind that would keep the interpreter from ending.
