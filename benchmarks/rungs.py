@@ -79,7 +79,7 @@ class RungFacts(msgspec.Struct, frozen=True, kw_only=True):
 def measure_apart(job: Job, say: Callable[[str], None]) -> RungFacts:
     """As `measure`, in a new process. If that fails, the result names the cause."""
     say(f"{job.rung} rung, {job.training.recipe.optimizer}: making steps")
-    command = [sys.executable, "-m", __name__]
+    command = [sys.executable, "-P", "-m", __name__]
     done = subprocess.run(command, input=msgspec.json.encode(job), capture_output=True, check=False)
     if done.returncode == 0:
         return msgspec.json.decode(done.stdout.splitlines()[-1], type=RungFacts)

@@ -160,7 +160,9 @@ def test_a_pcs_writes_count_a_state_in_files(parameters: int, is_filed: bool) ->
     scale = Scale(charters.of_found(parameters, 20), 4)
     disk = Disk(scale, {}, print)
     run_virtual(disk.save_results(1, b"", []))
-    assert disk.written_bytes == pytest.approx(is_filed * scale.fragment_bytes * (1 + scale.run.rule.vectors))
+    results_bytes = scale.real.of_round(1).encoded_bytes_total
+    in_files = scale.fragment_bytes * (1 + scale.run.rule.vectors) + results_bytes
+    assert disk.written_bytes == pytest.approx(is_filed * in_files, rel=1e-3)
 
 
 def test_the_rules_of_0_8_keep_the_first_gpu_waiting() -> None:

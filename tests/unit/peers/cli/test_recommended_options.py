@@ -29,6 +29,8 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "benchmarks.home.charters.of_release_0_8": ("bench scaling",),  # it asks for a billion parameters
     "peers.machine.fit.compare": ("found", "bootstrap"),  # they use the verdicts only
     "peers.machine.fit._of_accelerator": ("found", "bootstrap"),
+    "peers.machine.fit._of_memory": ("found",),
+    "peers.machine.fit.Comparison": ("found",),
     "peers.models.adapter.targets_in": ("join", "peer"),  # they take the layers from the charter
     "peers.page.markup._join": ("page",),  # the page explains its line of `tapestry join`
     "peers.leaving.guide.guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
