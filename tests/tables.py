@@ -72,10 +72,17 @@ def headline() -> Rows:
     for name, one in (("Tapestry, int8", ours), ("hivemind, int8", hivemind), ("gloo, float32, unencrypted", gloo)):
         sent_mb = round(one["wire_bytes_per_peer"] / 1e6)
         yield f"{name}: all-reduce alone", f"{one['round_s']:.2f}", f"{one['cpu_s_per_peer']:.2f}", sent_mb
-    ratio = hivemind["round_s"] / (ours["round_s"] + ours["commit_s"])
-    yield f"The whole round is {ratio:.1f} times as fast as hivemind's averaging."
+    ratio = _times_hivemind(_HEADLINE)
+    yield f"The whole round is {ratio:.2f} times as fast as hivemind's averaging."
     yield f"The bar is {_ROUND_BAR}: {_verdict(ratio >= _ROUND_BAR)}."
+    others = [_times_hivemind(f"allreduce/{path.name}") for path in sorted(RESULTS.glob("allreduce/4x128-*.json"))]
+    yield f"Other runs of the same code: {'; '.join(f'{each:.2f}, {_verdict(each >= _ROUND_BAR)}' for each in others)}."
     yield f"Source: {_origin(_HEADLINE)}."
+
+
+def _times_hivemind(name: str) -> float:
+    ours, hivemind, *_ = _read(name)["results"]
+    return hivemind["round_s"] / (ours["round_s"] + ours["commit_s"])
 
 
 def allreduce() -> Rows:
