@@ -76,7 +76,7 @@ def headline() -> Rows:
     yield f"The whole round is {ratio:.2f} times as fast as hivemind's averaging."
     yield f"The bar is {_ROUND_BAR}: {_verdict(ratio >= _ROUND_BAR)}."
     others = [_times_hivemind(f"allreduce/{path.name}") for path in sorted(RESULTS.glob("allreduce/4x128-*.json"))]
-    yield f"Other runs of the same code: {'; '.join(f'{each:.2f}, {_verdict(each >= _ROUND_BAR)}' for each in others)}."
+    yield f"Other runs of this bench: {'; '.join(f'{each:.2f}, {_verdict(each >= _ROUND_BAR)}' for each in others)}."
     yield f"Source: {_origin(_HEADLINE)}."
 
 
