@@ -21,9 +21,9 @@ from benchmarks.home.charters import draft
 from benchmarks.scaling.trainers import Batch
 from peers.data.batches import ByteSampler
 from peers.founding.pacing import BESIDE, SHORT
+from swarm.chain.run import Run
 from swarm.charter.manifest import Nesterov, Reduce
 from swarm.diloco.algorithm import DiLoCo
-from swarm.state.run import Run
 
 PHASE_STEPS = 24
 """Inner steps after which each part of the model is averaged."""

@@ -18,9 +18,9 @@ from benchmarks.scaling.training import replicas_of
 from peers.data.batches import ByteSampler
 from peers.models.model import build, load_vector
 from peers.models.scoring import bits_per_byte
+from swarm.chain.run import Run
 from swarm.charter.manifest import Mean
 from swarm.diloco.algorithm import DiLoCo, Replica
-from swarm.state.run import Run
 from swarm.vector.flatten import elements, gather, named_parameters, schema
 from swarm.vector.grid import Vector
 

@@ -4,9 +4,9 @@ from pathlib import Path
 
 from benchmarks.stored_worker import StoredWorker
 from benchmarks.worker import Seat, Worker
-from swarm.state.chunk_stores import ChunkStores
-from swarm.state.placement import Placement
-from swarm.state.run import Run
+from swarm.chain.run import Run
+from swarm.storage.chunk_stores import ChunkStores
+from swarm.storage.placement import Placement
 
 
 class FilesWorker(StoredWorker):

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from benchmarks.document import commit
-from swarm.node import cgroup
+from swarm.node.lifecycle import cgroup
 
 
 class Machine(msgspec.Struct, frozen=True, kw_only=True):

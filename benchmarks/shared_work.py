@@ -12,17 +12,17 @@ from typing import Any
 from unittest.mock import patch
 
 from swarm import growing
+from swarm.chain import committee, records, roster
+from swarm.chain.committee import helpers
+from swarm.chain.electorate import Electorate
+from swarm.chain.lengths import Limits
+from swarm.chain.records import Record, Value
+from swarm.chain.run import Run
 from swarm.charter import admission, passport
 from swarm.net import wire
 from swarm.net.wire import codec
 from swarm.reduce.plan import Plan
 from swarm.round import deadlines
-from swarm.state import committee, records, roster
-from swarm.state.committee import helpers
-from swarm.state.electorate import Electorate
-from swarm.state.lengths import Limits
-from swarm.state.records import Record, Value
-from swarm.state.run import Run
 from swarm.vector.bounds import Buffer
 from swarm.vector.topped import ToppedCodec
 
@@ -68,10 +68,10 @@ def shared_work(run: Run) -> Iterator[None]:
         patch("swarm.round.shared_steps.refused", lru_cache(8)(committee.refused)),
         patch("swarm.round.lengths.Limits", lru_cache(8)(Limits)),
         patch("swarm.round.lengths.helpers", lru_cache(8)(helpers)),
-        patch("swarm.state.roster._remembered_roster", lru_cache(256)(roster._read_roster)),
-        patch("swarm.state.records._remembered", lru_cache(256)(records._verify)),
-        patch("swarm.state.records._remembered_value", lru_cache(256)(records._read_value)),
-        patch("swarm.state.electorate.Electorate.after", lru_cache(256)(Electorate.after)),
+        patch("swarm.chain.roster._remembered_roster", lru_cache(256)(roster._read_roster)),
+        patch("swarm.chain.records._remembered", lru_cache(256)(records._verify)),
+        patch("swarm.chain.records._remembered_value", lru_cache(256)(records._read_value)),
+        patch("swarm.chain.electorate.Electorate.after", lru_cache(256)(Electorate.after)),
         patch("swarm.charter.passport.run_id", lambda charter: run.id),
     ):
         yield

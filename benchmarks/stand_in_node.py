@@ -11,10 +11,10 @@ import numpy as np
 
 from swarm.charter.manifest import Reduce
 from swarm.diloco.parameters import shared_parameters
-from swarm.node.link import TrainerEnd
-from swarm.node.messages import Base, FromTrainer, Stop, TrainerHello, UpdateMade
-from swarm.node.shared import SharedVectors
-from swarm.node.spawn import make_shared_fd
+from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.node.training.link import TrainerEnd
+from swarm.node.training.messages import Base, FromTrainer, Stop, TrainerHello, UpdateMade
+from swarm.node.training.shared_vectors import SharedVectors
 from swarm.vector.flatten import elements, gather, schema
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid

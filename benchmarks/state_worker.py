@@ -23,11 +23,11 @@ from swarm.clock import monotonic_s, unix_s
 from swarm.net import wire
 from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
-from swarm.node.heap import keep_freed_chunks
+from swarm.node.lifecycle.heap import keep_freed_chunks
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.catchup import CatchUp
-from swarm.state.partial import Partials
-from swarm.state.store import DiskStore
+from swarm.storage.store import DiskStore
+from swarm.sync.catchup import CatchUp
+from swarm.sync.partial import Partials
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid
 

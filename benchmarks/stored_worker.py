@@ -14,16 +14,16 @@ import torch
 from benchmarks.tapestry_peer import Card, Peer, bench_charter, meet
 from benchmarks.tapestry_worker import TapestryWorker
 from benchmarks.worker import RoundFigures, Seat, Worker
+from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Nesterov
 from swarm.charter.needs import stated
 from swarm.clock import unix_s
-from swarm.node.heap import keep_freed_chunks
-from swarm.node.shared import SharedVectors
-from swarm.node.spawn import make_shared_fd
+from swarm.node.lifecycle.heap import keep_freed_chunks
+from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.node.training.shared_vectors import SharedVectors
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.chunk_stores import ChunkStores
-from swarm.state.run import Run
-from swarm.state.store import DiskStore
+from swarm.storage.chunk_stores import ChunkStores
+from swarm.storage.store import DiskStore
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid
 

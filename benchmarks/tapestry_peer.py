@@ -18,6 +18,7 @@ from benchmarks.allreduce import SECURE
 from benchmarks.volatile_store import VolatileStore
 from benchmarks.worker import Seat
 from swarm import events
+from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import (
     BLOCK_ELEMENTS,
@@ -46,13 +47,12 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.dht.kademlia import KademliaDHT
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.transport import StreamLostError, Transport
+from swarm.node.discovery.network import open_network
 from swarm.node.engine import Engine
-from swarm.node.network import open_network
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.run import Run
-from swarm.state.store import Store
+from swarm.storage.store import Store
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid
 

@@ -12,12 +12,12 @@ import torch
 from benchmarks.tapestry_peer import Peer
 from benchmarks.worker import RoundFigures, Seat, Worker
 from swarm import events
+from swarm.chain.run import Run
 from swarm.clock import monotonic_s
-from swarm.node.heap import keep_freed_chunks
-from swarm.node.trainer import Update
+from swarm.node.lifecycle.heap import keep_freed_chunks
+from swarm.node.training.interface import Update
 from swarm.round.context import Context
-from swarm.state.head import Head
-from swarm.state.run import Run
+from swarm.storage.head import Head
 from swarm.vector.grid import Readable
 
 

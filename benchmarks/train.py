@@ -30,7 +30,7 @@ from peers.machine.discovery import find
 from peers.training.step import InnerStep
 from swarm.charter.manifest import Recipe
 from swarm.clock import process_s
-from swarm.state import saves
+from swarm.storage import write_budget
 
 _MATMUL = 2048
 _MADE_UP_TOKENS = 2**22
@@ -108,7 +108,7 @@ def run(charter: Path | None, choice: Choice, steps: int, count: int, say: Calla
 
     with tempfile.TemporaryDirectory() as folder:
         shard = _made_up(Path(folder), int(model.get_input_embeddings().weight.shape[0]))
-        loops = Loops(step, Path(folder), shard, saves.pause_s(founded, 4 * parameters))
+        loops = Loops(step, Path(folder), shard, write_budget.pause_s(founded, 4 * parameters))
         say("compiling: a minute or more")
         compiling = loops.compile()
         say(compiling)

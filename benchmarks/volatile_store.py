@@ -6,14 +6,14 @@ Vectors and results are kept by reference. So the figures hold no `fsync`, and m
 from collections.abc import Iterable, Sequence
 from itertools import accumulate
 
-from swarm.state.chunk_stores import ChunkStores
+from swarm.storage.chunk_stores import ChunkStores
 from swarm.vector.bounds import Buffer
 from swarm.vector.grid import Readable
 from swarm.vector.stored import StoredVector
 
 
 class VolatileStore:
-    """`swarm.state.store.Store` of one peer of one bench."""
+    """`swarm.storage.store.Store` of one peer of one bench."""
 
     keeps_residual = False
     kept_snapshots = 1

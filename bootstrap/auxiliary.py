@@ -13,14 +13,14 @@ from swarm import events
 from swarm.clock import process_s
 from swarm.corpora.folder import CorpusFolder
 from swarm.identity.key import Identity
-from swarm.node.config import NodeConfig
-from swarm.node.full_disk import outlast_full_disk
 from swarm.node.hosting import Hosting
-from swarm.node.paths import OPENING_KEY_NAME
-from swarm.node.process import Node
-from swarm.node.signals import stop_in_loop
-from swarm.node.spawn import AGAIN_AFTER_S, CUT_OFF
-from swarm.state.store import snapshot_rounds
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.full_disk import outlast_full_disk
+from swarm.node.lifecycle.paths import OPENING_KEY_NAME
+from swarm.node.lifecycle.process import Node
+from swarm.node.lifecycle.signals import stop_in_loop
+from swarm.node.lifecycle.spawn import AGAIN_AFTER_S, CUT_OFF
+from swarm.storage.store import snapshot_rounds
 
 
 def serve(

@@ -16,6 +16,9 @@ from multiaddr import Multiaddr
 from bootstrap import records
 from bootstrap.opening import LOOK_EVERY_S, Opening, tell
 from swarm import events
+from swarm.chain.records import carried_documents
+from swarm.chain.restarts import read_restarts
+from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter import passport as passports
 from swarm.charter.documents import read_document
@@ -38,26 +41,23 @@ from swarm.net.interfaces import bridged_hosts
 from swarm.net.offered import Offered, announced, offered
 from swarm.net.relay import Relay
 from swarm.net.server import Server
-from swarm.node.announcements import read_announcement
-from swarm.node.evidence import Evidence
-from swarm.node.network import open_network
-from swarm.node.observatory import Observatory
-from swarm.node.paths import BOOTSTRAP_PASSPORT_NAME
-from swarm.node.signals import stop_in_loop
+from swarm.node.discovery.announcements import read_announcement
+from swarm.node.discovery.network import open_network
+from swarm.node.lifecycle.paths import BOOTSTRAP_PASSPORT_NAME
+from swarm.node.lifecycle.signals import stop_in_loop
+from swarm.node.reporting.evidence import Evidence
+from swarm.node.reporting.observatory import Observatory
 from swarm.round.acceptor import Acceptor
 from swarm.round.witness import Witness
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.chain import Chain
-from swarm.state.donor import Donor
-from swarm.state.records import carried_documents
-from swarm.state.restarts import read_restarts
-from swarm.state.resume import leaves_of_zero, outer_zeros, read_state_zero
-from swarm.state.run import Run
-from swarm.state.shelf import Shelf
-from swarm.state.store import DiskStore
-from swarm.state.upload import free_upload
+from swarm.storage.documents import DocumentStore
+from swarm.storage.resume import leaves_of_zero, outer_zeros, read_state_zero
+from swarm.storage.store import DiskStore
+from swarm.storage.stored_chain import StoredChain
+from swarm.sync.donor import Donor
+from swarm.sync.upload import free_upload
 
 _PASSPORT_S = 600.0
 
@@ -124,14 +124,14 @@ class BootstrapNode:
         self._giver: Giver | None = None
         """Gives shards to peers. Exists once the node listens."""
         self._relay = Relay()
-        self._witness = Witness(self._run, self._identity, Acceptor(self._store), Chain(self._run, self._store))
+        self._witness = Witness(self._run, self._identity, Acceptor(self._store), StoredChain(self._run, self._store))
         witnesses = self._run.charter.genesis.witnesses
         self._is_witness = self._identity.peer_id in {*witnesses, *self._witness.chain.mark.electorate.witnesses}
         self._opening = Opening.of(self._run, self._identity.peer_id, self._store, charter)
         issued = charter.with_name(BOOTSTRAP_PASSPORT_NAME)
         self._issued = read_document(issued, passports.MAX_PASSPORT_BYTES, PassportError) if issued.exists() else b""
         self._dht: KademliaDHT | None = None
-        self._shelf = Shelf(self._store, sink)
+        self._shelf = DocumentStore(self._store, sink)
         self._shelf.look(self._witness.chain.mark.rules)
         check_not_expired(self._run_now.charter, unix_s())
 

@@ -14,6 +14,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from swarm.chain.restarts import read_restarts
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter import restart as restarts
 from swarm.charter.restart import Restart, SignedRestart
@@ -24,11 +26,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
-from swarm.node.paths import OPENING_KEY_NAME
-from swarm.state.chain import encode_restarts, load_restarts
-from swarm.state.restarts import read_restarts
-from swarm.state.run import Run
-from swarm.state.store import Store
+from swarm.node.lifecycle.paths import OPENING_KEY_NAME
+from swarm.storage.store import Store
+from swarm.storage.stored_chain import encode_restarts, load_restarts
 
 YOUNG_ROUNDS = 8
 """An open run takes back as many rounds by itself."""

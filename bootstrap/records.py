@@ -2,20 +2,20 @@
 
 from contextlib import suppress
 
+from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
-from swarm.state.chain import Chain
-from swarm.state.forks import find_fork
-from swarm.state.run import Run
-from swarm.state.store import Store
+from swarm.storage.store import Store
+from swarm.storage.stored_chain import StoredChain
+from swarm.sync.forks import find_fork
 
 _ASK_LIMIT_S = 5.0
 
 
-async def follow(run: Run, chain: Chain, store: Store, caller: Caller, peer: PeerId) -> None:
+async def follow(run: Run, chain: StoredChain, store: Store, caller: Caller, peer: PeerId) -> None:
     """Verifies and saves a peer's records, if they lead further or are the better chain. Raises StateError."""
     with suppress(StreamLostError, ProtocolError):  # another peer is asked next time
         status = await caller.ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, _ASK_LIMIT_S)

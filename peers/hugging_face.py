@@ -31,7 +31,7 @@ from swarm.charter.manifest import Model
 from swarm.corpora import desk
 from swarm.diloco.library import log_note
 from swarm.errors import UsageError
-from swarm.node.config import NodeConfig
+from swarm.node.lifecycle.config import NodeConfig
 from swarm.sandbox.start import SCRATCH_NAME
 
 if TYPE_CHECKING:

@@ -18,13 +18,21 @@ def went(old: str, new: str, modules: str) -> dict[str, str]:
 
 
 MOVED = {
-    **went("swarm", "swarm", "isolation:sandbox node.walls:node.sandbox"),
+    **went("swarm", "swarm", "isolation:sandbox node.walls:node.lifecycle.sandbox"),
     **went("swarm.net", "swarm.net.dht", "kademlia keeper:node nearest room:capacity"),
     **went("swarm.node", "swarm.diloco", "given inner_steps interrupts library optimizer ranked_end ranks"),
     **went("swarm.node", "swarm.observer", "observed_chain observer watcher"),
+    **went("swarm.node", "swarm.node.discovery", "address_book"),
+    **went("swarm.node", "swarm.node.lifecycle", "heap process"),
+    **went("swarm.node", "swarm.node.training", "link spending work:updates"),
+    **went("swarm", "swarm", "state:chain"),
+    **went("swarm.state", "swarm.chain", "stated:own_statements"),
+    **went("swarm.state", "swarm.storage", "head name_book placement tensors"),
+    **went("swarm.state", "swarm.sync", "forks"),
     **went("peers", "peers", "corpus:demo.text joining:running usual_recipe:founding.usual_recipe"),
     **went("peers", "peers.data", "batches ecosystem:formats fingerprint shards"),
-    **went("peers.doctor", "peers.doctor", "confinement:sandbox"),
+    **went("peers", "peers.tools", "build dashboard doctor export harness:eval_tasks leaving:exit lineage page watch"),
+    **went("peers.doctor", "peers.tools.doctor", "confinement:sandbox"),
     **went("peers", "peers.machine", "accelerator device fit inside:sandboxed needs room:resources scratch"),
     **went("peers", "peers.models", "loss model scoring shards.training:packing"),
     **went("peers", "peers.privacy", "checkpoint_score extraction"),

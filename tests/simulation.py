@@ -15,6 +15,8 @@ import numpy as np
 
 from benchmarks.memory_network import Link, MemoryDHT, MemoryNetwork
 from swarm import events
+from swarm.chain.records import Decided
+from swarm.chain.run import Run
 from swarm.charter.manifest import (
     CROSSING_MEMBERS,
     Admission,
@@ -42,21 +44,19 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.server import Server
 from swarm.node.engine import Engine
-from swarm.node.trainer import Update
+from swarm.node.training.interface import Update
 from swarm.round.acceptor import Acceptor
 from swarm.round.witness import Witness
 from swarm.sovereignty.gate import Gate, InForce
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.archive import Archive
-from swarm.state.chain import Chain
-from swarm.state.head import Head
-from swarm.state.history import History
-from swarm.state.memory_store import MemoryStore
-from swarm.state.placement import IN_MEMORY
-from swarm.state.records import Decided
-from swarm.state.resume import leaves_of_zero, outer_zeros
-from swarm.state.run import Run
+from swarm.storage.archive import Archive
+from swarm.storage.head import Head
+from swarm.storage.history import History
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.placement import IN_MEMORY
+from swarm.storage.resume import leaves_of_zero, outer_zeros
+from swarm.storage.stored_chain import StoredChain
 from swarm.vector.digest import state_digest
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid, Readable
@@ -371,7 +371,7 @@ class Simulation:
         passport = issue(member, self.charter, peer.id, "DE", CREATED_S + 10**7, float(CREATED_S))
         gate = Gate(region=passport.payload.region, label=Label.PRIVATE, min_contributors=1)
         store = self._mount(peer)
-        witness = Witness(self.run_info, peer.identity, Acceptor(store), Chain(self.run_info, store))
+        witness = Witness(self.run_info, peer.identity, Acceptor(store), StoredChain(self.run_info, store))
 
         async def dispatch(stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
             match request:

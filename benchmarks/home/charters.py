@@ -7,13 +7,13 @@ from msgspec.structs import replace
 from peers.cli.arguments import count
 from peers.founding.recipe import Chosen
 from peers.founding.settings import with_settings
+from swarm.chain.run import Run
 from swarm.charter import files, manifest
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import stated
 from swarm.errors import UsageError
 from swarm.identity.key import Identity
 from swarm.reduce.cohorts import auxiliary_peers
-from swarm.state.run import Run
 
 CREATED_S = 1_750_000_000
 JURISDICTION = "DE"

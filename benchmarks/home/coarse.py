@@ -10,8 +10,9 @@ from swarm.net import audited
 from swarm.reduce import cohorts
 from swarm.reduce.silence import Silence
 from swarm.round import spreading
-from swarm.state import catchup, download, saves, upload
-from swarm.state.donor import Donor
+from swarm.storage import write_budget
+from swarm.sync import catchup, download, upload
+from swarm.sync.donor import Donor
 
 
 @contextmanager
@@ -43,6 +44,6 @@ def coarse_chunks(network: HomeNetwork) -> Iterator[None]:
         patch.object(upload, "_UNMEASURED_BPS", scale.shrunk(upload._UNMEASURED_BPS)),
         patch.object(catchup, "_BYTES_AT_ONCE", scale.shrunk(catchup._BYTES_AT_ONCE)),
         patch.object(catchup, "_COLLECTED_BYTES", scale.shrunk(catchup._COLLECTED_BYTES)),
-        patch.object(saves, "BYTES_A_DAY", saves.BYTES_A_DAY / scale.times),
+        patch.object(write_budget, "BYTES_A_DAY", write_budget.BYTES_A_DAY / scale.times),
     ):
         yield

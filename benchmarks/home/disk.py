@@ -12,12 +12,12 @@ from benchmarks.home.scale import Scale, pass_s
 from peers.machine.daily import PAGE_BYTES
 from peers.machine.needs import Choices, inner_state_bytes, needs_of
 from peers.training.state_files import Saves
+from swarm.chain.position import last_round
 from swarm.clock import monotonic_s
-from swarm.state import saves
-from swarm.state.history import state_bytes
-from swarm.state.memory_store import MemoryStore
-from swarm.state.partial import Partial, Partials
-from swarm.state.store import last_round
+from swarm.storage import write_budget
+from swarm.storage.history import state_bytes
+from swarm.storage.memory_store import MemoryStore
+from swarm.sync.partial import Partial, Partials
 from swarm.vector.bounds import Buffer
 from swarm.vector.grid import Readable
 
@@ -89,7 +89,7 @@ class Disk(MemoryStore):
 
     def start_trainer(self) -> None:
         now_s = monotonic_s()
-        pause_s = saves.pause_s(self._scale.run.charter, self._inner_bytes / self._scale.times)
+        pause_s = write_budget.pause_s(self._scale.run.charter, self._inner_bytes / self._scale.times)
         self._inner_saves = Saves(pause_s, now_s, now_s - self._inner_saved_s)
 
     def keep_inner_state(self, *, is_last: bool = False) -> None:

@@ -10,10 +10,10 @@ from unittest.mock import patch
 
 from benchmarks.home.scale import Scale, pass_s
 from benchmarks.shared_work import memoised, shared_work
-from swarm.node import announcements
-from swarm.state import head
-from swarm.state.head import Head, Successor
-from swarm.state.run import Run
+from swarm.chain.run import Run
+from swarm.node.discovery import announcements
+from swarm.storage import head
+from swarm.storage.head import Head, Successor
 from swarm.vector.bounds import Buffer
 from swarm.vector.stored import pin_all
 

@@ -5,10 +5,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from benchmarks.home.links import HostLink
+from swarm.chain.records import Decided
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.plan import Plan
-from swarm.state.records import Decided
 
 
 @dataclass

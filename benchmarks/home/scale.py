@@ -8,8 +8,8 @@ import math
 import numpy as np
 from msgspec.structs import replace
 
+from swarm.chain.run import Run
 from swarm.charter.manifest import BLOCK_ELEMENTS, Charter
-from swarm.state.run import Run
 from swarm.vector.digest import LEAF_BYTES, state_digest
 from swarm.vector.grid import Grid
 

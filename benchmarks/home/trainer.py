@@ -12,9 +12,9 @@ from benchmarks.home.scale import Scale
 from peers.founding.recipe import step_seconds
 from swarm.clock import monotonic_s
 from swarm.net.tasks import Signal
-from swarm.node.round_length import another_fits
-from swarm.node.trainer import Update
-from swarm.state.head import Head
+from swarm.node.training.interface import Update
+from swarm.node.training.round_length import another_fits
+from swarm.storage.head import Head
 from swarm.vector.grid import Readable
 
 _COPY_BYTES_PER_S = 1e9
@@ -39,7 +39,7 @@ class _Order:
 
 
 class StandIn:
-    """`swarm.node.trainer.Trainer` of one PC. `run` is its process."""
+    """`swarm.node.training.interface.Trainer` of one PC. `run` is its process."""
 
     def __init__(self, scale: Scale, speed: float, session: Session, progress: Callable[[int, float], None]) -> None:
         self._scale = scale

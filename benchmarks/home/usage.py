@@ -26,12 +26,12 @@ from peers.machine.daily import (
     Daily,
     Place,
 )
+from swarm.chain.roster import Roster
 from swarm.charter.manifest import Charter
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
-from swarm.node.clocks import CHECK_EVERY_S, MOST_ASKED
-from swarm.node.evidence import MOST_SHOWN
-from swarm.state.roster import Roster
+from swarm.node.discovery.clocks import CHECK_EVERY_S, MOST_ASKED
+from swarm.node.reporting.evidence import MOST_SHOWN
 
 GROWTH, WRITTEN = 0, 1
 """Places in `Account.totals`."""

@@ -18,8 +18,8 @@ from swarm.charter import files
 from swarm.clock import pause_s, process_s, thread_busy_s, thread_cpu_s
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.errors import NetworkError
-from swarm.node.link import TrainerEnd
-from swarm.node.shared import SharedVectors
+from swarm.node.training.link import TrainerEnd
+from swarm.node.training.shared_vectors import SharedVectors
 
 _MOVED = 1e-3
 _NOISE_ELEMENTS = 2**20

@@ -7,10 +7,10 @@ import sys
 
 from benchmarks.overlap import steps
 from benchmarks.overlap.rows import Played
-from swarm.node.link import NodeEnd
-from swarm.node.shared import SharedVectors
-from swarm.node.spawn import make_shared_fd
-from swarm.state.run import Run
+from swarm.chain.run import Run
+from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.node.training.link import NodeEnd
+from swarm.node.training.shared_vectors import SharedVectors
 
 
 class StandInTrainer:

@@ -15,8 +15,8 @@ from benchmarks.workers import BenchError
 from swarm import events
 from swarm.clock import process_s
 from swarm.node.engine import Engine
-from swarm.node.heap import keep_freed_chunks
-from swarm.state.chunk_stores import ChunkStores
+from swarm.node.lifecycle.heap import keep_freed_chunks
+from swarm.storage.chunk_stores import ChunkStores
 
 _Found = TypeVar("_Found")
 

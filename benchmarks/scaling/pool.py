@@ -26,7 +26,7 @@ import torch
 from benchmarks.harness import Say
 from peers.machine.device import is_out_of_memory
 from swarm.errors import TapestryError
-from swarm.node.heap import keep_freed_chunks
+from swarm.node.lifecycle.heap import keep_freed_chunks
 
 _ROOT = Path(__file__).parents[2]
 _KEPT_BYTES = 2**30
@@ -49,7 +49,7 @@ STEP_SOURCES = (
 SWARM_SOURCES = (
     *STEP_SOURCES,
     "swarm/diloco/algorithm.py",
-    "swarm/state/run.py",
+    "swarm/chain/run.py",
     "swarm/vector/*.py",
     "swarm/reduce/guarded_sum.py",
     "swarm/reduce/judge.py",

@@ -19,10 +19,10 @@ from benchmarks.scaling.trainers import Batch, Trainers
 from peers.models.loss import Loss, causal_loss
 from peers.models.model import load_vector
 from peers.training.learning_rate import share_by_tokens
+from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, RateDecay, Training
 from swarm.clock import process_s
 from swarm.diloco.algorithm import DiLoCo, Replica
-from swarm.state.run import Run
 
 Batches = Callable[[int], Iterator[Batch]]
 """Gets the number of a peer or a replica, and returns its endless batches of the charter's shape."""

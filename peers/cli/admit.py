@@ -35,11 +35,11 @@ def admit(
     import uvloop
 
     from peers.running.admitting import hand_over
+    from swarm.chain.run import Run
     from swarm.charter import passport as passports
     from swarm.charter.passport import SignedPassport
     from swarm.clock import unix_s
     from swarm.identity.key import Identity
-    from swarm.state.run import Run
 
     member = Identity.load(identity)
 

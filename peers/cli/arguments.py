@@ -13,7 +13,7 @@ import typer
 from swarm.charter.rules import MAX_CONFIG_BYTES
 from swarm.errors import ModelError, UsageError
 from swarm.identity.peer_id import PeerId, parse_peer_id
-from swarm.node.paths import IDENTITY_NAME
+from swarm.node.lifecycle.paths import IDENTITY_NAME
 from swarm.written import NotTextError, as_text
 
 if TYPE_CHECKING:

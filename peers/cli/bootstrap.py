@@ -18,7 +18,7 @@ from peers.running.options import (
     checkpoint_bytes,
     memory_limit_bytes,
 )
-from swarm.node.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, IDENTITY_NAME, INVITE_NAME
+from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, IDENTITY_NAME, INVITE_NAME
 
 if TYPE_CHECKING:
     from swarm import events
@@ -89,6 +89,7 @@ def bootstrap(
     from peers.cli.final_model import final_model
     from peers.cli.invite import invite_to
     from swarm import events
+    from swarm.chain.run import Run
     from swarm.charter import files
     from swarm.charter.signing import verify_charter
     from swarm.corpora.uploading import HOSTED_NAME
@@ -97,14 +98,13 @@ def bootstrap(
     from swarm.net.addresses import parse_listen_address
     from swarm.net.invite import ways_in
     from swarm.net.offered import parse_announced
-    from swarm.node.charters import governed
-    from swarm.node.config import NodeConfig
-    from swarm.node.heap import keep_freed_chunks, leave_imports_out_of_collections
-    from swarm.node.signals import outlasting_output
-    from swarm.node.state_lock import StateLock
-    from swarm.state.disk import replace_file
-    from swarm.state.run import Run
-    from swarm.state.store import DiskStore
+    from swarm.node.discovery.charters import governed
+    from swarm.node.lifecycle.config import NodeConfig
+    from swarm.node.lifecycle.heap import keep_freed_chunks, leave_imports_out_of_collections
+    from swarm.node.lifecycle.signals import outlasting_output
+    from swarm.node.lifecycle.state_lock import StateLock
+    from swarm.storage.disk import replace_file
+    from swarm.storage.store import DiskStore
 
     keep_freed_chunks()
     leave_imports_out_of_collections()

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from swarm.charter.manifest import Charter
 from swarm.charter.signing import run_id
-from swarm.node.paths import default_state
-from swarm.state.disk import replace_file
+from swarm.node.lifecycle.paths import default_state
+from swarm.storage.disk import replace_file
 
 _SHARED = "bootstrap"
 _SHARED_UNTIL = "shared-until"

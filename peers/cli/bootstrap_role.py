@@ -13,10 +13,10 @@ from peers.machine.resources import Room, room_here
 from swarm.charter.manifest import Charter
 from swarm.errors import DeviceError, StateError, UsageError
 from swarm.identity.peer_id import PeerId
-from swarm.node.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, OPENING_KEY_NAME
-from swarm.state.chain import load_restarts
-from swarm.state.placement import IN_MEMORY
-from swarm.state.store import DiskStore
+from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, OPENING_KEY_NAME
+from swarm.storage.placement import IN_MEMORY
+from swarm.storage.store import DiskStore
+from swarm.storage.stored_chain import load_restarts
 
 _PLAIN = (
     "this node only lets peers in, and does not keep the model. The run needs a peer that others can dial, best one "

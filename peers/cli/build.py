@@ -17,12 +17,12 @@ from peers.cli.output import JsonFlag, show
 from peers.running.options import SANDBOX_HELP, sandbox_level
 
 if TYPE_CHECKING:
-    from peers.build.jobs import FromWorker
-    from peers.build.rebase import Judged
-    from peers.build.recipe import Asked
-    from peers.build.record import BuildRecord, StageName
     from peers.machine import accelerator
     from peers.machine.sandbox_level import Chosen
+    from peers.tools.build.jobs import FromWorker
+    from peers.tools.build.rebase import Judged
+    from peers.tools.build.recipe import Asked
+    from peers.tools.build.record import BuildRecord, StageName
     from swarm.sovereignty.entry import Tier
 
 app = typer.Typer(help="Fine-tune the Shared Base into your own model (CPT, SFT, DPO); nothing of it leaves.")
@@ -82,7 +82,7 @@ def new(
     as_json: JsonFlag = False,
 ) -> None:
     """Verify a Shared Base from the charter on, and begin a build on it."""
-    from peers.build.begin import Beginning, begin
+    from peers.tools.build.begin import Beginning, begin
     from swarm.charter import countries
     from swarm.sovereignty.policy import find_policy, read_policy
 
@@ -111,7 +111,7 @@ def run(
     as_json: JsonFlag = False,
 ) -> None:
     """Run the stages of a recipe in order; what is done already is passed over."""
-    from peers.build.recipe import read_recipe
+    from peers.tools.build.recipe import read_recipe
 
     shown_to = arguments.shown_to(tier)
     if identity is not None:
@@ -146,8 +146,8 @@ def _single(name: "StageName", summary: str) -> Callable[..., None]:
     ) -> None:
         import msgspec
 
-        from peers.build.recipe import Asked, check_asked
-        from peers.build.record import Canaries, Limits, Settings, read_record
+        from peers.tools.build.recipe import Asked, check_asked
+        from peers.tools.build.record import Canaries, Limits, Settings, read_record
 
         settings = Settings(
             steps=steps,
@@ -177,7 +177,7 @@ app.command("dpo")(_single("dpo", "Preference alignment (DPO), on JSON lines of 
 @app.command("evaluate")
 def evaluate(build: Build, device: Device = "auto", sandbox: Sandbox = None, as_json: JsonFlag = False) -> None:
     """Score the model as it lies beside its Shared Base; exit 1 if the gate would refuse it now."""
-    from peers.build.rebase import evaluate_build
+    from peers.tools.build.rebase import evaluate_build
 
     with _ending(build, "the same command scores it"):
         judged = evaluate_build(build, _progress("evaluate"), *_choose(build, device, 1, sandbox))
@@ -195,7 +195,7 @@ def rebase(
     as_json: JsonFlag = False,
 ) -> None:
     """Put the build's adapters on a newer Shared Base, and say what that gained or lost."""
-    from peers.build.rebase import rebase as put_on
+    from peers.tools.build.rebase import rebase as put_on
 
     arguments.existing_file(base, "--base")
     with _ending(build, "the same command begins anew"):
@@ -207,8 +207,8 @@ def rebase(
 @app.command("show")
 def show_build(build: Build, as_json: JsonFlag = False) -> None:
     """Print what a build was made from, and how far it is."""
-    from peers.build.record import read_record
-    from peers.build.table import record_lines
+    from peers.tools.build.record import read_record
+    from peers.tools.build.table import record_lines
 
     record = read_record(build)
     show(_document(record), "\n".join(record_lines(record)), as_json=as_json)
@@ -221,10 +221,10 @@ def _choose(
 
     Raises DeviceError if an accelerator does not start: training on the CPU instead could take hours.
     """
-    from peers.build.record import read_record
     from peers.machine.accelerator import devices_to_use
     from peers.machine.discovery import find
     from peers.machine.sandbox_level import Allowed, choose_level
+    from peers.tools.build.record import read_record
     from swarm.sovereignty.policy import read_policy
 
     if device == "cpu":
@@ -244,10 +244,10 @@ def _stages(
     """Runs the stages. Returns the build's record, as a document and as text."""
     from rich.console import Console
 
-    from peers.build.record import read_record
-    from peers.build.sandboxed import BuildError
-    from peers.build.stages import run_stage
-    from peers.build.table import print_scores, record_lines, stage_line
+    from peers.tools.build.record import read_record
+    from peers.tools.build.sandboxed import BuildError
+    from peers.tools.build.stages import run_stage
+    from peers.tools.build.table import print_scores, record_lines, stage_line
 
     console = Console(stderr=True)
     record = read_record(build)
@@ -275,7 +275,7 @@ def _stages(
 
 
 def _sign(build: Path, identity: Path, tier: "Tier") -> str:
-    from peers.build.lineage import sign_build
+    from peers.tools.build.lineage import sign_build
     from swarm.clock import unix_s
     from swarm.identity.key import Identity
 
@@ -286,8 +286,8 @@ def _show_judged(judged: "Judged", title: str, columns: dict[str, str], *, as_js
     import msgspec
     from rich.console import Console
 
-    from peers.build.sandboxed import BuildError
-    from peers.build.table import gauges, print_scores
+    from peers.tools.build.sandboxed import BuildError
+    from peers.tools.build.table import gauges, print_scores
 
     console = Console(stderr=as_json)
     console.print(f"{title}: held-out bits per byte, lower is better", highlight=False)
@@ -312,7 +312,7 @@ def _document(record: "BuildRecord") -> dict[str, Any]:
 
 def _accounted(record: "BuildRecord") -> dict[str, Any]:
     """Names the files that the build leaves out, and returns them for `--json`."""
-    from peers.build.sources import accounting_for
+    from peers.tools.build.sources import accounting_for
 
     accounting = accounting_for(record)
     accounting.say()
@@ -322,7 +322,7 @@ def _accounted(record: "BuildRecord") -> dict[str, Any]:
 def _progress(title: str) -> "Callable[[FromWorker], None]":
     from rich.console import Console
 
-    from peers.build.table import Progress
+    from peers.tools.build.table import Progress
 
     return Progress(Console(stderr=True), title).show
 
@@ -338,7 +338,7 @@ def _ending(build: Path, what_next: str) -> Generator[None]:
     try:
         yield
     except KeyboardInterrupt:
-        from peers.build.sandboxed import BuildError
+        from peers.tools.build.sandboxed import BuildError
 
         raise BuildError(f"interrupted; {build} is kept: {what_next}") from None
     finally:

@@ -86,7 +86,7 @@ def write(made: Draft, start: "Start", file: "NewState0", say: "Say") -> manifes
         CharterError: the charter breaks a rule, or the disk refuses.
     """
     from peers.models import model  # imports torch
-    from swarm.state.run import outer_rule
+    from swarm.chain.run import outer_rule
 
     charter = made.charter
     has_other_vectors = outer_rule(charter.outer).vectors != outer_rule(start.outer).vectors

@@ -25,7 +25,7 @@ from swarm.printable import is_printable, printable
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, Dataset, Policy
 from swarm.sovereignty.uses import Use
-from swarm.state.disk import replace_file
+from swarm.storage.disk import replace_file
 
 OPEN_LICENCES = ("CC0-1.0", "CC-BY-4.0", "CC-BY-SA-3.0", "CC-BY-SA-4.0", "ODC-By-1.0", "Apache-2.0", "MIT")
 """Usual ones for text, in SPDX's spelling. A charter compares licences letter by letter."""

@@ -66,19 +66,19 @@ def doctor(
     import msgspec
     from rich.console import Console
 
-    from peers.doctor import machine, network, sandbox
-    from peers.doctor.days import USUAL_OTHERS, days
-    from peers.doctor.finding import Finding, Verdict, good
-    from peers.doctor.needs import as_typed, needs, planned_here
-    from peers.doctor.ports import ports
-    from peers.doctor.rungs import rungs
     from peers.founding.planned import llamas, run_of_config
     from peers.machine.fit import described
+    from peers.tools.doctor import machine, network, sandbox
+    from peers.tools.doctor.days import USUAL_OTHERS, days
+    from peers.tools.doctor.finding import Finding, Verdict, good
+    from peers.tools.doctor.needs import as_typed, needs, planned_here
+    from peers.tools.doctor.ports import ports
+    from peers.tools.doctor.rungs import rungs
     from swarm.charter import files
     from swarm.net.addresses import parse_join_address, parse_listen_address
     from swarm.net.invite import ways_in
-    from swarm.node.config import ANY_PORT
-    from swarm.node.paths import default_state
+    from swarm.node.lifecycle.config import ANY_PORT
+    from swarm.node.lifecycle.paths import default_state
 
     joins = [parse_join_address(text) for text in ways_in(join or ()).addresses]
     listens = [parse_listen_address(text) for text in listen or ANY_PORT]
@@ -153,8 +153,8 @@ def _planned_in_words(run: "Charter") -> str:
 
 def _document(run: "Charter", planned: "Planned") -> dict[str, Any]:
     """The fields of `--json` that are about a run."""
-    from peers.doctor.days import written_bytes_a_day
     from peers.machine.fit import Fit
+    from peers.tools.doctor.days import written_bytes_a_day
 
     needs, fits = planned.needs(run), planned.fit(run) is not Fit.TOO_SMALL
     return {

@@ -13,11 +13,11 @@ from peers.cli.output import JsonFlag, show
 from swarm.errors import UsageError
 
 if TYPE_CHECKING:
-    from peers.export.eval_loss import HeldOut, Score
-    from peers.export.opened import Opened
-    from peers.export.source import Fetcher
-    from peers.harness.loading import Loaded
-    from peers.harness.scoring import Asking, Result
+    from peers.tools.eval_tasks.loading import Loaded
+    from peers.tools.eval_tasks.scoring import Asking, Result
+    from peers.tools.export.eval_loss import HeldOut, Score
+    from peers.tools.export.opened import Opened
+    from peers.tools.export.source import Fetcher
 
 _CONTEXT = 1024
 _TASKS = "Tasks"
@@ -83,8 +83,8 @@ def evaluate(
     as_json: JsonFlag = False,
 ) -> None:
     """Score a model on held-out text or on tasks, beside round 0. Your text stays on this machine."""
-    from peers.export.eval_tasks import beside, find_tasks, load_tasks, task_table
-    from peers.export.eval_text import find_text
+    from peers.tools.export.eval_tasks import beside, find_tasks, load_tasks, task_table
+    from peers.tools.export.eval_text import find_text
     from swarm.charter.countries import code_of
 
     warn = Warnings()
@@ -102,10 +102,10 @@ def evaluate(
     from peers.machine.temporary import temporary_folder
 
     with ended_by_signals(), Doing() as doing, temporary_folder("tapestry-eval-") as scratch:
-        from peers.export.eval_loss import held_out
-        from peers.export.opened import open_model
-        from peers.export.source import Fetcher
         from peers.models.byte_tokenizer import reading_of
+        from peers.tools.export.eval_loss import held_out
+        from peers.tools.export.opened import open_model
+        from peers.tools.export.source import Fetcher
 
         # Tasks come first: a wrong one must not cost the download of a model.
         loaded = [] if wanted is None else load_tasks(wanted, Path(scratch), doing.say, allows_code=allow_code)
@@ -118,7 +118,7 @@ def evaluate(
                 warn(remark)
             accounting.say()
         if loaded:
-            from peers.harness.scoring import Asking
+            from peers.tools.eval_tasks.scoring import Asking
 
             longest = _context(opened, sequence_length, opened.longest or _CONTEXT)
             asking = Asking(limit=limit, fewshot=num_fewshot, chat=chat, context=longest)
@@ -189,8 +189,8 @@ def _scorer(
     warn: Warnings,
 ) -> Callable[[str], _Scores]:
     """A function that scores the weights in the model, under a name for its progress."""
-    from peers.export.eval_loss import score
-    from peers.export.sampling import tokenizer_of
+    from peers.tools.export.eval_loss import score
+    from peers.tools.export.sampling import tokenizer_of
 
     tokenizer = tokenizer_of(opened) if loaded else None
     if asking is not None and asking.chat and not getattr(tokenizer, "chat_template", None):
@@ -202,7 +202,7 @@ def _scorer(
 
         results: list[Result] = []
         if asking is not None:
-            from peers.harness.scoring import score_tasks
+            from peers.tools.eval_tasks.scoring import score_tasks
 
             results, remarks = score_tasks(opened.model, tokenizer, loaded, asking, say)
             for remark in (each for each in remarks if each not in warn.given):
@@ -219,7 +219,7 @@ def _scores(
     opened: "Opened", scored: Callable[[str], _Scores], round0: str | None, fetcher: "Fetcher"
 ) -> tuple[_Scores, _Scores | None]:
     """The scores of the model and of round 0. The model holds the weights of round 0 afterwards."""
-    from peers.export.round_zero import way_to_round_zero
+    from peers.tools.export.round_zero import way_to_round_zero
 
     if opened.round == 0 and opened.source is not None:
         only = scored("round 0")

@@ -60,7 +60,7 @@ def write(
 
     Nobody is asked. The bundle has passed `tapestry exit verify` when this ends.
     """
-    from peers.leaving.write import Extras, write_bundle
+    from peers.tools.exit.write import Extras, write_bundle
     from swarm.clock import unix_s
     from swarm.identity.key import Identity
 
@@ -84,8 +84,8 @@ def verify(bundle: Bundle, run_id: RunId, witness: Witness = None, json: JsonFla
 
     It is unpacked into a temporary folder meanwhile: TMPDIR, or /var/tmp if that is memory.
     """
-    from peers.leaving.check import check_bundle
     from peers.machine.temporary import temporary_folder
+    from peers.tools.exit.check import check_bundle
 
     witnesses = [arguments.existing_file(each, "--witness") for each in witness or ()]
     with ended_by_signals(), _checking(), temporary_folder("tapestry-exit-") as scratch:
@@ -102,7 +102,7 @@ def restore(
     json: JsonFlag = False,
 ) -> None:
     """Check a bundle and unpack it: OUT/state is a state folder for `tapestry peer --state`."""
-    from peers.leaving.check import check_bundle
+    from peers.tools.exit.check import check_bundle
 
     witnesses = [arguments.existing_file(each, "--witness") for each in witness or ()]
     arguments.new_file(out)

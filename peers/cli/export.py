@@ -55,10 +55,10 @@ def export(
     arguments.one_of(dtype, ["original", "float32"], "--dtype")
     arguments.new_file(out)
 
-    from peers.export.source import Fetcher, read_source
-    from peers.export.write import Export
     from peers.machine.scratch import hidden_beside
     from peers.terminal.figures import in_bytes
+    from peers.tools.export.source import Fetcher, read_source
+    from peers.tools.export.write import Export
 
     found = read_source(source)
     if found is None:

@@ -18,7 +18,7 @@ from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.charter.signing import sign_charter
 from swarm.errors import PassportError
 from swarm.identity.key import Identity
-from swarm.node.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, CHARTER_NAME, OPENING_KEY_NAME
+from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, CHARTER_NAME, OPENING_KEY_NAME
 
 _MEMBER = "founder"
 

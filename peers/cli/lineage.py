@@ -44,10 +44,10 @@ def sign(
     """
     from functools import partial
 
-    from peers.build.lineage import sign_build
-    from peers.lineage.measured import held_out, held_out_text
-    from peers.lineage.sign import sign_export, sign_state
     from peers.models.card import read_place
+    from peers.tools.build.lineage import sign_build
+    from peers.tools.lineage.measured import held_out, held_out_text
+    from peers.tools.lineage.sign import sign_export, sign_state
     from swarm.clock import unix_s
     from swarm.identity.key import Identity
 
@@ -108,7 +108,7 @@ def verify(
     """
     import msgspec
 
-    from peers.lineage.verify import verify as check
+    from peers.tools.lineage.verify import verify as check
 
     for option, path in (("--state", state), ("--state0", state0)):
         if path is not None:
@@ -141,8 +141,8 @@ def show_graph(
     """Print what a model was made from, as its signed statement says; `verify` checks it further."""
     import msgspec
 
-    from peers.lineage.graph import as_dot, as_text
-    from peers.lineage.verify import find_statement, read_statement
+    from peers.tools.lineage.graph import as_dot, as_text
+    from peers.tools.lineage.verify import find_statement, read_statement
 
     signer, found = read_statement(find_statement(model)[0])
     document = {"signer": signer, "statement": msgspec.to_builtins(found)}
@@ -160,7 +160,7 @@ def export(
 
     The EU summary is Markdown, and JSON where --out ends in .json. Unrecorded facts are written as not known.
     """
-    from peers.lineage.export import FORMATS, write_export
+    from peers.tools.lineage.export import FORMATS, write_export
 
     arguments.one_of(form, list(FORMATS), "--format")
     written = write_export(model, arguments.new_file(out), form)

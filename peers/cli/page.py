@@ -10,11 +10,11 @@ from peers.cli.export import MemberKey, Warnings
 from peers.cli.long_work import Doing, ended_by_signals
 from peers.cli.output import JsonFlag, show
 from swarm.errors import StateError, UsageError
-from swarm.node.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME, OPENING_KEY_NAME, default_state
+from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME, OPENING_KEY_NAME, default_state
 
 if TYPE_CHECKING:
-    from peers.page.figures import Figures
-    from peers.page.publishing import Folder
+    from peers.tools.page.figures import Figures
+    from peers.tools.page.publishing import Folder
     from swarm.net.invite import Invite
 
 
@@ -44,12 +44,12 @@ def page(
     if out is None and serve is None:
         raise UsageError("say where the page goes: --out DIR for static files, or --serve 8471")
 
-    from peers.export.source import read_source, run_until_signal
-    from peers.page.mirror import Mirror
-    from peers.page.publishing import Folder, Publishing, prepare
-    from peers.page.server import open_port, url_of
+    from peers.tools.export.source import read_source, run_until_signal
+    from peers.tools.page.mirror import Mirror
+    from peers.tools.page.publishing import Folder, Publishing, prepare
+    from peers.tools.page.server import open_port, url_of
     from swarm.identity.key import Identity
-    from swarm.node.state_lock import StateLock
+    from swarm.node.lifecycle.state_lock import StateLock
 
     named, warn, is_ready = read_source(source), Warnings(), False
     if named is None:
@@ -121,8 +121,8 @@ def page(
 def _folder(path: Path) -> "Folder":
     """A state folder; for the folder of a charter, that of its bootstrap node."""
     from peers.cli.bootstrap_place import place_of
-    from peers.lineage.history import read_run
-    from peers.page.publishing import Folder
+    from peers.tools.lineage.history import read_run
+    from peers.tools.page.publishing import Folder
 
     run = read_run(path, None)
     if (path / "records").is_dir() or (path / "lock").exists():
@@ -138,7 +138,7 @@ def _folder(path: Path) -> "Folder":
 def _invite(source: "Folder | Invite", run_id: str, typed: str | None, warn: Warnings) -> str | None:
     """The invite for the line to join."""
     from swarm.net.invite import Invite, decode, encode
-    from swarm.state.disk import read_file
+    from swarm.storage.disk import read_file
 
     if typed is not None:
         if (given := decode(typed)).run_id != run_id:

@@ -6,7 +6,7 @@ from typing import Any, cast
 
 from peers.cli.output import show
 from peers.running.options import Options
-from swarm.node.signals import outlasting_output
+from swarm.node.lifecycle.signals import outlasting_output
 
 
 def join(**typed: Any) -> None:
@@ -38,7 +38,7 @@ def _take_part(options: Options, *, is_detailed: bool) -> None:
     from peers.running.run import run
     from peers.running.screen import Screen
     from peers.running.totals import Totals, what_is_left
-    from peers.watch.metrics import Metrics, parse_endpoint
+    from peers.tools.watch.metrics import Metrics, parse_endpoint
 
     totals = Totals(options.folder)
     console = Console(stderr=options.as_json)

@@ -22,8 +22,8 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 
 if TYPE_CHECKING:
+    from swarm.chain.position import ChainPosition
     from swarm.charter.epochs import Rules
-    from swarm.state.chain import Mark
 
 app = typer.Typer(help="Give a run a new electorate when the majority of its old one is lost for good.")
 
@@ -146,7 +146,7 @@ def _read(file: Path) -> SignedRestart:
 
 def _doubt(state: Path | None, round_number: int) -> str:
     """Why the state after a round may be gone; empty if the folder has it. A bootstrap node keeps state 0."""
-    from swarm.state.trails import restorable
+    from swarm.storage.past_rounds import restorable
 
     if not round_number:
         return ""
@@ -158,28 +158,30 @@ def _doubt(state: Path | None, round_number: int) -> str:
     return f"{state} cannot restore round {round_number}; the nearest earlier one is --round {reached}"
 
 
-def _marks(rules: CharterPayload, state: Path, round_number: int | None) -> "tuple[Mark, Mark, Rules, int]":
+def _marks(
+    rules: CharterPayload, state: Path, round_number: int | None
+) -> "tuple[ChainPosition, ChainPosition, Rules, int]":
     """Verifies the chain in a state folder from the charter on. Returns the point after a round (None: the last one).
 
     Also returns the chain's end, the newest rules, and the next term, which is later than that of any round. Raises
     CharterError if the run is over by the newest charter in the folder, since an amendment may have moved its end.
     """
+    from swarm.chain.position import ChainPosition, kept_chain
+    from swarm.chain.restarts import next_term
+    from swarm.chain.run import Run
     from swarm.charter.holdings import newest_of
-    from swarm.state.chain import Mark, kept_chain
-    from swarm.state.restarts import next_term
-    from swarm.state.run import Run
-    from swarm.state.shelf import Shelf
-    from swarm.state.store import DiskStore
-    from swarm.state.trails import record_reader
+    from swarm.storage.documents import DocumentStore
+    from swarm.storage.past_rounds import record_reader
+    from swarm.storage.store import DiskStore
 
     load = record_reader(state)
-    last = found = Mark.genesis(Run(rules))
+    last = found = ChainPosition.genesis(Run(rules))
     for last, _ in kept_chain(Run(rules), load):
         if round_number is None or last.round <= round_number:
             found = last
     if round_number is not None and found.round != round_number:
         raise StateError(f"the records in {state} end at round {last.round}: round {round_number} is not among them")
-    shelf = Shelf(DiskStore(state, read_only=True), lambda event: None)
+    shelf = DocumentStore(DiskStore(state, read_only=True), lambda event: None)
     if (state / "governance").is_dir():
         shelf.look(last.rules)
     newest = newest_of(last.rules, shelf.held)

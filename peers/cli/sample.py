@@ -51,9 +51,9 @@ def sample(
     from peers.machine.temporary import temporary_folder
 
     with ended_by_signals(), Doing() as doing, temporary_folder("tapestry-sample-") as scratch:
-        from peers.export.opened import open_model
-        from peers.export.sampling import Sampling, write_text
-        from peers.export.source import Fetcher
+        from peers.tools.export.opened import open_model
+        from peers.tools.export.sampling import Sampling, write_text
+        from peers.tools.export.source import Fetcher
 
         fetcher = Fetcher(scratch=Path(scratch), identity=identity, say=doing.say, warn=warn)
         opened = open_model(model, round_number, fetcher)

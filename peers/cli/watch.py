@@ -38,12 +38,12 @@ def watch(
     """
     import asyncio
 
-    from peers.watch.app import WatchApp
-    from peers.watch.source import Source
+    from peers.tools.watch.app import WatchApp
+    from peers.tools.watch.source import Source
 
     source = Source(address, log, run_id=run_id, passport=passport, identity=identity)
     if once or not (sys.stdin.isatty() and sys.stdout.isatty()):
-        from peers.watch.plain import as_text
+        from peers.tools.watch.plain import as_text
 
         asyncio.run(source.look())
         print(as_text(source.scene.view, source.name), flush=True)
@@ -68,8 +68,8 @@ def dashboard(
     """
     import asyncio
 
-    from peers.dashboard.server import open_port, serve
-    from peers.watch.source import Source
+    from peers.tools.dashboard.server import open_port, serve
+    from peers.tools.watch.source import Source
 
     source = Source(address, log, run_id=run_id, passport=passport, identity=identity)
     listening = open_port(port)

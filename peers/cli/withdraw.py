@@ -16,8 +16,8 @@ from swarm.errors import StateError, UsageError
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from swarm.chain.run import Run
     from swarm.sovereignty.withdrawal import Impact, Trail
-    from swarm.state.run import Run
 
 RESTART_FILE = "restart.json"
 
@@ -32,11 +32,11 @@ def withdraw(
 ) -> None:
     """Name the rounds and bases a data set went into, the last clean base, and erase the packed copies of its text."""
     from peers.data.shards.own import erase
+    from swarm.chain.run import Run
     from swarm.charter import files
     from swarm.charter.signing import verify_charter
     from swarm.sovereignty.withdrawal import impact
-    from swarm.state.run import Run
-    from swarm.state.trails import read_rounds, read_trail
+    from swarm.storage.past_rounds import read_rounds, read_trail
 
     states = [arguments.existing_file(each, "--state") for each in state]
     run = Run(verify_charter(files.read(states[0] / "charter.toml")))
@@ -59,7 +59,7 @@ def _require_on_record(dataset: str, trails: "Sequence[Trail]") -> None:
 def _document(found: "Impact", states: "Sequence[Path]", run: "Run") -> dict[str, Any]:
     import msgspec
 
-    from swarm.state.trails import copies, restorable
+    from swarm.storage.past_rounds import copies, restorable
 
     document: dict[str, Any] = msgspec.to_builtins(found)
     document["rounds"] = sorted({each.round for each in found.contributions})
@@ -72,8 +72,8 @@ def _document(found: "Impact", states: "Sequence[Path]", run: "Run") -> dict[str
 
 def _restart(run: "Run", round_number: int, state: Path) -> dict[str, Any]:
     """The command for taking the run back to a round that a state folder can still restore."""
-    from swarm.state.chain import kept_mark
-    from swarm.state.trails import record_reader
+    from swarm.chain.position import kept_mark
+    from swarm.storage.past_rounds import record_reader
 
     mark = kept_mark(run, record_reader(state), round_number)
     if mark is None:

@@ -17,7 +17,7 @@ from swarm.errors import DataError, StateError
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labelling import LabelledFile
 from swarm.sovereignty.policy import Dataset
-from swarm.state.disk import replace_file
+from swarm.storage.disk import replace_file
 
 CACHE_NAME = "fingerprints.json"
 _OWNER_ONLY = 0o600

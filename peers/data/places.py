@@ -7,7 +7,7 @@ from pathlib import Path
 
 import msgspec
 
-from swarm.state.disk import read_file, replace_file
+from swarm.storage.disk import read_file, replace_file
 
 _PLACES_SUFFIX = ".corpora.json"
 

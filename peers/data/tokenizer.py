@@ -11,9 +11,9 @@ from pathlib import Path
 from peers.data.digests import files_digest
 from swarm.corpora.model_files import FOLDER_NAME
 from swarm.errors import ModelError
-from swarm.node.paths import CORPORA_NAME
-from swarm.state.disk import told
-from swarm.state.shared_base import exports
+from swarm.node.lifecycle.paths import CORPORA_NAME
+from swarm.storage.disk import told
+from swarm.storage.shared_base import exports
 
 TOKENIZER_NAME = "tokenizer.json"
 TOKENIZER_FILES = (

@@ -17,12 +17,12 @@ from typing import Any
 import msgspec
 import tomli_w
 
-from peers.build.record import BuildRecord
-from peers.build.record import Stage as StageRecord
 from peers.demo.own_lineage import lineage_of
 from peers.demo.own_recipe import recipe
 from peers.demo.processes import Command
 from peers.demo.sovereign_result import Model, OwnStage
+from peers.tools.build.record import BuildRecord
+from peers.tools.build.record import Stage as StageRecord
 from swarm.clock import pause_s
 from swarm.errors import TapestryError, UsageError
 from swarm.sovereignty.labels import strictest

@@ -1,6 +1,6 @@
 """Takes what the pilot's own document needs from `tapestry lineage show --json` and `lineage verify --json`. Pure.
 
-Only the fields that are shown are typed here. The statement's own types and its checks are in `peers.lineage`.
+Only the fields that are shown are typed here. The statement's own types and its checks are in `peers.tools.lineage`.
 """
 
 from collections.abc import Mapping

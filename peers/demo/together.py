@@ -47,9 +47,9 @@ def together(job: Together) -> dict[str, float]:
     from peers.demo.practice import Practice, held_out_scores
     from peers.models.model import build, load_vector
     from peers.models.reading import read_as
+    from swarm.chain.run import outer_rule
     from swarm.charter import files
-    from swarm.state.resume import read_state_zero
-    from swarm.state.run import outer_rule
+    from swarm.storage.resume import read_state_zero
 
     torch.set_num_threads(1)
     charter = files.read(Path(job.charter)).charter

@@ -179,7 +179,7 @@ def _load(job: Score, config_json: str) -> "PreTrainedModel":
     from transformers import AutoModelForCausalLM
 
     from peers.models.model import build, load_vector
-    from swarm.state.resume import read_state_zero
+    from swarm.storage.resume import read_state_zero
 
     base = Path(job.base)
     if base.is_dir():

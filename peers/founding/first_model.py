@@ -13,7 +13,7 @@ from peers.founding.recipe import Chosen, length_for
 from peers.founding.settings import with_settings
 from peers.machine.fit import Fit, described
 from swarm.charter.manifest import Charter
-from swarm.state.placement import IN_MEMORY
+from swarm.storage.placement import IN_MEMORY
 
 _USUAL_MEMORY_GB = {0: 16, 12: 32, 16: 64}
 """Of a gaming PC, by the least GB of its card."""

@@ -53,7 +53,7 @@ class Wish:
 
 def paced(charter: Charter, wish: Wish) -> tuple[Charter, str]:
     """Adds suitable round settings to a charter whose model is known. Returns the charter and the reason in words."""
-    from swarm.state.run import Run  # numpy
+    from swarm.chain.run import Run  # numpy
 
     def round_s_of(run: Run) -> float:
         return (run.part_bytes_total + run.encoded_bytes_total) * 8 / (wish.link_mbit * 1e6)

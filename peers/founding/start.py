@@ -13,9 +13,9 @@ from peers.data.shards.manifest import TOKENIZER_FOLDER
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.data.tokens import read_tokenizer
 from peers.founding.chat_template import given_template
-from peers.lineage.verify import require_shareable
 from peers.models import locate
 from peers.models.lora import Lora
+from peers.tools.lineage.verify import require_shareable
 from swarm.charter.manifest import Charter, Outer
 from swarm.charter.model_config import text_config
 from swarm.corpora.model_files import digest_over

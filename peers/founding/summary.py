@@ -98,8 +98,8 @@ def enough_lines(charter: Charter) -> list[str]:
 
 def auxiliary_document(charter: Charter) -> list[dict[str, int]]:
     """The auxiliary peers that a small and a large swarm need, for `--json`."""
+    from swarm.chain.run import Run
     from swarm.reduce.cohorts import auxiliary_peers  # numpy
-    from swarm.state.run import Run
 
     return [{"trainers": pcs, "needed": auxiliary_peers(Run(charter), pcs)} for pcs in _SWARMS]
 

@@ -14,19 +14,19 @@ from peers.machine.accelerator import Rung
 from peers.machine.needs import Choices, inner_state_bytes, needs_of, round_traffic
 from peers.machine.wear import HOME_BPS
 from peers.terminal.figures import in_bytes
+from swarm.chain.run import Run
+from swarm.chain.short_seats import SEAT_BYTES, has_short_seats
 from swarm.charter.manifest import Charter
 from swarm.net.dht.listing import WHOLE_ENTRIES
-from swarm.node.announcements import rest_s
-from swarm.node.clocks import CHECK_EVERY_S, MOST_ASKED
-from swarm.node.evidence import MOST_SHOWN
+from swarm.node.discovery.announcements import rest_s
+from swarm.node.discovery.clocks import CHECK_EVERY_S, MOST_ASKED
+from swarm.node.reporting.evidence import MOST_SHOWN
 from swarm.reduce import cohorts
 from swarm.reduce.plan import MAX_GROUP_PEERS, MAX_RATE_BPS, Owning, shares
 from swarm.round.seats import HEARTBEAT_S
 from swarm.round.timer import poll_s
-from swarm.state import saves
-from swarm.state.checkpoints import usual_rounds
-from swarm.state.run import Run
-from swarm.state.short_seats import SEAT_BYTES, has_short_seats
+from swarm.storage import write_budget
+from swarm.storage.checkpoints import usual_rounds
 
 ENTRY_BYTES = 398
 """A sent frame in the ledger and its tree."""
@@ -123,7 +123,7 @@ class Place:
 
     def daily(self, round_s: float) -> Daily:
         """A day of rounds of this length."""
-        company, rounds = self.company, saves.DAY_S / round_s
+        company, rounds = self.company, write_budget.DAY_S / round_s
         needs = needs_of(self.charter, self.choices)
         sent, received = self._chunk_frames()
         small, partners = self._small_frames(round_s), self._partners()
@@ -219,7 +219,7 @@ class Place:
         if not self.choices.has_trainer:
             return results + state / usual_rounds(run)
         inner = inner_state_bytes(charter, self.choices, rung) * parameters
-        inner_s = max(saves.pause_s(charter, inner), inner / _INNER_BYTES_PER_S)
-        checkpoints = state / max(usual_rounds(run), saves.checkpoint_rounds(charter, state, results))
-        residual = parameters * saves.fits_every_round(charter, parameters)
+        inner_s = max(write_budget.pause_s(charter, inner), inner / _INNER_BYTES_PER_S)
+        checkpoints = state / max(usual_rounds(run), write_budget.checkpoint_rounds(charter, state, results))
+        residual = parameters * write_budget.fits_every_round(charter, parameters)
         return results + checkpoints + residual + inner / max(1, math.ceil(inner_s / round_s))

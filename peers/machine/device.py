@@ -18,7 +18,7 @@ import torch
 
 from peers.machine.accelerator import Choice, Device, Precision, cpu, together
 from swarm.errors import DeviceError
-from swarm.node.spawn import write_cause
+from swarm.node.lifecycle.spawn import write_cause
 
 DTYPES: dict[Precision, torch.dtype] = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 

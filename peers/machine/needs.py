@@ -14,8 +14,8 @@ from peers.machine.step_memory import shape_of
 from peers.machine.trainer_memory import DRIVER_BYTES, Taken, cpu_micro_batch, inner_state_bytes
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.sizes import FLOAT_BYTES, part_bytes, result_bytes, state_bytes
-from swarm.state import saves
-from swarm.state.placement import IN_FILES, IN_MEMORY, Placement, choose, footprint
+from swarm.storage import write_budget
+from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement, choose, footprint
 
 __all__ = ["DRIVER_BYTES", "Choices", "Holding", "cpu_micro_batch", "inner_state_bytes", "shared_sequences"]
 """Names from the files beside this one, which trainers take from here."""
@@ -215,7 +215,7 @@ def _saved_bytes(charter: Charter, choices: Choices, rung: Rung) -> int:
     state, result = state_bytes(charter.outer), result_bytes(charter.reduce)
     states = choices.checkpoints + 1 + charter.model.is_from_folder
     # All results since the last checkpoint stay, and two rounds may pass while the next one is written.
-    replayed = saves.checkpoint_rounds(charter, state * parameters, result * parameters / fragments) + 2
+    replayed = write_budget.checkpoint_rounds(charter, state * parameters, result * parameters / fragments) + 2
     results = max(KEPT_RESULTS, choices.has_trainer * replayed / fragments)
     # Besides states and results: the residual in int8, and the Shared Base as a model. A bootstrap node has state 0.
     disk = states * state + results * result + _KEPT_BYTES + FLOAT_BYTES

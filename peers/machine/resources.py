@@ -10,7 +10,7 @@ from pathlib import Path
 import psutil
 
 from peers.machine.accelerator import Device
-from swarm.node import cgroup
+from swarm.node.lifecycle import cgroup
 
 _STATE_PARTS = ("snapshots", "results", "residual", "shared-base", "download")
 """The parts of a peer's state folder that grow with the model."""

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from swarm.node.spawn import describe_exit, make_shared_fd, read_cause
+from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_cause
 from swarm.sandbox.levels import CONFINED
 from swarm.sandbox.start import Scratch, start_sandboxed
 

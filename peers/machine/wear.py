@@ -6,8 +6,8 @@ from peers.machine.accelerator import Rung
 from peers.machine.needs import Needs
 from peers.terminal.figures import in_bytes
 from swarm.charter.manifest import Charter
-from swarm.state.placement import IN_MEMORY
-from swarm.state.saves import DAY_S
+from swarm.storage.placement import IN_MEMORY
+from swarm.storage.write_budget import DAY_S
 
 MUCH_BYTES_A_DAY = 100e9
 """From here on files wear a home PC's SSD noticeably, so its owner is asked."""

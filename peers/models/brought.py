@@ -1,7 +1,7 @@
 """Turns adopted weights that are on this machine into state 0, so that a new peer need not download them.
 
 A process of its own does that, since the supervisor would keep torch's memory for the whole run. The node checks the
-result against the charter (`swarm.node.papers`), and asks the swarm if anything is amiss.
+result against the charter (`swarm.node.lifecycle.credentials`), and asks the swarm if anything is amiss.
 """
 
 import subprocess
@@ -10,9 +10,9 @@ from collections.abc import Callable
 from pathlib import Path
 
 from peers.models.hub import has_weights
-from swarm.node.heap import importing
-from swarm.node.paths import BROUGHT_NAME
-from swarm.state.store import snapshot_rounds
+from swarm.node.lifecycle.heap import importing
+from swarm.node.lifecycle.paths import BROUGHT_NAME
+from swarm.storage.store import snapshot_rounds
 
 
 def bring(weights: Path | None, state: Path, say: Callable[[str], None]) -> None:

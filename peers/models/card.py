@@ -11,10 +11,10 @@ import msgspec
 
 from peers.models.files import CARD_NAME
 from peers.models.hub import is_commit
+from swarm.chain.position import ChainPosition
+from swarm.chain.run import Run
 from swarm.charter.manifest import Model
 from swarm.printable import printable
-from swarm.state.chain import Mark
-from swarm.state.run import Run
 
 CHARTER_COPY = "tapestry-charter.toml"
 """The signed charter in an export. Under its usual name, it would make the export a state folder."""
@@ -55,7 +55,7 @@ def origin_line(origin: str, licence: str, frozen: str = "") -> str:
     return f"- The run continues the model {as_code(origin)}, {terms}."
 
 
-def model_card(run: Run, mark: Mark, dtype: str, *, is_adapter: bool = False) -> str:
+def model_card(run: Run, mark: ChainPosition, dtype: str, *, is_adapter: bool = False) -> str:
     """Markdown with the front matter that the hub reads. `is_adapter`: the folder has an adapter alone."""
     charter = run.under(mark.rules).charter
     model, corpora = charter.model, charter.data.corpora

@@ -23,7 +23,7 @@ from swarm.printable import printable
 from swarm.sandbox.start import SCRATCH_NAME
 
 if TYPE_CHECKING:
-    from swarm.node.link import TrainerEnd
+    from swarm.node.training.link import TrainerEnd
 
 GENERATION_NAME = "generation_config.json"
 BUFFERS_NAME = "buffers.safetensors"

@@ -15,7 +15,7 @@ from swarm.corpora.contents import CONTENTS_NAME, File, digest_of, file_digest, 
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, StateError
 from swarm.printable import printable
-from swarm.state.disk import told
+from swarm.storage.disk import told
 
 MISSING = "is missing"
 _FICLONE = 0x40049409

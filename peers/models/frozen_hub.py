@@ -15,7 +15,7 @@ from swarm.clock import process_s
 from swarm.corpora import frozen
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError
-from swarm.state.disk import told, write_at
+from swarm.storage.disk import told, write_at
 
 QUICK_S, PATIENT_S = 15.0, 600.0
 """Times over which the hub must keep up `LEAST_BPS`: while peers may be faster, and when they have given nothing."""

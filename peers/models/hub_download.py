@@ -20,7 +20,7 @@ from peers.models import hub
 from peers.models.hub import CONFIG_NAME, INDEX_NAME, WEIGHTS_NAME, HubId
 from peers.terminal.figures import in_bytes
 from swarm.errors import ModelError, StateError, TapestryError, UsageError
-from swarm.state.disk import replace_file
+from swarm.storage.disk import replace_file
 
 ANSWER_S = 10.0
 """Time for the hub to list a model's files."""

@@ -24,10 +24,10 @@ from peers.models.experts import cast_experts
 from peers.models.mapped import mapped_tensors
 from peers.models.outline import Outline, Take, weightless
 from peers.models.state0_file import new_state0
+from swarm.chain.run import outer_rule
 from swarm.charter.manifest import Outer, Reduce
 from swarm.corpora.model_files import Files
 from swarm.errors import ModelError, UsageError
-from swarm.state.run import outer_rule
 from swarm.vector.digest import state_digest
 from swarm.vector.flatten import elements, named_parameters, places, scatter, schema, schema_digest, trained_parameters
 from swarm.vector.grid import Grid, Readable, Vector

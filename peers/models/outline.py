@@ -14,7 +14,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
-from swarm.node.heap import return_freed
+from swarm.node.lifecycle.heap import return_freed
 from swarm.vector.flatten import named_parameters, schema
 
 Take = Callable[[str, Tensor], Tensor]

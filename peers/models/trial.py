@@ -18,7 +18,7 @@ from peers.models.weights import around
 from swarm.charter.manifest import Charter
 from swarm.charter.model_config import context_of
 from swarm.errors import ModelError
-from swarm.node.heap import return_freed
+from swarm.node.lifecycle.heap import return_freed
 from swarm.vector.flatten import named_parameters, schema, schema_digest
 
 _TOKENS = (101, 32, 115, 116, 97, 110, 100, 108)

@@ -5,7 +5,7 @@ spent. The account is no part of a checkpoint, so a restore cannot lower it, and
 account is refused, since the privacy spent would be unknown.
 
 If the file is deleted or replaced, the account starts at zero. The node's own high-water mark notices that
-(swarm.node.spending).
+(swarm.node.training.spending).
 """
 
 from pathlib import Path
@@ -17,7 +17,7 @@ from peers.privacy.accounting import Charge
 from swarm import growing
 from swarm.errors import PolicyError, StateError
 from swarm.sovereignty.policy import Unit
-from swarm.state.disk import read_file, remove_half_written, replace_file, told
+from swarm.storage.disk import read_file, remove_half_written, replace_file, told
 
 ACCOUNT = "privacy-account.json"
 """File in the trainer's scratch folder, the only folder that the trainer can write."""

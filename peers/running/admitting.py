@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import Callable
 from functools import partial
 
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.passport import SignedPassport
 from swarm.clock import unix_s
@@ -17,13 +18,12 @@ from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.calls import Caller
 from swarm.net.invite import Invite
 from swarm.net.transport import StreamLostError
-from swarm.node.charters import ask_charter, ask_documents, governed
-from swarm.node.network import Network
-from swarm.node.outside import fresh_identity, from_outside, strangers_door
-from swarm.node.way_in import by_peer, no_way_in, reach
+from swarm.node.discovery.charters import ask_charter, ask_documents, governed
+from swarm.node.discovery.client_network import fresh_identity, from_outside, strangers_door
+from swarm.node.discovery.entry import by_peer, no_way_in, reach
+from swarm.node.discovery.network import Network
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.memory_store import MemoryStore
-from swarm.state.run import Run
+from swarm.storage.memory_store import MemoryStore
 
 Sign = Callable[[Run], SignedPassport]
 """Signs a passport for a run under the rules in force."""

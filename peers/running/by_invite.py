@@ -16,6 +16,7 @@ from peers.running import consent, estimate, jurisdiction, public_name
 from peers.running.checks import read_passport
 from peers.running.options import Options
 from peers.running.screen import Screen
+from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.countries import code_of, listed, named
 from swarm.charter.manifest import Charter
@@ -24,14 +25,13 @@ from swarm.clock import unix_s
 from swarm.errors import UsageError
 from swarm.net.invite import MAX_ADDRESSES, Invite, encode
 from swarm.node.auxiliary import require_clock
-from swarm.node.charters import governed
-from swarm.node.config import NodeConfig
-from swarm.node.paths import CHARTER_NAME, INVITE_NAME
-from swarm.node.scouting import PASSPORT_NAME, ScoutProcess
+from swarm.node.discovery.charters import governed
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.paths import CHARTER_NAME, INVITE_NAME
+from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, ScoutProcess
 from swarm.sovereignty.policy import POLICY_NAME, read_policy
-from swarm.state.disk import replace_file
-from swarm.state.run import Run
-from swarm.state.store import DiskStore
+from swarm.storage.disk import replace_file
+from swarm.storage.store import DiskStore
 
 _KEPT = "jurisdiction"
 """The file in the state folder that remembers a volunteer's answer."""

@@ -30,14 +30,14 @@ from swarm.charter.manifest import Charter
 from swarm.clock import process_began_s, unix_s
 from swarm.errors import PolicyError
 from swarm.identity.peer_id import PeerId
-from swarm.node.config import ANY_PORT, NodeConfig
+from swarm.node.lifecycle.config import ANY_PORT, NodeConfig
 from swarm.sandbox.places import program
 from swarm.sovereignty.attestation import Refused, attest
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import join_all, restrictions_of
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy
-from swarm.state.policies import keep_policy
+from swarm.storage.policies import keep_policy
 
 
 def for_node(options: Options, lock_fd: int) -> NodeConfig:

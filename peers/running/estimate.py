@@ -13,7 +13,7 @@ from peers.running.messages import how_to_stop, sentences
 from peers.running.options import Options
 from peers.terminal.figures import in_bytes, in_mbit_s, in_words
 from swarm.charter.manifest import Charter, Model, Training
-from swarm.node.scouting import Found
+from swarm.node.lifecycle.preflight_process import Found
 from swarm.printable import printable
 
 _AUXILIARY = "this machine will be an auxiliary peer: it averages, may vote and keeps the model, and trains nothing"

@@ -18,9 +18,9 @@ from swarm.clock import process_s
 from swarm.corpora import desk, frozen
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError
-from swarm.node.config import NodeConfig
+from swarm.node.lifecycle.config import NodeConfig
 from swarm.sandbox.start import SCRATCH_NAME
-from swarm.state.disk import replace_file
+from swarm.storage.disk import replace_file
 
 _LOOK_EVERY_S = 0.1
 _PAUSES_S = (30.0, 900.0)

@@ -11,7 +11,7 @@ import typer
 from peers.running.state_folders import place_of
 from swarm.charter.countries import code_of
 from swarm.errors import UsageError
-from swarm.node.paths import DEFAULT_DISK_GB, IDENTITY_NAME, default_state
+from swarm.node.lifecycle.paths import DEFAULT_DISK_GB, IDENTITY_NAME, default_state
 from swarm.sandbox import levels
 
 if TYPE_CHECKING:

@@ -5,7 +5,7 @@ from pathlib import Path
 from swarm import names
 from swarm.charter.manifest import Charter
 from swarm.errors import UsageError
-from swarm.state.disk import replace_file
+from swarm.storage.disk import replace_file
 
 
 def typed_name(text: str | None) -> str | None:

@@ -20,11 +20,11 @@ from swarm.charter.manifest import Charter
 from swarm.clock import process_s
 from swarm.errors import CharterError, NetworkError, UsageError
 from swarm.identity.key import Identity
-from swarm.node.config import NodeConfig
-from swarm.node.paths import CHARTER_NAME
-from swarm.node.scouting import ScoutProcess
-from swarm.node.signals import stop_on_signals
-from swarm.node.state_lock import StateLock
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.paths import CHARTER_NAME
+from swarm.node.lifecycle.preflight_process import ScoutProcess
+from swarm.node.lifecycle.signals import stop_on_signals
+from swarm.node.lifecycle.state_lock import StateLock
 
 
 class _PlannedAnewError(Exception):

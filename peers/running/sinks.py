@@ -7,7 +7,7 @@ from urllib.parse import urlsplit, urlunsplit
 
 from swarm.errors import PolicyError, UsageError
 from swarm.net.web import parse_address
-from swarm.node.config import Service
+from swarm.node.lifecycle.config import Service
 from swarm.node.sinks.keys import TRACKIO_ADDRESS, WANDB_KEY, key_of
 from swarm.sovereignty.reasons import Reason
 

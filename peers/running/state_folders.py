@@ -3,8 +3,8 @@
 from pathlib import Path
 
 from swarm.errors import StateError
-from swarm.node.paths import default_state
-from swarm.node.state_lock import StateLock
+from swarm.node.lifecycle.paths import default_state
+from swarm.node.lifecycle.state_lock import StateLock
 
 _PREFIX = "run-"
 _RUN_CHARACTERS = 16

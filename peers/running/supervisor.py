@@ -19,11 +19,11 @@ import msgspec
 
 from peers.data.handover import Given, ReadSoFar, clear, hand_over, remarks_for_owner
 from peers.data.tokenizer import keep_tokenizer
-from peers.lineage.subjects import STATEMENT_NAME
 from peers.machine.accelerator import Choice, Frozen, Rung, Split
 from peers.machine.sandbox_level import HIGHEST, Chosen
 from peers.running.frozen_search import Search
 from peers.terminal.figures import in_bytes
+from peers.tools.lineage.subjects import STATEMENT_NAME
 from peers.training.launcher import NODE_GONE, Launch
 from peers.training.state_files import forget
 from peers.training.trainer import TrainerConfig
@@ -35,18 +35,18 @@ from swarm.clock import process_s, unix_s
 from swarm.corpora.frozen import FOLDER_NAME as FROZEN
 from swarm.corpora.model_files import FOLDER_NAME as MODEL_FILES
 from swarm.errors import StateError, TapestryError, UsageError
-from swarm.node.config import TRAINER_STOP_LIMIT_S, NodeConfig
-from swarm.node.paths import CORPORA_NAME
-from swarm.node.scouting import ScoutProcess
+from swarm.node.lifecycle.config import TRAINER_STOP_LIMIT_S, NodeConfig
+from swarm.node.lifecycle.paths import CORPORA_NAME
+from swarm.node.lifecycle.preflight_process import ScoutProcess
+from swarm.node.lifecycle.spawn import AGAIN_AFTER_S, CUT_OFF, NodeProcess, describe_exit, read_cause
 from swarm.node.sinks.keys import HOLD_KEYS
-from swarm.node.spawn import AGAIN_AFTER_S, CUT_OFF, NodeProcess, describe_exit, read_cause
 from swarm.output_log import trim
 from swarm.sandbox.levels import LADDER, NONE
 from swarm.sandbox.places import program
 from swarm.sandbox.start import Scratch, start_sandboxed
 from swarm.sovereignty.policy import DpRules
-from swarm.state.disk import told
-from swarm.state.shared_base import EXPORT, set_aside
+from swarm.storage.disk import told
+from swarm.storage.shared_base import EXPORT, set_aside
 
 NODE_STOP_LIMIT_S = 4.0
 """A node that was asked to stop and waits for no working trainer is ended after so long. Its state on disk is whole."""

@@ -9,8 +9,8 @@ import msgspec
 
 from swarm import events
 from swarm.errors import StateError
-from swarm.state.disk import replace_file
-from swarm.state.store import snapshot_rounds
+from swarm.storage.disk import replace_file
+from swarm.storage.store import snapshot_rounds
 
 _NAME = "given.json"
 

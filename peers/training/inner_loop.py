@@ -17,8 +17,8 @@ from peers.training.waiting import Waiting
 from swarm.charter.manifest import Training
 from swarm.clock import process_s
 from swarm.diloco.optimizer import SwarmOptimizer
-from swarm.node.link import TrainerEnd
-from swarm.node.messages import Skipped, Warned
+from swarm.node.training.link import TrainerEnd
+from swarm.node.training.messages import Skipped, Warned
 
 _LOOKED_EVERY_S = 0.5
 """Seconds between checks whether the device skipped steps."""

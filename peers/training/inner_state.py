@@ -25,7 +25,7 @@ from swarm.charter.manifest import Charter
 from swarm.clock import process_s
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.errors import StateError
-from swarm.state.disk import replace_file
+from swarm.storage.disk import replace_file
 
 
 class InnerState:

@@ -25,7 +25,7 @@ from swarm.clock import process_s
 from swarm.diloco.ranks import BOARD_VARIABLE, WAITS
 from swarm.errors import DeviceError
 from swarm.net.lifeline import ignore_stop_signals
-from swarm.node.spawn import describe_exit, make_shared_fd, read_cause, write_cause
+from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_cause, write_cause
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 
 NODE_GONE = 3

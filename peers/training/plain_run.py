@@ -25,8 +25,8 @@ from peers.training.parallel import RankedFeed, offered
 from peers.training.run import Run
 from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.ranks import Ranks
-from swarm.node.messages import Busy, HeldOut
-from swarm.state import saves
+from swarm.node.training.messages import Busy, HeldOut
+from swarm.storage import write_budget
 from swarm.vector.grid import Readable
 
 
@@ -133,7 +133,7 @@ def _kept(run: Run, step: InnerStep) -> Kept:
     mark = made_with(run.charter, files, states)
     alike = [made_with(run.charter, files, "8bit" if states == "full" else "full")]
     size_bytes = inner_state_bytes(run.charter, Choices(inner_state=states), step.rung)
-    pause_s = saves.pause_s(run.charter, size_bytes * run.charter.model.parameters)
+    pause_s = write_budget.pause_s(run.charter, size_bytes * run.charter.model.parameters)
     if not run.is_cut:
         return InnerState(run.scratch, run.model, step.inner, mark, run.ranks, pause_s, alike=alike)
     from peers.training.sharded_state import InnerParts  # torch's distributed checkpoints take a second to import

@@ -14,7 +14,7 @@ from peers.training.run import Run
 from peers.training.state_files import forget
 from peers.training.updating import Updater
 from peers.training.waiting import Waiting
-from swarm.node.messages import Busy
+from swarm.node.training.messages import Busy
 from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.privacy import budget_of
 from swarm.vector.grid import Readable

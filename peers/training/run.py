@@ -19,9 +19,9 @@ from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.parameters import vector_in
 from swarm.diloco.ranks import Ranks
 from swarm.errors import NetworkError
-from swarm.node.link import TrainerEnd
-from swarm.node.messages import SetUp, Warned
-from swarm.node.shared import SharedVectors
+from swarm.node.training.link import TrainerEnd
+from swarm.node.training.messages import SetUp, Warned
+from swarm.node.training.shared_vectors import SharedVectors
 
 T = TypeVar("T")
 

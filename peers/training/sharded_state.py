@@ -31,7 +31,7 @@ from peers.training.whole_state import load_whole
 from swarm.clock import process_s
 from swarm.diloco.ranks import Ranks
 from swarm.errors import StateError
-from swarm.state.disk import replace_file
+from swarm.storage.disk import replace_file
 
 _ABOUT = "about.json"
 _FILE_BYTES = 2**30

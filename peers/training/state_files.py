@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from swarm.clock import unix_s
-from swarm.state.disk import told
+from swarm.storage.disk import told
 
 NAME = "inner-optimizer.safetensors"
 PARTS = "inner-optimizer"
@@ -40,7 +40,8 @@ class Saves:
     """Says when the state is saved: in at most a fiftieth of the time. With a pause, it is also saved at the end."""
 
     def __init__(self, pause_s: float, now_s: float, age_s: float = math.inf) -> None:
-        """`pause_s` is that of `swarm.state.saves`. It runs on over restarts: `age_s` is that of the saved state."""
+        """`pause_s` is that of `swarm.storage.write_budget`. It runs on over restarts: `age_s` is that of the saved
+        state."""
         self._pause_s = pause_s
         self._next_s = now_s + max(_FIRST_SHARE * pause_s, pause_s - age_s)
 

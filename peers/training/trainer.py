@@ -19,14 +19,14 @@ from peers.training.launcher import NODE_GONE
 from swarm.clock import process_began_s, process_s
 from swarm.errors import DeviceError, NetworkError, TapestryError
 from swarm.net.lifeline import die_with_parent, ignore_stop_signals
-from swarm.node.spawn import write_cause
+from swarm.node.lifecycle.spawn import write_cause
 from swarm.sovereignty.policy import DpRules
 
 if TYPE_CHECKING:
     from peers.machine.accelerator import Device
     from peers.training.parallel import Begun
     from swarm.diloco.ranks import Ranks
-    from swarm.node.link import TrainerEnd
+    from swarm.node.training.link import TrainerEnd
 
 
 class TrainerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -107,9 +107,9 @@ def train(config: TrainerConfig) -> None:
     from peers.training.step import model_for
     from swarm.charter import files
     from swarm.diloco.ranked_end import RankedEnd
-    from swarm.node.messages import Busy, Warned
-    from swarm.node.shared import SharedVectors
-    from swarm.state.disk import told
+    from swarm.node.training.messages import Busy, Warned
+    from swarm.node.training.shared_vectors import SharedVectors
+    from swarm.storage.disk import told
 
     torch.set_num_threads(config.threads)
     node, begun, ranks = _begin(config)
@@ -224,8 +224,8 @@ def _begin(config: TrainerConfig) -> "tuple[TrainerEnd | None, Begun, Ranks]":
     from peers.machine.needs import shared_sequences
     from peers.training.parallel import Begun, meet, offered
     from swarm.charter import files
-    from swarm.node.link import TrainerEnd
-    from swarm.node.messages import Imported
+    from swarm.node.training.link import TrainerEnd
+    from swarm.node.training.messages import Imported
 
     if offered()[0] != 0:
         node = None
@@ -249,7 +249,7 @@ def _start(choice: Choice, ranks: "Ranks", end: "TrainerEnd") -> "Device":
     from peers.training.parallel import start_devices
     from peers.training.run import idle_in_set_up
     from peers.training.waiting import LOOK_EVERY_S
-    from swarm.node.messages import Warned
+    from swarm.node.training.messages import Warned
 
     if (device := start_devices(choice, ranks)) is None:
         end.send(Warned("the trainer waits: other programs hold all of the accelerator's memory", holds_up=True))

@@ -277,7 +277,7 @@ class Quorum(_Part, frozen=True, kw_only=True):
     kind: Literal["majority", "available", "committee"] = "majority"
     """`majority`: more than half of the electorate commits, and a minority pauses. `available`: the peers that are
     there go on, and after a partition the chain with more weight wins (runs open to all, with `open` data only).
-    `committee`: three peers of the last roster vote, or one (`swarm.state.committee`)."""
+    `committee`: three peers of the last roster vote, or one (`swarm.chain.committee`)."""
     island: bool = True
     """Whether a peer without a quorum trains on locally until it is back. `training.late` decides about those steps."""
 

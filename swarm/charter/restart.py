@@ -1,7 +1,7 @@
 """Makes and checks founders' restarts: a new electorate for a run that has lost its majority for good.
 
 A restart names the last record that counts, the voters of the next round, and a term; the higher term wins. As many
-founders as a charter needs sign it, and it verifies from the charter alone. `swarm.state.restarts` applies it.
+founders as a charter needs sign it, and it verifies from the charter alone. `swarm.chain.restarts` applies it.
 """
 
 import hashlib

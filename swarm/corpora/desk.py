@@ -21,7 +21,7 @@ import msgspec
 from swarm.charter.manifest import Corpus
 from swarm.corpora.shares import ShardId
 from swarm.errors import StateError
-from swarm.state.disk import read_file, replace_file, told
+from swarm.storage.disk import read_file, replace_file, told
 
 _OFFERED, _TRAINED = "shards-offered.json", "shards-trained.json"
 _MIXTURE, _MODEL_FILES, _FROZEN = "mixture.json", "model-files.json", "frozen.json"

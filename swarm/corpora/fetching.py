@@ -1,4 +1,4 @@
-"""Fetches corpora: contents by their digest, and files from many donors at once (`swarm.state.sources`)."""
+"""Fetches corpora: contents by their digest, and files from many donors at once (`swarm.sync.sources`)."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -14,8 +14,8 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
-from swarm.state.pieces import Pieces
-from swarm.state.sources import STALL_LIMIT_S, Sources
+from swarm.sync.pieces import Pieces
+from swarm.sync.sources import STALL_LIMIT_S, Sources
 
 _CONTENTS_LIMIT_S = 120.0
 """Enough for 32 MiB at 3 Mbit/s."""

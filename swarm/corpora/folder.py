@@ -25,7 +25,7 @@ from swarm.corpora.contents import (
     pieces_of,
 )
 from swarm.errors import DataError, StateError
-from swarm.state.disk import read_file, replace_file, told, write_at
+from swarm.storage.disk import read_file, replace_file, told, write_at
 
 _PART = ".part"
 

@@ -23,7 +23,7 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.errors import DataError, ModelError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.calls import Caller
-from swarm.state.disk import read_file, told
+from swarm.storage.disk import read_file, told
 
 FOLDER_NAME = "frozen"
 CONTENTS_NAME = "frozen.pieces"

@@ -15,8 +15,8 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.sovereignty.gate import Denied, Gate
 from swarm.sovereignty.permit import Permit
-from swarm.state.guests import BUSY, IDLE_LIMIT_S, Guests, check_asked
-from swarm.state.upload import Upload
+from swarm.sync.download_queue import BUSY, IDLE_LIMIT_S, Guests, check_asked
+from swarm.sync.upload import Upload
 
 MAX_GUESTS = 8
 """Peers that get pieces at the same time."""

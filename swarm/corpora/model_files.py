@@ -22,7 +22,7 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.calls import Caller
-from swarm.state.disk import replace_file, told
+from swarm.storage.disk import replace_file, told
 
 FOLDER_NAME = "model-files"
 MAX_BYTES = 512 * 10**6

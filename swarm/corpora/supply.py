@@ -28,7 +28,7 @@ from swarm.corpora.shares import ShardId, owner
 from swarm.errors import DataError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.calls import Caller
-from swarm.state.disk import told
+from swarm.storage.disk import told
 
 _AT_ONCE = 4
 """Shards that a trainer draws from at the same time, so that its batches mix several texts."""

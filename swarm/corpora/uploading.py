@@ -26,7 +26,7 @@ from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.sovereignty.gate import Denied, Gate
 from swarm.sovereignty.labels import Label
-from swarm.state.disk import told
+from swarm.storage.disk import told
 
 HOSTED_NAME = "hosted"
 _STALL_S = 120.0

@@ -22,11 +22,11 @@ from fractions import Fraction
 import numpy as np
 import torch
 
+from swarm.chain.run import Run
 from swarm.charter.manifest import Training
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.judge import Judge
-from swarm.state.run import Run
 from swarm.vector.bounds import Buffer
 from swarm.vector.codec import Codec
 from swarm.vector.feedback import share_in

@@ -34,25 +34,25 @@ from swarm.diloco.ranks import ALONE, Ranks, ranks_here
 from swarm.errors import ModelError, NetworkError, PolicyError, TapestryError, UnlabelledDataError, UsageError
 from swarm.events import AnyEvent, NodeStopped, Note
 from swarm.net.invite import ways_in
-from swarm.node.config import ANY_PORT, NodeConfig
-from swarm.node.memory import for_vectors
-from swarm.node.paths import default_state
-from swarm.node.spawn import NodeProcess, wait_for_charter
-from swarm.node.unlabelled import require_label
+from swarm.node.lifecycle.config import ANY_PORT, NodeConfig
+from swarm.node.lifecycle.paths import default_state
+from swarm.node.lifecycle.spawn import NodeProcess, wait_for_charter
+from swarm.node.lifecycle.unlabelled import require_label
+from swarm.node.training.memory import for_vectors
 from swarm.sandbox.levels import NONE, UNCONFINED, is_enough, refusal
 from swarm.sandbox.start import SCRATCH_NAME
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.lattice import join_all, restrictions_of
 from swarm.sovereignty.policy import OPEN_ONLY, Policy, read_policy
 from swarm.sovereignty.reasons import Reason
-from swarm.state.disk import read_file
-from swarm.state.policies import keep_policy
+from swarm.storage.disk import read_file
+from swarm.storage.policies import keep_policy
 
 if TYPE_CHECKING:
     import torch
 
     from swarm.diloco.optimizer import SwarmOptimizer
-    from swarm.node.link import TrainerEnd
+    from swarm.node.training.link import TrainerEnd
 
 _log = logging.getLogger("tapestry")
 START_LIMIT_S = 120.0
@@ -111,7 +111,7 @@ class Swarm:
         from swarm.diloco.parameters import is_kept_together, unwrapped, vector_in
         from swarm.diloco.ranked_end import RankedEnd
         from swarm.diloco.sketch import SKETCH_NAME, check_frozen
-        from swarm.node.shared import SharedVectors
+        from swarm.node.training.shared_vectors import SharedVectors
 
         if self._has_left:
             raise NetworkError("this loop has left the run: call run.wrap inside `with swarm.join(...)`")
@@ -172,7 +172,7 @@ class Swarm:
     @cached_property
     def _link(self) -> "TrainerEnd | None":
         """The first rank's end of the socket to the node, behind the node's first message."""
-        from swarm.node.link import TrainerEnd
+        from swarm.node.training.link import TrainerEnd
 
         link = None if self._node.control is None else TrainerEnd(self._node.control)
         if link is not None and self.has_own_node:
@@ -366,7 +366,7 @@ def _take_place(node: GivenNode, ranks: Ranks) -> Swarm:
     Raises:
         UsageError: this rank has not met the others.
     """
-    from swarm.node.link import TrainerEnd
+    from swarm.node.training.link import TrainerEnd
 
     if node.control is None and ranks.is_first:
         raise UsageError("a script on several devices calls torch.distributed.init_process_group() before swarm.join()")

@@ -29,8 +29,8 @@ from swarm.diloco.ranks import ALONE, Ranks
 from swarm.diloco.replicas import copy_from_first
 from swarm.diloco.token_count import TokenCount
 from swarm.errors import ModelError, NetworkError
-from swarm.node.link import TrainerEnd
-from swarm.node.messages import (
+from swarm.node.training.link import TrainerEnd
+from swarm.node.training.messages import (
     Base,
     Finish,
     FromNode,
@@ -44,8 +44,8 @@ from swarm.node.messages import (
     TrainerHello,
     UpdateMade,
 )
-from swarm.node.round_length import another_fits
-from swarm.node.shared import SharedVectors
+from swarm.node.training.round_length import another_fits
+from swarm.node.training.shared_vectors import SharedVectors
 from swarm.sovereignty.privacy import Receipt
 from swarm.vector.flatten import check_length, gather, places, put, schema, schema_digest
 from swarm.vector.fragments import Fragments

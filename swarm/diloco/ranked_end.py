@@ -6,8 +6,8 @@ import msgspec
 
 from swarm.diloco.ranks import Ranks
 from swarm.errors import NetworkError
-from swarm.node.link import TrainerEnd
-from swarm.node.messages import FromNode, FromTrainer, read_order
+from swarm.node.training.link import TrainerEnd
+from swarm.node.training.messages import FromNode, FromTrainer, read_order
 
 _GONE = b"gone"
 

@@ -7,10 +7,10 @@ import uvloop
 
 from swarm.errors import TapestryError, UsageError
 from swarm.net.lifeline import die_with_parent, ignore_terminal_signals
-from swarm.node.child import Become, Look
-from swarm.node.config import NodeConfig
-from swarm.node.heap import importing, keep_freed_chunks
-from swarm.node.spawn import write_cause
+from swarm.node.lifecycle.child import Become, Look
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.heap import importing, keep_freed_chunks
+from swarm.node.lifecycle.spawn import write_cause
 
 
 def main() -> None:
@@ -18,8 +18,8 @@ def main() -> None:
     die_with_parent(config.parent_pid)
     ignore_terminal_signals()
     with importing():
-        from swarm.node.process import run_node  # after the lifeline: importing takes a while
-        from swarm.node.scout import Scout
+        from swarm.node.lifecycle.preflight import Scout
+        from swarm.node.lifecycle.process import run_node  # after the lifeline: importing takes a while
 
     keep_freed_chunks()
     try:

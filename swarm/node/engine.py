@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from swarm import events
+from swarm.chain.run import Run
 from swarm.charter.passport import Passport, SignedPassport
 from swarm.charter.renewal import OwnPassport
 from swarm.clock import WallClock
@@ -27,21 +28,21 @@ from swarm.net.tasks import first_of
 from swarm.net.throttle import Throttle
 from swarm.net.transport import DHT, Transport
 from swarm.node import lost_votes
-from swarm.node.bytes_out import BytesOut
-from swarm.node.chains import Chains
-from swarm.node.evidence import Evidence
-from swarm.node.finding import Finding
-from swarm.node.following import EnterAnew, Following, let_others_follow
-from swarm.node.loss_alarm import LossAlarm
+from swarm.node.chain_switch import ChainSwitch
+from swarm.node.chain_sync import ChainSync, EnterAnew, let_others_follow
+from swarm.node.discovery.naming import Naming
+from swarm.node.discovery.peer_lookup import LookupTransport
+from swarm.node.discovery.presence import Presence
+from swarm.node.discovery.reachability import Reach
 from swarm.node.membership import Membership
-from swarm.node.naming import Naming
-from swarm.node.observatory import Observatory
-from swarm.node.presence import Presence
-from swarm.node.reach import Reach
+from swarm.node.reporting.bytes_out import BytesOut
+from swarm.node.reporting.evidence import Evidence
+from swarm.node.reporting.loss_alarm import LossAlarm
+from swarm.node.reporting.observatory import Observatory
 from swarm.node.rollbacks import say_rollback, serve_rollback
-from swarm.node.round_length import is_round_over
-from swarm.node.trainer import Trainer
-from swarm.node.work import SPENT, TOO_OLD, Work, most_missed
+from swarm.node.training.interface import Trainer
+from swarm.node.training.round_length import is_round_over
+from swarm.node.training.updates import SPENT, TOO_OLD, UpdateTracker, most_missed
 from swarm.round import ending, handover
 from swarm.round.acceptor import Acceptor
 from swarm.round.asking import keep_polling
@@ -53,19 +54,18 @@ from swarm.round.scorer import Scorer
 from swarm.round.service import serve_round
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.chain import load_restarts
-from swarm.state.checkpoints import Checkpoints
-from swarm.state.donor import Donor
-from swarm.state.head import Head
-from swarm.state.history import History
-from swarm.state.partial import Partials
-from swarm.state.residual import LeftOver, Residual
-from swarm.state.restorer import Restorer
-from swarm.state.rulebook import Rulebook
-from swarm.state.run import Run
-from swarm.state.shelf import Shelf
-from swarm.state.store import Store
-from swarm.state.upload import Upload
+from swarm.storage.checkpoints import Checkpoints
+from swarm.storage.documents import DocumentStore
+from swarm.storage.head import Head
+from swarm.storage.history import History
+from swarm.storage.residual import LeftOver, Residual
+from swarm.storage.restorer import Restorer
+from swarm.storage.rulebook import Rulebook
+from swarm.storage.store import Store
+from swarm.storage.stored_chain import load_restarts
+from swarm.sync.donor import Donor
+from swarm.sync.partial import Partials
+from swarm.sync.upload import Upload
 
 
 async def _knows_no_others(attempt: int) -> Sequence[PeerId]:
@@ -127,13 +127,13 @@ class Engine:
         self._wall_clock = wall_clock
         self._relay = relay.Relay(ends)
         audited = AuditedDHT(dht, ledger, gate.standing)
-        self._shelf = Shelf(store, seen)
+        self._shelf = DocumentStore(store, seen)
         self._rulebook = Rulebook(run, self._shelf)
         own = self.passport = OwnPassport(passport, identity, lambda: self.run_now.rules, wall_clock)
         self._presence = Presence(self._rulebook, identity, own, audited, wall_clock, self._open_round, self._say)
         self._presence.mine.addresses, self._presence.mine.is_dialable = tuple(addresses), is_dialable
         self._presence.needs_all = self._needs_all
-        finding = Finding(transport, self._presence)
+        finding = LookupTransport(transport, self._presence)
         self._transport = AuditedTransport(finding, ledger, gate.standing, run.charter.needs, throttle)
         self._gate = gate
         gate.follow(lambda: self.run_now.border)
@@ -147,11 +147,11 @@ class Engine:
         self._partials = Partials(run, downloads, self._say, store.chunks)
         self.checkpoints = Checkpoints(run, identity.peer_id, store, sink)
         self._history, self._restorer = history, Restorer(run, store, wall_clock, self._say)
-        self._following = Following(
+        self._following = ChainSync(
             run, identity.peer_id, store, self.caller, self._presence, self._partials, self._sink
         )
         self._bytes_out = BytesOut(ledger, self._presence.region, self._sink)
-        self._work: Work | None = None
+        self._work: UpdateTracker | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self.ctx: Context | None = None
         self.membership = Membership(self._rulebook, wall_clock)
@@ -214,7 +214,7 @@ class Engine:
             if known not in (None, taken):  # it has slept through a rollback to a round that it had not reached
                 say_rollback(self.run_info, taken, self._sink)
         self._alarm = LossAlarm(self.run_info, self.ctx.archive, self._sink)
-        self._chains = Chains(self.ctx, self.caller, self._partials, self.checkpoints, self._restorer, self._sink)
+        self._chains = ChainSwitch(self.ctx, self.caller, self._partials, self.checkpoints, self._restorer, self._sink)
         self._tasks = [
             asyncio.create_task(self._presence.keep_looking(self._leads, self._hurry)),
             asyncio.create_task(self._presence.keep_announcing()),
@@ -294,7 +294,7 @@ class Engine:
                 self._sink(late)
             left = LeftOver(Residual(ctx.run.fragments, ctx.store.chunks))
         residual = left.residual
-        work = self._work = Work(self._rulebook, ctx.me, trainer, residual, self._sink, left.carried_tokens)
+        work = self._work = UpdateTracker(self._rulebook, ctx.me, trainer, residual, self._sink, left.carried_tokens)
         work.spent_round = ctx.masks.spent_before
         ctx.trainer.scorer = Scorer(trainer.score)
         ctx.trainer.hurry = work.hurry
@@ -323,7 +323,7 @@ class Engine:
             self._report_round()
         await self.checkpoints.keep(ctx.head, residual, work.carried_tokens)
 
-    def _drop_if_taken_back(self, work: Work) -> bool:
+    def _drop_if_taken_back(self, work: UpdateTracker) -> bool:
         has_gone_back, self._chains.has_gone_back = self._chains.has_gone_back, False
         if has_gone_back:
             work.give_up(self.head.round, self._presence.mine.tokens)
@@ -430,13 +430,13 @@ class Engine:
         assert self.ctx is not None, "start() comes first"
         return self.ctx
 
-    def _train_on(self, work: Work) -> bool:
+    def _train_on(self, work: UpdateTracker) -> bool:
         is_sent = work.train_on()
         if is_sent:
             self._presence.mine.tokens = 0
         return is_sent
 
-    def _start_over(self, work: Work) -> "asyncio.Future[Offer]":
+    def _start_over(self, work: UpdateTracker) -> "asyncio.Future[Offer]":
         self._bring(partial(work.bring_anew, lost=self._pending.result()))
         self._enter("training")
         return self._pending

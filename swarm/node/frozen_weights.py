@@ -12,10 +12,10 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.supply import PATIENCE_S
 from swarm.identity.peer_id import PeerId
 from swarm.net.calls import Caller
-from swarm.node.config import NodeConfig
 from swarm.node.engine import Engine
+from swarm.node.lifecycle.config import NodeConfig
 from swarm.sandbox.start import SCRATCH_NAME
-from swarm.state.disk import told
+from swarm.storage.disk import told
 
 _LOOK_EVERY_S = 0.2
 _ASK_AGAIN_S = 5.0

@@ -10,7 +10,7 @@ from swarm.charter.manifest import Charter
 from swarm.corpora import model_files
 from swarm.corpora.contents import pieces_of
 from swarm.corpora.folder import CorpusFolder
-from swarm.state.disk import replace_file
+from swarm.storage.disk import replace_file
 
 
 @dataclass(frozen=True)

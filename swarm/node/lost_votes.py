@@ -7,7 +7,7 @@ voter it would decide those rounds again. So it then votes only after a founder'
 from swarm import events
 from swarm.round.acceptor import Acceptor
 from swarm.round.context import Context
-from swarm.state.store import Store
+from swarm.storage.store import Store
 
 _ADVICE = (
     "this node is the only voter, and has lost its votes: start the peers with the newest rounds, then type "

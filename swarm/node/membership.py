@@ -6,17 +6,17 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from swarm import events
+from swarm.chain.electorate import few_of
 from swarm.charter.admission import Admitted, Reason, Refused
 from swarm.charter.holdings import newest_of
 from swarm.charter.passport import RUN_END, SignedPassport
 from swarm.clock import WallClock, monotonic_s
 from swarm.errors import CharterError, PassportError
 from swarm.identity.peer_id import PeerId
-from swarm.node.announcements import rest_s
+from swarm.node.discovery.announcements import rest_s
 from swarm.round.context import Context
 from swarm.round.ruling import ask_documents
-from swarm.state.electorate import few_of
-from swarm.state.rulebook import Rulebook
+from swarm.storage.rulebook import Rulebook
 
 _LOOK_EVERY_S = 1.0
 OVERTIME_S = 600.0

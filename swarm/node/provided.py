@@ -13,6 +13,7 @@ import msgspec
 import tomli_w
 
 from swarm import events
+from swarm.chain.electorate import few_of
 from swarm.charter.manifest import Charter, Corpus
 from swarm.clock import monotonic_s
 from swarm.corpora import desk, model_files
@@ -21,18 +22,17 @@ from swarm.errors import UnlabelledDataError
 from swarm.identity.peer_id import PeerId
 from swarm.net.tasks import all_of, first_of
 from swarm.node import frozen_weights
-from swarm.node.config import NodeConfig
 from swarm.node.engine import Engine
-from swarm.node.paths import CORPORA_NAME
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.paths import CORPORA_NAME
 from swarm.sandbox.start import SCRATCH_NAME
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import join_all, restrictions_of
 from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, read_policy
 from swarm.sovereignty.uses import Use
-from swarm.state.disk import replace_file, told
-from swarm.state.electorate import few_of
-from swarm.state.policies import keep_policy
+from swarm.storage.disk import replace_file, told
+from swarm.storage.policies import keep_policy
 
 _ASK_AGAIN_S = 5.0
 _LOOK_EVERY_S = 2.0

@@ -9,18 +9,19 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from swarm import events
+from swarm.chain.electorate import few_of
+from swarm.chain.position import ChainPosition
+from swarm.chain.restarts import ballot_term, next_term, read_restart, read_restarts
+from swarm.chain.run import Run
 from swarm.charter import restart as documents_of_founders
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.round.context import Context
-from swarm.state.chain import Mark, load_restarts
-from swarm.state.electorate import few_of
-from swarm.state.restarts import ballot_term, next_term, read_restart, read_restarts
-from swarm.state.restorer import Restorer
-from swarm.state.run import Run
-from swarm.state.survey import survey
+from swarm.storage.restorer import Restorer
+from swarm.storage.stored_chain import load_restarts
+from swarm.sync.survey import survey
 
 _NAMED, _OTHERS = 3, 6
 
@@ -59,7 +60,7 @@ def _next_term(ctx: Context) -> int:
     return next_term(ctx.run, max(ctx.electorate.term, awaited))
 
 
-async def donors_in_term(ctx: Context, term: int, donors: Sequence[PeerId], last: Mark) -> Sequence[PeerId]:
+async def donors_in_term(ctx: Context, term: int, donors: Sequence[PeerId], last: ChainPosition) -> Sequence[PeerId]:
     """Peers that have gone over to a term already; `donors` as long as none has.
 
     Peers of the old chain claim later rounds, and would be asked first. Each peer that has come over is one more donor.

@@ -5,6 +5,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
 
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.passport import SignedPassport
 from swarm.clock import unix_s
@@ -17,17 +18,16 @@ from swarm.net.invite import Invite
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.relayed import Relayed
 from swarm.net.transport import DHT
-from swarm.node.address_book import addresses_of
-from swarm.node.announcements import read_announcement
-from swarm.node.charters import ask_charter, ask_documents, governed
-from swarm.node.network import Network
-from swarm.node.outside import strangers_door
-from swarm.node.way_in import by_peer, connects, no_way_in, reach
+from swarm.node.discovery.address_book import addresses_of
+from swarm.node.discovery.announcements import read_announcement
+from swarm.node.discovery.charters import ask_charter, ask_documents, governed
+from swarm.node.discovery.client_network import strangers_door
+from swarm.node.discovery.entry import by_peer, connects, no_way_in, reach
+from swarm.node.discovery.network import Network
 from swarm.observer.record_cache import cached_records
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.memory_store import MemoryStore
-from swarm.state.run import Run
-from swarm.state.store import Store
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.store import Store
 
 
 @dataclass(frozen=True)
@@ -53,7 +53,7 @@ class Entrance:
     caller: Caller
     known: dict[PeerId, wire.Announcement]
     records: Store
-    """For `TakingHome`: the records that earlier visits from this machine have verified."""
+    """For `ModelDownload`: the records that earlier visits from this machine have verified."""
     _transport: LibP2PTransport
     _dht: DHT
 

@@ -2,7 +2,7 @@
 
 If a peer's next record does not follow, the peer may be on another chain, after a founders' restart or a partition. The
 peer is then asked for older records, further back each time, until some follow. The observer goes on with the better of
-the two chains, by the rule that peers use (swarm.state.forks). Records that follow no known one are refused.
+the two chains, by the rule that peers use (swarm.sync.forks). Records that follow no known one are refused.
 
 This module does no I/O: it takes records and returns values for the projection.
 """
@@ -10,15 +10,15 @@ This module does no I/O: it takes records and returns values for the projection.
 from collections.abc import Sequence
 from functools import reduce
 
+from swarm.chain.held_out import Curve
+from swarm.chain.position import ChainPosition
+from swarm.chain.quality import tally_of
+from swarm.chain.records import Decided, Record, round_of
+from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.state.chain import Mark
-from swarm.state.forks import Fork
-from swarm.state.held_out import Curve
-from swarm.state.quality import tally_of
-from swarm.state.records import Decided, Record, round_of
-from swarm.state.run import Run
+from swarm.sync.forks import Fork
 from swarm.telemetry import seen
 
 KEPT = 256
@@ -34,7 +34,7 @@ class ObservedChain:
         """`most_records` is the most that one answer holds: a fork further back cannot be compared."""
         self._run = run
         self._most_records = most_records
-        self.mark = Mark.genesis(run)
+        self.mark = ChainPosition.genesis(run)
         self._before = self.mark
         """The point before the oldest record that is kept."""
         self._kept: list[Decided] = []
@@ -84,7 +84,7 @@ class ObservedChain:
         try:
             for record in records:
                 theirs.append(mark.verify(self._run, record))
-                mark = Mark.after(self._run, theirs[-1])
+                mark = ChainPosition.after(self._run, theirs[-1])
         except ProtocolError:
             if not theirs:  # the chains parted before that
                 if self._can_look_back(peer):
@@ -109,18 +109,18 @@ class ObservedChain:
         return [*told, *map(self._go_on, fork.theirs)]
 
     def _go_on(self, decided: Decided) -> seen.Decided:
-        self.mark = Mark.after(self._run, decided)
+        self.mark = ChainPosition.after(self._run, decided)
         self.curve = self.curve.after(decided.roster)
         self._kept.append(decided)
         if len(self._kept) > KEPT:
-            self._before = Mark.after(self._run, self._kept.pop(0))
+            self._before = ChainPosition.after(self._run, self._kept.pop(0))
         return told_of(self._run, decided, self._number)
 
-    def _at(self, round_number: int) -> Mark:
+    def _at(self, round_number: int) -> ChainPosition:
         """A kept point of the chain."""
         if round_number == self._before.round:
             return self._before
-        return Mark.after(self._run, self._kept[round_number - self._before.round - 1])
+        return ChainPosition.after(self._run, self._kept[round_number - self._before.round - 1])
 
     def _can_look_back(self, peer: PeerId) -> bool:
         """Whether a peer can be asked for older records than last time; if so, notes to do that."""

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from multiaddr import Multiaddr
 
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.documents import read_document
 from swarm.clock import unix_s
@@ -21,13 +22,12 @@ from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.calls import Caller
 from swarm.net.relayed import Relayed
-from swarm.node.charters import ask_charter
-from swarm.node.network import Network
-from swarm.node.outside import fresh_identity, from_outside, strangers_door
-from swarm.node.way_in import by_peer, no_way_in, reach
+from swarm.node.discovery.charters import ask_charter
+from swarm.node.discovery.client_network import fresh_identity, from_outside, strangers_door
+from swarm.node.discovery.entry import by_peer, no_way_in, reach
+from swarm.node.discovery.network import Network
 from swarm.observer.watcher import Watcher
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.run import Run
 from swarm.telemetry.seen import Remark, Seen
 
 

@@ -14,8 +14,8 @@ from pathlib import Path
 from platformdirs.unix import Unix
 
 from swarm.errors import StateError
-from swarm.node.state_lock import StateLock
-from swarm.state.store import DiskStore
+from swarm.node.lifecycle.state_lock import StateLock
+from swarm.storage.store import DiskStore
 
 PLACE_VARIABLE = "TAPESTRY_RECORD_CACHE"
 _FOLDERS = 3

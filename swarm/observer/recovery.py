@@ -9,6 +9,10 @@ from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
+from swarm.chain.electorate import Electorate, few_of
+from swarm.chain.position import ChainPosition
+from swarm.chain.restarts import ballot_term, named_by, next_term, read_restart
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.restart import Restart, new_restart
 from swarm.charter.rules import OPEN_MEMBER
@@ -18,13 +22,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
-from swarm.observer.taking_home import BOOTSTRAP, TakingHome
-from swarm.state.chain import Mark
-from swarm.state.electorate import Electorate, few_of
-from swarm.state.guests import BUSY
-from swarm.state.restarts import ballot_term, named_by, next_term, read_restart
-from swarm.state.run import Run
-from swarm.state.store import Store
+from swarm.observer.model_download import BOOTSTRAP, ModelDownload
+from swarm.storage.store import Store
+from swarm.sync.download_queue import BUSY
 from swarm.vector.digest import root_of_state
 
 _LOOKS, _PAUSE_S = 3, 2.0
@@ -62,7 +62,7 @@ class Recovery:
         self._announced = announced
         self._dial = dial
         self._say = say
-        self._chain = TakingHome(run.genesis, caller, say, records)
+        self._chain = ModelDownload(run.genesis, caller, say, records)
 
     async def plan(self, seeds: Collection[PeerId], *, anyway: bool = False) -> Plan:
         """The restart from the newest record whose state a reachable peer holds.
@@ -157,7 +157,7 @@ class Recovery:
         is_banned = peer in self._chain.end.electorate.withdrawn(self._run.rules)
         return status.phase != BOOTSTRAP and not (is_leaving or is_banned) and self._chain.has(status)
 
-    async def _restorable(self, peers: Collection[PeerId]) -> Mark | None:
+    async def _restorable(self, peers: Collection[PeerId]) -> ChainPosition | None:
         """The newest point whose state one of these peers offers."""
         self._say("looking for the newest state")
         donors = self._chain.donors
@@ -170,7 +170,7 @@ class Recovery:
                 return mark  # it is giving its state to others
         return None
 
-    def _rank(self, peer: PeerId, mark: Mark) -> tuple[bool, bool, int, PeerId]:
+    def _rank(self, peer: PeerId, mark: ChainPosition) -> tuple[bool, bool, int, PeerId]:
         """Admitted peers come first, then holders, then those with the longer service."""
         is_behind = self._chain.donors[peer].head != mark.round
         return self._member(peer) in ("", OPEN_MEMBER), is_behind, -dict(mark.electorate.service).get(peer, 0), peer

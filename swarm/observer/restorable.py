@@ -5,18 +5,18 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from swarm.chain.held_out import loss_near
+from swarm.chain.position import kept_digest
+from swarm.chain.records import Record, Value
+from swarm.chain.roster import Roster, read_roster
+from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
-from swarm.observer.taking_home import BOOTSTRAP, TakingHome
-from swarm.state.chain import kept_digest
-from swarm.state.held_out import loss_near
-from swarm.state.records import Record, Value
-from swarm.state.roster import Roster, read_roster
-from swarm.state.run import Run
-from swarm.state.tokens import TokensOnRecord
+from swarm.observer.model_download import BOOTSTRAP, ModelDownload
+from swarm.storage.tokens import TokensOnRecord
 from swarm.vector.digest import root_of_state
 
 ASK_LIMIT_S = 10.0
@@ -53,7 +53,7 @@ def restore_limit_s(run: Run) -> float:
 async def past_states(
     run: Run,
     caller: Caller,
-    chain: TakingHome,
+    chain: ModelDownload,
     holders: Sequence[PeerId],
     say: Callable[[str], None],
     *,
@@ -95,7 +95,7 @@ async def past_states(
     return [by_round[number] for number in sorted(by_round)]
 
 
-async def _has_state_zero(run: Run, caller: Caller, chain: TakingHome) -> bool:
+async def _has_state_zero(run: Run, caller: Caller, chain: ModelDownload) -> bool:
     """Whether a bootstrap node that does not vote shows state 0. Any voter can fetch it there."""
     for node in (peer for peer, status in chain.donors.items() if status.phase == BOOTSTRAP):
         with suppress(StreamLostError, ProtocolError):
@@ -106,7 +106,7 @@ async def _has_state_zero(run: Run, caller: Caller, chain: TakingHome) -> bool:
     return False
 
 
-def figures(run: Run, chain: TakingHome, rounds: Sequence[int]) -> dict[int, Figures]:
+def figures(run: Run, chain: ModelDownload, rounds: Sequence[int]) -> dict[int, Figures]:
     tokens, found = TokensOnRecord(run.genesis.charter, chain.record), dict[int, Figures]()
 
     def roster_of(number: int) -> Roster | None:

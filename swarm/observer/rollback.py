@@ -11,6 +11,9 @@ from typing import NoReturn
 
 from msgspec.structs import replace
 
+from swarm.chain.electorate import few_of
+from swarm.chain.restarts import ballot_term, next_term, read_restart, read_restarts
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.restart import Restart, new_restart
@@ -21,15 +24,12 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
-from swarm.node.charters import governed
+from swarm.node.discovery.charters import governed
+from swarm.observer.model_download import BOOTSTRAP, ModelDownload
 from swarm.observer.restorable import ASK_LIMIT_S, Figures, Past, figures, past_states, restore_limit_s
-from swarm.observer.taking_home import BOOTSTRAP, TakingHome
-from swarm.state.electorate import few_of
-from swarm.state.fetching import fetch_records
-from swarm.state.memory_store import MemoryStore
-from swarm.state.restarts import ballot_term, next_term, read_restart, read_restarts
-from swarm.state.run import Run
-from swarm.state.store import Store
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.store import Store
+from swarm.sync.fetching import fetch_records
 
 _MOST_ASKED, _MOST_HOLDERS = 32, 8
 _PAUSE_S = 1.0
@@ -63,7 +63,7 @@ class Rollback:
         self._announced = announced
         self._dial = dial
         self._say = say
-        self._chain = TakingHome(run.genesis, caller, say, records)
+        self._chain = ModelDownload(run.genesis, caller, say, records)
         self._asked: list[PeerId] = []
         self._documents: tuple[bytes, ...] = ()
         self._first_term: int | None = None

@@ -8,6 +8,10 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
+from swarm.chain.electorate import Electorate, few_of
+from swarm.chain.position import ChainPosition
+from swarm.chain.restarts import ballot_term, named_by
+from swarm.chain.run import Run
 from swarm.charter import epochs
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
@@ -20,19 +24,15 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
+from swarm.observer.model_download import BOOTSTRAP, ModelDownload
 from swarm.observer.recovery import Plan, Recovery
-from swarm.observer.taking_home import BOOTSTRAP, TakingHome
 from swarm.round.handover import limit_s
 from swarm.round.timer import poll_s
-from swarm.state.chain import Mark
-from swarm.state.electorate import Electorate, few_of
-from swarm.state.fetching import fetch_records
-from swarm.state.memory_store import MemoryStore
-from swarm.state.restarts import ballot_term, named_by
-from swarm.state.run import Run
-from swarm.state.shelf import Shelf
-from swarm.state.store import Store
-from swarm.state.tokens import TokensOnRecord
+from swarm.storage.documents import DocumentStore
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.store import Store
+from swarm.storage.tokens import TokensOnRecord
+from swarm.sync.fetching import fetch_records
 
 RECENT_RECORDS = 300
 """Peers of so many records can be named, even if they are off now: a day of a large run."""
@@ -81,12 +81,12 @@ class Steering:
         self._dial = dial
         self._say = say
         self._records = records
-        self._chain = TakingHome(run.genesis, caller, self._say_of_chain, records)
-        self._shelf = Shelf(MemoryStore(), lambda event: None)
+        self._chain = ModelDownload(run.genesis, caller, self._say_of_chain, records)
+        self._shelf = DocumentStore(MemoryStore(), lambda event: None)
         self._delivered: tuple[bytes, ...] = ()
 
     @property
-    def end(self) -> Mark:
+    def end(self) -> ChainPosition:
         """The newest verified record."""
         return self._chain.end
 
@@ -138,7 +138,7 @@ class Steering:
         staying = [peer for peer in self._in_order() if peer not in shut_out]
         for peer in staying[:_MOST_ASKED]:
             await self._push(peer, push)
-            theirs = Shelf(MemoryStore(), lambda event: None)
+            theirs = DocumentStore(MemoryStore(), lambda event: None)
             there = newest_of(self.end.rules, theirs.take(self.end.rules, await self._documents_of(peer)))
             for data in documents:
                 self._check(there, data)
@@ -152,7 +152,7 @@ class Steering:
         await self._dial(others)
         await asyncio.gather(*(self._push(peer, push) for peer in others))
 
-    async def carried(self) -> Mark | NoQuorum:
+    async def carried(self) -> ChainPosition | NoQuorum:
         """Waits for the record with the delivered documents, and returns the newest point of the chain.
 
         Raises:

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from swarm.chain.electorate import few_of
+from swarm.chain.run import Run
 from swarm.corpora import frozen, model_files
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError
@@ -17,18 +19,16 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.invite import Invite
-from swarm.node.following import MOST_DONORS
-from swarm.node.network import Network
-from swarm.node.outside import from_outside
-from swarm.node.paths import CHARTER_NAME
+from swarm.node.chain_sync import MOST_DONORS
+from swarm.node.discovery.client_network import from_outside
+from swarm.node.discovery.network import Network
+from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.observer.entrance import Visitor, enter
-from swarm.observer.taking_home import Taken, TakingHome
-from swarm.state.chunk_stores import ChunkStores
-from swarm.state.disk import replace_file
-from swarm.state.electorate import few_of
-from swarm.state.placement import IN_FILES
-from swarm.state.run import Run
-from swarm.state.store import DiskStore
+from swarm.observer.model_download import ModelDownload, Taken
+from swarm.storage.chunk_stores import ChunkStores
+from swarm.storage.disk import replace_file
+from swarm.storage.placement import IN_FILES
+from swarm.storage.store import DiskStore
 
 _TRIES = 5
 """A round may end between the look and the download. Every try asks other donors."""
@@ -66,7 +66,7 @@ class Visit:
             raise ModelError("this run's nodes do not pass its tokenizer on: give a peer's state folder instead")
         chunks = ChunkStores(IN_FILES, self.folder)
         scratch = DiskStore(self.folder / _SCRATCH_NAME, archive=True, chunks=chunks)
-        taking = TakingHome(run, caller, self.say, entrance.records, scratch)
+        taking = ModelDownload(run, caller, self.say, entrance.records, scratch)
         for tries_left in reversed(range(_TRIES)):
             await entrance.look()
             donors = _some_donors(caller.peer_id, known, tries_left)

@@ -13,6 +13,9 @@ from dataclasses import astuple
 from itertools import count
 
 from swarm import growing
+from swarm.chain.committee import barred
+from swarm.chain.electorate import few_of
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.holdings import in_force_now
@@ -24,15 +27,12 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
 from swarm.net.transport import DHT, StreamLostError
-from swarm.node.announcements import read_announcement
-from swarm.node.observatory import MAX_SUMMARY_BYTES, MOST_RECORDS, TOO_OFTEN
+from swarm.node.discovery.announcements import read_announcement
+from swarm.node.reporting.observatory import MAX_SUMMARY_BYTES, MOST_RECORDS, TOO_OFTEN
 from swarm.observer.observed_chain import ObservedChain
 from swarm.printable import printable
-from swarm.state.committee import barred
-from swarm.state.electorate import few_of
-from swarm.state.memory_store import MemoryStore
-from swarm.state.run import Run
-from swarm.state.shelf import Shelf
+from swarm.storage.documents import DocumentStore
+from swarm.storage.memory_store import MemoryStore
 from swarm.telemetry import seen, warnings
 
 LOOK_EVERY_S = 2.0
@@ -78,7 +78,7 @@ class Watcher:
         self._connect = connect
         self._may_relay = may_relay
         self._chain = ObservedChain(run, MOST_RECORDS)
-        self._shelf = Shelf(MemoryStore(), lambda event: None)
+        self._shelf = DocumentStore(MemoryStore(), lambda event: None)
         """Amendments and revocations that peers gave: an observer without records learns of them only here."""
         self._heads: dict[PeerId, int] = {}
         """The newest round of which each answering peer has a record."""

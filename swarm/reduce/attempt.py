@@ -4,6 +4,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from swarm import events
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -15,8 +17,6 @@ from swarm.reduce.pace import Pace
 from swarm.reduce.plan import Plan
 from swarm.sovereignty.gate import Denied, Gate
 from swarm.sovereignty.permit import Permit
-from swarm.state.roster import Roster
-from swarm.state.run import Run
 
 WINDOW_CHUNKS = 24
 """How many chunks senders may be ahead of an owner's first unfinished chunk. This bounds the memory of open sums."""

@@ -11,7 +11,7 @@ All numbers are integers, so that all peers agree.
 
 from collections.abc import Mapping
 
-from swarm.state.run import Run
+from swarm.chain.run import Run
 
 SERVER_BPS = 940_000_000
 """TCP's rate on a link of 1 Gbit/s. An auxiliary peer counts as so fast until a round has measured it."""

@@ -10,10 +10,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from swarm.chain.run import Run
 from swarm.errors import StateError
 from swarm.reduce.rounding import Rounding
 from swarm.sovereignty.permit import Permit
-from swarm.state.run import Run
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.codec import Codec, Encoded
 from swarm.vector.feedback import share_in

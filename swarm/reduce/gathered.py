@@ -3,10 +3,10 @@
 import asyncio
 from collections.abc import Callable
 
+from swarm.chain.roster import Roster, result_digest
+from swarm.chain.run import Run
 from swarm.errors import ProtocolError, StateError
 from swarm.net.wire import ChunkResult
-from swarm.state.roster import Roster, result_digest
-from swarm.state.run import Run
 from swarm.vector.bounds import Buffer
 from swarm.vector.chunk_store import ChunkStore
 

@@ -5,14 +5,14 @@ from collections.abc import Set
 
 import numpy as np
 
+from swarm.chain.lengths import Limits
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run, quantised
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.judge import Judge
 from swarm.reduce.open_sums import OpenSums, Taken
-from swarm.state.lengths import Limits
-from swarm.state.roster import Roster
-from swarm.state.run import Run, quantised
 from swarm.vector.codec import Buffer
 from swarm.vector.grid import Vector
 

@@ -1,4 +1,4 @@
-"""Signs this peer's means, and checks those of other owners against the round's limits (`swarm.state.lengths`).
+"""Signs this peer's means, and checks those of other owners against the round's limits (`swarm.chain.lengths`).
 
     an honest owner   scales its mean down to the limit, encodes it, measures the bytes, and signs
     a receiver        checks the signature, measures the bytes, and refuses a mean of more than twice the limit
@@ -14,6 +14,10 @@ from typing import TypeVar
 import msgspec
 import numpy as np
 
+from swarm.chain.lengths import Limits
+from swarm.chain.proofs import is_proof, read_made
+from swarm.chain.roster import Roster, result_digest
+from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -21,10 +25,6 @@ from swarm.net import wire
 from swarm.reduce.open_sums import Taken
 from swarm.reduce.plan import Plan
 from swarm.reduce.rounding import Rounding
-from swarm.state.lengths import Limits
-from swarm.state.proofs import is_proof, read_made
-from swarm.state.roster import Roster, result_digest
-from swarm.state.run import Run
 from swarm.vector.bounds import Buffer, squares
 from swarm.vector.codec import Codec
 from swarm.vector.grid import Vector

@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from swarm.state.roster import Roster
-from swarm.state.run import Run
 from swarm.vector.codec import Buffer
 from swarm.vector.grid import Vector, add_weighted
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence, Set
 
 import numpy as np
 
+from swarm.chain.proofs import is_proof
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.net import wire
@@ -20,7 +21,6 @@ from swarm.reduce.places import Places
 from swarm.reduce.plan import Group
 from swarm.reduce.rounding import Rounding
 from swarm.reduce.speakers import Speakers
-from swarm.state.proofs import is_proof
 from swarm.vector.codec import Codec, Encoded
 
 _STALL_S = 20.0

@@ -20,10 +20,10 @@ from dataclasses import dataclass
 from functools import cached_property
 from statistics import median_low
 
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.reduce import cohorts
-from swarm.state.roster import Roster
-from swarm.state.run import Run
 
 MAX_GROUP_PEERS = 64
 MAX_RATE_BPS = 1_000_000_000

@@ -19,6 +19,8 @@ import math
 from collections.abc import Callable, Coroutine, Iterable
 
 from swarm import events
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -37,8 +39,6 @@ from swarm.reduce.plan import Plan
 from swarm.reduce.silence import Silence
 from swarm.reduce.sums import Sums
 from swarm.sovereignty.gate import Denied, Gate
-from swarm.state.roster import Roster
-from swarm.state.run import Run
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.turns import Turns
 

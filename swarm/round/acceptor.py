@@ -21,11 +21,11 @@ from collections.abc import Callable, Mapping, Set
 import msgspec
 
 from swarm import growing
+from swarm.chain.electorate import Electorate
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Accepted, Ballot, decode
-from swarm.state.electorate import Electorate
-from swarm.state.store import Store
+from swarm.storage.store import Store
 
 
 class AcceptorState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

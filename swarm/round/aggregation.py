@@ -8,6 +8,10 @@ from collections.abc import Sequence
 from typing import Literal
 
 from swarm import events
+from swarm.chain.lengths import Limits
+from swarm.chain.records import Decided, Value
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
 from swarm.charter.manifest import CROSSING_MEMBERS
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.errors import ProtocolError
@@ -24,10 +28,6 @@ from swarm.round.context import Context
 from swarm.round.contributing import contribution
 from swarm.round.outcome import Offer
 from swarm.sovereignty.reasons import Reason
-from swarm.state.lengths import Limits
-from swarm.state.records import Decided, Value
-from swarm.state.roster import Roster
-from swarm.state.run import Run
 from swarm.vector.grid import Vector
 from swarm.vector.secure_codes import pack_ranges
 

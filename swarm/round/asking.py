@@ -2,6 +2,7 @@
 
 import asyncio
 
+from swarm.chain.electorate import few_of
 from swarm.charter.admission import Reason
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
@@ -12,7 +13,6 @@ from swarm.round.context import SHORT_CALL_S, Context
 from swarm.round.ruling import ask_documents, read_documents
 from swarm.round.spreading import is_drawn, take_record
 from swarm.round.timer import grace_s, poll_s
-from swarm.state.electorate import few_of
 
 _MOST_ASKED = 32
 """Peers that are asked after a failed attempt, others each time. Questions to all would make the next one fail."""

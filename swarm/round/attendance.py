@@ -5,6 +5,8 @@ from collections.abc import Callable, Mapping, Set
 from statistics import median
 from typing import Protocol
 
+from swarm.chain.electorate import Electorate
+from swarm.chain.roster import Roster
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -12,8 +14,6 @@ from swarm.round.absences import Absences
 from swarm.round.deadlines import Phase
 from swarm.round.open_round import OpenRound
 from swarm.round.still_training import StillTraining
-from swarm.state.electorate import Electorate
-from swarm.state.roster import Roster
 
 _LONG_CEILINGS = 10
 _LONG_ROUNDS = 3

@@ -8,6 +8,12 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from swarm import events
+from swarm.chain.electorate import Electorate
+from swarm.chain.position import news_of
+from swarm.chain.records import Value, carried_documents, kept_rules, round_of, rules_after, value_digest
+from swarm.chain.restarts import ballot_term, read_restart, read_restarts
+from swarm.chain.roster import Roster, is_still_admitted, read_roster
+from swarm.chain.run import Run
 from swarm.charter.epochs import GENESIS_RULES
 from swarm.charter.renewal import OwnPassport
 from swarm.charter.restart import Restart
@@ -36,17 +42,12 @@ from swarm.round.told_votes import ToldVotes
 from swarm.round.trainer import TrainerSide
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Permit
-from swarm.state.archive import Archive
-from swarm.state.chain import load_restarts, news_of
-from swarm.state.electorate import Electorate
-from swarm.state.head import Head, Successor
-from swarm.state.records import Value, carried_documents, kept_rules, round_of, rules_after, value_digest
-from swarm.state.residual import residual_store
-from swarm.state.restarts import ballot_term, read_restart, read_restarts
-from swarm.state.roster import Roster, is_still_admitted, read_roster
-from swarm.state.rulebook import Rulebook
-from swarm.state.run import Run
-from swarm.state.store import Store
+from swarm.storage.archive import Archive
+from swarm.storage.head import Head, Successor
+from swarm.storage.residual import residual_store
+from swarm.storage.rulebook import Rulebook
+from swarm.storage.store import Store
+from swarm.storage.stored_chain import load_restarts
 from swarm.vector.chunk_store import ChunkStore
 
 SHORT_CALL_S = 3.0

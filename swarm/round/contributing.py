@@ -1,6 +1,7 @@
 """Asks the gate for this peer's update under a roster. A denial withholds the update."""
 
 from swarm import events
+from swarm.chain.roster import Roster
 from swarm.reduce.delivery import Contribution
 from swarm.reduce.plan import Plan
 from swarm.round.context import Context
@@ -8,7 +9,6 @@ from swarm.round.outcome import Offer
 from swarm.sovereignty.decisions import basis_of
 from swarm.sovereignty.gate import Denied
 from swarm.sovereignty.reasons import Reason
-from swarm.state.roster import Roster
 
 
 async def contribution(

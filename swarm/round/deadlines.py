@@ -15,10 +15,10 @@ from statistics import median
 
 import msgspec
 
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
 from swarm.charter.manifest import Deadlines
 from swarm.reduce.plan import MAX_RATE_BPS, Plan
-from swarm.state.roster import Roster
-from swarm.state.run import Run
 
 _KEPT = 32
 _LEAST_SPREAD = 0.25

@@ -7,6 +7,9 @@ import asyncio
 from contextlib import suppress
 
 from swarm import events
+from swarm.chain.records import VALUE_LEFT_OUT, Record, stated_weights, value_digest, with_roster
+from swarm.chain.roster import read_join, read_roster
+from swarm.chain.short_seats import says_the_same
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError, RulesApartError
 from swarm.net import wire
@@ -27,9 +30,6 @@ from swarm.round.shared_steps import Candidate, begin_reduction, candidate, comm
 from swarm.round.spreading import fetched, pass_on
 from swarm.round.successors import EarlyStep
 from swarm.round.timer import grace_s
-from swarm.state.records import VALUE_LEFT_OUT, Record, stated_weights, value_digest, with_roster
-from swarm.state.roster import read_join, read_roster
-from swarm.state.short_seats import says_the_same
 
 _HEARTBEATS_MISSED = 8
 _HEARTBEATS_MISSED_SIZED = 30

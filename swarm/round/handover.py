@@ -7,15 +7,15 @@ also carries amendments, revocations and restarts while nobody trains, and count
 import asyncio
 
 from swarm import events
+from swarm.chain.committee import service_after
+from swarm.chain.electorate import Electorate
+from swarm.chain.restarts import read_restart
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
 from swarm.clock import monotonic_s
 from swarm.round.asking import ask_status
 from swarm.round.context import SHORT_CALL_S, Context
 from swarm.round.timer import grace_s
-from swarm.state.committee import service_after
-from swarm.state.electorate import Electorate
-from swarm.state.restarts import read_restart
-from swarm.state.roster import Roster
-from swarm.state.run import Run
 
 NOT_NEEDED = "not_needed"
 """Code of a leader's refusal: the roster has no update, and would change nothing else."""

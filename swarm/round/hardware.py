@@ -12,15 +12,15 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from swarm import events
+from swarm.chain.records import Value
+from swarm.chain.roster import result_digest
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.transport import Buffer
 from swarm.round import successors
 from swarm.round.context import Context
-from swarm.state.head import Successor, is_intact
-from swarm.state.records import Value
-from swarm.state.resume import resume
-from swarm.state.roster import result_digest
+from swarm.storage.head import Successor, is_intact
+from swarm.storage.resume import resume
 
 
 async def ensure_intact(ctx: Context) -> bool:

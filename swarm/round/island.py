@@ -8,8 +8,8 @@ count as answering while they announce themselves. Before the first question all
 from collections.abc import Set
 from dataclasses import dataclass, field
 
+from swarm.chain.electorate import Electorate
 from swarm.identity.peer_id import PeerId
-from swarm.state.electorate import Electorate
 
 
 @dataclass

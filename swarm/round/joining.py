@@ -2,6 +2,8 @@
 
 import msgspec
 
+from swarm.chain.records import DIGEST_BYTES
+from swarm.chain.seat import MAX_HELD_OUT, MAX_HELD_OUT_AGE
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -11,8 +13,6 @@ from swarm.round.context import SHORT_CALL_S, Context
 from swarm.round.deadlines import Phase
 from swarm.round.outcome import Offer
 from swarm.round.spreading import are_many
-from swarm.state.records import DIGEST_BYTES
-from swarm.state.seat import MAX_HELD_OUT, MAX_HELD_OUT_AGE
 
 
 def sealed_join(ctx: Context, ballot: wire.Ballot, offer: Offer | None) -> wire.Sealed:

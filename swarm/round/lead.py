@@ -11,6 +11,21 @@ from collections.abc import Iterable
 import msgspec
 
 from swarm import events
+from swarm.chain.committee import Service, service_after
+from swarm.chain.electorate import Electorate
+from swarm.chain.records import (
+    VALUE_LEFT_OUT,
+    Record,
+    Value,
+    check_contributors,
+    packed,
+    rules_after,
+    stated_weights,
+    value_digest,
+    without_roster,
+)
+from swarm.chain.roster import Roster, read_join, read_roster
+from swarm.chain.seating import roster_for
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -32,22 +47,7 @@ from swarm.round.seats import LOOK_S_PER_GUEST, Guest
 from swarm.round.shared_steps import Candidate, begin_reduction, candidate, commit, hold, reduce, vote
 from swarm.round.successors import ComputedState
 from swarm.round.witnesses import ask_vote
-from swarm.state.committee import Service, service_after
-from swarm.state.electorate import Electorate
-from swarm.state.head import unchanged
-from swarm.state.records import (
-    VALUE_LEFT_OUT,
-    Record,
-    Value,
-    check_contributors,
-    packed,
-    rules_after,
-    stated_weights,
-    value_digest,
-    without_roster,
-)
-from swarm.state.roster import Roster, read_join, read_roster
-from swarm.state.seating import roster_for
+from swarm.storage.head import unchanged
 
 _NO_UPDATE = "nobody gave an update"
 

@@ -8,15 +8,15 @@ from collections.abc import Sequence
 import numpy as np
 
 from swarm import events
+from swarm.chain.committee import helpers
+from swarm.chain.lengths import Lengths, Limits, agree
+from swarm.chain.records import Value
+from swarm.chain.roster import Roster
 from swarm.errors import ProtocolError
 from swarm.net.transport import Buffer
 from swarm.reduce.inspector import QUANTISED, Inspector, fault_of, measure
 from swarm.reduce.plan import Plan
 from swarm.round.context import Context
-from swarm.state.committee import helpers
-from swarm.state.lengths import Lengths, Limits, agree
-from swarm.state.records import Value
-from swarm.state.roster import Roster
 from swarm.telemetry import warnings
 from swarm.vector.turns import Turns
 

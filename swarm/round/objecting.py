@@ -10,14 +10,14 @@ An objection stands for as many attempts as `told_votes.stands` says. After that
 leader only, since voters may have decided the value. A peer never objects to a value that it has voted for.
 """
 
+from swarm.chain.records import Value, value_digest
+from swarm.chain.roster import Roster
 from swarm.charter.manifest import NoFloor
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.round.context import Context
 from swarm.round.told_votes import stands
-from swarm.state.records import Value, value_digest
-from swarm.state.roster import Roster
 
 _ON_ITS_WAY = 0.5
 """As a share of the charter's least deadline."""

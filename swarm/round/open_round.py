@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass, field
 
+from swarm.chain.roster import Roster
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.round.island import Island
-from swarm.state.roster import Roster
 
 
 @dataclass

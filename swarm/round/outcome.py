@@ -2,10 +2,10 @@
 
 from dataclasses import dataclass, field
 
+from swarm.chain.records import Decided
 from swarm.net import wire
 from swarm.sovereignty.privacy import Receipt
-from swarm.state.head import Successor
-from swarm.state.records import Decided
+from swarm.storage.head import Successor
 from swarm.vector.grid import Writable
 
 

@@ -1,7 +1,7 @@
 """The quality stage of an attempt, between the reduction and the proposal: members score the candidate base.
 
     leader      tells its guests which state the results lead to, scores it itself, and collects their votes until all
-                have answered or the deadline is over; the votes go into the value (swarm.state.quality counts them)
+                have answered or the deadline is over; the votes go into the value (swarm.chain.quality counts them)
     follower    computes the candidate from the results it holds, has its trainer score it, and sends its vote to the
                 leader and every elector (swarm.round.told_votes)
     elector     votes for no value whose outcome would be the other one with the votes that members told it
@@ -16,6 +16,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from swarm import events
+from swarm.chain.quality import tally_of
+from swarm.chain.roster import Roster
 from swarm.charter.manifest import NoFloor
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
@@ -28,9 +30,7 @@ from swarm.round.spreading import tell_all
 from swarm.round.successors import ComputedState
 from swarm.sovereignty.gate import Denied
 from swarm.sovereignty.permit import Permit
-from swarm.state.head import Successor, unchanged
-from swarm.state.quality import tally_of
-from swarm.state.roster import Roster
+from swarm.storage.head import Successor, unchanged
 
 
 @dataclass(frozen=True)

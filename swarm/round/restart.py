@@ -8,10 +8,11 @@ is given up instead: lost peers that return follow the restart from any depth.
 from dataclasses import replace
 
 from swarm import events
+from swarm.chain.position import is_named
+from swarm.chain.restarts import ballot_term, read_restarts
 from swarm.net import wire
 from swarm.round.context import Context
-from swarm.state.chain import encode_restarts, is_named
-from swarm.state.restarts import ballot_term, read_restarts
+from swarm.storage.stored_chain import encode_restarts
 
 
 async def take_restart(ctx: Context) -> bool:

@@ -2,16 +2,16 @@
 
 from collections.abc import Iterable
 
+from swarm.chain.electorate import few_of
+from swarm.chain.records import Value
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.net.calls import Caller
 from swarm.net.transport import Buffer, StreamLostError
 from swarm.reduce.reduction import Reduction
-from swarm.state.archive import Archive
-from swarm.state.electorate import few_of
-from swarm.state.holders import fetch_results
-from swarm.state.records import Value
-from swarm.state.roster import Roster
-from swarm.state.run import Run
+from swarm.storage.archive import Archive
+from swarm.sync.holders import fetch_results
 from swarm.vector.turns import Turns
 
 _AUXILIARY, _OTHERS = 2, 5

@@ -17,6 +17,8 @@ import hashlib
 from dataclasses import dataclass
 
 from swarm import events
+from swarm.chain.quality import tally_of
+from swarm.chain.records import Decided
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -34,8 +36,6 @@ from swarm.round.outcome import Aborted, Committed, InDoubt, Offer, Outcome
 from swarm.round.restart import take_restart
 from swarm.round.shared_steps import commit
 from swarm.round.successors import adopt
-from swarm.state.quality import tally_of
-from swarm.state.records import Decided
 
 _EARLY_LOOK_S = 0.5
 """Seconds between two looks of a leader that trains, whether too many electors still train for a quorum."""
@@ -54,7 +54,7 @@ class Finished:
 
 @dataclass(frozen=True)
 class Behind:
-    """Other peers are at least a round further: this one has to catch up first (swarm.state.catchup)."""
+    """Other peers are at least a round further: this one has to catch up first (swarm.sync.catchup)."""
 
     offer: Offer | None
     """This peer's update. Its round may have counted it before this peer fell behind."""

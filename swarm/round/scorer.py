@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from statistics import NormalDist, fmean, stdev
 
-from swarm.state.quality import MAX_CHANGE_PERCENT
+from swarm.chain.quality import MAX_CHANGE_PERCENT
 from swarm.vector.grid import Readable
 
 Losses = float | tuple[float, ...]

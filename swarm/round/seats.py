@@ -6,13 +6,13 @@ A guest keeps its stream open through roster, proposal and vote, so either side 
 import asyncio
 from collections.abc import Set
 
+from swarm.chain.seat import Seat
 from swarm.charter.epochs import RulesId
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.tasks import Signal, all_of
 from swarm.net.transport import StreamLostError
-from swarm.state.seat import Seat
 
 HEARTBEAT_S = 0.5
 LOOK_S_PER_GUEST = 50e-6

@@ -3,6 +3,7 @@
 import asyncio
 
 from swarm import events
+from swarm.chain.roster import read_join
 from swarm.charter.passport import MAX_PASSPORT_BYTES
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
@@ -18,8 +19,7 @@ from swarm.round.quality import told_quality
 from swarm.round.ruling import ask_documents, told_documents
 from swarm.round.seats import Guest
 from swarm.sovereignty.gate import Denied
-from swarm.state.chain import load_restarts
-from swarm.state.roster import read_join
+from swarm.storage.stored_chain import load_restarts
 
 _ROSTER_RACE_S = 10.0
 """How long a lane may wait until this peer knows the lane's roster. The time of a pass over the state is added, since

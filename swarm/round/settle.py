@@ -1,12 +1,12 @@
 """Computes the new residual after a commit: the rest of this peer's update, for the next round (error feedback)."""
 
+from swarm.chain.records import Decided
+from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.delivery import loss_of
 from swarm.reduce.reduction import Reduction
 from swarm.round.outcome import Offer
 from swarm.sovereignty.gate import rms_by_turns
-from swarm.state.records import Decided
-from swarm.state.run import Run
 from swarm.vector.kept import Kept
 from swarm.vector.turns import Turns
 
@@ -22,7 +22,7 @@ async def settle(run: Run, me: PeerId, offer: Offer, decided: Decided, reduction
     An update that no gate lets out (with a NaN in it, or above the norm bound) was never sent. It is dropped whole, so
     that it does not spoil the next ones.
 
-    If the members rejected the round (swarm.state.quality), every chunk that counted this peer's update is dropped as
+    If the members rejected the round (swarm.chain.quality), every chunk that counted this peer's update is dropped as
     well: the trainer begins again from the same base.
 
     Raises:

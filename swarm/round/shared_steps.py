@@ -6,6 +6,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from swarm import events
+from swarm.chain.committee import refused, unproven
+from swarm.chain.records import Record, Value, value_digest
+from swarm.chain.roster import Roster
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -21,11 +24,8 @@ from swarm.round.outcome import Committed, Offer
 from swarm.round.results import complete, helpers_in
 from swarm.round.spreading import are_many, pass_on
 from swarm.round.successors import EarlyStep
-from swarm.state.chain import keep
-from swarm.state.committee import refused, unproven
-from swarm.state.head import Successor, unchanged
-from swarm.state.records import Record, Value, value_digest
-from swarm.state.roster import Roster
+from swarm.storage.head import Successor, unchanged
+from swarm.storage.stored_chain import keep
 
 
 @dataclass(frozen=True)

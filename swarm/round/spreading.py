@@ -8,6 +8,9 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 
 from swarm import events
+from swarm.chain.committee import VOTERS
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
@@ -19,9 +22,6 @@ from swarm.round import tree
 from swarm.round.context import Context
 from swarm.round.passing import Held
 from swarm.round.seats import Guest
-from swarm.state.committee import VOTERS
-from swarm.state.roster import Roster
-from swarm.state.run import Run
 
 FEW = 16
 """So many peers get a copy each from the leader. It also has so many for peers whose forwarders have all failed."""

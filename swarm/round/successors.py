@@ -13,7 +13,7 @@ from swarm.net.transport import Buffer
 from swarm.reduce.reduction import Reduction
 from swarm.round.context import Context
 from swarm.round.outcome import Committed
-from swarm.state.head import Successor, foresee, head_after
+from swarm.storage.head import Successor, foresee, head_after
 
 
 @dataclass(frozen=True)

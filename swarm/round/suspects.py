@@ -3,7 +3,7 @@
     a receiver     refuses a mean, and sends its owner's statement with its next joins
     a leader       puts the proofs of its guests into its roster, and the statements that it has refused itself
     the roster     gives those owners no chunks
-    the record     bars the authors of proofs for `BARRED_ROUNDS` (`swarm.state.committee`)
+    the record     bars the authors of proofs for `BARRED_ROUNDS` (`swarm.chain.committee`)
 
 A statement with a false length, or for other bytes, proves nothing by itself. It keeps its author from chunks only
 under a leader that has refused the mean. That gives leaders no new power: they may leave any peer out.
@@ -12,11 +12,11 @@ under a leader that has refused the mean. That gives leaders no new power: they 
 from collections.abc import Callable, Set
 
 from swarm import events
+from swarm.chain.committee import Service, barred
+from swarm.chain.proofs import MOST_REFUSED, is_proof, read_refused, rounds_left
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.inspector import stated_fault
-from swarm.state.committee import Service, barred
-from swarm.state.proofs import MOST_REFUSED, is_proof, read_refused, rounds_left
 
 _MOST_KEPT = 256
 

@@ -5,8 +5,8 @@
 Every peer of that roster has seen it within moments, so no wall clocks are compared. Other peers ask the leader.
 """
 
+from swarm.chain.run import Run
 from swarm.clock import monotonic_s
-from swarm.state.run import Run
 
 _QUIET = 0.2
 """The least share of `round_seconds` after a commit. Late peers catch up then, even if the all-reduce took longer."""

@@ -9,13 +9,13 @@ time counts as silence.
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from swarm.chain.quality import MAX_CHANGE_PERCENT, tally_of
+from swarm.chain.records import Value
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.state.quality import MAX_CHANGE_PERCENT, tally_of
-from swarm.state.records import Value
-from swarm.state.roster import Roster
-from swarm.state.run import Run
 
 _PATIENCE = 8
 """Attempts for which an objection stands against leaders other than the value's own. In one of them some peer can tell

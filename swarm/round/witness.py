@@ -4,7 +4,7 @@ A witness follows the chain of records. So it knows the open round, the leader o
 follow. No peer can make it promise a round that is not next, or another peer's ballot.
 
 A witness does not hold the results. So it votes only for values that have votes from more than half of the roster's
-voices (swarm.state.voices). A majority of the holders then has the results on disk. A value proposed again by a later
+voices (swarm.chain.voices). A majority of the holders then has the results on disk. A value proposed again by a later
 attempt needs its leader's vote only: members are missing, and no other value may replace it.
 
 Like an elector, a witness refuses a value if the quality votes that members told it would turn the outcome.
@@ -12,15 +12,16 @@ Like an elector, a witness refuses a value if the quality votes that members tol
 
 from dataclasses import dataclass, field
 
+from swarm.chain.position import ChainPosition
+from swarm.chain.records import count_votes, rules_after, value_digest
+from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.round.acceptor import Acceptor
 from swarm.round.told_votes import ToldVotes, stands
-from swarm.state.chain import Chain, Mark
-from swarm.state.records import count_votes, rules_after, value_digest
-from swarm.state.run import Run
+from swarm.storage.stored_chain import StoredChain
 
 Elsewhere = wire.NeedRecords | wire.RecordIs | wire.Refusal
 """Answers of a witness if the round is not the one after its last record, or if the peer does not lead it."""
@@ -33,7 +34,7 @@ class Witness:
     run: Run
     identity: Identity
     acceptor: Acceptor
-    chain: Chain
+    chain: StoredChain
     told_votes: ToldVotes = field(default_factory=ToldVotes)
     """Quality votes that members have told this witness directly."""
 
@@ -48,7 +49,7 @@ class Witness:
     async def restart(self, documents: tuple[bytes, ...]) -> None:
         """Follows a founders' restart to another electorate. Raises ProtocolError for one that is not valid here."""
 
-        async def going_back(mark: Mark) -> None:
+        async def going_back(mark: ChainPosition) -> None:
             await self.acceptor.begin_term(mark.round, mark.electorate.term)
 
         await self.chain.restart(documents, going_back)

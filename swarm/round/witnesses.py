@@ -11,7 +11,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.round.context import SHORT_CALL_S, Context
 from swarm.round.joining import check_accepted
-from swarm.state.chain import load_restarts
+from swarm.storage.stored_chain import load_restarts
 
 A = TypeVar("A", wire.PromiseIs, wire.CastVote)
 

@@ -1,6 +1,6 @@
 """Error feedback: a peer adds the loss from quantisation or a missed round to its next update.
 
-This loss is the peer's residual. `swarm.state.residual` keeps residuals, which change only on commit.
+This loss is the peer's residual. `swarm.storage.residual` keeps residuals, which change only on commit.
 `swarm.reduce.delivery` knows the loss from quantising.
 
 Sign convention: the outer step subtracts an update from the Shared Base, so an update is base minus local weights. A

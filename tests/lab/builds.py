@@ -22,10 +22,10 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from transformers.utils import logging as transformers_logging
 
-from peers.build.decisions import policies_named
 from peers.data.digests import refuse_pickles
+from peers.tools.build.decisions import policies_named
 from swarm.sandbox.levels import NETWORK_NAMESPACE
-from swarm.state.policies import kept_policies
+from swarm.storage.policies import kept_policies
 from tests.processes.processes import Running, command_line, descendants, is_alive, tapestry, wait_for
 from tests.unit.peers.build.ground import OWN, ROUNDS, Member, make_state, text
 from tests.unit.peers.build.wire import Wire, move_there
@@ -182,7 +182,7 @@ def _training(work: Path, command: Running) -> int:
     """The worker's process id, once it has written a checkpoint."""
     wait_for(f"a checkpoint in {work.name}", lambda: bool(_steps(work)) or not command.is_running, limit_s=600)
     assert command.is_running, command.stderr
-    return next(pid for pid in descendants(command.pid) if "-m peers.build.worker" in command_line(pid))
+    return next(pid for pid in descendants(command.pid) if "-m peers.tools.build.worker" in command_line(pid))
 
 
 def _steps(work: Path) -> list[str]:

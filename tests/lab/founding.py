@@ -20,12 +20,12 @@ from typing import Any
 
 from benchmarks.machine import fingerprint
 from peers.models.weights import save_model
+from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.corpora import model_files
 from swarm.identity.key import Identity
-from swarm.state.resume import outer_zeros, read_state_zero
-from swarm.state.run import Run
-from swarm.state.store import DiskStore
+from swarm.storage.resume import outer_zeros, read_state_zero
+from swarm.storage.store import DiskStore
 from tests.summary import write_summary
 from tests.unit.peers.models.architectures import make_model
 

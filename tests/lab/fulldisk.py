@@ -28,10 +28,10 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from swarm import events
+from swarm.chain.run import Run
 from swarm.charter import files
-from swarm.state.history import state_bytes
-from swarm.state.run import Run
-from swarm.state.store import KEPT_SNAPSHOTS, snapshot_rounds
+from swarm.storage.history import state_bytes
+from swarm.storage.store import KEPT_SNAPSHOTS, snapshot_rounds
 from tests.processes.conftest import Bootstrap, Crew
 from tests.processes.on_files import IN_FILES
 from tests.processes.papers import MODEL, Papers

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from swarm import events
-from swarm.state.run import KEPT_ROUNDS
+from swarm.chain.run import KEPT_ROUNDS
 from tests.lab.screens.swarm import small_swarm
 from tests.processes.conftest import Crew
 from tests.processes.processes import tapestry

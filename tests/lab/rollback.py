@@ -19,9 +19,9 @@ from benchmarks.home.log import Log
 from benchmarks.home.machine import Machine
 from benchmarks.machine import fingerprint
 from swarm import events
+from swarm.chain.position import kept_digest
 from swarm.charter import restart as restarts
 from swarm.clock import monotonic_s
-from swarm.state.chain import kept_digest
 
 AT_S, LIMIT_S, PAST = 100 * MINUTE_S, 60 * MINUTE_S, 2
 """Most PCs come after round `PAST`, and the server loses power at the end of the limit."""

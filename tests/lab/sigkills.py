@@ -27,10 +27,10 @@ from pathlib import Path
 
 from benchmarks.machine import fingerprint
 from swarm import events
+from swarm.chain.records import Record, value_digest
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.state.records import Record, value_digest
 from tests.processes.conftest import Bootstrap, Crew
 from tests.processes.papers import Papers
 from tests.processes.processes import Peer, command_line, descendants, is_alive, wait_for

@@ -21,7 +21,7 @@ from benchmarks.document import to_json
 from swarm import events
 from swarm.clock import pause_s, process_s
 from swarm.identity.key import Identity
-from swarm.node.spawn import describe_exit
+from swarm.node.lifecycle.spawn import describe_exit
 
 if TYPE_CHECKING:
     from torch import nn

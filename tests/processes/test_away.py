@@ -9,7 +9,7 @@ import msgspec
 
 from swarm import events
 from swarm.net import wire
-from swarm.state.store import KEPT_SNAPSHOTS
+from swarm.storage.store import KEPT_SNAPSHOTS
 from tests.lab.screens.swarm import Dashboard, observer_papers
 from tests.processes.conftest import Crew
 from tests.processes.processes import (

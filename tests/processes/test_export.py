@@ -11,7 +11,7 @@ from peers.running.state_folders import place_of
 from swarm import events
 from swarm.identity.key import Identity
 from swarm.net.invite import decode
-from swarm.node.scouting import PASSPORT_NAME
+from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import write_data
 from tests.processes.processes import STAND_IN, Peer, Running, digests_of, entrance_of

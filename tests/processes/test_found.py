@@ -12,8 +12,8 @@ import psutil
 import pytest
 
 from swarm import events
-from swarm.node.paths import OPENING_KEY_NAME
-from swarm.state.name_book import kept_names
+from swarm.node.lifecycle.paths import OPENING_KEY_NAME
+from swarm.storage.name_book import kept_names
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import MODEL, write_data

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from peers.lineage.base import verify_base
 from peers.models.adapter_folder import is_adapter_of
 from peers.models.files import frozen_of
 from peers.running.supervisor import OUTPUT
+from peers.tools.lineage.base import verify_base
 from swarm import events
 from swarm.charter import files
 from tests.long import LAB, LONG

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from peers.lineage.base import verify_base
-from peers.lineage.weights import holds_base
+from peers.tools.lineage.base import verify_base
+from peers.tools.lineage.weights import holds_base
 from swarm import events
 from tests.long import LAB, LONG
 from tests.processes.conftest import LOOPBACK

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 from swarm import events, growing
+from swarm.chain.records import Record, Value
 from swarm.net import wire
-from swarm.state.records import Record, Value
 from tests.compat.released.stored import FIRST
 from tests.extensions import CAN_COMPILE, compile_into
 from tests.lab.screens.swarm import Dashboard, observer_papers

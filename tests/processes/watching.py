@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from peers.watch.source import Source
+from peers.tools.watch.source import Source
 
 
 async def main() -> None:

@@ -20,14 +20,14 @@ from msgspec.structs import replace
 from peers.founding.pacing import BESIDE, with_codec
 from peers.training.learning_rate import share_by_tokens
 from swarm import events
+from swarm.chain.run import Run
 from swarm.charter import restart as restarts
 from swarm.charter.manifest import Charter, Recipe
 from swarm.charter.needs import stated
-from swarm.node.trainer import Update
+from swarm.node.training.interface import Update
 from swarm.reduce.inspector import QUANTISED, Inspector, rms_of
 from swarm.reduce.open_sums import Taken
-from swarm.state.head import Head
-from swarm.state.run import Run
+from swarm.storage.head import Head
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid, Vector
 from tests.governing import amendment

@@ -10,10 +10,10 @@ from swarm.charter import passport as passports
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
-from swarm.node.outside import strangers_door
+from swarm.node.discovery.client_network import strangers_door
 from swarm.observer.entrance import Entrance
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.memory_store import MemoryStore
+from swarm.storage.memory_store import MemoryStore
 from tests.simulated.home import context
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, peer_identity
 

@@ -11,13 +11,13 @@ import torch
 from torch import nn
 
 from benchmarks.memory_network import run_virtual
+from swarm.chain.run import Run
 from swarm.charter.manifest import Nesterov, Training, Weights
 from swarm.charter.needs import stated
 from swarm.diloco.algorithm import DiLoCo, Replica
 from swarm.diloco.inner_steps import InnerSteps
-from swarm.node.trainer import Update
-from swarm.state.head import Head
-from swarm.state.run import Run
+from swarm.node.training.interface import Update
+from swarm.storage.head import Head
 from swarm.vector.flatten import named_parameters, places, put
 from tests.simulation import ELEMENTS, FakeTrainer, Simulation, base_zero, make_charter
 

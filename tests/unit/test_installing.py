@@ -13,7 +13,7 @@ from packaging.utils import canonicalize_name
 from packaging.version import Version
 
 from peers.machine.torch_builds import TORCH
-from swarm.node.spawn import make_shared_fd
+from swarm.node.lifecycle.spawn import make_shared_fd
 from tests.tables import ROOT
 
 SETTINGS = tomllib.loads((ROOT / "pyproject.toml").read_text())

@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from peers.page.names import Names
 from peers.running import public_name
+from peers.tools.page.names import Names
 from swarm import names
 from swarm.errors import ProtocolError, UsageError
 from swarm.net import wire
-from swarm.state.name_book import MAX_NAME_BYTES, NAMES_FILE, NameBook, kept_names, read_name
+from swarm.storage.name_book import MAX_NAME_BYTES, NAMES_FILE, NameBook, kept_names, read_name
 from tests.processes.processes import in_process
 from tests.simulation import clocked, make_charter, peer_identity
 from tests.unit.peers.page.made_up import HOSTILE

@@ -14,8 +14,8 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 
 if TYPE_CHECKING:
+    from swarm.chain.run import Run
     from swarm.observer.entrance import Entrance
-    from swarm.state.run import Run
 
 T = TypeVar("T")
 
@@ -49,11 +49,11 @@ def visit(
 ) -> T:
     """Runs `work` in the run of the invite. Before that, `check` raises if the key may not do this work."""
     from peers.cli.long_work import Doing, ended_by_signals
-    from peers.export.source import new_passport, run_until_signal
+    from peers.tools.export.source import new_passport, run_until_signal
     from swarm.charter.passport import SignedPassport
     from swarm.net.invite import decode, encode
-    from swarm.node.network import Network
-    from swarm.node.outside import fresh_identity, from_outside
+    from swarm.node.discovery.client_network import fresh_identity, from_outside
+    from swarm.node.discovery.network import Network
     from swarm.observer.entrance import Visitor, enter
 
     found = decode(invite)

@@ -21,7 +21,7 @@ from peers.data.shards.pieces import TextFile
 from peers.data.shards.writing import open_shard
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.machine.scratch import empty, hidden_name, locked
-from swarm.state.disk import read_file, replace_file
+from swarm.storage.disk import read_file, replace_file
 
 _NAME = "journal.json"
 _CORPUS_NAME = "corpus"

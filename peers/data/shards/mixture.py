@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from peers.data.shards.provided import NO_TEXT, NoShardError, ProvidedText
 from swarm.charter.manifest import Training
 from swarm.corpora import desk
-from swarm.node.link import TrainerEnd
+from swarm.node.training.link import TrainerEnd
 
 T = TypeVar("T")
 _LOOK_EVERY_BATCHES = 8

@@ -24,7 +24,7 @@ from peers.terminal.figures import counted, in_bytes
 from swarm.errors import DataError, StateError, UsageError
 from swarm.sovereignty.formats import Format, Kind, format_of
 from swarm.sovereignty.policy import Policy
-from swarm.state.disk import sync_folder
+from swarm.storage.disk import sync_folder
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -6,7 +6,7 @@ import msgspec
 
 from swarm.charter.manifest import Training
 from swarm.errors import StateError
-from swarm.state.disk import read_file, replace_file
+from swarm.storage.disk import read_file, replace_file
 
 NAME = "drawn.json"
 

@@ -21,7 +21,7 @@ from swarm.charter.manifest import Training
 from swarm.corpora import desk
 from swarm.corpora.desk import Trained, Turn
 from swarm.errors import DataError, NetworkError, StateError
-from swarm.node.link import TrainerEnd
+from swarm.node.training.link import TrainerEnd
 
 _LOOK_EVERY_S = 0.5
 _LOOK_EVERY_BATCHES = 64

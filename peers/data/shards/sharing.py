@@ -25,7 +25,7 @@ from swarm.sovereignty.lattice import unaccepted
 from swarm.sovereignty.policy import POLICY_NAME, find_policy, read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
-from swarm.state.disk import read_file, replace_file
+from swarm.storage.disk import read_file, replace_file
 
 _NO_LICENCE = frozenset({"", "unknown", "none", "noassertion"})
 """Policies have these entries for text without a known licence."""

@@ -34,7 +34,7 @@ from swarm import growing
 from swarm.errors import DataError
 from swarm.sovereignty.formats import TOKENS_SUFFIX
 from swarm.sovereignty.policy import POLICY_NAME, Dataset, Policy
-from swarm.state.disk import sync_folder
+from swarm.storage.disk import sync_folder
 
 SHARD_TOKENS = 2**25
 """Tokens of a full shard: 64 MiB if a token takes two bytes."""

@@ -172,7 +172,7 @@ class PushRestarts(Frame, frozen=True):
 
 
 class ShowHead(Frame, frozen=True):
-    """A peer's newest tree head, and its receipts for what the other end has sent it (swarm.node.evidence).
+    """A peer's newest tree head, and its receipts for what the other end has sent it (swarm.node.reporting.evidence).
 
     Answered by `ProveHead`; then the asking peer sends `HeadProof`.
     """

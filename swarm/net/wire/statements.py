@@ -96,7 +96,7 @@ class Join(Frame, frozen=True):
     leaves: bool = False
     """Whether this peer stops after this round, and so should not vote on the next."""
     held_out: float | None = None
-    """The loss of the last base that this peer has scored on the run's held-out text (`swarm.state.held_out`)."""
+    """The loss of the last base that this peer has scored on the run's held-out text (`swarm.chain.held_out`)."""
     held_out_age: int = 0
     """The rounds since that base."""
 
@@ -131,7 +131,7 @@ class Roster(Frame, frozen=True):
     rules: RulesId = GENESIS_RULES
     """The rules in force for the roster and every join in it."""
     short_seats: bytes = b""
-    """Further seats, of volunteers, on the leader's word (`swarm.state.short_seats`)."""
+    """Further seats, of volunteers, on the leader's word (`swarm.chain.short_seats`)."""
     refused: tuple[Sealed, ...] = ()
     """`MeanMade` of owners whose means were refused. They own no chunks under this roster if others can."""
 

@@ -13,9 +13,9 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from swarm.errors import ModelError
-from swarm.node.control import ControlSocket
 from swarm.node.sinks.messages import MAX_LINE_BYTES, Answer, Ask, End, FromNode, FromSinks, Say, Settings, Tell
 from swarm.node.sinks.reporter import END_LIMIT_S
+from swarm.node.training.control import ControlSocket
 from swarm.printable import printable
 from swarm.telemetry.figures import Figures
 

@@ -5,9 +5,9 @@ from typing import Annotated
 import msgspec
 
 from swarm.net.web import MAX_REQUEST_BYTES
-from swarm.node.config import Service
-from swarm.node.messages import Message
+from swarm.node.lifecycle.config import Service
 from swarm.node.sinks.base import Author
+from swarm.node.training.messages import Message
 from swarm.telemetry.figures import Figures
 
 MAX_LINE_BYTES = 4096

@@ -18,7 +18,7 @@ import msgspec
 
 from swarm.net.lifeline import die_with_parent, ignore_stop_signals
 from swarm.net.web import AuditedWeb, HttpWeb, WebLostError, parse_address
-from swarm.node.config import Service
+from swarm.node.lifecycle.config import Service
 from swarm.node.sinks.base import Author, Client
 from swarm.node.sinks.keys import is_space, key_of
 from swarm.node.sinks.messages import (

@@ -4,12 +4,13 @@ import os
 from collections.abc import Callable, Sequence
 
 from swarm import events
+from swarm.chain.run import Run
 from swarm.clock import unix_s
 from swarm.errors import StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.web import parse_address
-from swarm.node import sandbox
-from swarm.node.config import NodeConfig, Service
+from swarm.node.lifecycle import sandbox
+from swarm.node.lifecycle.config import NodeConfig, Service
 from swarm.node.sinks.base import Author
 from swarm.node.sinks.keys import take_keys
 from swarm.node.sinks.launch import MetricsProcess
@@ -17,7 +18,6 @@ from swarm.node.sinks.messages import Ask, Settings
 from swarm.sovereignty.gate import Denied, Gate
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind, Permit
-from swarm.state.run import Run
 from swarm.telemetry.figures import Tally
 
 

@@ -10,11 +10,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import cached_property
 
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.errors import ProtocolError
 from swarm.reduce.plan import Plan
-from swarm.state.roster import Roster
-from swarm.state.run import Run
 from swarm.vector.grid import Vector
 from swarm.vector.masks import group_id
 from swarm.vector.secure_codes import pack_ranges

@@ -9,14 +9,14 @@ from collections.abc import Set
 
 import numpy as np
 
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.open_sums import OpenSums
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.phases import Code
 from swarm.reduce.secure.stage import Stage
-from swarm.state.roster import Roster
-from swarm.state.run import Run
 from swarm.vector import masks
 from swarm.vector.bounds import Buffer, check_size
 from swarm.vector.grid import Vector

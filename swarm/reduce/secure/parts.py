@@ -8,10 +8,10 @@ from contextlib import suppress
 
 import numpy as np
 
+from swarm.chain.run import Run
 from swarm.errors import StateError
 from swarm.reduce.delivery import Contribution, Delivery
 from swarm.reduce.secure.stage import Stage
-from swarm.state.run import Run
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.codec import Codec, Encoded
 from swarm.vector.feedback import share_in

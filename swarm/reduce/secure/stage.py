@@ -13,6 +13,8 @@ import blake3
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from swarm import events
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
 from swarm.net.transport import Buffer
@@ -20,8 +22,6 @@ from swarm.reduce.plan import Plan
 from swarm.reduce.secure import phases
 from swarm.reduce.secure.circles import Circles
 from swarm.reduce.secure.phases import Code
-from swarm.state.roster import Roster
-from swarm.state.run import Run
 from swarm.vector.grid import Vector
 from swarm.vector.masks import KEY_BYTES, SEED_BYTES, chunk_key, pair_secret
 

@@ -8,11 +8,11 @@ import os
 
 import numpy as np
 
+from swarm.chain.run import Run
 from swarm.net import wire
 from swarm.reduce.secure.stage import Random, Secrets
-from swarm.state.archive import Archive
-from swarm.state.run import Run
-from swarm.state.store import Store
+from swarm.storage.archive import Archive
+from swarm.storage.store import Store
 from swarm.vector.grid import Vector
 from swarm.vector.secure_codes import pack_ranges, unpack_ranges
 

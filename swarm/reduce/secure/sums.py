@@ -2,6 +2,8 @@
 
 from collections.abc import Callable
 
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
 from swarm.net.audited import AuditedStream
 from swarm.reduce.attempt import Attempt
 from swarm.reduce.delivery import Contribution
@@ -12,8 +14,6 @@ from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.phases import Code
 from swarm.reduce.secure.stage import Stage
 from swarm.reduce.sums import Sums
-from swarm.state.roster import Roster
-from swarm.state.run import Run
 from swarm.vector.chunk_store import ChunkStore
 
 

@@ -6,8 +6,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from peers.lineage.subjects import Subject
+from peers.tools.lineage.subjects import Subject
 from swarm import growing
+from swarm.chain.records import Record, Value, with_roster, without_roster
+from swarm.chain.run import Run
 from swarm.charter import passport
 from swarm.charter.amendment import Amendment, amendment_bytes
 from swarm.charter.files import decode_toml, encode_toml
@@ -18,8 +20,6 @@ from swarm.charter.signing import SignedCharter, canonical_bytes, run_id
 from swarm.errors import CharterError, ProtocolError
 from swarm.net import wire
 from swarm.sovereignty.signed import TreeHead
-from swarm.state.records import Record, Value, with_roster, without_roster
-from swarm.state.run import Run
 from tests.unit.charter import samples
 from tests.unit.charter.test_restart import GOOD as RESTART
 from tests.unit.state.samples import make_chain, small_charter

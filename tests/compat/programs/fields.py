@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from peers.build import recipe
+from peers.tools.build import recipe
 from swarm import events
 from swarm.sandbox.levels import LADDER
 from swarm.sovereignty import policy

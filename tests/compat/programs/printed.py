@@ -118,21 +118,21 @@ def _evidence(typed: Typed) -> None:
 
 
 def _builds(typed: Typed) -> None:
-    from peers.build.rebase import Judged
-    from peers.build.record import read_record
+    from peers.tools.build.rebase import Judged
+    from peers.tools.build.record import read_record
 
     record = read_record(Path("build"))
-    with mock.patch("peers.build.begin.begin", lambda *_: record):
+    with mock.patch("peers.tools.build.begin.begin", lambda *_: record):
         typed("build new", "build", "new", "new-build", "--base", "state1", "--data", "data1")
     typed("build run", "build", "run", "build", "--recipe", "recipe.toml", "--identity", "keys/node1.key")
     typed("build show", "build", "show", "build")
-    with mock.patch("peers.build.stages.run_stage", lambda *_: SimpleNamespace(record=record, was_done=True)):
+    with mock.patch("peers.tools.build.stages.run_stage", lambda *_: SimpleNamespace(record=record, was_done=True)):
         for stage in ("cpt", "sft", "dpo"):
             typed(f"build {stage}", "build", stage, "build", "--data", "lines")
     judged = Judged(record, record.stages[-1].evaluation, ("a reason",), "none")
-    with mock.patch("peers.build.rebase.evaluate_build", lambda *_: judged):
+    with mock.patch("peers.tools.build.rebase.evaluate_build", lambda *_: judged):
         typed("build evaluate", "build", "evaluate", "build")
-    with mock.patch("peers.build.rebase.rebase", lambda *_: judged):
+    with mock.patch("peers.tools.build.rebase.rebase", lambda *_: judged):
         typed("build rebase", "build", "rebase", "build", "--base", "state2", "--out", "rebased")
 
 

@@ -16,9 +16,9 @@ from pathlib import Path
 import msgspec
 
 from swarm import events
+from swarm.chain.run import KEPT_ROUNDS
 from swarm.round.acceptor import Acceptor
-from swarm.state.run import KEPT_ROUNDS
-from swarm.state.store import DiskStore
+from swarm.storage.store import DiskStore
 from tests.compat.released.stored import RELEASES, SUFFIX, WITNESS, Stored
 from tests.processes.conftest import Bootstrap, Crew
 from tests.processes.processes import Peer, tapestry

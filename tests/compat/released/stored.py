@@ -17,9 +17,9 @@ import tarfile
 from pathlib import Path
 from typing import Any
 
+from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.identity.key import Identity
-from swarm.state.run import Run
 from tests.processes.papers import PeerPapers
 
 RELEASES = Path(__file__).parent

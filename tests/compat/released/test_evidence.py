@@ -8,10 +8,10 @@ import msgspec
 import pytest
 from typer.testing import CliRunner
 
-from peers.build.record import read_record
 from peers.cli.app import app
 from peers.data.digests import require_digest
-from peers.lineage.mark import BASE_FOLDER, RECORD_NAME
+from peers.tools.build.record import read_record
+from peers.tools.lineage.mark import BASE_FOLDER, RECORD_NAME
 from tests.compat.released.stored import Stored
 
 STAYS = {

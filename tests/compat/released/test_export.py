@@ -5,7 +5,7 @@ from pathlib import Path
 import numpy as np
 
 from peers.models.weights import flat, load_model
-from swarm.state.shared_base import EXPORT
+from swarm.storage.shared_base import EXPORT
 from tests.compat.released.stored import PEERS, Stored
 from tests.unit.peers.leaving.test_bundle import tapestry
 

@@ -14,13 +14,15 @@ import msgspec
 import pytest
 
 from peers.data.fingerprint import CACHE_NAME, data_used
-from peers.lineage.weights import is_base
+from peers.tools.lineage.weights import is_base
 from swarm import events
+from swarm.chain.position import kept_chain
+from swarm.chain.records import Record, Value
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
 from swarm.net import wire
-from swarm.node.address_book import AddressBook
-from swarm.node.papers import run_before
+from swarm.node.discovery.address_book import AddressBook
+from swarm.node.lifecycle.credentials import run_before
 from swarm.round.acceptor import Acceptor
 from swarm.sovereignty import statements
 from swarm.sovereignty.artefacts import DataUsed
@@ -32,19 +34,17 @@ from swarm.sovereignty.reconcile import reconcile
 from swarm.sovereignty.signed import TreeHead
 from swarm.sovereignty.uses import Use
 from swarm.sovereignty.witness import Witnesses
-from swarm.state.archive import Archive
-from swarm.state.chain import kept_chain
-from swarm.state.checkpoints import Checkpoints
-from swarm.state.chunk_stores import ChunkStores
-from swarm.state.head import Head
-from swarm.state.placement import IN_FILES, IN_MEMORY, Placement
-from swarm.state.policies import kept_policies, policies_of
-from swarm.state.records import Record, Value
-from swarm.state.resume import resume
-from swarm.state.shared_base import EXPORT
-from swarm.state.shelf import Shelf
-from swarm.state.store import KEPT_SNAPSHOTS, DiskStore
-from swarm.state.trails import read_trail
+from swarm.storage.archive import Archive
+from swarm.storage.checkpoints import Checkpoints
+from swarm.storage.chunk_stores import ChunkStores
+from swarm.storage.documents import DocumentStore
+from swarm.storage.head import Head
+from swarm.storage.past_rounds import read_trail
+from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
+from swarm.storage.policies import kept_policies, policies_of
+from swarm.storage.resume import resume
+from swarm.storage.shared_base import EXPORT
+from swarm.storage.store import KEPT_SNAPSHOTS, DiskStore
 from swarm.vector.digest import state_digest
 from tests.compat.released.stored import PEERS, WITNESS, Stored
 
@@ -149,7 +149,9 @@ def test_the_shared_base_is_that_of_the_last_round(stored: Stored, peer: Path) -
 
 
 def test_documents_are_good_and_bear_the_names_they_had(stored: Stored, state: Path) -> None:
-    shelf = Shelf(DiskStore(state), lambda event: None if isinstance(event, events.DocumentTaken) else fail(event))
+    shelf = DocumentStore(
+        DiskStore(state), lambda event: None if isinstance(event, events.DocumentTaken) else fail(event)
+    )
     taken = shelf.look(stored.run.rules)
     asyncio.run(shelf.save(taken))
     assert len(taken) == 2

@@ -3,9 +3,9 @@
 from msgspec.structs import replace
 
 from swarm.charter.manifest import Training
-from swarm.state.archive import Archive
-from swarm.state.store import DiskStore
-from swarm.state.tokens import TokensOnRecord
+from swarm.storage.archive import Archive
+from swarm.storage.store import DiskStore
+from swarm.storage.tokens import TokensOnRecord
 from tests.compat.released.stored import Stored
 
 

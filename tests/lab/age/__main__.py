@@ -23,14 +23,14 @@ from benchmarks.home import charters
 from benchmarks.machine import fingerprint
 from swarm import events
 from swarm.identity.key import Identity
-from swarm.node.paths import BOOTSTRAP_PASSPORT_NAME
+from swarm.node.lifecycle.paths import BOOTSTRAP_PASSPORT_NAME
 from swarm.observer.record_cache import PLACE_VARIABLE
 from swarm.sovereignty import statements
 from swarm.sovereignty.heads import HEADS_NAME
 from swarm.sovereignty.inbox import Inbox
 from swarm.sovereignty.receipts import Receipts
 from swarm.sovereignty.signed import TreeHead
-from swarm.state.store import DiskStore
+from swarm.storage.store import DiskStore
 from tests.lab.age.chain import ALWAYS_ON, PEERS, OldRun
 from tests.processes.papers import write_data
 from tests.processes.processes import STAND_IN, Peer, Running, descendants, done, entrance_of, wait_for

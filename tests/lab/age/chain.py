@@ -12,6 +12,13 @@ import numpy as np
 from msgspec.structs import replace
 
 from benchmarks.home import charters
+from swarm.chain.committee import service_after
+from swarm.chain.electorate import Electorate
+from swarm.chain.position import ChainPosition
+from swarm.chain.records import Record, Value, packed, value_digest
+from swarm.chain.roster import Roster, read_join
+from swarm.chain.run import Run
+from swarm.chain.seating import roster_for
 from swarm.charter import files, manifest
 from swarm.charter import passport as passports
 from swarm.charter.renewal import VOLUNTEER_S
@@ -19,13 +26,6 @@ from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
 from swarm.net import wire
-from swarm.state.chain import Mark
-from swarm.state.committee import service_after
-from swarm.state.electorate import Electorate
-from swarm.state.records import Record, Value, packed, value_digest
-from swarm.state.roster import Roster, read_join
-from swarm.state.run import Run
-from swarm.state.seating import roster_for
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid
 
@@ -69,7 +69,7 @@ class OldRun:
 
         With `keeps_joins` all seats have signed joins, as in the runs of several members.
         """
-        run, mark = self.run, Mark.genesis(self.run)
+        run, mark = self.run, ChainPosition.genesis(self.run)
         keys = {key.peer_id: key for key in self.keys}
         first = {key.peer_id: self._join(number) for number, key in enumerate(self.keys)}
         joined = [(sealed, read_join(sealed, run)[1]) for sealed in (wire.seal(keys[p], j) for p, j in first.items())]
@@ -105,7 +105,7 @@ class OldRun:
             voters: list[Identity] = [keys[peer] for peer in sorted(mark.electorate.voters)]
             yield wire.encode(Record(encoded, tuple(wire.seal(key, vote) for key in voters)))
             after = Electorate.after(run, roster, mark.electorate, value.service)
-            mark = Mark(number, vote.value_digest, after, value.state_digest, mark.rules)
+            mark = ChainPosition(number, vote.value_digest, after, value.state_digest, mark.rules)
 
     def _join(self, number: int) -> wire.Join:
         return wire.Join(

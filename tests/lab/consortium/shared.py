@@ -5,7 +5,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from peers.lineage.base import verify_base
+from peers.tools.lineage.base import verify_base
 from swarm import events
 from tests.lab.consortium.machines import IMITATIONS, Institutions
 from tests.lab.consortium.tutorial import Tutorial

@@ -19,8 +19,8 @@ from peers.machine.daily import Daily
 from peers.training.state_files import NAME
 from swarm import events
 from swarm.charter import files
-from swarm.state.saves import DAY_S
-from swarm.state.store import snapshot_rounds
+from swarm.storage.store import snapshot_rounds
+from swarm.storage.write_budget import DAY_S
 from tests.lab.disk import steady
 from tests.lab.disk.real import BEHIND_NAT, DIALABLE, KEPT, OTHER, OWNER, Reading, Swarm
 from tests.processes.processes import Peer, in_process, wait_for

@@ -23,8 +23,8 @@ from peers.founding.recipe import Chosen
 from peers.machine.accelerator import cpu
 from peers.models.model import build, load_vector
 from peers.training.step import InnerStep
+from swarm.chain.lengths import MOST_REACHES, MOST_RECENT
 from swarm.charter import manifest
-from swarm.state.lengths import MOST_REACHES, MOST_RECENT
 from swarm.vector.flatten import gather, named_parameters
 from swarm.vector.grid import Grid, Vector
 from tests.lab.languages.crews import rows
@@ -66,7 +66,7 @@ def _train(training: manifest.Training, cache: Path) -> Vector:
 
 
 def lengths(x_RPN: Vector, reach: float) -> dict[str, float]:
-    """Root mean squares of chunks, as `swarm.state.lengths` limits them."""
+    """Root mean squares of chunks, as `swarm.chain.lengths` limits them."""
     grid = Grid(x_RPN.shape[-1], CHUNK_ELEMENTS)
 
     def of_chunks(x: Vector) -> Vector:

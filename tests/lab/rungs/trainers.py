@@ -13,8 +13,8 @@ from peers.models.model import build
 from peers.models.weights import around
 from peers.training.learning_rate import share_at
 from peers.training.step import InnerStep, StepOptions, model_for
-from swarm.node.messages import Base
-from swarm.state.run import outer_rule
+from swarm.chain.run import outer_rule
+from swarm.node.training.messages import Base
 from swarm.vector.grid import Vector
 from tests.lab.rungs.cases import Case
 from tests.unit.diloco.fake_node import FakeNode, Script, rounds

@@ -11,8 +11,8 @@ import sys
 import tempfile
 from pathlib import Path
 
-from peers.watch.app import WatchApp
-from peers.watch.source import Source
+from peers.tools.watch.app import WatchApp
+from peers.tools.watch.source import Source
 from swarm.clock import unix_s
 from swarm.sandbox import levels
 from tests.lab.screens import checks, chromium, page, strangers

@@ -11,8 +11,8 @@ import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
-from peers.page.figures import Figures
-from peers.page.markup import TOP_PEERS, files_of
+from peers.tools.page.figures import Figures
+from peers.tools.page.markup import TOP_PEERS, files_of
 from tests.lab.screens import checks, chromium
 from tests.lab.screens.page_run import MACHINES, RealRun
 from tests.unit.peers.page.made_up import HOSTILE, figures

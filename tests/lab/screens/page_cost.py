@@ -12,14 +12,14 @@ from pathlib import Path
 
 from benchmarks.document import to_json
 from benchmarks.machine import fingerprint
-from peers.page.markup import files_of
-from peers.page.page import Heard, Page
-from peers.page.rounds import Records
-from peers.page.server import Server
-from peers.page.sums import Credit, Point, Sums
+from peers.tools.page.markup import files_of
+from peers.tools.page.page import Heard, Page
+from peers.tools.page.rounds import Records
+from peers.tools.page.server import Server
+from peers.tools.page.sums import Credit, Point, Sums
+from swarm.chain.position import ChainPosition
 from swarm.net import wire
-from swarm.state.chain import Mark
-from swarm.state.store import DiskStore
+from swarm.storage.store import DiskStore
 from tests.simulation import CREATED_S, peer_identity
 from tests.unit.state.test_short_seats import RUN, Table
 
@@ -34,10 +34,10 @@ def cpu_s(work: Callable[[], object]) -> float:
 
 
 def measure(folder: Path) -> dict[str, object]:
-    store, mark, records = DiskStore(folder), Mark.genesis(RUN), list[bytes]()
+    store, mark, records = DiskStore(folder), ChainPosition.genesis(RUN), list[bytes]()
     for _ in range(2 * RECORDS):  # more than `read_roster` remembers
         records.append(Table(SEATS, mark).record())
-        mark = Mark.after(RUN, mark.verify(RUN, records[-1]))
+        mark = ChainPosition.after(RUN, mark.verify(RUN, records[-1]))
     for number, record in enumerate(records[:RECORDS], 1):
         asyncio.run(store.save_record(number, record))
     sums = Sums(RUN.id)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from peers.page.figures import Figures
+from peers.tools.page.figures import Figures
 from swarm import events
 from tests.lab.continued.texts import LICENCES, write_texts
 from tests.processes.conftest import LOOPBACK

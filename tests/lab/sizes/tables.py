@@ -3,14 +3,14 @@
 from collections.abc import Iterator, Sequence
 from typing import Any, get_args
 
-from peers.doctor.days import USUAL_OTHERS, written_bytes_a_day
 from peers.founding.planned import llamas
 from peers.machine.accelerator import Rung
 from peers.machine.daily import Place
 from peers.machine.fit import Fit, described
 from peers.machine.largest import largest
 from peers.machine.needs import DRIVER_BYTES, Choices, needs_of
-from swarm.state.placement import IN_MEMORY
+from peers.tools.doctor.days import USUAL_OTHERS, written_bytes_a_day
+from swarm.storage.placement import IN_MEMORY
 from tests.lab.sizes.cases import CASES, Case
 
 Rows = Iterator[Sequence[object] | str]

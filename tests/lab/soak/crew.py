@@ -12,7 +12,7 @@ from pathlib import Path
 
 from peers.data.handover import hand_over
 from peers.training.trainer import TrainerConfig
-from swarm.node.config import NodeConfig
+from swarm.node.lifecycle.config import NodeConfig
 from swarm.sovereignty.lattice import Restrictions
 from tests.lab.soak.family import NODE, STDERR, TRAINER
 from tests.lab.soak.papers import Papers

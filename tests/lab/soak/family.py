@@ -19,9 +19,9 @@ from peers.training import trainer
 from peers.training.trainer import TrainerConfig
 from swarm.net.lifeline import die_with_parent
 from swarm.node import __main__ as node
-from swarm.node.child import Become
-from swarm.node.config import NodeConfig
-from swarm.node.spawn import make_shared_fd
+from swarm.node.lifecycle.child import Become
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.spawn import make_shared_fd
 from tests.lab.soak.attribution import trace
 
 NODE, TRAINER = "soak-node", "soak-trainer"

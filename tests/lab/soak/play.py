@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
-from swarm.node.announcements import ANNOUNCEMENT_LIFETIME_S
+from swarm.node.discovery.announcements import ANNOUNCEMENT_LIFETIME_S
 from tests.lab.soak.attribution import Attribution
 from tests.lab.soak.crew import Crew
 from tests.lab.soak.goodput import Goodput, goodput, longest_gap_s, overlap_s

@@ -17,7 +17,7 @@ import msgspec
 
 from peers.training.trainer import TrainerConfig
 from swarm.net.lifeline import die_with_parent
-from swarm.node.config import NodeConfig
+from swarm.node.lifecycle.config import NodeConfig
 
 _LOOK_EVERY_S = 0.05
 _READ_BYTES = 65_536
@@ -114,7 +114,7 @@ def warm_up() -> None:
 
     import uvloop  # noqa: F401
 
-    import swarm.node.process  # noqa: F401
+    import swarm.node.lifecycle.process  # noqa: F401
     from peers.machine import device  # noqa: F401
     from peers.models.model import build
     from swarm.diloco import optimizer  # noqa: F401

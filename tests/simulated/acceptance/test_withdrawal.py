@@ -24,8 +24,8 @@ from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.sovereignty.trained import TRAINED_NAME
 from swarm.sovereignty.uses import Privacy, Use
-from swarm.state.disk import replace_file
-from swarm.state.tensors import safetensors_parts
+from swarm.storage.disk import replace_file
+from swarm.storage.tensors import safetensors_parts
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter, peer_identity
 
 POLICY = "ab" * 32
@@ -118,7 +118,7 @@ def restart_file(found: dict, folder: Path, key: Path) -> bytes:
 
 
 def test_withdrawal_impact_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarm.state.store.KEPT_SNAPSHOTS", 99)  # as `tapestry peer --checkpoints 99` does
+    monkeypatch.setattr("swarm.storage.store.KEPT_SNAPSHOTS", 99)  # as `tapestry peer --checkpoints 99` does
     key = tmp_path / "founder.key"
     MEMBER_KEYS[0].save(key)
     rules = make_charter(3)

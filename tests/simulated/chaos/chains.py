@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from swarm.state.records import Electorate
+from swarm.chain.records import Electorate
 from tests.simulation import Simulation, peer_identity
 
 

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from swarm import events
+from swarm.chain.records import NO_RECORD, Decided, Electorate, value_digest, verify_record
 from swarm.net import wire
 from swarm.round.acceptor import AcceptorState
-from swarm.state.donor import HELD_STATES
-from swarm.state.records import NO_RECORD, Decided, Electorate, value_digest, verify_record
+from swarm.sync.donor import HELD_STATES
 from swarm.vector.digest import state_digest
 
 if TYPE_CHECKING:

@@ -4,8 +4,8 @@ import tempfile
 from array import array
 from pathlib import Path
 
-from swarm.state.chunk_stores import ChunkStores, Kind
-from swarm.state.placement import IN_MEMORY, Placement
+from swarm.storage.chunk_stores import ChunkStores, Kind
+from swarm.storage.placement import IN_MEMORY, Placement
 from swarm.vector.chunk_store import ChunkStore
 
 _SPOILED_BYTES = 4096

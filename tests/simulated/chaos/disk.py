@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 import msgspec
 
 from swarm.round.acceptor import AcceptorState
-from swarm.state.memory_store import MemoryStore
+from swarm.storage.memory_store import MemoryStore
 from swarm.vector.grid import Readable
 from tests.simulated.chaos.chunks import StrictStores
 
@@ -29,7 +29,7 @@ class Disk:
 
 
 class Mount:
-    """A `swarm.state.store.Store`. `on_write` runs before each write and after it: a test may kill the peer there."""
+    """A `swarm.storage.store.Store`. `on_write` runs before each write and after it: a test may kill the peer there."""
 
     keeps_residual = True
 

@@ -5,7 +5,7 @@ import asyncio
 from tests.simulation import Simulation
 
 LEAVE_LIMIT_S = 1.0
-"""As in `swarm.node.stopping`."""
+"""As in `swarm.node.lifecycle.stopping`."""
 
 
 async def interrupt(sim: Simulation, number: int) -> None:

@@ -25,12 +25,12 @@ from pathlib import Path
 from benchmarks.machine import fingerprint
 from benchmarks.memory_network import Link, run_virtual
 from swarm import events
+from swarm.chain.records import Electorate, Value, value_digest
+from swarm.chain.roster import read_roster
 from swarm.charter.manifest import Charter
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.state.placement import IN_FILES, IN_MEMORY
-from swarm.state.records import Electorate, Value, value_digest
-from swarm.state.roster import read_roster
+from swarm.storage.placement import IN_FILES, IN_MEMORY
 from tests.faulty_owner import faulty_owners
 from tests.hash_seed import hold_hash_seed, replay
 from tests.memo import memoised

@@ -10,13 +10,13 @@ import msgspec
 import numpy as np
 
 from peers.founding.pacing import Wish, paced
+from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Mean, Region
 from swarm.charter.needs import stated
 from swarm.charter.rules import CHUNKS_A_FRAGMENT
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.attempt import WINDOW_CHUNKS
 from swarm.reduce.plan import MAX_GROUP_PEERS
-from swarm.state.run import Run
 from swarm.vector.digest import state_digest
 from tests.simulation import base_zero, make_charter
 

@@ -11,10 +11,10 @@ from unittest.mock import patch
 import msgspec
 
 from benchmarks.memory_network import Link
+from swarm.chain.run import Run
 from swarm.charter.manifest import MEASURED_DEADLINES, Deadlines, Reduce
 from swarm.round import successors
-from swarm.state.head import Head, Successor, foresee
-from swarm.state.run import Run
+from swarm.storage.head import Head, Successor, foresee
 from swarm.vector.bounds import Buffer
 from tests.simulation import REGIONS, Simulation, make_charter
 

@@ -16,13 +16,13 @@ from benchmarks.memory_network import Link, run_virtual
 from swarm import events
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from swarm.node.trainer import Update
+from swarm.node.training.interface import Update
 from swarm.reduce import exchange as exchanges
 from swarm.reduce.attempt import Attempt
 from swarm.reduce.plan import Plan
 from swarm.reduce.reduction import Reduction
 from swarm.round.deadlines import Phase
-from swarm.state.head import Head
+from swarm.storage.head import Head
 from tests.long import lab_after, long_after
 from tests.memo import memoised
 from tests.simulated.chaos.test_rogue_voices import Rogue, ctx_of, until

@@ -11,13 +11,13 @@ import pytest
 
 from benchmarks.memory_network import Link, run_virtual
 from swarm import events
+from swarm.chain.records import Decided
+from swarm.chain.run import Run
 from swarm.charter.manifest import Region
 from swarm.identity.peer_id import PeerId
-from swarm.node import work as working
+from swarm.node.training import updates as working
 from swarm.reduce import plan as planning
 from swarm.round.outcome import Offer
-from swarm.state.records import Decided
-from swarm.state.run import Run
 from swarm.vector.kept import CODEC, Kept
 from tests.simulation import Simulation, make_charter
 

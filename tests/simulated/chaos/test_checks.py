@@ -8,14 +8,14 @@ import msgspec
 import pytest
 
 from benchmarks.memory_network import run_virtual
+from swarm.chain.electorate import Electorate
+from swarm.chain.roster import result_digest
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce import gathered
 from swarm.reduce.reduction import Reduction
 from swarm.round import shared_steps
 from swarm.round.acceptor import AcceptorState
-from swarm.state.electorate import Electorate
-from swarm.state.roster import result_digest
 from tests.simulated.chaos.checks import (
     check_agreement,
     check_bugs,

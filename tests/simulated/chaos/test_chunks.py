@@ -9,9 +9,9 @@ from msgspec.structs import replace
 from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.errors import StateError
-from swarm.node.full_disk import _is_of_full_disk
+from swarm.node.lifecycle.full_disk import _is_of_full_disk
 from swarm.round import successors
-from swarm.state.placement import IN_FILES, IN_MEMORY, Placement
+from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.vector import slots
 from swarm.vector.digest import state_digest
 from tests.simulated.chaos.checks import check_slots
@@ -41,7 +41,7 @@ def stores(sim: Simulation, number: int) -> StrictStores:
 
 @pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES])
 def test_room_for_one_more_fragment_is_all_that_stays(placement: Placement, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarm.state.donor.HELD_S", ROUND_S)
+    monkeypatch.setattr("swarm.sync.donor.HELD_S", ROUND_S)
 
     async def main() -> None:
         sim = await swarm(placement)

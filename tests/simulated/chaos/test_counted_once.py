@@ -17,10 +17,10 @@ from benchmarks.memory_network import Link, run_virtual
 from swarm import events
 from swarm.charter import needs
 from swarm.charter.manifest import Training
-from swarm.node.trainer import Update
+from swarm.node.training.interface import Update
 from swarm.round import shared_steps
-from swarm.state import saves
-from swarm.state.head import Head
+from swarm.storage import write_budget
+from swarm.storage.head import Head
 from swarm.vector.fragments import Fragments
 from tests.long import LONG, lab_after
 from tests.memo import memoised
@@ -224,7 +224,7 @@ def test_no_step_is_counted_twice_whoever_is_killed_or_cut_off(
 def test_no_step_is_counted_twice_if_residuals_are_saved_only_at_a_stop(
     given: Given, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    monkeypatch.setattr(saves, "BYTES_A_DAY", 1e6)
+    monkeypatch.setattr(write_budget, "BYTES_A_DAY", 1e6)
 
     async def main() -> None:
         rng = random.Random(seed)

@@ -5,9 +5,9 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.node.trainer import Update
-from swarm.node.work import TOO_LARGE
-from swarm.state.head import Head
+from swarm.node.training.interface import Update
+from swarm.node.training.updates import TOO_LARGE
+from swarm.storage.head import Head
 from tests.simulation import FakeTrainer, Simulation, make_charter
 
 

@@ -7,11 +7,11 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.position import last_mark
 from swarm.charter.epochs import Rules
 from swarm.errors import PassportError
 from swarm.identity.peer_id import PeerId
 from swarm.round.ruling import told_documents
-from swarm.state.chain import last_mark
 from tests.governing import amendment, revocation
 from tests.simulation import MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
 

@@ -8,9 +8,9 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.run import Run
 from swarm.clock import monotonic_s
-from swarm.state.head import Head, Successor, foresee
-from swarm.state.run import Run
+from swarm.storage.head import Head, Successor, foresee
 from tests.simulated.home import ROUND_S, context, counted, end, flip_bit, home_run, more_rounds, voters
 from tests.simulation import Simulation, clocked, make_charter
 

@@ -18,10 +18,10 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.node import engine as engines
-from swarm.node.trainer import Update
+from swarm.node.training.interface import Update
 from swarm.reduce import plan as planning
 from swarm.sovereignty.labels import Label
-from swarm.state.head import Head
+from swarm.storage.head import Head
 from tests.memo import memoised
 from tests.simulation import ELEMENTS, FakeTrainer, Simulation, make_charter
 

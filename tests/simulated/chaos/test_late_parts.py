@@ -12,7 +12,7 @@ from swarm import events
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.wire import Frame
-from swarm.node.work import Work
+from swarm.node.training.updates import UpdateTracker
 from swarm.sovereignty.permit import Permit
 from tests.memo import memoised
 from tests.simulation import Simulation, make_charter
@@ -22,9 +22,9 @@ SLOW = 2
 
 def test_what_a_round_left_out_is_still_whole_when_the_next_update_comes(monkeypatch: pytest.MonkeyPatch) -> None:
     """No part of an update goes out under a permit for the one before it."""
-    send, end, adding = AuditedStream.send, Work.end, Work._adding
+    send, end, adding = AuditedStream.send, UpdateTracker.end, UpdateTracker._adding
     slow: set[str] = set()
-    carried: dict[Work, np.ndarray] = {}
+    carried: dict[UpdateTracker, np.ndarray] = {}
     late, compared = 0, 0
 
     async def send_slowly(self: AuditedStream, frame: Frame, permit: Permit | None = None) -> None:
@@ -35,11 +35,11 @@ def test_what_a_round_left_out_is_still_whole_when_the_next_update_comes(monkeyp
                 late += 1
         await send(self, frame, permit)
 
-    async def end_and_note(self: Work, *what: Any) -> None:
+    async def end_and_note(self: UpdateTracker, *what: Any) -> None:
         await end(self, *what)
         carried[self] = [*self._residual._kept]
 
-    def compare_and_add(self: Work) -> AbstractContextManager[None]:
+    def compare_and_add(self: UpdateTracker) -> AbstractContextManager[None]:
         nonlocal compared
         if self in carried:
             assert carried.pop(self) == self._residual._kept
@@ -47,8 +47,8 @@ def test_what_a_round_left_out_is_still_whole_when_the_next_update_comes(monkeyp
         return adding(self)
 
     monkeypatch.setattr(AuditedStream, "send", send_slowly)
-    monkeypatch.setattr(Work, "end", end_and_note)
-    monkeypatch.setattr(Work, "_adding", compare_and_add)
+    monkeypatch.setattr(UpdateTracker, "end", end_and_note)
+    monkeypatch.setattr(UpdateTracker, "_adding", compare_and_add)
     sim: Simulation
 
     async def main() -> None:

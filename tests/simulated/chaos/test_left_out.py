@@ -12,6 +12,9 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.electorate import Electorate
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, QualityVotes
 from swarm.errors import ProtocolError
 from swarm.net import wire
@@ -23,9 +26,6 @@ from swarm.round.successors import ComputedState
 from swarm.sovereignty.gate import InForce
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
-from swarm.state.electorate import Electorate
-from swarm.state.roster import Roster
-from swarm.state.run import Run
 from tests.simulated.chaos.test_quality import charter, falls, rises
 from tests.simulated.chaos.test_rogue_voices import ctx_of, three_peers
 from tests.simulation import Simulation, peer_identity

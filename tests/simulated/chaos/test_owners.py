@@ -12,13 +12,13 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm import events
+from swarm.chain.committee import barred
+from swarm.chain.proofs import BARRED_ROUNDS
 from swarm.net import wire
 from swarm.reduce.guarded_sum import GuardedSum, Merged
 from swarm.reduce.inspector import Inspector, Mean, rms_of
 from swarm.round import lengths
-from swarm.state.archive import Archive
-from swarm.state.committee import barred
-from swarm.state.proofs import BARRED_ROUNDS
+from swarm.storage.archive import Archive
 from tests.faulty_owner import Fault, faulty_owners
 from tests.long import LAB
 from tests.simulated.chaos.test_hardware import victim

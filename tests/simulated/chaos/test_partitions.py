@@ -12,10 +12,10 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.position import last_mark
 from swarm.charter.manifest import Admission, Charter, Quorum
-from swarm.node.work import ISLAND
-from swarm.state.chain import last_mark
-from swarm.state.forks import weight_of
+from swarm.node.training.updates import ISLAND
+from swarm.sync.forks import weight_of
 from tests.long import LONG, lab_after
 from tests.memo import memoised
 from tests.simulated.chaos.checks import check_bugs
@@ -323,7 +323,7 @@ def test_a_heavier_chain_whose_state_is_withheld_pauses_nobody_for_good(monkeypa
         sim.trainers[0]._seconds = lambda: 5.0
         split(sim, (0,), (1, 2))
         await sim.until_round(sim.committed(0) + 3)
-        monkeypatch.setattr("swarm.state.donor.Donor.give_state", give_nothing)
+        monkeypatch.setattr("swarm.sync.donor.Donor.give_state", give_nothing)
         monkeypatch.setattr("swarm.round.service._give_results", give_nothing)
         for number in (1, 2):
             sim.trainers[number]._seconds = lambda: 1000.0

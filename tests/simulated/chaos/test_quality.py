@@ -9,14 +9,14 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.electorate import Electorate
+from swarm.chain.position import ChainPosition
+from swarm.chain.quality import tally
+from swarm.chain.records import Record, Value, read_value, value_digest
 from swarm.charter.manifest import Charter, QualityVotes
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.state.chain import Mark
-from swarm.state.electorate import Electorate
-from swarm.state.quality import tally
-from swarm.state.records import Record, Value, read_value, value_digest
 from tests.simulation import Simulation, make_charter, peer_identity
 
 RULE = QualityVotes(tolerance_percent=1.0)
@@ -49,13 +49,13 @@ def test_a_candidate_that_most_members_find_worse_leaves_the_base_and_takes_its_
         await sim.until_round(3)
         await sim.finish()
         sim.check()
-        mark = Mark.genesis(sim.run_info)
+        mark = ChainPosition.genesis(sim.run_info)
         for number in (1, 2, 3):
             decided = mark.verify(sim.run_info, sim.decided(0, number).record)
             value = decided.value
             assert value.is_rejected and len(value.quality) == 3
             assert value.state_digest == value.base_digest == mark.state_digest != value.candidate
-            mark = Mark.after(sim.run_info, decided)
+            mark = ChainPosition.after(sim.run_info, decided)
         for peer in sim.peers.values():
             assert not peer.of(events.RoundCommitted)
             said = peer.of(events.RoundRejected)
@@ -214,7 +214,7 @@ def test_a_value_that_does_not_follow_from_its_votes_is_refused() -> None:
         await sim.until_round(1)
         await sim.finish()
         value = sim.decided(0, 1).value
-        mark = Mark.genesis(sim.run_info)
+        mark = ChainPosition.genesis(sim.run_info)
         votes = value.quality
 
         def refused(match: str, **change: object) -> None:

@@ -7,6 +7,8 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.position import last_mark
+from swarm.chain.records import Record
 from swarm.charter import restart as restarts
 from swarm.charter.manifest import Charter, Founders
 from swarm.charter.restart import Restart, SignedRestart
@@ -14,8 +16,6 @@ from swarm.charter.signing import run_id
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.state.chain import last_mark
-from swarm.state.records import Record
 from tests.simulation import MEMBER_KEYS, SimPeer, Simulation, make_charter, peer_identity
 
 FOUNDERS = MEMBER_KEYS[:3]

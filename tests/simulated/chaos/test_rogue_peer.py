@@ -10,13 +10,13 @@ from _pytest.mark import ParameterSet
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.records import Record, value_digest
+from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.round.acceptor import AcceptorState
 from swarm.round.context import Context
-from swarm.state.records import Record, value_digest
-from swarm.state.run import Run
 from tests.simulation import FakeTrainer, SimPeer, Simulation, peer_identity
 from tests.unit.state.samples import join_of, make_chain, passport_of, small_charter, zero_head
 

@@ -8,6 +8,8 @@ import pytest
 
 from benchmarks.memory_network import Link, MemoryTransport, run_virtual
 from swarm import events
+from swarm.chain.records import Value
+from swarm.chain.roster import read_roster
 from swarm.charter import passport as passports
 from swarm.charter.passport import issue
 from swarm.errors import ProtocolError
@@ -19,8 +21,6 @@ from swarm.round.context import Context
 from swarm.round.joining import check_accepted
 from swarm.round.news import DOUBT_S, MAX_ATTEMPT, MAX_STEP
 from swarm.sovereignty.labels import Label
-from swarm.state.records import Value
-from swarm.state.roster import read_roster
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, peer_identity
 
 ROGUE = peer_identity(5)

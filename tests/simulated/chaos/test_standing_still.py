@@ -18,12 +18,12 @@ from benchmarks.memory_network import Link, run_virtual
 from benchmarks.volatile_store import VolatileStore
 from swarm.charter.manifest import RateDecay, Reduce
 from swarm.clock import thread_cpu_s
-from swarm.node.control import ControlSocket
-from swarm.node.link import NodeEnd
-from swarm.node.messages import MAX_REPORT_BYTES, read_order
-from swarm.node.shared import SharedVectors
-from swarm.node.trainer import Update
-from swarm.state.head import Head
+from swarm.node.training.control import ControlSocket
+from swarm.node.training.interface import Update
+from swarm.node.training.link import NodeEnd
+from swarm.node.training.messages import MAX_REPORT_BYTES, read_order
+from swarm.node.training.shared_vectors import SharedVectors
+from swarm.storage.head import Head
 from swarm.vector.bounds import Buffer
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid

@@ -11,7 +11,7 @@ from swarm import events
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import stated
 from swarm.net import wire
-from swarm.node.following import CATCH_UP_TRIES, MOST_DONORS, choose_donors
+from swarm.node.chain_sync import CATCH_UP_TRIES, MOST_DONORS, choose_donors
 from tests.memo import memoised
 from tests.simulated.home import context, counted, end, home_run, until
 from tests.simulation import Simulation, clocked, make_charter, peer_identity
@@ -58,7 +58,7 @@ def withhold(sim: Simulation, patch: pytest.MonkeyPatch) -> None:
         return
 
     patch.setattr(sim.peers[0].store, "load_result", lambda *_: None)
-    patch.setattr("swarm.state.donor.Donor.give_state", give_nothing)
+    patch.setattr("swarm.sync.donor.Donor.give_state", give_nothing)
 
 
 @pytest.mark.parametrize("case", ["new", "started again", "cut off"])

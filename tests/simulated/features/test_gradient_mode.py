@@ -9,8 +9,8 @@ import torch
 
 from benchmarks.memory_network import VirtualTimeLoop
 from swarm.charter.manifest import AdamW, Training, Weights
-from swarm.node.trainer import Update
-from swarm.state.head import Head
+from swarm.node.training.interface import Update
+from swarm.storage.head import Head
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid
 from tests import simulation

@@ -8,8 +8,8 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm import events
-from swarm.state.committee import barred
-from swarm.state.lengths import MOST_REACHES
+from swarm.chain.committee import barred
+from swarm.chain.lengths import MOST_REACHES
 from swarm.vector.grid import Vector
 from tests.faulty_owner import faulty_owners
 from tests.long import LAB, LONG

@@ -9,6 +9,8 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import MemoryDHT, run_virtual
 from swarm import events
+from swarm.chain.roster import read_join
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.manifest import Admission, Charter
 from swarm.charter.passport import Passport, issue
@@ -20,17 +22,15 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.server import Server
-from swarm.node import observatory as watched
-from swarm.node.announcements import read_announcement
-from swarm.node.observatory import Observatory
-from swarm.node.portrait import Portrait
+from swarm.node.discovery.announcements import read_announcement
+from swarm.node.reporting import observatory as watched
+from swarm.node.reporting.observatory import Observatory
+from swarm.node.reporting.peer_status import PeerStatus
 from swarm.observer.watcher import Watcher, told_by
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
-from swarm.state.roster import read_join
-from swarm.state.run import Run
 from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Seen
 from swarm.telemetry.view import View, view
@@ -63,7 +63,7 @@ class Watched:
         self.dispatched: list[wire.Request] = []
         self.refused: list[events.AnyEvent] = []
         gate = Gate(region="eu", label=label, min_contributors=1)
-        portrait = self.portrait = Portrait(self.run, HOST)
+        portrait = self.portrait = PeerStatus(self.run, HOST)
         for seen in story():
             if not isinstance(seen.event, events.RoundCommitted):  # of other rounds than the records'
                 portrait.see(seen.at, seen.event)

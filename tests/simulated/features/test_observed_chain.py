@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 from benchmarks.memory_network import run_virtual
+from swarm.chain.run import Run
 from swarm.charter import restart as restarts
 from swarm.charter.manifest import Charter, QualityVotes, Quorum
 from swarm.charter.restart import Restart, SignedRestart
@@ -16,7 +17,6 @@ from swarm.charter.signing import run_id
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.observer.observed_chain import KEPT, ObservedChain
-from swarm.state.run import Run
 from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Decided, Parted, Seen
 from swarm.telemetry.view import View, view

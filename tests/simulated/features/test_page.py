@@ -9,18 +9,18 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
-from peers.page.figures import Figures
-from peers.page.page import Heard, Page
 from peers.running.public_name import remember
+from peers.tools.page.figures import Figures
+from peers.tools.page.page import Heard, Page
 from swarm.charter.manifest import Corpus, Data
 from swarm.charter.restart import new_restart
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
-from swarm.node.naming import Naming
-from swarm.state.name_book import kept_names, read_name
-from swarm.state.store import DiskStore
-from swarm.state.tokens import TokensOnRecord
+from swarm.node.discovery.naming import Naming
+from swarm.storage.name_book import kept_names, read_name
+from swarm.storage.store import DiskStore
+from swarm.storage.tokens import TokensOnRecord
 from tests.governing import amendment, revocation
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.test_loss_alarm import score

@@ -6,9 +6,9 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.node.stopping import leave
-from swarm.state import saves
-from swarm.state.residual import read_left_over
+from swarm.node.lifecycle.stopping import leave
+from swarm.storage import write_budget
+from swarm.storage.residual import read_left_over
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.home import ROUND_S, counted, end, home_run, more_rounds, until
 from tests.simulation import ELEMENTS
@@ -19,7 +19,9 @@ EVERY_ROUNDS = 12
 @pytest.fixture(autouse=True)
 def small_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     """The state has a base and a momentum."""
-    monkeypatch.setattr(saves, "BYTES_A_DAY", 8 * ELEMENTS * saves.DAY_S / ((EVERY_ROUNDS - 0.5) * ROUND_S))
+    monkeypatch.setattr(
+        write_budget, "BYTES_A_DAY", 8 * ELEMENTS * write_budget.DAY_S / ((EVERY_ROUNDS - 0.5) * ROUND_S)
+    )
 
 
 def test_checkpoints_keep_to_the_budget_and_a_crash_is_replayed_from_the_disk() -> None:

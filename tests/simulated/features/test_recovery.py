@@ -8,6 +8,8 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.position import kept_chain, kept_mark
+from swarm.chain.restarts import ballot_term
 from swarm.charter import passport as passports
 from swarm.charter import restart as restarts
 from swarm.charter.restart import Restart, SignedRestart
@@ -16,11 +18,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.node import lost_votes
-from swarm.node.outside import strangers_door
+from swarm.node.discovery.client_network import strangers_door
 from swarm.observer.recovery import Plan, Recovery
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.chain import kept_chain, kept_mark
-from swarm.state.restarts import ballot_term
 from tests.long import LAB
 from tests.simulated.chaos import checks
 from tests.simulated.chaos.disk import Disk

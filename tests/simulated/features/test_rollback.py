@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.restarts import ballot_term
 from swarm.charter import epochs, proposal
 from swarm.charter import passport as passports
 from swarm.charter.restart import Restart
@@ -17,14 +18,13 @@ from swarm.errors import NetworkError, StateError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
-from swarm.node.outside import strangers_door
-from swarm.node.work import TAKEN_BACK
+from swarm.node.discovery.client_network import strangers_door
+from swarm.node.training.updates import TAKEN_BACK
+from swarm.observer.model_download import ModelDownload
 from swarm.observer.rollback import GoneError, Rollback
-from swarm.observer.taking_home import TakingHome
 from swarm.round.ruling import told_documents
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.history import History, room_for_rounds, state_bytes
-from swarm.state.restarts import ballot_term
+from swarm.storage.history import History, room_for_rounds, state_bytes
 from tests.long import LAB, LONG
 from tests.simulated.chaos import checks
 from tests.simulated.features.test_recovery import signed
@@ -185,7 +185,7 @@ def test_only_sound_states_are_offered_and_exported() -> None:
             await founder.plan(12)
         with pytest.raises(StateError, match=r"stands at round 26.*nearest: --round 25"):
             await founder.plan(40, or_earlier=True)
-        taking = TakingHome(sim.run_info, caller_of(sim, OTHER_FOUNDER), print)
+        taking = ModelDownload(sim.run_info, caller_of(sim, OTHER_FOUNDER), print)
         await taking.look([sim.peers[0].id], 0)
         assert np.array_equal((await taking.take(6)).base_N[:], store.load_snapshot(6)[0])
         restart = await founder.plan(6)
@@ -349,7 +349,7 @@ def test_a_full_disk_costs_old_checkpoints_and_no_round() -> None:
 
 @LONG
 def test_a_small_budget_keeps_hourly_checkpoints_and_the_last_before_a_damage(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarm.state.retention.HOUR_S", 2 * ROUND_S)
+    monkeypatch.setattr("swarm.storage.retention.HOUR_S", 2 * ROUND_S)
     monkeypatch.setattr(
         "swarm.round.joining._held_out", lambda ctx: (9.0 if ctx.head.round > 6 else 5 - ctx.head.round / 9, 0)
     )

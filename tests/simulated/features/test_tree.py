@@ -12,12 +12,12 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.seat import Seat
+from swarm.chain.short_seats import pack
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from swarm.state.seat import Seat
-from swarm.state.short_seats import pack
 from tests.long import LAB, LONG
 from tests.memo import memoised
 from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, narrow_tree, until, voters
@@ -186,7 +186,7 @@ def test_a_volunteer_sends_no_update_under_a_seat_that_differs_from_its_join(lie
         def forged(seats: Sequence[Seat]) -> bytes:
             return pack(replace(seat, **lie) if seat.peer == peer_identity(victim).peer_id else seat for seat in seats)
 
-        with patch("swarm.state.seating.pack", forged):
+        with patch("swarm.chain.seating.pack", forged):
             await more_rounds(sim, 1)
         assert counted(sim, 0) == {1, 2, 3, 4, 5} - {victim}
         assert any("seat differs from its join" in each.reason for each in sim.peers[victim].of(events.FrameRefused))

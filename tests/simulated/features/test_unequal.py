@@ -17,9 +17,9 @@ from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.charter.manifest import Training
 from swarm.clock import monotonic_s
-from swarm.node.round_length import another_fits
-from swarm.node.trainer import Update
-from swarm.state.head import Head
+from swarm.node.training.interface import Update
+from swarm.node.training.round_length import another_fits
+from swarm.storage.head import Head
 from tests import simulation
 from tests.long import long_after
 from tests.simulation import Simulation, make_charter

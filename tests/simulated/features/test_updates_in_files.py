@@ -11,9 +11,9 @@ from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.charter import needs
 from swarm.charter.manifest import Charter, SecureSum
-from swarm.node.trainer import Update
-from swarm.state.head import Head
-from swarm.state.placement import IN_FILES, IN_MEMORY, Placement
+from swarm.node.training.interface import Update
+from swarm.storage.head import Head
+from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.vector.halved import HalvedVector
 from tests.simulated.chaos.checks import check_all
 from tests.simulation import FakeTrainer, Simulation, clocked, make_charter

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from benchmarks.memory_network import Link
 from swarm import events
 from swarm.charter.manifest import Charter, Region
-from swarm.state.memory_store import MemoryStore
+from swarm.storage.memory_store import MemoryStore
 from tests.simulated.chaos.disk import Disk, Mount
 from tests.simulation import SimPeer, Simulation, make_charter, peer_identity
 

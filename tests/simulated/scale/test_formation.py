@@ -11,7 +11,7 @@ from benchmarks.memory_network import Link, run_virtual
 from swarm import events
 from swarm.identity.key import Identity
 from swarm.net import wire
-from swarm.node.announcements import ANNOUNCEMENT_LIFETIME_S, MAX_CLOCK_SKEW_S
+from swarm.node.discovery.announcements import ANNOUNCEMENT_LIFETIME_S, MAX_CLOCK_SKEW_S
 from swarm.round.deadlines import Phase
 from swarm.round.joining import sealed_join
 from tests.long import LONG, long_after

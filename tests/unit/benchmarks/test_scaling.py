@@ -34,10 +34,10 @@ from peers.demo.text.store import Corpus
 from peers.models.loss import causal_loss
 from peers.models.model import build
 from peers.training.inner_optimizer import inner_optimizer
+from swarm.chain.run import Run
 from swarm.charter.manifest import Nesterov, Recipe, Reduce, Training, Weights
 from swarm.diloco.algorithm import DiLoCo, Replica
 from swarm.errors import UsageError
-from swarm.state.run import Run
 from swarm.vector.flatten import named_parameters
 from tests.long import LONG
 

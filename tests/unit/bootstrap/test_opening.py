@@ -9,15 +9,15 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from bootstrap.opening import ARRIVING_S, LOOK_EVERY_S, YOUNG_ROUNDS, Opening
+from swarm.chain.restarts import read_restarts
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.manifest import Admission, Founders, Genesis, Quorum
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.node.paths import OPENING_KEY_NAME
-from swarm.state.memory_store import MemoryStore
-from swarm.state.restarts import read_restarts
-from swarm.state.run import Run
+from swarm.node.lifecycle.paths import OPENING_KEY_NAME
+from swarm.storage.memory_store import MemoryStore
 from tests.unit.charter import samples
 
 NODE = samples.identity(31)

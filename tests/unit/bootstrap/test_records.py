@@ -2,9 +2,9 @@
 
 from benchmarks.memory_network import run_virtual
 from bootstrap.records import follow
-from swarm.state.chain import Chain
-from swarm.state.memory_store import MemoryStore
-from swarm.state.run import Run
+from swarm.chain.run import Run
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.stored_chain import StoredChain
 from tests.simulated.home import context, end, home_run, more_rounds
 
 
@@ -12,7 +12,7 @@ def test_it_follows_a_peer_and_leaves_a_chain_that_has_lost() -> None:
     async def main() -> None:
         lost = await home_run(1, rounds=2)
         run, store = Run(lost.charter), MemoryStore()
-        chain = Chain(run, store)
+        chain = StoredChain(run, store)
         await follow(run, chain, store, context(lost, 1).caller, lost.peers[0].id)
         first = store.load_record(1)
         assert first is not None
@@ -24,7 +24,7 @@ def test_it_follows_a_peer_and_leaves_a_chain_that_has_lost() -> None:
             head = won.committed(0)
             await follow(run, chain, store, context(won, 1).caller, won.peers[0].id)
             assert chain.mark.round >= head and chain.mark.digest == won.decided(0, chain.mark.round).digest
-        assert store.load_record(1) != first and Chain(run, store).mark == chain.mark
+        assert store.load_record(1) != first and StoredChain(run, store).mark == chain.mark
         await end(won)
 
     run_virtual(main())

@@ -3,13 +3,13 @@
 import msgspec
 import pytest
 
+from swarm.chain.run import Run
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.cosigning import Signature, signers, with_signature
 from swarm.charter.epochs import amendment_signers, decode
 from swarm.charter.passport import issue, signature_holds
 from swarm.charter.restart import Restart, SignedRestart, sign_restart, verify_restart
 from swarm.charter.signing import SignedCharter, run_id, verify_charter
-from swarm.state.run import Run
 from tests.governing import amendment
 from tests.unit.charter import samples
 

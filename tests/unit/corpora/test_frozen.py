@@ -20,8 +20,8 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.node import frozen_weights
-from swarm.node.config import NodeConfig
 from swarm.node.engine import Engine
+from swarm.node.lifecycle.config import NodeConfig
 from tests.unit.corpora.town import Town
 from tests.unit.corpora.weights import FIRST, SECOND, files_in, flip, make_state, make_weights
 

@@ -17,7 +17,7 @@ from swarm.corpora.shares import owned
 from swarm.corpora.supply import PATIENCE_S, Around, Supply
 from swarm.errors import DataError
 from swarm.identity.peer_id import PeerId
-from swarm.state.upload import free_upload
+from swarm.sync.upload import free_upload
 from tests.unit.corpora.town import ME, Town, make_folder
 
 SHARD_BYTES = 10_000

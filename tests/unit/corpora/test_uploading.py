@@ -18,7 +18,7 @@ from swarm.corpora.uploading import Hosted, upload
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from swarm.state.upload import free_upload
+from swarm.sync.upload import free_upload
 from tests.governing import amendment
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.corpora.town import Town, make_folder

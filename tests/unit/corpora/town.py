@@ -8,6 +8,7 @@ import numpy as np
 
 from benchmarks.memory_network import Link, MemoryNetwork
 from swarm import events, growing
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.manifest import Corpus, Data
 from swarm.charter.passport import Passport, issue
@@ -24,8 +25,7 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Permit
-from swarm.state.run import Run
-from swarm.state.upload import free_upload
+from swarm.sync.upload import free_upload
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
 NOW_S = CREATED_S + 1000.0

@@ -12,10 +12,20 @@ from torch import nn
 
 from swarm.charter.manifest import Training
 from swarm.diloco.optimizer import SwarmOptimizer
-from swarm.node.link import TrainerEnd
-from swarm.node.messages import Base, Busy, FromNode, FromTrainer, Progress, Score, Stop, TrainerHello, UpdateMade
-from swarm.node.shared import SharedVectors
-from swarm.node.spawn import make_shared_fd
+from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.node.training.link import TrainerEnd
+from swarm.node.training.messages import (
+    Base,
+    Busy,
+    FromNode,
+    FromTrainer,
+    Progress,
+    Score,
+    Stop,
+    TrainerHello,
+    UpdateMade,
+)
+from swarm.node.training.shared_vectors import SharedVectors
 from swarm.vector.flatten import elements, gather, named_parameters, schema
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid

@@ -14,7 +14,7 @@ from transformers import AutoConfig, AutoModelForCausalLM, Trainer, TrainingArgu
 from peers.hugging_face import TapestryCallback
 from swarm.charter.manifest import Training
 from swarm.errors import UsageError
-from swarm.node.messages import UpdateMade
+from swarm.node.training.messages import UpdateMade
 from tests.unit.diloco.fake_node import FakeNode, Script, rounds, vector_of
 
 STEPS, BATCH, WINDOW, ROUNDS = 3, 2, 8, 3

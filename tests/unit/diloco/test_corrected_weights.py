@@ -12,7 +12,7 @@ from swarm.diloco.inner_steps import InnerSteps
 from swarm.diloco.looking import holding
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import Ranks
-from swarm.node.messages import Base
+from swarm.node.training.messages import Base
 from swarm.vector import corrected
 from swarm.vector.flatten import named_parameters, places
 from swarm.vector.fragments import Fragments

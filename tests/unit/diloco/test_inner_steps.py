@@ -9,7 +9,7 @@ from torch import nn
 
 from swarm.charter.manifest import Training
 from swarm.errors import ModelError
-from swarm.node.messages import UpdateMade
+from swarm.node.training.messages import UpdateMade
 from tests.unit.diloco.fake_node import FakeNode, Script, rounds, vector_of
 
 DILOCO = Training(mode="diloco", inner_steps=2)

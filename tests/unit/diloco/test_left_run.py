@@ -8,8 +8,8 @@ from torch import nn
 
 from swarm.diloco.library import Swarm
 from swarm.errors import NetworkError
-from swarm.node.config import NodeConfig
-from swarm.node.spawn import NodeProcess
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.spawn import NodeProcess
 from tests.simulation import make_charter
 from tests.unit.charter.samples import signed_charter
 

@@ -6,17 +6,17 @@ import msgspec
 import pytest
 
 import swarm
+from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Admission
 from swarm.charter.signing import SignedCharter
-from swarm.node.config import NodeConfig
-from swarm.node.papers import Papers
-from swarm.node.unlabelled import require_label
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.credentials import Papers
+from swarm.node.lifecycle.unlabelled import require_label
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import join_all, restrictions_of
 from swarm.sovereignty.policy import OPEN_ONLY, Dataset
 from swarm.sovereignty.uses import Use
-from swarm.state.run import Run
 from tests.unit.charter.samples import CREATED_S, charter, identity
 
 
@@ -54,7 +54,7 @@ def dataset(label: Label, residency: str) -> Dataset:
 
 
 def test_sovereign_data_stays_in_its_jurisdiction(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarm.node.papers.unix_s", lambda: CREATED_S + 1.0)
+    monkeypatch.setattr("swarm.node.lifecycle.credentials.unix_s", lambda: CREATED_S + 1.0)
     both = [dataset(Label.SOVEREIGN, "FR"), dataset(Label.OPEN, "JP")]
     bound = join_all(restrictions_of(each, "none") for each in both)
     opened = Run(msgspec.structs.replace(charter(), admission=Admission(kind="open")))

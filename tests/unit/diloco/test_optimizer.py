@@ -14,7 +14,7 @@ from swarm.diloco import optimizer as optimizers
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.parameters import shared_parameters
 from swarm.errors import NetworkError
-from swarm.node.messages import (
+from swarm.node.training.messages import (
     Base,
     Finish,
     GoOn,

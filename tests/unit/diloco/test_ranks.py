@@ -14,7 +14,7 @@ from swarm.charter import files
 from swarm.charter.manifest import Training
 from swarm.charter.needs import stated
 from swarm.diloco.ranks import ALONE, ranks_here
-from swarm.node.messages import Base, Begin, TrainerHello, UpdateMade
+from swarm.node.training.messages import Base, Begin, TrainerHello, UpdateMade
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid

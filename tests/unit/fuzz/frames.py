@@ -6,8 +6,8 @@ from typing import Literal, Union, get_args, get_origin, get_type_hints
 import msgspec
 from hypothesis import strategies as st
 
+from swarm.chain.records import Record, Value
 from swarm.net import wire
-from swarm.state.records import Record, Value
 
 PLAIN = (wire.Sealed, wire.Ballot, wire.Accepted)
 REQUESTS = wire.Request.__args__

@@ -6,17 +6,17 @@ import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from swarm.chain.records import Record, Value, value_digest, verify_record
+from swarm.chain.roster import read_join, read_roster
+from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.node.announcements import MAX_CLOCK_SKEW_S, read_announcement
+from swarm.node.discovery.announcements import MAX_CLOCK_SKEW_S, read_announcement
 from swarm.round.acceptor import Acceptor, AcceptorState
 from swarm.round.witness import Witness
-from swarm.state.chain import Chain
-from swarm.state.memory_store import MemoryStore
-from swarm.state.records import Record, Value, value_digest, verify_record
-from swarm.state.roster import read_join, read_roster
-from swarm.state.run import Run
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.stored_chain import StoredChain
 from tests.long import example_count
 from tests.simulation import CREATED_S, peer_identity
 from tests.unit.fuzz.frames import of
@@ -113,7 +113,7 @@ def test_questions_to_a_witness(value: Value, proposal: wire.Proposal, votes: li
 
     async def main() -> None:
         store = MemoryStore()
-        witness = Witness(RUN, peer_identity(90), Acceptor(store), Chain(RUN, store))
+        witness = Witness(RUN, peer_identity(90), Acceptor(store), StoredChain(RUN, store))
         for one in (proposal, bound):
             question = wire.AskVote(wire.seal(ROGUE, one), encoded, tuple(wire.seal(ROGUE, vote) for vote in votes))
             try:

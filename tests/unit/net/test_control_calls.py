@@ -7,7 +7,7 @@ import pytest
 
 from swarm.identity.key import Identity
 from swarm.net.transport import StreamLostError
-from swarm.node.network import open_network
+from swarm.node.discovery.network import open_network
 
 
 def test_a_refused_and_a_cancelled_call_close_their_connections(

@@ -16,7 +16,7 @@ from swarm.net import daemon
 from swarm.net.daemon import Daemon
 from swarm.net.libp2p import LibP2PTransport, _line
 from swarm.net.port import Port
-from swarm.node.network import open_network
+from swarm.node.discovery.network import open_network
 
 _RESERVE_A_RELAY = "/libp2p/circuit/relay/0.2.0/hop"
 LISTEN = [Multiaddr("/ip4/127.0.0.1/tcp/0")]

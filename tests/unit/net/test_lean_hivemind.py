@@ -9,8 +9,9 @@ from swarm.vector.kernels import ARE_COMPILED
 from tests.long import LONG
 
 NETWORK = (
-    "swarm.node.process, swarm.node.scout, swarm.observer.observer, bootstrap.node, peers.running.admitting, "
-    "peers.doctor.network"
+    "swarm.node.lifecycle.process, swarm.node.lifecycle.preflight, swarm.observer.observer, bootstrap.node, "
+    "peers.running.admitting, "
+    "peers.tools.doctor.network"
 )
 
 

@@ -16,7 +16,7 @@ from swarm.net.dialback import DialledBack
 from swarm.net.lane import Lane
 from swarm.net.port import Port
 from swarm.net.transport import Stream, StreamLostError
-from swarm.node.network import open_network
+from swarm.node.discovery.network import open_network
 
 HOSTS = ("127.0.0.1", "::1")
 BOTH = [tcp_address(host, 0) for host in HOSTS]

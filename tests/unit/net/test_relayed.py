@@ -10,6 +10,7 @@ import pytest
 
 from benchmarks.memory_network import MemoryNetwork, MemoryTransport, run_virtual
 from swarm import growing
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.passport import Passport, issue
 from swarm.errors import ProtocolError
@@ -27,7 +28,6 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind, Permit
-from swarm.state.run import Run
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
 RUN = Run(make_charter(4))

@@ -9,6 +9,7 @@ import pytest
 
 from benchmarks.memory_network import Link, MemoryNetwork, run_virtual
 from swarm import events, growing
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.passport import Passport, issue
 from swarm.clock import monotonic_s
@@ -21,7 +22,6 @@ from swarm.net.transport import Stream, StreamLostError
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.run import Run
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
 RUN = Run(make_charter(3))

@@ -15,8 +15,8 @@ from swarm.net.lane import Lane
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.port import copy_stream
 from swarm.net.transport import Stream, StreamLostError
-from swarm.node import network
-from swarm.node.network import open_network
+from swarm.node.discovery import network
+from swarm.node.discovery.network import open_network
 from tests.simulation import peer_identity
 from tests.unit.net.test_port import key
 

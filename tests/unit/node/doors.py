@@ -4,6 +4,7 @@ import asyncio
 from dataclasses import dataclass
 
 from benchmarks.memory_network import MemoryNetwork
+from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.charter.passport import Passport
@@ -13,12 +14,11 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.server import Server
-from swarm.node.observatory import Observatory
-from swarm.node.outside import strangers_door
+from swarm.node.discovery.client_network import strangers_door
+from swarm.node.reporting.observatory import Observatory
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.run import Run
 from tests.simulation import CREATED_S, MEMBER_KEYS
 
 NOW_S = CREATED_S + 1000.0

@@ -6,12 +6,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.passport import issue
 from swarm.identity.key import Identity
 from swarm.net import wire
-from swarm.node.address_book import MAX_REMEMBERED, AddressBook, Remembering
-from swarm.state.run import Run
+from swarm.node.discovery.address_book import MAX_REMEMBERED, AddressBook, Remembering
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
 RUN = Run(make_charter(3))

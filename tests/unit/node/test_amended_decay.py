@@ -7,13 +7,13 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from swarm.chain.run import Run
 from swarm.charter.epochs import RulesId
 from swarm.charter.manifest import RateDecay
-from swarm.node.link import NodeEnd, TrainerEnd
-from swarm.node.messages import Base, FromTrainer, Warned
-from swarm.node.shared import SharedVectors
-from swarm.node.spawn import make_shared_fd
-from swarm.state.run import Run
+from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.node.training.link import NodeEnd, TrainerEnd
+from swarm.node.training.messages import Base, FromTrainer, Warned
+from swarm.node.training.shared_vectors import SharedVectors
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid
 from tests.governing import changed

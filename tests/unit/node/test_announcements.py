@@ -3,12 +3,12 @@
 import msgspec
 import pytest
 
+from swarm.chain.run import Run
 from swarm.charter import epochs
 from swarm.charter import passport as passports
 from swarm.charter.passport import issue
 from swarm.net import wire
-from swarm.node.announcements import MAX_CLOCK_SKEW_S, read_announcement
-from swarm.state.run import Run
+from swarm.node.discovery.announcements import MAX_CLOCK_SKEW_S, read_announcement
 from tests.governing import revocation
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.state.samples import small_charter

@@ -12,9 +12,9 @@ from benchmarks.memory_network import MemoryDHT, run_virtual
 from swarm.errors import NetworkError
 from swarm.identity.peer_id import PeerId
 from swarm.net.transport import StreamLostError
-from swarm.node.contacts import Contacts
-from swarm.node.following import CATCH_UP_TRIES
-from swarm.node.way_in import MAX_REMEMBERED_DIALLED
+from swarm.node.chain_sync import CATCH_UP_TRIES
+from swarm.node.discovery.contacts import Contacts
+from swarm.node.discovery.entry import MAX_REMEMBERED_DIALLED
 from tests.simulation import SimPeer, Simulation, make_charter, peer_identity
 
 UP_AFTER_S = 12.0

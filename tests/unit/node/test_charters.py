@@ -7,12 +7,12 @@ import pytest
 from multiaddr import Multiaddr
 
 from benchmarks.memory_network import MemoryNetwork, run_virtual
+from swarm.chain.run import Run
 from swarm.charter.manifest import Charter
 from swarm.errors import CharterError, NetworkError
 from swarm.identity.key import Identity
 from swarm.net import wire
-from swarm.node.charters import ask_charter
-from swarm.state.run import Run
+from swarm.node.discovery.charters import ask_charter
 from tests.governing import changed
 from tests.simulation import make_charter, peer_identity
 from tests.unit.node.doors import Door, caller

@@ -15,7 +15,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.server import Server
-from swarm.node.clocks import CHECK_EVERY_S, MAX_ERROR_S, ClockCheck, clock_error_s
+from swarm.node.discovery.clocks import CHECK_EVERY_S, MAX_ERROR_S, ClockCheck, clock_error_s
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger

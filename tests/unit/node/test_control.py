@@ -13,11 +13,11 @@ import numpy as np
 import pytest
 
 from swarm.errors import ModelError
-from swarm.node.control import BUDGET_BYTES, BUDGET_BYTES_PER_BASE, BUDGET_BYTES_PER_S, Budget, ControlSocket
-from swarm.node.link import NodeEnd
-from swarm.node.messages import MAX_REPORT_BYTES, Begin, Confined, Progress, TrainerHello
-from swarm.node.shared import SharedVectors
-from swarm.node.spawn import make_shared_fd
+from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.node.training.control import BUDGET_BYTES, BUDGET_BYTES_PER_BASE, BUDGET_BYTES_PER_S, Budget, ControlSocket
+from swarm.node.training.link import NodeEnd
+from swarm.node.training.messages import MAX_REPORT_BYTES, Begin, Confined, Progress, TrainerHello
+from swarm.node.training.shared_vectors import SharedVectors
 from swarm.sandbox import levels
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid

@@ -9,6 +9,7 @@ import pytest
 
 from benchmarks.memory_network import MemoryNetwork
 from swarm import events
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.passport import Passport, issue
 from swarm.errors import ProtocolError
@@ -17,7 +18,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.server import Server
-from swarm.node.evidence import Evidence
+from swarm.node.reporting.evidence import Evidence
 from swarm.sovereignty import statements
 from swarm.sovereignty.audit import audit
 from swarm.sovereignty.gate import Gate
@@ -27,7 +28,6 @@ from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.reconcile import reconcile
 from swarm.sovereignty.signed import Receipt, TreeHead
 from swarm.sovereignty.witness import KEPT_HEADS, MAX_FORK_LINES, Witnesses
-from swarm.state.run import Run
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
 RUN = Run(make_charter(3))

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from swarm.node.key_in_use import KeyInUse
+from swarm.node.discovery.key_in_use import KeyInUse
 from tests.unit.node.test_announcements import AUTHOR, ENTRY, sealed
 
 

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from swarm.net.link_trial import Carried
-from swarm.node import scout
+from swarm.node.lifecycle import preflight
 
 
 @pytest.mark.parametrize(
@@ -20,6 +20,6 @@ def test_a_stall_is_no_slow_link(
     async def try_link(*_: Any) -> Carried:
         return Carried(1e6 * left.pop(0), 1e9)
 
-    monkeypatch.setattr(scout, "try_link", try_link)
-    assert asyncio.run(scout._link(None, ["node"])).up_bps == 1e6 * believed
+    monkeypatch.setattr(preflight, "try_link", try_link)
+    assert asyncio.run(preflight._link(None, ["node"])).up_bps == 1e6 * believed
     assert len(mbits) - len(left) == trials

@@ -2,15 +2,15 @@
 
 import pytest
 
+from swarm.chain.run import Run
 from swarm.charter.admission import Admitted, Reason, Refused
 from swarm.charter.passport import issue
 from swarm.identity.peer_id import PeerId
 from swarm.node.membership import Membership
 from swarm.round.context import Context
-from swarm.state.memory_store import MemoryStore
-from swarm.state.rulebook import Rulebook
-from swarm.state.run import Run
-from swarm.state.shelf import Shelf
+from swarm.storage.documents import DocumentStore
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.rulebook import Rulebook
 from tests.governing import revocation
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.state.samples import small_charter
@@ -31,7 +31,7 @@ class Standing(Context):
 
 
 def verdict(now_s: float, ctx: Context | None, *documents: bytes) -> Admitted | Refused:
-    shelf = Shelf(MemoryStore(), lambda event: None)
+    shelf = DocumentStore(MemoryStore(), lambda event: None)
     shelf.take(RUN.rules, documents)
     return Membership(Rulebook(RUN, shelf), lambda: now_s, ctx).judge(PASSPORT, PEER)
 

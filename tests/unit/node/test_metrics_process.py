@@ -14,10 +14,11 @@ import blake3
 import pytest
 
 from swarm import events
+from swarm.chain.run import Run
 from swarm.errors import StateError
 from swarm.identity.key import Identity
-from swarm.node import sandbox
-from swarm.node.config import NodeConfig, Service
+from swarm.node.lifecycle import sandbox
+from swarm.node.lifecycle.config import NodeConfig, Service
 from swarm.node.sinks import launch
 from swarm.node.sinks.services import Services
 from swarm.sandbox import landlock
@@ -26,7 +27,6 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
-from swarm.state.run import Run
 from tests.lab.ecosystem.stand_in import StandIn
 from tests.processes.processes import is_alive
 from tests.unit.state.samples import small_charter

@@ -12,9 +12,9 @@ from multiaddr import Multiaddr
 
 from swarm.errors import NetworkError
 from swarm.net.daemon import Daemon
-from swarm.node import scout
-from swarm.node.config import NodeConfig
-from swarm.node.scout import Scout
+from swarm.node.lifecycle import preflight
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.preflight import Scout
 from tests.simulation import peer_identity
 
 
@@ -28,7 +28,7 @@ def test_a_wait_for_a_passport_ends_with_its_daemon(tmp_path: Path, monkeypatch:
         return started[-1]
 
     async def answers(*_: object) -> Sequence[Multiaddr]:
-        return [scout.parse_join_address(address)]
+        return [preflight.parse_join_address(address)]
 
     async def waits(*_: object) -> None:
         os.kill(started[0].pid, signal.SIGKILL)
@@ -36,7 +36,7 @@ def test_a_wait_for_a_passport_ends_with_its_daemon(tmp_path: Path, monkeypatch:
 
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{peer_identity(1).peer_id}"
     monkeypatch.setattr(Daemon, "start", noted)
-    monkeypatch.setattr(scout, "reach", answers)
+    monkeypatch.setattr(preflight, "reach", answers)
     monkeypatch.setattr(Scout, "_wait", waits)
 
     async def main() -> None:

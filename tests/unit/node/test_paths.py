@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from peers.demo.text.corpus import default_cache
-from swarm.node.paths import default_state
+from swarm.node.lifecycle.paths import default_state
 
 
 @pytest.mark.parametrize("system", ["linux", "darwin"])

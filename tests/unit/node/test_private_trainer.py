@@ -9,22 +9,22 @@ import numpy as np
 import pytest
 
 from swarm import events
+from swarm.chain.own_statements import newest_spending
+from swarm.chain.records import Record
+from swarm.chain.roster import read_join
+from swarm.chain.run import Run
 from swarm.errors import PolicyError, ProtocolError, StateError
 from swarm.identity.key import Identity
 from swarm.net import wire
-from swarm.node.link import NodeEnd
-from swarm.node.messages import FromTrainer, Progress, TrainerHello, UpdateMade, withheld
-from swarm.node.private_training import PrivateTraining
-from swarm.node.shared import SharedVectors
-from swarm.node.spawn import make_shared_fd
-from swarm.node.spending import MARK, Private, Spending
-from swarm.node.trainer import Update
+from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.node.training.interface import Update
+from swarm.node.training.link import NodeEnd
+from swarm.node.training.messages import FromTrainer, Progress, TrainerHello, UpdateMade, withheld
+from swarm.node.training.privacy import PrivateTraining
+from swarm.node.training.shared_vectors import SharedVectors
+from swarm.node.training.spending import MARK, Private, Spending
 from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.privacy import Receipt, Spent
-from swarm.state.records import Record
-from swarm.state.roster import read_join
-from swarm.state.run import Run
-from swarm.state.stated import newest_spending
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid
 from tests.simulation import peer_identity

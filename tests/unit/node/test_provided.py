@@ -8,13 +8,13 @@ from msgspec.structs import replace
 from swarm import growing
 from swarm.charter.manifest import Charter, Corpus, Data
 from swarm.errors import UnlabelledDataError
-from swarm.node.config import NodeConfig
+from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.provided import labelled
 from swarm.sovereignty.dispatch import Request, check_dispatch
 from swarm.sovereignty.gate import InForce
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.uses import Use
-from swarm.state.policies import kept_policies
+from swarm.storage.policies import kept_policies
 from tests.unit.charter import samples
 
 LAWS = Corpus(name="laws", digest="c" * 64, bytes=10, tokens=5, licences=("CC0-1.0", "MIT"))

@@ -14,7 +14,7 @@ from swarm.net.dialback import DialledBack
 from swarm.net.offered import parse_announced
 from swarm.net.transport import StreamLostError
 from swarm.net.wire import MAX_RELAYS
-from swarm.node.reach import AGAIN_AFTER_S, AGAIN_SOON_S, ARRIVAL_LIMIT_S, Reach, Reaching
+from swarm.node.discovery.reachability import AGAIN_AFTER_S, AGAIN_SOON_S, ARRIVAL_LIMIT_S, Reach, Reaching
 
 ME, *OTHERS = (Identity.generate().peer_id for _ in range(7))
 OWN = f"/ip4/192.168.1.2/tcp/31337/p2p/{ME}"

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.node.round_length import LARGEST_PACE, LONGEST_S, another_fits, is_round_over, planned_s, swarm_pace
+from swarm.node.training.round_length import LARGEST_PACE, LONGEST_S, another_fits, is_round_over, planned_s, swarm_pace
 
 
 @pytest.mark.parametrize(

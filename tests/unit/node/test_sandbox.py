@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from swarm.errors import PolicyError
-from swarm.node import sandbox
-from swarm.node.config import NodeConfig
-from swarm.node.spawn import NodeProcess
+from swarm.node.lifecycle import sandbox
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.spawn import NodeProcess
 from swarm.sandbox import landlock, levels
 
 _TRY = """

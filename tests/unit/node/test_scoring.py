@@ -8,11 +8,22 @@ from dataclasses import replace
 import msgspec
 import numpy as np
 
-from swarm.node.link import NodeEnd
-from swarm.node.messages import Base, Begin, Finish, GoOn, Message, Release, Released, Score, Scored, UpdateMade
-from swarm.node.shared import SharedVectors
-from swarm.node.spawn import make_shared_fd
-from swarm.state.run import Run
+from swarm.chain.run import Run
+from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.node.training.link import NodeEnd
+from swarm.node.training.messages import (
+    Base,
+    Begin,
+    Finish,
+    GoOn,
+    Message,
+    Release,
+    Released,
+    Score,
+    Scored,
+    UpdateMade,
+)
+from swarm.node.training.shared_vectors import SharedVectors
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid
 from swarm.vector.stored import StoredVector

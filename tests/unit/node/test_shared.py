@@ -8,13 +8,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from swarm.chain.run import Run
 from swarm.errors import StateError
-from swarm.node.link import NodeEnd, TrainerEnd
-from swarm.node.messages import Base, Release, Released
-from swarm.node.shared import SharedVectors
-from swarm.node.spawn import make_shared_fd
-from swarm.state.placement import Placement
-from swarm.state.run import Run
+from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.node.training.link import NodeEnd, TrainerEnd
+from swarm.node.training.messages import Base, Release, Released
+from swarm.node.training.shared_vectors import SharedVectors
+from swarm.storage.placement import Placement
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid
 from swarm.vector.stored import StoredVector

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from swarm.node.signals import outlasting_output
+from swarm.node.lifecycle.signals import outlasting_output
 
 
 @pytest.mark.parametrize("opened", [pty.openpty, os.pipe])

@@ -23,7 +23,7 @@ from swarm.net.web import (
     WebRefusedError,
     parse_address,
 )
-from swarm.node.config import Service
+from swarm.node.lifecycle.config import Service
 from swarm.node.sinks.base import Author
 from swarm.node.sinks.process import client_of
 from swarm.node.sinks.reporter import MOST_WAITING, Reporter

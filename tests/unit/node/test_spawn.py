@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from swarm.identity.key import Identity
-from swarm.node.config import NodeConfig
-from swarm.node.spawn import NodeProcess
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.spawn import NodeProcess
 
 SOMEBODY = Identity.generate().peer_id
 _ROOT = Path(__file__).parents[3]

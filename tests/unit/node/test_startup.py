@@ -3,7 +3,7 @@
 import pytest
 
 from swarm import events
-from swarm.node.startup import Startup
+from swarm.node.lifecycle.startup import Startup
 
 ME, OTHER = "me", "other"
 

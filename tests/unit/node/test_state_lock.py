@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from swarm.errors import StateError
-from swarm.node import state_lock
-from swarm.node.state_lock import StateLock
+from swarm.node.lifecycle import state_lock
+from swarm.node.lifecycle.state_lock import StateLock
 
 
 def answer(monkeypatch: pytest.MonkeyPatch, folder: Path, code: int | None) -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.node.traffic import keep_reporting
+from swarm.node.reporting.traffic import keep_reporting
 
 
 def test_the_first_figure_is_right_although_a_long_round_sends_in_one_burst() -> None:

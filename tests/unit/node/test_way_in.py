@@ -9,7 +9,7 @@ from multiaddr import Multiaddr
 from benchmarks.memory_network import run_virtual
 from swarm.errors import NetworkError
 from swarm.net.transport import StreamLostError
-from swarm.node.way_in import MAX_REMEMBERED_DIALLED, REACH_LIMIT_S, enter, in_turn
+from swarm.node.discovery.entry import MAX_REMEMBERED_DIALLED, REACH_LIMIT_S, enter, in_turn
 from tests.simulation import peer_identity
 
 

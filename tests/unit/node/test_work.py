@@ -15,10 +15,11 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.run import Run
 from swarm.charter.manifest import Training
 from swarm.net import wire
-from swarm.node.trainer import Update
-from swarm.node.work import (
+from swarm.node.training.interface import Update
+from swarm.node.training.updates import (
     ISLAND,
     LEFT,
     MOST_MISSED,
@@ -30,16 +31,15 @@ from swarm.node.work import (
     TOO_LARGE,
     TOO_OLD,
     UNKNOWN,
-    Work,
+    UpdateTracker,
     most_missed,
 )
 from swarm.round.outcome import Offer
-from swarm.state.head import Head
-from swarm.state.memory_store import MemoryStore
-from swarm.state.residual import Residual
-from swarm.state.rulebook import Rulebook
-from swarm.state.run import Run
-from swarm.state.shelf import Shelf
+from swarm.storage.documents import DocumentStore
+from swarm.storage.head import Head
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.residual import Residual
+from swarm.storage.rulebook import Rulebook
 from swarm.vector.kept import slot_bytes
 from tests.simulation import make_charter, peer_identity
 from tests.unit.state.samples import zero_head
@@ -111,8 +111,8 @@ class Stage:
         self.residual = Residual(self.run.fragments)
         self.late: list[events.UpdateLate] = []
         self.notes: list[str] = []
-        self.work = Work(
-            Rulebook(self.run, Shelf(MemoryStore(), self._see)),
+        self.work = UpdateTracker(
+            Rulebook(self.run, DocumentStore(MemoryStore(), self._see)),
             ME,
             self.trainer,
             self.residual,

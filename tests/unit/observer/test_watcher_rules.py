@@ -7,6 +7,7 @@ from itertools import count
 import pytest
 
 from benchmarks.memory_network import MemoryDHT, MemoryNetwork, run_virtual
+from swarm.chain.run import Run
 from swarm.charter import epochs
 from swarm.charter import passport as passports
 from swarm.charter.manifest import Member, Region
@@ -14,7 +15,6 @@ from swarm.charter.passport import issue
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.observer.watcher import DOCUMENTS_EVERY, LOOK_EVERY_S, Watcher
-from swarm.state.run import Run
 from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Seen
 from swarm.telemetry.view import SILENT_AFTER_S, View, view

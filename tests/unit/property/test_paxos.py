@@ -18,10 +18,10 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
+from swarm.chain.electorate import Electorate
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Accepted, Ballot
 from swarm.round.acceptor import AcceptorState, accept, highest, may_be_decided, promise
-from swarm.state.electorate import Electorate
 from tests.long import example_count
 
 ROUND = 1

@@ -8,9 +8,9 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
+from swarm.chain.electorate import Electorate
+from swarm.chain.voices import Voices, voices
 from swarm.identity.peer_id import PeerId
-from swarm.state.electorate import Electorate
-from swarm.state.voices import Voices, voices
 
 sizes = st.dictionaries(st.sampled_from(["a", "b", "c", "d", "open"]), st.integers(1, 7), min_size=1)
 """Members and how many peers each has."""

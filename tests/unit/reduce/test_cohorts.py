@@ -7,12 +7,12 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from benchmarks.home.charters import of_found
+from swarm.chain.roster import Roster, Seat
+from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.cohorts import SERVER_BPS, auxiliary_peers
 from swarm.reduce.plan import Owning, Plan
-from swarm.state.roster import Roster, Seat
-from swarm.state.run import Run
 from tests.long import example_count
 
 RUN = Run(of_found(10**9, 20)).of_round(1)

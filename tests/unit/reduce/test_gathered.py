@@ -5,10 +5,10 @@ import asyncio
 import numpy as np
 import pytest
 
+from swarm.chain.roster import result_digest
 from swarm.errors import ProtocolError
 from swarm.net.wire import ChunkResult
 from swarm.reduce.gathered import Gathered, check_asked
-from swarm.state.roster import result_digest
 from swarm.vector.chunk_store import ChunkStore
 from tests.unit.round.crew import RUN, roster_of
 from tests.unit.vector.test_kept import full_store

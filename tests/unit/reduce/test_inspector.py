@@ -7,6 +7,11 @@ import pytest
 from msgspec.structs import replace
 
 from peers.founding.pacing import with_codec
+from swarm.chain.committee import PROVEN_ROUNDS, barred, refused, service_after, unproven
+from swarm.chain.lengths import MOST_REACHES, Lengths, Limits, agree
+from swarm.chain.proofs import BARRED_ROUNDS, MOST_REFUSED, convicted, read_refused
+from swarm.chain.roster import Roster, Seat
+from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -14,11 +19,6 @@ from swarm.reduce.inspector import Inspector, WrongMeanError
 from swarm.reduce.open_sums import Taken
 from swarm.reduce.plan import Owning, Plan
 from swarm.round.suspects import Suspects
-from swarm.state.committee import PROVEN_ROUNDS, barred, refused, service_after, unproven
-from swarm.state.lengths import MOST_REACHES, Lengths, Limits, agree
-from swarm.state.proofs import BARRED_ROUNDS, MOST_REFUSED, convicted, read_refused
-from swarm.state.roster import Roster, Seat
-from swarm.state.run import Run
 from tests.simulation import clocked, make_charter, peer_identity
 
 KEYS = tuple(map(peer_identity, range(4)))

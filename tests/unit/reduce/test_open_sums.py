@@ -5,13 +5,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
+from swarm.chain.seat import Seat
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.open_sums import OpenSums
-from swarm.state.roster import Roster
-from swarm.state.run import Run
-from swarm.state.seat import Seat
 from tests.long import example_count
 from tests.unit.state.samples import small_charter
 

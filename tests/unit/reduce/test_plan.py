@@ -8,12 +8,12 @@ import pytest
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
+from swarm.chain.roster import Roster
+from swarm.chain.seat import Seat
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce import plan as planning
 from swarm.reduce.plan import MAX_GROUP_PEERS, MAX_RATE_BPS, Group, Plan, in_turn, shares
-from swarm.state.roster import Roster
-from swarm.state.seat import Seat
 from tests.long import example_count
 
 BALLOT = wire.Ballot(1, PeerId("p0"))

@@ -6,12 +6,12 @@ from itertools import permutations
 import numpy as np
 import pytest
 
+from swarm.chain.roster import Roster
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.open_sums import OpenSums
 from swarm.reduce.plan import Plan
 from swarm.reduce.speakers import Speakers
-from swarm.state.roster import Roster
 from tests.unit.round.crew import RUN, roster_of
 
 HOME, AWAY = frozenset({0, 1, 2}), frozenset({3, 4, 5})

@@ -5,6 +5,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from swarm.chain.records import Decided, Value
+from swarm.chain.roster import Roster, result_digest
+from swarm.chain.run import Run
+from swarm.chain.seat import Seat
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.delivery import Contribution, Delivery
@@ -14,10 +18,6 @@ from swarm.round.outcome import Offer
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.permit import Permit
-from swarm.state.records import Decided, Value
-from swarm.state.roster import Roster, result_digest
-from swarm.state.run import Run
-from swarm.state.seat import Seat
 from tests.unit.state.samples import small_charter
 
 RUN = Run(small_charter())

@@ -13,7 +13,7 @@ from swarm.errors import StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Ballot
 from swarm.round.acceptor import Acceptor
-from swarm.state.memory_store import MemoryStore
+from swarm.storage.memory_store import MemoryStore
 from tests.long import example_count
 
 Fate = Literal["written", "lost", "written but reported lost"]

@@ -6,10 +6,10 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from swarm.chain.run import Run
 from swarm.charter.manifest import MEASURED_DEADLINES, Deadlines
 from swarm.reduce.plan import Plan
 from swarm.round.deadlines import HEADROOM, Phase, reduce_limit_s, with_size
-from swarm.state.run import Run
 from tests.simulation import make_charter
 from tests.unit.reduce.test_plan import MBIT, roster_of
 

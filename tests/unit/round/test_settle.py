@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from swarm.chain.records import Decided
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.round.outcome import Offer
 from swarm.round.settle import settle
-from swarm.state.records import Decided
 from swarm.vector.kept import Kept
 from tests.long import example_count
 from tests.unit.round.crew import (

@@ -4,14 +4,14 @@ import asyncio
 
 import pytest
 
+from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.round.acceptor import Acceptor, AcceptorState
 from swarm.round.witness import Elsewhere, Witness
-from swarm.state.chain import Chain
-from swarm.state.memory_store import MemoryStore
-from swarm.state.run import Run
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.stored_chain import StoredChain
 from tests.simulation import peer_identity
 from tests.unit.state.samples import MadeRound, make_chain, small_charter, vote_for
 
@@ -23,7 +23,7 @@ ROGUE = peer_identity(5)
 
 def make_witness() -> Witness:
     store = MemoryStore()
-    return Witness(RUN, SELF, Acceptor(store), Chain(RUN, store))
+    return Witness(RUN, SELF, Acceptor(store), StoredChain(RUN, store))
 
 
 def question(made: MadeRound, voters: int, ballot: wire.Ballot | None = None) -> wire.AskVote:

@@ -13,7 +13,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from swarm.node.spawn import make_shared_fd
+from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.sandbox import kernel, seccomp
 from swarm.sandbox.start import Scratch, start_sandboxed
 

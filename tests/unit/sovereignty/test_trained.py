@@ -21,8 +21,8 @@ from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.trained import TRAINED_NAME, Session, read_sessions
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.sovereignty.withdrawal import Base, Round, Trail, impact
-from swarm.state.store import DiskStore
-from swarm.state.trails import read_trail, restorable
+from swarm.storage.past_rounds import read_trail, restorable
+from swarm.storage.store import DiskStore
 from tests.simulated.acceptance.papers import table, write_data
 
 ME, OTHER = PeerId("me"), PeerId("other")

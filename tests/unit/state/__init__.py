@@ -1,1 +1,1 @@
-"""Tests of `swarm.state`: commit records, stores and catching up."""
+"""Tests of `swarm.chain`, `swarm.storage` and `swarm.sync`, which share their sample chains."""

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from benchmarks.memory_network import Link, MemoryNetwork
 from swarm import events
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.passport import Passport, issue
 from swarm.identity.key import Identity
@@ -15,14 +16,13 @@ from swarm.net.server import Server
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.archive import Archive
-from swarm.state.catchup import CatchUp, CaughtUp
-from swarm.state.donor import Donor
-from swarm.state.head import Head
-from swarm.state.memory_store import MemoryStore
-from swarm.state.partial import Partials
-from swarm.state.run import Run
-from swarm.state.upload import Upload, free_upload
+from swarm.storage.archive import Archive
+from swarm.storage.head import Head
+from swarm.storage.memory_store import MemoryStore
+from swarm.sync.catchup import CatchUp, CaughtUp
+from swarm.sync.donor import Donor
+from swarm.sync.partial import Partials
+from swarm.sync.upload import Upload, free_upload
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.state.samples import MadeRound, keep
 

@@ -8,19 +8,19 @@ from itertools import count
 import msgspec
 import numpy as np
 
+from swarm.chain.position import ChainPosition
+from swarm.chain.records import Record, Value, value_digest, verify_record
+from swarm.chain.roster import Roster, read_roster, result_digest
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.epochs import followed
 from swarm.charter.manifest import Charter
 from swarm.charter.passport import issue
 from swarm.identity.key import Identity
 from swarm.net import wire
-from swarm.state.chain import Mark
-from swarm.state.head import Head, foresee, head_after
-from swarm.state.records import Record, Value, value_digest, verify_record
-from swarm.state.resume import leaves_of_zero, outer_zeros
-from swarm.state.roster import Roster, read_roster, result_digest
-from swarm.state.run import Run
-from swarm.state.store import Store
+from swarm.storage.head import Head, foresee, head_after
+from swarm.storage.resume import leaves_of_zero, outer_zeros
+from swarm.storage.store import Store
 from swarm.vector.stored import StoredVector
 from tests.simulation import CREATED_S, MEMBER_KEYS, base_zero, make_charter, peer_identity
 
@@ -39,7 +39,7 @@ def zero_head(run: Run) -> Head:
     base_N = StoredVector.of(run.fragments.whole, base_zero(run.charter.model.parameters))
     leaves = leaves_of_zero(run, base_N)
     assert leaves is not None
-    return Head.at(Mark.genesis(run), (base_N, *outer_zeros(run)), leaves)
+    return Head.at(ChainPosition.genesis(run), (base_N, *outer_zeros(run)), leaves)
 
 
 def passport_of(run: Run, identity: Identity, *, member: int = 0, jurisdiction: str = "DE") -> bytes:

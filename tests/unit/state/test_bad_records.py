@@ -11,6 +11,8 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.records import Record, value_digest
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.passport import PASSPORT_DOMAIN, SignedPassport
 from swarm.errors import NetworkError
@@ -19,8 +21,6 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
-from swarm.state.records import Record, value_digest
-from swarm.state.run import Run
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.state.crowd import ME, NOW_S, Answer, Crowd, assert_is
 from tests.unit.state.samples import (

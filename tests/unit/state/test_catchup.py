@@ -10,15 +10,15 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.run import KEPT_ROUNDS, Run
 from swarm.errors import NetworkError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from swarm.state.download_file import Target
-from swarm.state.fetching import DONOR_LIMIT_S, fetch_records
-from swarm.state.memory_store import MemoryStore
-from swarm.state.partial import Partials
-from swarm.state.run import KEPT_ROUNDS, Run
+from swarm.storage.memory_store import MemoryStore
+from swarm.sync.download_file import Target
+from swarm.sync.fetching import DONOR_LIMIT_S, fetch_records
+from swarm.sync.partial import Partials
 from swarm.vector.digest import chunk_bytes, state_leaves
 from tests.simulation import peer_identity
 from tests.unit.state.crowd import ME, Answer, Crowd, assert_is

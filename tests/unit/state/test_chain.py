@@ -4,26 +4,27 @@ import asyncio
 
 import pytest
 
+from swarm.chain.position import ChainPosition
+from swarm.chain.records import Record, round_of
+from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from swarm.state.chain import Chain, Mark
-from swarm.state.memory_store import MemoryStore
-from swarm.state.records import Record, round_of
-from swarm.state.run import Run
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.stored_chain import StoredChain
 from tests.unit.state.samples import make_chain, small_charter
 
 RUN = Run(small_charter())
 MADE = make_chain(RUN, 3)
 
 
-def stands_at(chain: Chain, number: int) -> None:
+def stands_at(chain: StoredChain, number: int) -> None:
     head = MADE[number - 1].after if number else MADE[0].before
-    assert chain.mark == Mark(number, head.record_digest, head.electorate, head.state_digest, head.rules)
+    assert chain.mark == ChainPosition(number, head.record_digest, head.electorate, head.state_digest, head.rules)
 
 
 def test_it_advances_record_by_record_and_passes_over_other_rounds() -> None:
     async def main() -> None:
-        chain = Chain(RUN, MemoryStore())
+        chain = StoredChain(RUN, MemoryStore())
         stands_at(chain, 0)
         await chain.advance(MADE[1].record)
         stands_at(chain, 0)
@@ -38,7 +39,7 @@ def test_it_advances_record_by_record_and_passes_over_other_rounds() -> None:
 
 def test_a_record_that_no_quorum_signed_is_refused() -> None:
     async def main() -> None:
-        chain = Chain(RUN, MemoryStore())
+        chain = StoredChain(RUN, MemoryStore())
         for bad in (wire.encode(Record(MADE[0].encoded, ())), b"", b"\xc1"):
             with pytest.raises(ProtocolError):
                 await chain.advance(bad)
@@ -53,9 +54,9 @@ def test_it_reads_its_own_records_forward_as_far_as_they_verify() -> None:
         store = MemoryStore()
         for made in MADE:
             await store.save_record(made.value.round, made.record)
-        stands_at(Chain(RUN, store), 3)
+        stands_at(StoredChain(RUN, store), 3)
         await store.save_record(2, MADE[1].record[:-1])
-        damaged = Chain(RUN, store)
+        damaged = StoredChain(RUN, store)
         stands_at(damaged, 1)
         assert damaged.record(3) is None
         await damaged.advance(MADE[1].record)

@@ -14,15 +14,15 @@ import pytest
 from safetensors.numpy import load_file
 
 from swarm import events
+from swarm.chain.run import KEPT_ROUNDS, Run
 from swarm.errors import StateError
-from swarm.state.checkpoints import Checkpoints
-from swarm.state.head import Head
-from swarm.state.memory_store import MemoryStore
-from swarm.state.residual import Residual
-from swarm.state.resume import resume
-from swarm.state.run import KEPT_ROUNDS, Run
-from swarm.state.store import KEPT_SNAPSHOTS, DiskStore, Store
-from swarm.state.tensors import safetensors_parts
+from swarm.storage.checkpoints import Checkpoints
+from swarm.storage.head import Head
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.residual import Residual
+from swarm.storage.resume import resume
+from swarm.storage.store import KEPT_SNAPSHOTS, DiskStore, Store
+from swarm.storage.tensors import safetensors_parts
 from tests.simulation import peer_identity
 from tests.unit.state.samples import ELEMENTS, MadeRound, keep, make_chain, small_charter
 
@@ -392,9 +392,9 @@ _FILL = """
 import asyncio, sys
 from pathlib import Path
 from swarm.errors import StateError
-from swarm.state.residual import Residual
-from swarm.state.resume import resume
-from swarm.state.store import DiskStore
+from swarm.storage.residual import Residual
+from swarm.storage.resume import resume
+from swarm.storage.store import DiskStore
 from tests.unit.state.test_checkpoints import CHAIN, RUN, saved
 from tests.unit.state.samples import keep
 

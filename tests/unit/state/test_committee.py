@@ -4,6 +4,10 @@ import msgspec
 import numpy as np
 import pytest
 
+from swarm.chain.committee import committee, service_after, unproven
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
+from swarm.chain.seat import Seat
 from swarm.charter.manifest import Quorum
 from swarm.charter.rules import check_charter
 from swarm.errors import CharterError
@@ -11,10 +15,6 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Ballot
 from swarm.reduce.plan import Owning, Plan
 from swarm.reduce.rounding import Rounding
-from swarm.state.committee import committee, service_after, unproven
-from swarm.state.roster import Roster
-from swarm.state.run import Run
-from swarm.state.seat import Seat
 from swarm.vector.codec import make_codec
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid

@@ -8,6 +8,7 @@ import pytest
 
 from benchmarks.memory_network import MemoryNetwork, run_virtual
 from swarm import events
+from swarm.chain.run import Run
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.net import wire
@@ -16,12 +17,11 @@ from swarm.net.transport import Stream, StreamLostError
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.donor import HELD_S, HELD_STATES, MAX_NEWCOMERS, Donor
-from swarm.state.guests import BUSY, IDLE_LIMIT_S
-from swarm.state.head import Head
-from swarm.state.memory_store import MemoryStore
-from swarm.state.run import Run
-from swarm.state.upload import SHARE, Upload, free_upload
+from swarm.storage.head import Head
+from swarm.storage.memory_store import MemoryStore
+from swarm.sync.donor import HELD_S, HELD_STATES, MAX_NEWCOMERS, Donor
+from swarm.sync.download_queue import BUSY, IDLE_LIMIT_S
+from swarm.sync.upload import SHARE, Upload, free_upload
 from swarm.vector.digest import root_of_state, state_leaf
 from swarm.vector.stored import StoredVector
 from tests.simulation import peer_identity
@@ -279,7 +279,7 @@ def test_newcomers_that_come_together_cost_one_hashing(monkeypatch: pytest.Monke
         hashed += 1
         return state_leaf(vector, chunk, data)
 
-    monkeypatch.setattr("swarm.state.donor.state_leaf", counted)
+    monkeypatch.setattr("swarm.sync.donor.state_leaf", counted)
 
     async def main() -> None:
         booth = await Booth(head=replace(HEADS[1], leaves=())).open()

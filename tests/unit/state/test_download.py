@@ -10,18 +10,18 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.run import Run
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.tasks import Signal
-from swarm.state.donor import MAX_NEWCOMERS
-from swarm.state.download import Download
-from swarm.state.download_file import Target
-from swarm.state.guests import BUSY, TELL_EVERY_S
-from swarm.state.partial import Partials
-from swarm.state.run import Run
-from swarm.state.upload import SHARE, Upload
+from swarm.sync.donor import MAX_NEWCOMERS
+from swarm.sync.download import Download
+from swarm.sync.download_file import Target
+from swarm.sync.download_queue import BUSY, TELL_EVERY_S
+from swarm.sync.partial import Partials
+from swarm.sync.upload import SHARE, Upload
 from swarm.vector.digest import chunk_bytes, state_leaves
 from tests.long import long_after
 from tests.simulation import make_charter, peer_identity

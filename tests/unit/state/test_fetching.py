@@ -6,17 +6,17 @@ from pathlib import Path
 import pytest
 
 from benchmarks.memory_network import run_virtual
+from swarm.chain.run import Run
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.round.results import complete
-from swarm.state import fetching
-from swarm.state.archive import Archive
-from swarm.state.chunk_stores import ChunkStores
-from swarm.state.fetching import MOST_ASKED
-from swarm.state.holders import fetch_results
-from swarm.state.memory_store import MemoryStore
-from swarm.state.placement import IN_FILES
-from swarm.state.run import Run
+from swarm.storage.archive import Archive
+from swarm.storage.chunk_stores import ChunkStores
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.placement import IN_FILES
+from swarm.sync import fetching
+from swarm.sync.fetching import MOST_ASKED
+from swarm.sync.holders import fetch_results
 from tests.simulation import make_charter
 from tests.unit.state.crowd import Crowd, assert_is
 from tests.unit.state.samples import make_chain, small_charter

@@ -1,7 +1,7 @@
 """The choice of the few peers, among many, that are asked."""
 
+from swarm.chain.electorate import few_of
 from swarm.identity.peer_id import PeerId
-from swarm.state.electorate import few_of
 
 PEERS = [PeerId(f"peer{number}") for number in range(100)]
 

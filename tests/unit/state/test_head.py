@@ -10,13 +10,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from swarm.chain.run import Run
 from swarm.errors import StateError
-from swarm.state.chunk_stores import ChunkStores
-from swarm.state.head import Head, foresee, replay_round
-from swarm.state.placement import IN_FILES, IN_MEMORY, Placement
-from swarm.state.resume import resume
-from swarm.state.run import Run
-from swarm.state.store import DiskStore
+from swarm.storage.chunk_stores import ChunkStores
+from swarm.storage.head import Head, foresee, replay_round
+from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
+from swarm.storage.resume import resume
+from swarm.storage.store import DiskStore
 from swarm.vector import slots
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid

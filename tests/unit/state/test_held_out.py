@@ -7,11 +7,11 @@ from random import Random
 
 import pytest
 
+from swarm.chain.held_out import Curve, Jump, curve_at, loss_in
+from swarm.chain.roster import Roster
+from swarm.chain.seat import Seat
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.state.held_out import Curve, Jump, curve_at, loss_in
-from swarm.state.roster import Roster
-from swarm.state.seat import Seat
 
 
 def roster(round_number: int, *losses: float | None, age: int = 0) -> Roster:

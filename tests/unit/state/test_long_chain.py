@@ -12,23 +12,25 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events, growing
+from swarm.chain import roster
+from swarm.chain.certificates import check_batch
+from swarm.chain.position import ChainPosition, kept_mark
+from swarm.chain.records import Record
+from swarm.chain.run import Run
 from swarm.charter import restart as restarts
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
+from swarm.observer.model_download import ModelDownload
 from swarm.observer.record_cache import PLACE_VARIABLE, cached_records
-from swarm.observer.taking_home import TakingHome
-from swarm.state import roster, tokens
-from swarm.state.certificates import check_batch
-from swarm.state.chain import Chain, Mark, kept_mark, load_restarts
-from swarm.state.memory_store import MemoryStore
-from swarm.state.old_records import RECENT
-from swarm.state.records import Record
-from swarm.state.run import Run
-from swarm.state.store import DiskStore, Store
-from swarm.state.tokens import TokensOnRecord
+from swarm.storage import tokens
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.store import DiskStore, Store
+from swarm.storage.stored_chain import StoredChain, load_restarts
+from swarm.storage.tokens import TokensOnRecord
+from swarm.sync.old_records import RECENT
 from tests.governing import amendment, revocation
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.state.crowd import Answer, Crowd, assert_is
@@ -102,10 +104,10 @@ def rosters_read(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[int]]:
 
 def test_a_witness_reads_a_few_records_at_its_start_and_goes_on_before_a_damaged_one() -> None:
     store = Counting(chain())
-    assert Chain(RUN, store).mark == chain()[-1].after.mark and store.reads < 30
+    assert StoredChain(RUN, store).mark == chain()[-1].after.mark and store.reads < 30
     for damaged in (ROUNDS, ROUNDS - 7, ROUNDS - 8):
         asyncio.run(store.save_record(damaged, b"damaged"))
-        assert Chain(RUN, store).mark == chain()[damaged - 2].after.mark
+        assert StoredChain(RUN, store).mark == chain()[damaged - 2].after.mark
 
 
 def test_a_look_at_a_record_reads_only_the_last_record_with_documents() -> None:
@@ -184,7 +186,7 @@ def test_an_old_record_needs_the_votes_of_a_quorum_and_the_hash_of_the_one_befor
         (third.record, "another run or round"),
     ):
         with pytest.raises(ProtocolError, match=cause):
-            check_batch(RUN, Mark.genesis(RUN), [first.record, record, third.record])
+            check_batch(RUN, ChainPosition.genesis(RUN), [first.record, record, third.record])
 
 
 def test_a_newcomer_takes_batches_from_all_donors_and_verifies_few_joins(rosters_read: set[int]) -> None:
@@ -249,7 +251,7 @@ def test_a_newcomer_shows_progress_and_goes_on_where_it_was_stopped() -> None:
         crowd.network.limit_link(donor, 4 * len(chain()[0].record))
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(crowd.catch_up([donor]), 30)
-        kept = Chain(RUN, crowd.store).mark.round
+        kept = StoredChain(RUN, crowd.store).mark.round
         assert kept > ROUNDS / 4
         assert any(isinstance(note, events.Note) and f"of {ROUNDS}" in note.text for note in crowd.seen)
         caught = await crowd.catch_up([donor])
@@ -273,8 +275,8 @@ def test_a_newcomer_reads_nothing_of_a_chain_that_founders_gave_up() -> None:
 # --- visitors ---------------------------------------------------------------------------------------------------------
 
 
-async def visit(crowd: Crowd, store: Store, *donors: PeerId) -> TakingHome:
-    taking = TakingHome(RUN, crowd.caller(), lambda text: None, store)
+async def visit(crowd: Crowd, store: Store, *donors: PeerId) -> ModelDownload:
+    taking = ModelDownload(RUN, crowd.caller(), lambda text: None, store)
     await taking.look(donors, 0)
     await taking.follow()
     return taking

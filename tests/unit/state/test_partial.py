@@ -9,13 +9,13 @@ from pathlib import Path
 
 import pytest
 
+from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
-from swarm.state.chunk_stores import ChunkStores
-from swarm.state.download_file import Target
-from swarm.state.partial import MOST_LIARS, Partial, Partials
-from swarm.state.placement import IN_FILES, IN_MEMORY, Placement
-from swarm.state.run import Run
-from swarm.state.store import DiskStore
+from swarm.storage.chunk_stores import ChunkStores
+from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
+from swarm.storage.store import DiskStore
+from swarm.sync.download_file import Target
+from swarm.sync.partial import MOST_LIARS, Partial, Partials
 from swarm.vector.digest import chunk_bytes, state_digest
 from swarm.vector.grid import Readable
 from swarm.vector.stored import release_all
@@ -129,7 +129,7 @@ _WRITER = """
 import asyncio, os, signal, sys
 from pathlib import Path
 from tests.unit.state.test_partial import RUN, keep
-from swarm.state.partial import Partials
+from swarm.sync.partial import Partials
 
 async def main():
     await keep(Partials(RUN, Path(sys.argv[1]), print), 0, 3)
@@ -194,7 +194,7 @@ def test_a_disk_that_fills_up_in_the_middle_is_said_once(tmp_path: Path, monkeyp
         def full(*_: object) -> int:
             raise OSError(28, "No space left on device")
 
-        monkeypatch.setattr("swarm.state.disk.os.pwrite", full)
+        monkeypatch.setattr("swarm.storage.disk.os.pwrite", full)
         partial = await keep(partials, 1, 2)
         assert partial.held == {0, 1, 2} and same(partial, 2)
         assert [text for text in said if "No space left" in text] == said and len(said) == 1

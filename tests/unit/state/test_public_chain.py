@@ -2,8 +2,8 @@
 
 import pytest
 
-from swarm.state.certificates import check_batch
-from swarm.state.chain import Mark, kept_chain
+from swarm.chain.certificates import check_batch
+from swarm.chain.position import ChainPosition, kept_chain
 from tests.lab.age.chain import ALWAYS_ON, PEERS, OldRun
 
 
@@ -14,6 +14,6 @@ def test_certificates_give_the_voters_that_full_verification_gives(keeps_joins: 
     verified = list(kept_chain(old.run, dict(enumerate(records, 1)).get))
     assert len(verified) == len(records)
     for count, (mark, decided) in enumerate(verified, 1):
-        assert check_batch(old.run, Mark.genesis(old.run), records[:count]) == (mark, ())
+        assert check_batch(old.run, ChainPosition.genesis(old.run), records[:count]) == (mark, ())
         assert len(decided.roster.seats) == PEERS and len(mark.electorate.voters) == ALWAYS_ON
         assert len(decided.roster.signed.seats) == (PEERS if keeps_joins else ALWAYS_ON)

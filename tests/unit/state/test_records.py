@@ -7,11 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from swarm.errors import ProtocolError
-from swarm.identity.key import Identity
-from swarm.net import wire
-from swarm.state.electorate import Electorate
-from swarm.state.records import (
+from swarm.chain.electorate import Electorate
+from swarm.chain.records import (
     NO_RECORD,
     Decided,
     Record,
@@ -23,8 +20,11 @@ from swarm.state.records import (
     with_roster,
     without_roster,
 )
-from swarm.state.roster import read_roster
-from swarm.state.run import Run
+from swarm.chain.roster import read_roster
+from swarm.chain.run import Run
+from swarm.errors import ProtocolError
+from swarm.identity.key import Identity
+from swarm.net import wire
 from tests.long import example_count
 from tests.simulation import peer_identity
 from tests.unit.state.samples import (

@@ -9,9 +9,9 @@ import blake3
 import numpy as np
 import pytest
 
-from swarm.state.chunk_stores import ChunkStores
-from swarm.state.placement import IN_FILES
-from swarm.state.residual import ReadAt, Residual, read_left_over, residual_store
+from swarm.storage.chunk_stores import ChunkStores
+from swarm.storage.placement import IN_FILES
+from swarm.storage.residual import ReadAt, Residual, read_left_over, residual_store
 from swarm.vector.fragments import Fragments
 from swarm.vector.grid import Grid
 from swarm.vector.halved import HalvedVector

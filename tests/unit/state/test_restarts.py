@@ -6,15 +6,16 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from swarm.chain.electorate import Electorate
+from swarm.chain.position import ChainPosition, kept_mark
+from swarm.chain.records import Record
+from swarm.chain.run import Run
 from swarm.charter.manifest import Admission, Quorum
 from swarm.charter.restart import Restart, SignedRestart, encode, sign_restart
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from swarm.state.chain import Chain, Mark, kept_mark
-from swarm.state.electorate import Electorate
-from swarm.state.memory_store import MemoryStore
-from swarm.state.records import Record
-from swarm.state.run import Run
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.stored_chain import StoredChain
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.state.samples import MadeRound, make_chain, make_round, small_charter
 
@@ -24,7 +25,7 @@ CREW = (peer_identity(1), peer_identity(5))
 """A peer of the old electorate, and one outside it."""
 
 
-def document(mark: Mark, *, term: int = 1, record: bytes | None = None, run: Run = RUN) -> bytes:
+def document(mark: ChainPosition, *, term: int = 1, record: bytes | None = None, run: Run = RUN) -> bytes:
     payload = Restart(
         run_id=run.id,
         term=term,
@@ -54,7 +55,7 @@ INSTEAD = after_restart(CHAIN[0])
 
 def test_a_record_carries_its_restart_and_needs_it() -> None:
     decided = MARK.verify(RUN, carrying(NEXT, document(MARK)))
-    after = Mark.after(RUN, decided)
+    after = ChainPosition.after(RUN, decided)
     assert (after.electorate.term, after.electorate.peers) == (1, {one.peer_id for one in CREW})
     assert after.electorate.restarts == () and after.electorate.replaced is None
     for documents in ((), (document(MARK, term=2),), (document(CHAIN[0].after.mark),)):
@@ -85,13 +86,13 @@ def test_terms_only_rise_and_each_has_one_restart() -> None:
 def test_a_witness_follows_founders_back_and_keeps_the_chain_on_disk() -> None:
     async def main() -> None:
         store = MemoryStore()
-        chain = Chain(RUN, store)
+        chain = StoredChain(RUN, store)
         for made in CHAIN:
             await chain.advance(made.record)
         first = CHAIN[0].after.mark
-        back_to: list[Mark] = []
+        back_to: list[ChainPosition] = []
 
-        async def going_back(mark: Mark) -> None:
+        async def going_back(mark: ChainPosition) -> None:
             assert store.load_record(2) is not None, "before anything is set aside"
             back_to.append(mark)
 
@@ -101,10 +102,10 @@ def test_a_witness_follows_founders_back_and_keeps_the_chain_on_disk() -> None:
         await chain.restart((document(first),), going_back)  # known already
         assert back_to == [first.restarted(RUN, (document(first),))]
         with pytest.raises(ProtocolError, match="a second restart of term 1"):
-            await chain.restart((document(Mark.genesis(RUN)),), going_back)
-        assert Chain(RUN, store).mark == chain.mark, "also after a crash"
+            await chain.restart((document(ChainPosition.genesis(RUN)),), going_back)
+        assert StoredChain(RUN, store).mark == chain.mark, "also after a crash"
         await chain.advance(INSTEAD.record)
-        assert chain.mark.round == 2 and Chain(RUN, store).mark == chain.mark
+        assert chain.mark.round == 2 and StoredChain(RUN, store).mark == chain.mark
         assert kept_mark(RUN, store.load_record, 2) == chain.mark
         assert kept_mark(RUN, store.load_record, 3) is None
 

@@ -6,13 +6,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from swarm.chain.records import Record
+from swarm.chain.run import Run
 from swarm.net import wire
-from swarm.state.head import Head
-from swarm.state.memory_store import MemoryStore
-from swarm.state.records import Record
-from swarm.state.resume import leaves_of_zero, resume
-from swarm.state.run import Run
-from swarm.state.store import DiskStore, Store
+from swarm.storage.head import Head
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.resume import leaves_of_zero, resume
+from swarm.storage.store import DiskStore, Store
 from swarm.vector.digest import root_of_state
 from tests.simulation import base_zero, make_charter
 from tests.unit.state.samples import ELEMENTS, keep, make_chain, small_charter

@@ -7,14 +7,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from swarm.chain.roster import Roster, read_join, read_roster, result_digest
+from swarm.chain.run import Run
+from swarm.chain.seat import MAX_BPS, Seat
 from swarm.charter.passport import encode as encode_passport
 from swarm.charter.passport import issue
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.state.roster import Roster, read_join, read_roster, result_digest
-from swarm.state.run import Run
-from swarm.state.seat import MAX_BPS, Seat
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 from tests.unit.state.samples import (
     STRANGER,

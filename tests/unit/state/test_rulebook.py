@@ -1,10 +1,10 @@
 """The rules in force at one peer: one answer, which changes when a round says so, not when a document arrives."""
 
+from swarm.chain.run import Run
 from swarm.charter.epochs import plus
-from swarm.state.memory_store import MemoryStore
-from swarm.state.rulebook import Rulebook
-from swarm.state.run import Run
-from swarm.state.shelf import Shelf
+from swarm.storage.documents import DocumentStore
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.rulebook import Rulebook
 from tests.governing import amendment
 from tests.simulation import MEMBER_KEYS
 from tests.unit.state.samples import small_charter
@@ -15,7 +15,7 @@ AMENDED = RUN.under(plus(RUN.rules, AMENDMENT))
 
 
 def test_documents_count_when_a_round_adopts_them_and_from_their_round_on() -> None:
-    shelf = Shelf(MemoryStore(), lambda event: None)
+    shelf = DocumentStore(MemoryStore(), lambda event: None)
     rulebook = Rulebook(RUN, shelf)
     assert not rulebook.adopt(RUN.rules, 4)
     assert shelf.take(RUN.rules, (AMENDMENT,)) == [AMENDMENT]
@@ -27,7 +27,7 @@ def test_documents_count_when_a_round_adopts_them_and_from_their_round_on() -> N
 
 
 def test_before_there_is_a_head_all_that_is_at_hand_counts() -> None:
-    shelf = Shelf(MemoryStore(), lambda event: None)
+    shelf = DocumentStore(MemoryStore(), lambda event: None)
     rulebook = Rulebook(RUN, shelf)
     assert rulebook.run is RUN
     shelf.take(RUN.rules, (AMENDMENT,))

@@ -5,20 +5,20 @@ import asyncio
 import msgspec
 import pytest
 
+from swarm.chain.position import kept_mark, last_mark
+from swarm.chain.records import Record, value_digest
+from swarm.chain.roster import read_roster
+from swarm.chain.run import Run
 from swarm.charter import epochs
 from swarm.errors import ProtocolError, RulesApartError
 from swarm.net import wire
 from swarm.sovereignty.gate import Denied, Gate
 from swarm.sovereignty.labels import Label
-from swarm.state.archive import Archive
-from swarm.state.chain import kept_mark, last_mark
-from swarm.state.head import Head
-from swarm.state.memory_store import MemoryStore
-from swarm.state.records import Record, value_digest
-from swarm.state.roster import read_roster
-from swarm.state.run import Run
-from swarm.state.shelf import Shelf
-from swarm.state.store import DiskStore
+from swarm.storage.archive import Archive
+from swarm.storage.documents import DocumentStore
+from swarm.storage.head import Head
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.store import DiskStore
 from tests.governing import amendment, revocation
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.state.samples import (
@@ -142,13 +142,13 @@ def test_what_lies_in_the_governance_folder_is_taken_and_stays(tmp_path) -> None
     document = amendment(RUN.rules, MEMBERS)
     (tmp_path / "governance" / "from a member.json").write_bytes(document)
     (tmp_path / "governance" / "holiday.txt").write_bytes(b"not a document")
-    shelf = Shelf(store, seen.append)
+    shelf = DocumentStore(store, seen.append)
     for _ in range(2):
         taken = shelf.look(RUN.rules)
         asyncio.run(shelf.save(taken))
     assert shelf.held == (document,)
     assert sorted(type(event).__name__ for event in seen) == ["DocumentRefused", "DocumentTaken"], "each is said once"
-    later = Shelf(DiskStore(tmp_path), seen.append)
+    later = DocumentStore(DiskStore(tmp_path), seen.append)
     later.look(RUN.rules)
     assert later.held == (document,)
 

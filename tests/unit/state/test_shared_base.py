@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from swarm.state.shared_base import EXPORT, exports, set_aside
-from swarm.state.trails import copies
+from swarm.storage.past_rounds import copies
+from swarm.storage.shared_base import EXPORT, exports, set_aside
 
 
 def test_an_older_one_keeps_its_files(tmp_path: Path) -> None:

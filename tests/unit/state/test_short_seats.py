@@ -8,21 +8,21 @@ from dataclasses import replace
 import msgspec
 import pytest
 
+from swarm.chain.certificates import check_batch
+from swarm.chain.committee import service_after
+from swarm.chain.position import ChainPosition
+from swarm.chain.records import Record, Value, packed, value_digest
+from swarm.chain.roster import read_join, read_roster
+from swarm.chain.run import Run
+from swarm.chain.seating import roster_for
+from swarm.chain.short_seats import SEAT_BYTES, has_short_seats, pack, says_the_same, unpack
 from swarm.charter import passport as passports
 from swarm.charter.epochs import followed
 from swarm.charter.manifest import Admission, Quorum
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.sovereignty.privacy import Spent
-from swarm.state.certificates import check_batch
-from swarm.state.chain import Mark
-from swarm.state.committee import service_after
-from swarm.state.records import Record, Value, packed, value_digest
-from swarm.state.roster import read_join, read_roster
-from swarm.state.run import Run
-from swarm.state.seating import roster_for
-from swarm.state.short_seats import SEAT_BYTES, has_short_seats, pack, says_the_same, unpack
-from swarm.state.tokens import TokensOnRecord
+from swarm.storage.tokens import TokensOnRecord
 from tests.governing import revocation
 from tests.long import LONG
 from tests.simulation import CREATED_S, MEMBER_KEYS, REGIONS, clocked, make_charter, peer_identity
@@ -35,8 +35,8 @@ SPENT = Spent("sequence", 1.0, 1e-6, 1.0, 1.0, 3, "made up")
 class Table:
     """The joins of the round after `mark`. Peer 0 is the member's; four of five volunteers are behind NAT."""
 
-    def __init__(self, peers: int, mark: Mark | None = None, run: Run = RUN) -> None:
-        self.run, self.mark = run, mark or Mark.genesis(run)
+    def __init__(self, peers: int, mark: ChainPosition | None = None, run: Run = RUN) -> None:
+        self.run, self.mark = run, mark or ChainPosition.genesis(run)
         self.keys = {peer_identity(number).peer_id: peer_identity(number) for number in range(peers)}
         self.ballot = self.mark.electorate.ballot(run.id, self.mark.round + 1, 1)
         self.joins = [self.join(number) for number in range(peers)]
@@ -96,8 +96,8 @@ class Table:
         quorum = voters.first_quorum(sorted(voters.peers))
         return wire.encode(Record(data, tuple(wire.seal(self.keys[peer], vote) for peer in quorum)))
 
-    def committed(self) -> Mark:
-        return Mark.after(self.run, self.mark.verify(self.run, self.record()))
+    def committed(self) -> ChainPosition:
+        return ChainPosition.after(self.run, self.mark.verify(self.run, self.record()))
 
 
 @pytest.mark.parametrize(("peers", "most_bytes"), [(50, 17_000), pytest.param(1000, 85_000, marks=LONG)])

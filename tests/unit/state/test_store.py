@@ -12,10 +12,10 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from swarm.chain.run import KEPT_ROUNDS
 from swarm.errors import StateError
-from swarm.state.memory_store import MemoryStore
-from swarm.state.run import KEPT_ROUNDS
-from swarm.state.store import KEPT_SNAPSHOTS, DiskStore, Store
+from swarm.storage.memory_store import MemoryStore
+from swarm.storage.store import KEPT_SNAPSHOTS, DiskStore, Store
 from tests.long import example_count
 
 VECTORS = (np.arange(10, dtype=np.float32), np.zeros(10, np.float32))
@@ -136,7 +136,7 @@ async def _done(work: Awaitable[None]) -> None:
 
 def test_a_device_without_space_is_a_state_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """/dev/full opens well and refuses every byte, as a full disk does."""
-    monkeypatch.setattr("swarm.state.disk._WRITES", iter([7]))
+    monkeypatch.setattr("swarm.storage.disk._WRITES", iter([7]))
     store = DiskStore(tmp_path)
     (tmp_path / "acceptor.7.new").symlink_to("/dev/full")
     with pytest.raises(StateError, match="No space left"):

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file, save_file
 
-from swarm.state.tensors import open_vectors, safetensors_parts
+from swarm.storage.tensors import open_vectors, safetensors_parts
 from swarm.vector.grid import Readable
 
 VECTORS = {"base": np.arange(1000, dtype=np.float32), "outer.0": np.linspace(-1, 1, 1000, dtype=np.float32)}

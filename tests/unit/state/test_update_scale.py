@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.home.charters import of_found
+from swarm.chain.run import Run
 from swarm.charter.manifest import Nesterov
-from swarm.state.run import Run
 
 CHARTER = of_found(10**9, 20.0)
 STEP = CHARTER.training.batch_size * CHARTER.training.sequence_length

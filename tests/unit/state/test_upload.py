@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.run import Run
 from swarm.charter.manifest import MEASURED_DEADLINES
 from swarm.clock import monotonic_s
-from swarm.state.run import Run
-from swarm.state.upload import SHARE, Upload, free_upload
+from swarm.sync.upload import SHARE, Upload, free_upload
 from tests.simulation import make_charter
 
 MB = 1_000_000

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from swarm.errors import StateError
-from swarm.node.spawn import make_shared_fd
+from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.grid import Grid, Vector
 from swarm.vector.slots import Backing

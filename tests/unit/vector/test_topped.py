@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as hnp
 
+from swarm.chain.run import quantised
 from swarm.errors import ProtocolError
-from swarm.state.run import quantised
 from swarm.vector import plain_few_bits
 from swarm.vector.codec import MAX_MAGNITUDE, Int2Block, Int3Block
 from swarm.vector.few_bits import FewBits, few_bits

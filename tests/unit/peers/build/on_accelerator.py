@@ -10,13 +10,13 @@ import numpy as np
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from peers.build.jobs import Done, TrainStage
-from peers.build.worker import load, run
 from peers.data.tokens import bits_per_byte_of_tokens, read_tokenizer
 from peers.models.loss import loss_for, loss_of_one
 from peers.models.model import build
 from peers.models.packing import within_documents
 from peers.privacy.gradients import PerSample
+from peers.tools.build.jobs import Done, TrainStage
+from peers.tools.build.worker import load, run
 from tests.unit.peers.models.architectures import CONFIGS, EOS
 from tests.unit.peers.models.operations import outcome
 

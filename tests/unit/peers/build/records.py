@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from peers.build.record import (
+from peers.tools.build.record import (
     Base,
     BuildRecord,
     Canaries,
@@ -19,8 +19,8 @@ from peers.build.record import (
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.uses import Privacy, Use
-from swarm.state.disk import replace_file
-from swarm.state.tensors import safetensors_parts
+from swarm.storage.disk import replace_file
+from swarm.storage.tensors import safetensors_parts
 
 
 def used(name: str, label: Label = Label.OPEN, **fields: object) -> DataUsed:

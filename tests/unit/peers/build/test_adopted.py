@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from peers.data.tokenizer import tokenizer_digest_of, tokenizer_files
-from peers.leaving.check import check_bundle
-from peers.leaving.contents import Piece
-from peers.leaving.write import Extras, write_bundle
-from peers.lineage.history import read_run
-from peers.lineage.mark import BASE_FOLDER
-from peers.lineage.subjects import STATEMENT_NAME
+from peers.tools.exit.check import check_bundle
+from peers.tools.exit.contents import Piece
+from peers.tools.exit.write import Extras, write_bundle
+from peers.tools.lineage.history import read_run
+from peers.tools.lineage.mark import BASE_FOLDER
+from peers.tools.lineage.subjects import STATEMENT_NAME
 from swarm.errors import LineageError
 from tests.unit.peers.build.ground import ROUNDS, Member, make_state
 from tests.unit.peers.leaving.test_bundle import tapestry
@@ -130,8 +130,8 @@ def put_in(monkeypatch: pytest.MonkeyPatch) -> Callable[[Sequence[Piece]], None]
     """Puts these pieces into bundles in place of the tokenizer, and no model."""
 
     def put(pieces: Sequence[Piece]) -> None:
-        monkeypatch.setattr("peers.leaving.write.tokenizer_pieces", lambda state, digest: list(pieces))
-        monkeypatch.setattr("peers.leaving.write.sign_state", lambda *_, folder, **__: folder.mkdir())
+        monkeypatch.setattr("peers.tools.exit.write.tokenizer_pieces", lambda state, digest: list(pieces))
+        monkeypatch.setattr("peers.tools.exit.write.sign_state", lambda *_, folder, **__: folder.mkdir())
 
     return put
 

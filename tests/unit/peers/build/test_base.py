@@ -9,8 +9,8 @@ import pytest
 from safetensors.numpy import load_file, save_file
 
 from peers.data.digests import refuse_pickles, require_digest, weights_digest
-from peers.lineage.base import verify_base, write_base
-from peers.lineage.weights import is_base
+from peers.tools.lineage.base import verify_base, write_base
+from peers.tools.lineage.weights import is_base
 from swarm.errors import LineageError, ModelError, StateError, UsageError
 from tests.unit.peers.build.ground import LONGEST, ROUNDS
 from tests.unit.peers.build.records import weights

@@ -9,16 +9,16 @@ from typing import Any, NoReturn
 import pytest
 from typer.testing import CliRunner
 
-from peers.build.decisions import policies_named
-from peers.build.jobs import TrainStage
-from peers.build.record import read_record, write_record
-from peers.build.sandboxed import BuildError
 from peers.cli.app import app
 from peers.machine.accelerator import Device, cpu
 from peers.machine.drivers import AcceleratorError
 from peers.machine.sandbox_level import Chosen
+from peers.tools.build.decisions import policies_named
+from peers.tools.build.jobs import TrainStage
+from peers.tools.build.record import read_record, write_record
+from peers.tools.build.sandboxed import BuildError
 from swarm.errors import StateError
-from swarm.state.policies import kept_policies, policy_path
+from swarm.storage.policies import kept_policies, policy_path
 from tests.unit.peers.build.ground import OTHER, OWN, Member
 from tests.unit.peers.build.records import record, stage, used, weights
 
@@ -200,7 +200,7 @@ def test_a_stage_gets_the_machines_accelerator_and_its_precision(
 
     monkeypatch.setattr("peers.machine.discovery.find", lambda *_: Device(kind, "a card", 2**33, precisions, count=2))
     monkeypatch.setattr("peers.machine.sandbox_level.choose_level", lambda _, ranks, *__, **___: Chosen(ranks=ranks))
-    monkeypatch.setattr("peers.build.stages.run_sandboxed", worker)
+    monkeypatch.setattr("peers.tools.build.stages.run_sandboxed", worker)
     assert "no such card" in tapestry("cpt", begun, "--data", OWN, "--sequence-length", "64", code=1)
     assert given == [wanted]
 

@@ -7,10 +7,10 @@ from pathlib import Path
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from peers.build.record import read_record
 from peers.data.digests import refuse_pickles, weights_digest
-from peers.lineage.dsse import read_envelope
-from peers.lineage.mark import DOMAIN_KEY, SOVEREIGN, is_sovereign
+from peers.tools.build.record import read_record
+from peers.tools.lineage.dsse import read_envelope
+from peers.tools.lineage.mark import DOMAIN_KEY, SOVEREIGN, is_sovereign
 from swarm.sandbox.levels import NONE
 from tests.long import LONG
 from tests.unit.peers.build.ground import OWN, Member, text

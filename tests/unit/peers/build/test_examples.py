@@ -9,11 +9,11 @@ import pyarrow.parquet
 import pytest
 from transformers import PreTrainedTokenizerFast
 
-from peers.build.examples import Example, Order, instructions, preferences
 from peers.data.byte_tokens import END, byte_tokenizer
 from peers.data.chat import Cause, ChatTemplate
 from peers.data.gather import DataFile
 from peers.privacy.extraction import Canary, new_canaries
+from peers.tools.build.examples import Example, Order, instructions, preferences
 from swarm.errors import DataError
 
 ANSWERS: list[Example] = [{"prompt": f"Question {n}?", "completion": f"Answer {n}."} for n in range(20)]

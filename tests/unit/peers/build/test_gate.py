@@ -5,8 +5,8 @@ import math
 import msgspec
 import pytest
 
-from peers.build.limits import judge, missing, retention
-from peers.build.record import Evaluation, Limits
+from peers.tools.build.limits import judge, missing, retention
+from peers.tools.build.record import Evaluation, Limits
 from tests.unit.peers.build.records import GOOD, exposed, score
 
 LANGUAGES, CANARIES = ("de", "fr"), 2

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
-from peers.build.folder import alone, make_folder
-from peers.build.place import CARD, mended_record, place_model, place_stage, with_stage
-from peers.build.plan import begin_or_resume, plan_behind, plan_of
-from peers.build.recipe import Asked
-from peers.build.record import BuildRecord, Canaries, Limits, Settings, read_record, write_record
 from peers.data.digests import weights_digest
+from peers.tools.build.folder import alone, make_folder
+from peers.tools.build.place import CARD, mended_record, place_model, place_stage, with_stage
+from peers.tools.build.plan import begin_or_resume, plan_behind, plan_of
+from peers.tools.build.recipe import Asked
+from peers.tools.build.record import BuildRecord, Canaries, Limits, Settings, read_record, write_record
 from swarm.errors import StateError, UsageError
 from tests.unit.peers.build.disk import Disk
 from tests.unit.peers.build.records import record, stage, used, weights

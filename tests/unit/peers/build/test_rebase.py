@@ -6,14 +6,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from peers.build.jobs import WEIGHTS_FOLDER, Done, Rebase
-from peers.build.rebase import rebase
-from peers.build.recipe import Asked
-from peers.build.record import Canaries, Evaluation, Limits, Result, Settings, Stage, read_record, write_record
-from peers.build.sandboxed import BuildError, Ended
-from peers.build.stages import run_stage
 from peers.data.digests import weights_digest
 from peers.privacy.extraction import new_canaries, write_canaries
+from peers.tools.build.jobs import WEIGHTS_FOLDER, Done, Rebase
+from peers.tools.build.rebase import rebase
+from peers.tools.build.recipe import Asked
+from peers.tools.build.record import Canaries, Evaluation, Limits, Result, Settings, Stage, read_record, write_record
+from peers.tools.build.sandboxed import BuildError, Ended
+from peers.tools.build.stages import run_stage
 from swarm.errors import PolicyError, UsageError
 from tests.unit.peers.build.ground import OWN, ROUNDS, Member, text
 from tests.unit.peers.build.records import GOOD, score, stage, used, weights
@@ -96,7 +96,7 @@ def moved(build: Path, state: Path, monkeypatch: pytest.MonkeyPatch, name: str, 
         weights(Path(job.out) / WEIGHTS_FOLDER, 5.0)
         return Ended(Done(evaluation=found), "none")
 
-    monkeypatch.setattr("peers.build.rebase.run_sandboxed", ended)
+    monkeypatch.setattr("peers.tools.build.rebase.run_sandboxed", ended)
     rebase(build, state, None, out, lambda _: None)
     return out
 

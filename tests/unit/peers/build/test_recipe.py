@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from peers.build.recipe import Asked, read_recipe
-from peers.build.record import Canaries, Limits, Settings
+from peers.tools.build.recipe import Asked, read_recipe
+from peers.tools.build.record import Canaries, Limits, Settings
 from swarm.errors import DataError, UsageError
 
 WHOLE = """version = 1

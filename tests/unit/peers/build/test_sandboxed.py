@@ -7,10 +7,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from peers.build import sandboxed
-from peers.build.jobs import STOP, Confined, Doing, Done, FromWorker, Score, Scoring, Step, Stopped
-from peers.build.sandboxed import BuildError, follow, run_sandboxed, work_folder
 from peers.machine.sandbox_level import Chosen
+from peers.tools.build import sandboxed
+from peers.tools.build.jobs import STOP, Confined, Doing, Done, FromWorker, Score, Scoring, Step, Stopped
+from peers.tools.build.sandboxed import BuildError, follow, run_sandboxed, work_folder
 from swarm.errors import StateError
 from tests.unit.peers.build.records import GOOD
 

@@ -10,9 +10,9 @@ from safetensors import safe_open
 from safetensors.torch import save_file
 from typer.testing import CliRunner
 
-from peers.build.record import write_record
 from peers.cli.app import app
-from peers.lineage.mark import DOMAIN_KEY, RECORD_NAME, SOVEREIGN, is_sovereign, mark_weights
+from peers.tools.build.record import write_record
+from peers.tools.lineage.mark import DOMAIN_KEY, RECORD_NAME, SOVEREIGN, is_sovereign, mark_weights
 from swarm.errors import ModelError, UnlabelledDataError
 from swarm.sovereignty.labelling import label_folder
 from swarm.sovereignty.policy import read_policy

@@ -5,8 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from peers.build.record import BuildRecord
-from peers.build.sources import (
+from peers.data.fingerprint import data_used
+from peers.tools.build.record import BuildRecord
+from peers.tools.build.sources import (
     Ground,
     decide,
     held_out_files,
@@ -16,7 +17,6 @@ from peers.build.sources import (
     require_allowed,
     training_files,
 )
-from peers.data.fingerprint import data_used
 from swarm.errors import DataError, PolicyError, UnlabelledDataError
 from swarm.sovereignty.reasons import Reason
 from tests.unit.peers.build.ground import OTHER, OWN, Member, text

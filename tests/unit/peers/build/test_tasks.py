@@ -7,11 +7,11 @@ import msgspec
 import pytest
 from typer.testing import CliRunner
 
-from peers.build.card import model_card
-from peers.build.limits import judge
-from peers.build.recipe import read_recipe
-from peers.build.record import Evaluation, Limits, TaskLimits, TaskScore, read_record
 from peers.cli.app import app
+from peers.tools.build.card import model_card
+from peers.tools.build.limits import judge
+from peers.tools.build.recipe import read_recipe
+from peers.tools.build.record import Evaluation, Limits, TaskLimits, TaskScore, read_record
 from swarm.errors import DataError
 from swarm.sandbox.levels import NONE
 from tests.long import LAB

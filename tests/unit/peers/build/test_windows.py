@@ -5,8 +5,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from peers.build.windows import Windows, places
 from peers.privacy.extraction import new_canaries
+from peers.tools.build.windows import Windows, places
 from swarm.errors import DataError
 
 LENGTH = 64

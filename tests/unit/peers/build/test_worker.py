@@ -13,8 +13,10 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoTokenizer, TrainingArguments
 
-from peers.build import checkpoints
-from peers.build.jobs import (
+from peers.data.digests import refuse_pickles, weights_digest
+from peers.privacy.extraction import Canary
+from peers.tools.build import checkpoints
+from peers.tools.build.jobs import (
     ADAPTER_FOLDER,
     CHECKPOINTS_FOLDER,
     DataFile,
@@ -27,14 +29,12 @@ from peers.build.jobs import (
     Stopped,
     TrainStage,
 )
-from peers.build.record import Settings
-from peers.build.sandboxed import run_sandboxed, work_folder
-from peers.build.training import on_one_device
-from peers.build.worker import load, run
-from peers.data.digests import refuse_pickles, weights_digest
-from peers.lineage.base import verify_base, write_base
-from peers.lineage.mark import is_sovereign
-from peers.privacy.extraction import Canary
+from peers.tools.build.record import Settings
+from peers.tools.build.sandboxed import run_sandboxed, work_folder
+from peers.tools.build.training import on_one_device
+from peers.tools.build.worker import load, run
+from peers.tools.lineage.base import verify_base, write_base
+from peers.tools.lineage.mark import is_sovereign
 from swarm.errors import DataError, ModelError
 from swarm.sandbox.levels import NONE
 from tests.long import LAB, LONG, long_after

@@ -8,12 +8,12 @@ import pytest
 from typer.testing import CliRunner
 
 from peers.cli.app import app
+from swarm.chain.position import ChainPosition
+from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.charter.signing import SignedCharter, sign_charter
-from swarm.state.chain import Mark
-from swarm.state.run import Run
-from swarm.state.store import DiskStore
+from swarm.storage.store import DiskStore
 from tests.governing import amendment, changed
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.state.samples import MadeRound, make_chain, make_round, small_charter, zero_head
@@ -56,7 +56,7 @@ def test_from_a_state_folder_to_a_document_that_peers_take(place: Path) -> None:
     assert "has 0" in tapestry("verify", out, *charter, code=1)
     assert "1 valid" in tapestry("sign", out, *charter, "--identity", place / "founder.key")
     assert json.loads(tapestry("verify", out, *charter, "--json"))["peers"] == list(SURVIVORS[1::2])
-    mark: Mark = CHAIN[-1].after.mark
+    mark: ChainPosition = CHAIN[-1].after.mark
     assert mark.restarted(RUN, (out.read_bytes(),)).electorate.voices.all == 2
 
 

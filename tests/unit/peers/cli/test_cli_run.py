@@ -10,12 +10,12 @@ import pytest
 
 from peers.cli.run.set_ import Wanted, amended
 from peers.training.learning_rate import LEAST, set_rate
+from swarm.chain.run import Run
 from swarm.charter import epochs, proposal
 from swarm.charter.epochs import Rules
 from swarm.net.invite import Invite, encode
-from swarm.node.charters import governed
-from swarm.state.memory_store import MemoryStore
-from swarm.state.run import Run
+from swarm.node.discovery.charters import governed
+from swarm.storage.memory_store import MemoryStore
 from tests.governing import amendment, changed
 from tests.processes.processes import in_process
 from tests.simulation import MEMBER_KEYS, clocked, make_charter

@@ -8,7 +8,7 @@ import pytest
 
 from peers.cli.pasted import with_whole_invites
 from peers.running.options import Options
-from peers.watch.source import Source
+from peers.tools.watch.source import Source
 from swarm.diloco import library
 from swarm.errors import UsageError
 from swarm.net.addresses import parse_listen_address

@@ -32,8 +32,8 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.machine.fit._of_memory": ("found",),
     "peers.machine.fit.Comparison": ("found",),
     "peers.models.adapter.targets_in": ("join", "peer"),  # they take the layers from the charter
-    "peers.page.markup._join": ("page",),  # the page explains its line of `tapestry join`
-    "peers.leaving.guide.guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
+    "peers.tools.page.markup._join": ("page",),  # the page explains its line of `tapestry join`
+    "peers.tools.exit.guide.guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
     # `bench device` reports on that option of a peer, and the others never ask for 8 bits.
     "peers.training.inner_optimizer._adamw_of_8_bits": (
         "demo",
@@ -53,17 +53,17 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         *_AMENDING,
         *_READERS,
     ),
-    "swarm.observer.taking_home.TakingHome": ("page", "run recover", *_AMENDING),  # they take no model
+    "swarm.observer.model_download.ModelDownload": ("page", "run recover", *_AMENDING),  # they take no model
     "swarm.observer.recovery.Recovery": ("run set", "run finish", "run sign"),  # they replace voters that answer
     "swarm.observer.rollback.Rollback": ("run sign",),  # it only delivers
     # At a run's end they print these errors as those of a `tapestry export` line, and write no GGUF.
-    "peers.export.write.Export": _PEERS,
-    "peers.export.gguf_file._generation_settings": _PEERS,
-    "peers.export.gguf_model.not_written": _PEERS,
-    "swarm.node.chains.Chains": ("bench home",),  # it prints no notes of its peers
+    "peers.tools.export.write.Export": _PEERS,
+    "peers.tools.export.gguf_file._generation_settings": _PEERS,
+    "peers.tools.export.gguf_model.not_written": _PEERS,
+    "swarm.node.chain_switch.ChainSwitch": ("bench home",),  # it prints no notes of its peers
     "peers.running.state_folders.lock": _READERS,  # they lock only a folder that nobody holds
-    "swarm.node.paths.default_state": _READERS,  # they catch the error
-    "swarm.node.state_lock.StateLock": (
+    "swarm.node.lifecycle.paths.default_state": _READERS,  # they catch the error
+    "swarm.node.lifecycle.state_lock.StateLock": (
         *_READERS,
         "run recover",
         "run rollback",
@@ -75,8 +75,8 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.running.messages.sentences": ("bootstrap",),
     "swarm.corpora.supply.Supply": ("bootstrap",),
     "swarm.node.auxiliary.require_clock": ("bootstrap",),
-    "swarm.node.papers.Papers": ("bootstrap",),
-    "swarm.node.papers._only_jurisdiction": ("bootstrap",),
+    "swarm.node.lifecycle.credentials.Papers": ("bootstrap",),
+    "swarm.node.lifecycle.credentials._only_jurisdiction": ("bootstrap",),
     "swarm.node.provided.labelled": ("bootstrap",),
 }
 """Definitions whose advice these commands reach by name, but never print."""
@@ -142,7 +142,7 @@ def test_the_options_of_the_released_join_would_fail() -> None:
     released = {"--data", "--state", "--max-rounds", "--yes", "--jurisdiction", "--upload-limit", "--hours", "--json"}
     found = {(place.rpartition(".")[0], each) for place, text in messages("join") for each in missing(text, released)}
     assert {("peers.machine.fit", each) for each in ("--device", "--anyway", "--checkpoints")} <= found
-    assert ("swarm.node.papers", "--passport") in found, "the node process"
+    assert ("swarm.node.lifecycle.credentials", "--passport") in found, "the node process"
     assert ("peers.training.trainer", "--inner-state") in found, "the trainer process"
 
 

@@ -12,7 +12,7 @@ from swarm.charter.manifest import Corpus, Training
 from swarm.corpora import desk
 from swarm.corpora.desk import Offered
 from swarm.errors import DataError
-from swarm.node.link import TrainerEnd
+from swarm.node.training.link import TrainerEnd
 from tests.unit.peers.data.test_shards_provided import turn
 
 TRAINING = Training(batch_size=4, sequence_length=16)

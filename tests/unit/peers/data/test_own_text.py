@@ -21,8 +21,8 @@ from peers.data.shards.manifest import read_manifest
 from peers.data.shards.vocabulary import read_vocabulary
 from peers.models.packing import PackedText
 from swarm.errors import DataError
-from swarm.node import sandbox
-from swarm.node.config import NodeConfig
+from swarm.node.lifecycle import sandbox
+from swarm.node.lifecycle.config import NodeConfig
 from swarm.sandbox import landlock
 from swarm.sovereignty.labels import Label
 from tests.unit.peers.data.packing import given_tokenizer, pack

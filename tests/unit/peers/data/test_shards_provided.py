@@ -13,7 +13,7 @@ from swarm.charter.manifest import Training
 from swarm.corpora import desk
 from swarm.corpora.desk import Offered, Turn
 from swarm.errors import DataError, NetworkError
-from swarm.node.link import TrainerEnd
+from swarm.node.training.link import TrainerEnd
 
 TRAINING = Training(batch_size=1, sequence_length=16)
 TOKENS = 200

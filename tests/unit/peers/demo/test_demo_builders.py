@@ -8,7 +8,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from peers.build.record import (
+from peers.demo import builders
+from peers.demo.builders import Builder, make_models, require_libraries
+from peers.tools.build.record import (
     Base,
     BuildRecord,
     Canaries,
@@ -20,8 +22,6 @@ from peers.build.record import (
     Settings,
     Stage,
 )
-from peers.demo import builders
-from peers.demo.builders import Builder, make_models, require_libraries
 from swarm.errors import TapestryError, UsageError
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label

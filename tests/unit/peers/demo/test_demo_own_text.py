@@ -5,10 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from peers.build.examples import read_preferences
-from peers.build.recipe import read_recipe
-from peers.build.record import Base, BuildRecord
-from peers.build.sources import decide, held_out_files, own_languages, read_ground
 from peers.data.chat import conversations
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile
@@ -17,6 +13,10 @@ from peers.demo.own_recipe import recipe
 from peers.demo.own_text import PROMPT_BYTES, beginning, instructions_of, name_of, preferences_of, scored_text
 from peers.demo.settings import Settings
 from peers.demo.terms import HELD_OUT_BYTES, PLAIN
+from peers.tools.build.examples import read_preferences
+from peers.tools.build.recipe import read_recipe
+from peers.tools.build.record import Base, BuildRecord
+from peers.tools.build.sources import decide, held_out_files, own_languages, read_ground
 from swarm.errors import PolicyError
 from swarm.sovereignty.labelling import files_for, label_folder
 from swarm.sovereignty.labels import Label

@@ -14,10 +14,10 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from peers.models import hub, locate
+from swarm.chain.run import Run
 from swarm.errors import ModelError
-from swarm.state.checkpoints import Checkpoints
-from swarm.state.run import Run
-from swarm.state.store import DiskStore
+from swarm.storage.checkpoints import Checkpoints
+from swarm.storage.store import DiskStore
 from tests.simulation import make_charter
 from tests.unit.peers.build.ground import OTHER, Member
 from tests.unit.peers.export.ground import ORIGIN, told

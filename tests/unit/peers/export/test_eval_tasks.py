@@ -190,7 +190,7 @@ def test_the_harness_s_names_are_known_and_need_the_hub(
 ) -> None:
     import lm_eval.tasks
 
-    from peers.harness import loading
+    from peers.tools.eval_tasks import loading
 
     part = Path(lm_eval.tasks.__file__).with_name(folder) if folder else None  # the whole list takes ten seconds
     monkeypatch.setattr(
@@ -201,7 +201,7 @@ def test_the_harness_s_names_are_known_and_need_the_hub(
 
 
 def test_a_named_group_is_scored_with_its_tasks(of_bytes: Path, exam: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    from peers.harness import loading
+    from peers.tools.eval_tasks import loading
 
     described(exam, f"dataset_kwargs: {{data_files: {{test: {exam}}}}}\n")
     exam.with_name("all.yaml").write_text("group: all\ntask: [quiz]\naggregate_metric_list: [{metric: acc}]\n")

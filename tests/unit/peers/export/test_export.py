@@ -19,19 +19,19 @@ from huggingface_hub.repocard import metadata_load
 from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from peers.build.begin import put_base
-from peers.build.card import model_card as build_card
 from peers.cli.long_work import ended_by_signals
-from peers.export.source import run_until_signal
-from peers.lineage import base, replay
-from peers.lineage.base import verify_base
 from peers.machine import temporary
 from peers.models.card import model_card
 from peers.models.weights import flat, load_model
+from peers.tools.build.begin import put_base
+from peers.tools.build.card import model_card as build_card
+from peers.tools.export.source import run_until_signal
+from peers.tools.lineage import base, replay
+from peers.tools.lineage.base import verify_base
+from swarm.chain.position import ChainPosition
+from swarm.chain.run import Run
 from swarm.errors import StateError
-from swarm.node import cgroup
-from swarm.state.chain import Mark
-from swarm.state.run import Run
+from swarm.node.lifecycle import cgroup
 from swarm.vector.stored import StoredVector
 from tests.simulation import make_charter
 from tests.unit.peers.build.ground import ROUNDS
@@ -142,7 +142,7 @@ def test_a_disk_that_fills_leaves_nothing(room_bytes: int, adopted: Path, export
 
 
 def test_a_signal_leaves_nothing(adopted: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peers.export.write.sync_folder", lambda folder: signal.raise_signal(signal.SIGTERM))
+    monkeypatch.setattr("peers.tools.export.write.sync_folder", lambda folder: signal.raise_signal(signal.SIGTERM))
     assert "was not written" in tapestry("export", adopted, "--out", tmp_path / "m", code=1)
     assert not list(tmp_path.iterdir())
 
@@ -161,7 +161,7 @@ def test_strangers_text_stays_text(tmp_path: Path) -> None:
     text, charter = 'x"`\n---\ngated: true\n<script>\x1b[2J', make_charter(3)
     model = msgspec.structs.replace(charter.model, origin=text, licence=text)
     run = Run(msgspec.structs.replace(charter, model=model, run=msgspec.structs.replace(charter.run, name=text)))
-    card = model_card(run, Mark.genesis(run), "float32")
+    card = model_card(run, ChainPosition.genesis(run), "float32")
     (tmp_path / "README.md").write_text(card)
     assert set(metadata_load(tmp_path / "README.md") or ()) == {"license", "tags", "tapestry"}
     assert "script" not in "".join(card.split("`")[::2]) and "\x1b" not in card

@@ -17,8 +17,8 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 from typer.testing import CliRunner
 
 from peers.cli.app import app
-from peers.export.gguf_file import require_convertible, write_gguf
 from peers.models.locate import resolve
+from peers.tools.export.gguf_file import require_convertible, write_gguf
 from swarm.errors import ModelError
 from tests import llama_cpp
 from tests.long import LONG

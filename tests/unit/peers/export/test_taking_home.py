@@ -13,11 +13,11 @@ from swarm.charter.manifest import Charter, Quorum
 from swarm.errors import NetworkError
 from swarm.net import wire
 from swarm.net.calls import Caller
-from swarm.node.outside import strangers_door
-from swarm.observer.taking_home import Taken, TakingHome
+from swarm.node.discovery.client_network import strangers_door
+from swarm.observer.model_download import ModelDownload, Taken
 from swarm.sovereignty.ledger import Ledger
-from swarm.state.chain import encode_restarts
-from swarm.state.resume import resume
+from swarm.storage.resume import resume
+from swarm.storage.stored_chain import encode_restarts
 from tests.simulation import CREATED_S, MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
 
 VISITOR = peer_identity(50).peer_id
@@ -30,14 +30,14 @@ async def played(charter: Charter, rounds: int, until: int | None = None) -> Sim
     return sim
 
 
-def visitor(sim: Simulation) -> TakingHome:
+def visitor(sim: Simulation) -> ModelDownload:
     passport = passports.issue(MEMBER_KEYS[0], sim.charter, VISITOR, "DE", CREATED_S + 10**7, CREATED_S)
     door = strangers_door(sim.network.transport(VISITOR), Ledger(None, lambda: 0.0))
     caller = Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport)))
-    return TakingHome(sim.run_info, caller, lambda text: None)
+    return ModelDownload(sim.run_info, caller, lambda text: None)
 
 
-async def take(sim: Simulation, taking: TakingHome, wanted: int | None, announced: int = 0) -> Taken:
+async def take(sim: Simulation, taking: ModelDownload, wanted: int | None, announced: int = 0) -> Taken:
     await taking.look([peer.id for peer in sim.peers.values()], announced)
     return await taking.take(wanted)
 

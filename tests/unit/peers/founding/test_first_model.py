@@ -13,7 +13,7 @@ from peers.models import model
 from swarm.charter.countries import all_codes
 from swarm.charter.manifest import MEASURED_DEADLINES, Charter
 from swarm.charter.rules import UNNAMED_JURISDICTION, is_jurisdiction
-from swarm.state.placement import IN_MEMORY
+from swarm.storage.placement import IN_MEMORY
 from tests.unit.charter import samples
 
 

@@ -8,11 +8,11 @@ from peers.founding import summary
 from peers.founding.recipe import Chosen, step_seconds
 from peers.founding.settings import with_settings
 from peers.training.learning_rate import LEAST, share_by_tokens
+from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Genesis, Reduce
 from swarm.charter.rules import check_charter
 from swarm.diloco.token_count import TokenCount
-from swarm.state.run import Run
-from swarm.state.tokens import counted
+from swarm.storage.tokens import counted
 from tests.unit.charter import samples
 
 

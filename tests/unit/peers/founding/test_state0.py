@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from peers.models.model import initial_state, write_state0
+from swarm.chain.run import outer_rule
 from swarm.charter.manifest import AdamW, Nesterov, Outer, Reduce
 from swarm.errors import StateError
-from swarm.state.run import outer_rule
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from peers.leaving.write import Extras, write_bundle
+from peers.tools.exit.write import Extras, write_bundle
 from tests.unit.peers.lineage.folders import ME, make_state
 
 

@@ -21,15 +21,16 @@ from msgspec.structs import replace
 from typer.testing import CliRunner
 
 from peers.cli.app import app
-from peers.leaving import manifest as manifests
-from peers.leaving import tarball
-from peers.leaving.check import check_bundle
-from peers.leaving.contents import state_pieces
-from peers.leaving.write import Extras, write_bundle
-from peers.lineage.dsse import MAX_ENVELOPE_BYTES, seal, unseal
-from peers.lineage.sign import sign_state
-from peers.lineage.statement import Lineage
-from peers.lineage.verify import read_statement
+from peers.tools.exit import manifest as manifests
+from peers.tools.exit import tarball
+from peers.tools.exit.check import check_bundle
+from peers.tools.exit.contents import state_pieces
+from peers.tools.exit.write import Extras, write_bundle
+from peers.tools.lineage.dsse import MAX_ENVELOPE_BYTES, seal, unseal
+from peers.tools.lineage.sign import sign_state
+from peers.tools.lineage.statement import Lineage
+from peers.tools.lineage.verify import read_statement
+from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter import passport as passports
 from swarm.charter.documents import write_document
@@ -39,9 +40,8 @@ from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.heads import HEADS_NAME, OwnHeads
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.trained import read_sessions
-from swarm.state.resume import resume
-from swarm.state.run import Run
-from swarm.state.store import DiskStore
+from swarm.storage.resume import resume
+from swarm.storage.store import DiskStore
 from tests.long import LONG, example_count
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.peers.lineage.folders import ME, SECRET_NAME, write_policy
@@ -218,7 +218,7 @@ def test_who_ends_it_finds_nothing_half_written(
         signal.raise_signal(number)
 
     ME.save(tmp_path / "key")
-    monkeypatch.setattr("peers.leaving.write.check_bundle", end)
+    monkeypatch.setattr("peers.tools.exit.write.check_bundle", end)
     words = ("exit", left / "state", "--out", tmp_path / "out.tar", "--identity", tmp_path / "key")
     assert tapestry(*words, code=1) == "tapestry: interrupted\n"
     assert [path.name for path in tmp_path.iterdir()] == ["key"]
@@ -255,7 +255,7 @@ def test_it_says_what_it_does_and_does_it_once(left: Path, tmp_path: Path, monke
         raise LineageError("it does not hold")
 
     said.clear()
-    monkeypatch.setattr("peers.leaving.write.check_bundle", refuse)
+    monkeypatch.setattr("peers.tools.exit.write.check_bundle", refuse)
     with pytest.raises(LineageError, match="does not hold"):
         write_bundle(left / "state", tmp_path / "other.tar", ME, Extras(), at=0.0, say=said.append)
     assert said.count("copying the state folder") == 1

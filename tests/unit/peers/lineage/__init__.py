@@ -1,1 +1,1 @@
-"""Tests of `peers.lineage`: statements, their verification, and their exports."""
+"""Tests of `peers.tools.lineage`: statements, their verification, and their exports."""

@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.memory_network import run_virtual
+from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.charter.signing import SignedCharter, run_id, sign_charter
@@ -26,11 +27,10 @@ from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.signed import Receipt
 from swarm.sovereignty.uses import Privacy, Use
-from swarm.state.archive import Archive
-from swarm.state.disk import replace_file
-from swarm.state.policies import keep_policy
-from swarm.state.run import Run
-from swarm.state.tensors import safetensors_parts
+from swarm.storage.archive import Archive
+from swarm.storage.disk import replace_file
+from swarm.storage.policies import keep_policy
+from swarm.storage.tensors import safetensors_parts
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter, peer_identity
 
 SECRET_NAME = "letters of the cabinet"

@@ -8,10 +8,10 @@ import pytest
 from typer.testing import CliRunner
 
 from peers.cli.app import app
-from swarm.node.config import NodeConfig
-from swarm.node.session import open_store
-from swarm.state.run import KEPT_ROUNDS
-from swarm.state.store import DiskStore, result_rounds
+from swarm.chain.run import KEPT_ROUNDS
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.session import open_store
+from swarm.storage.store import DiskStore, result_rounds
 from tests.simulated.acceptance.papers import table, write_data
 
 NOBODY = "/ip4/127.0.0.1/tcp/9/p2p/12D3KooWQ45M7d5X8ykr7wXdnTh1cnKZt9fQPA6kw3dknnoD2Rep"

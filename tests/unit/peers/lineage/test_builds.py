@@ -9,8 +9,9 @@ import msgspec
 import numpy as np
 import pytest
 
-from peers.build.decisions import note
-from peers.build.record import (
+from peers.data.digests import weights_digest
+from peers.tools.build.decisions import note
+from peers.tools.build.record import (
     Base,
     BuildRecord,
     Canaries,
@@ -26,12 +27,11 @@ from peers.build.record import (
     read_record,
     write_record,
 )
-from peers.data.digests import weights_digest
-from peers.leaving.write import Extras, write_bundle
-from peers.lineage import dsse
-from peers.lineage import statement as statements
-from peers.lineage.statement import STATE_DIGEST
-from peers.lineage.verify import verify
+from peers.tools.exit.write import Extras, write_bundle
+from peers.tools.lineage import dsse
+from peers.tools.lineage import statement as statements
+from peers.tools.lineage.statement import STATE_DIGEST
+from peers.tools.lineage.verify import verify
 from swarm.errors import LineageError
 from swarm.sovereignty.artefacts import Artefact, DataUsed, is_what_it_says
 from swarm.sovereignty.decisions import Decision
@@ -39,8 +39,8 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
-from swarm.state.disk import replace_file
-from swarm.state.tensors import safetensors_parts
+from swarm.storage.disk import replace_file
+from swarm.storage.tensors import safetensors_parts
 from tests.simulation import peer_identity
 from tests.unit.peers.lineage.folders import ME, POLICY, ROUNDS, write_policy
 from tests.unit.peers.lineage.test_verify import flip, rewritten, signed, tapestry, with_lineage

@@ -11,16 +11,16 @@ import msgspec
 import numpy as np
 import pytest
 
-from peers.leaving.write import Extras, write_bundle
-from peers.lineage import dsse
-from peers.lineage import statement as statements
-from peers.lineage.measured import ACCEPTING, CHANGE, REJECTING
-from peers.lineage.statement import Lineage, Measure
+from peers.tools.exit.write import Extras, write_bundle
+from peers.tools.lineage import dsse
+from peers.tools.lineage import statement as statements
+from peers.tools.lineage.measured import ACCEPTING, CHANGE, REJECTING
+from peers.tools.lineage.statement import Lineage, Measure
+from swarm.chain.position import last_mark
 from swarm.charter import restart as restarts
 from swarm.charter.manifest import QualityVotes
 from swarm.charter.restart import Restart, SignedRestart
 from swarm.charter.signing import run_id
-from swarm.state.chain import last_mark
 from tests.governing import amendment
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter, peer_identity
 from tests.unit.peers.lineage.folders import ME, Play, make_state

@@ -8,11 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from peers.data.formats.remarks import Remarks
-from peers.lineage.measured import held_out, held_out_text
 from peers.models.model import initial_state
+from peers.tools.lineage.measured import held_out, held_out_text
+from swarm.chain.run import Run
 from swarm.charter.manifest import Model, Nesterov, Reduce
 from swarm.errors import DataError, UsageError
-from swarm.state.run import Run
 from tests.processes.papers import MODEL
 from tests.simulation import make_charter
 from tests.unit.peers.data.test_packed_conversations import numbered, turns, write

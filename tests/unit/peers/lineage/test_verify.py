@@ -14,21 +14,21 @@ from typer.testing import CliRunner
 
 import swarm
 from peers.cli.app import app
-from peers.lineage import dsse
-from peers.lineage import statement as statements
-from peers.lineage.code import DISTRIBUTION
-from peers.lineage.code import code as code_of_this_program
-from peers.lineage.sources import MARK_ONLY
-from peers.lineage.statement import Parent, Stage, Statement
 from peers.privacy.account import ACCOUNT, Account
 from peers.privacy.accounting import accountant_name, epsilon_of
+from peers.tools.lineage import dsse
+from peers.tools.lineage import statement as statements
+from peers.tools.lineage.code import DISTRIBUTION
+from peers.tools.lineage.code import code as code_of_this_program
+from peers.tools.lineage.sources import MARK_ONLY
+from peers.tools.lineage.statement import Parent, Stage, Statement
 from swarm.errors import LineageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import pre_authentication
-from swarm.node.spending import MARK, SpentMark
+from swarm.node.training.spending import MARK, SpentMark
 from swarm.sovereignty.labels import Label
-from swarm.state.disk import replace_file
-from swarm.state.tensors import safetensors_parts
+from swarm.storage.disk import replace_file
+from swarm.storage.tensors import safetensors_parts
 from tests.simulation import ELEMENTS, base_zero
 from tests.unit.peers.lineage.folders import ME, ROUNDS, SECRET_NAME, make_state
 
@@ -253,7 +253,7 @@ def test_privacy_spent_is_the_accounts_where_the_mark_says_less(
     def no_opacus(charges: object, delta: float) -> float:
         raise ModuleNotFoundError("opacus")
 
-    monkeypatch.setattr("peers.lineage.sources.epsilon_of", no_opacus)
+    monkeypatch.setattr("peers.tools.lineage.sources.epsilon_of", no_opacus)
     spent = statements.decode(dsse.read_envelope(signed(state, key))[1], "here").predicate.privacy
     assert spent is not None and (spent.epsilon, spent.steps, spent.accountant) == (0.001, 3, MARK_ONLY)
 

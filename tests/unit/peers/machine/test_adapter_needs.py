@@ -7,8 +7,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from peers.doctor.needs import needs as doctor_needs
-from peers.doctor.needs import planned_here
 from peers.founding import machines
 from peers.machine.accelerator import Form
 from peers.machine.adapter_memory import frozen_bytes
@@ -17,6 +15,8 @@ from peers.machine.needs import Choices, Holding, holding_of, is_cut, needs_of
 from peers.machine.resources import Room
 from peers.machine.step_memory import shape_of
 from peers.models.frozen import adapted
+from peers.tools.doctor.needs import needs as doctor_needs
+from peers.tools.doctor.needs import planned_here
 from swarm.charter import files
 from swarm.charter.manifest import Adapter, Charter
 from swarm.errors import DeviceError

@@ -4,9 +4,9 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.home import charters
-from peers.doctor.days import USUAL_OTHERS, days
 from peers.machine.daily import Company, Place
 from peers.machine.needs import Choices
+from peers.tools.doctor.days import USUAL_OTHERS, days
 from tests.lab.disk.steady import TOLERANCE, ratios, usual
 from tests.long import LAB, LONG
 

@@ -8,17 +8,17 @@ from multiaddr import Multiaddr
 
 from benchmarks.machine import available_memory_bytes
 from benchmarks.memory_network import MemoryNetwork, run_virtual
-from peers.doctor import answers, machine, sandbox
-from peers.doctor.charters import charter_of
-from peers.doctor.finding import Finding, Verdict
-from peers.doctor.ports import ports
+from peers.tools.doctor import answers, machine, sandbox
+from peers.tools.doctor.charters import charter_of
+from peers.tools.doctor.finding import Finding, Verdict
+from peers.tools.doctor.ports import ports
 from swarm import events
+from swarm.chain.run import Run
 from swarm.errors import UsageError
 from swarm.net import wire
-from swarm.node import cgroup
-from swarm.node.paths import default_state
+from swarm.node.lifecycle import cgroup
+from swarm.node.lifecycle.paths import default_state
 from swarm.sandbox import levels
-from swarm.state.run import Run
 from tests.governing import amendment, changed
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 from tests.unit.node.doors import Door, caller

@@ -9,13 +9,13 @@ import pytest
 from typer.testing import CliRunner
 
 from peers.cli.app import app
-from peers.doctor.finding import Verdict
-from peers.doctor.needs import as_typed, planned_here
-from peers.doctor.needs import needs as doctor_needs
 from peers.machine.accelerator import cpu
 from peers.machine.fit import Fit, Planned, check_fit, compare
 from peers.machine.needs import Choices, is_cut, needs_of, part_bytes
 from peers.machine.resources import Room, room_here
+from peers.tools.doctor.finding import Verdict
+from peers.tools.doctor.needs import as_typed, planned_here
+from peers.tools.doctor.needs import needs as doctor_needs
 from swarm.charter import files
 from swarm.charter.manifest import (
     MEASURED_DEADLINES,

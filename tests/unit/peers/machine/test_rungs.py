@@ -19,10 +19,10 @@ from peers.machine.resources import room_here
 from swarm import events
 from swarm.charter.manifest import Charter
 from swarm.errors import DeviceError, UsageError
-from swarm.node import cgroup, session
-from swarm.node.config import NodeConfig
-from swarm.node.memory import for_vectors
-from swarm.state.placement import IN_FILES, IN_MEMORY, PLACEMENTS
+from swarm.node.lifecycle import cgroup, session
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.training.memory import for_vectors
+from swarm.storage.placement import IN_FILES, IN_MEMORY, PLACEMENTS
 from tests.lab.sizes.cases import CASES, Case
 from tests.unit.peers.machine.test_needs import large, written
 

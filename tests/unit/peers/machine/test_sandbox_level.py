@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 
-from peers.doctor import sandbox as doctor
 from peers.machine.accelerator import cpu
 from peers.machine.sandbox_level import Allowed, choose_level
 from peers.machine.sandboxed import Came
+from peers.tools.doctor import sandbox as doctor
 from swarm.errors import PolicyError
 from swarm.sandbox import levels
 from swarm.sandbox.levels import CONFINED, FILTERED, NAMESPACES, NETWORK_NAMESPACE, NONE
@@ -22,7 +22,7 @@ from tests.long import LONG, long_after
 _CHOOSE = """
 import dataclasses, json
 from pathlib import Path
-from peers.doctor import sandbox
+from peers.tools.doctor import sandbox
 from peers.machine.sandbox_level import Allowed, choose_level
 from swarm.errors import TapestryError
 

@@ -14,13 +14,13 @@ from pathlib import Path
 import pytest
 import torch
 
-from peers.doctor import accelerator as doctor
-from peers.doctor.finding import Finding, Verdict
 from peers.machine import device, nvidia, torch_builds
 from peers.machine.accelerator import Device
 from peers.machine.discovery import find
 from peers.machine.drivers import AcceleratorError
 from peers.machine.sandboxed import Came
+from peers.tools.doctor import accelerator as doctor
+from peers.tools.doctor.finding import Finding, Verdict
 from swarm.errors import DeviceError
 from tests.long import LONG
 from tests.unit.peers.machine.test_accelerator import refused

@@ -18,14 +18,14 @@ from peers.models.model import build, load_vector
 from peers.models.packing import after_bos, within_documents
 from peers.models.reading import read_as
 from peers.models.weights import adopted_buffers
+from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.identity.key import Identity
-from swarm.node.config import NodeConfig
-from swarm.node.papers import adopt_state_zero
-from swarm.state.resume import read_state_zero
-from swarm.state.run import Run
-from swarm.state.store import DiskStore
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.credentials import adopt_state_zero
+from swarm.storage.resume import read_state_zero
+from swarm.storage.store import DiskStore
 from tests.unit.peers.leaving.test_bundle import tapestry
 from tests.unit.peers.models.architectures import BOS, CONFIGS, EOS, make_model
 

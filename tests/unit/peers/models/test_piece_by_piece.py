@@ -13,16 +13,16 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoConfig
 
-from peers.lineage.weights import is_base
 from peers.models import model, shards
 from peers.models.checkpoint import adopt
 from peers.models.model import build, initial_state
 from peers.models.outline import Outline, weightless
 from peers.models.state0_file import new_state0
 from peers.models.weights import flat, load_model, save_model
+from peers.tools.lineage.weights import is_base
 from swarm.charter.manifest import Model, Nesterov, Reduce
 from swarm.errors import ModelError, StateError
-from swarm.state.resume import read_state_zero
+from swarm.storage.resume import read_state_zero
 from swarm.vector.grid import Readable, Vector
 from tests.unit.peers.models.architectures import CONFIGS
 

@@ -1,1 +1,1 @@
-"""Tests of `peers/page`."""
+"""Tests of `peers/tools/page`."""

@@ -8,16 +8,16 @@ from typing import cast
 
 from msgspec.structs import replace
 
-from peers.page.figures import Figures, State, figures_of
-from peers.page.rounds import Records, Round, Share
-from peers.page.sums import Credit, Point, Rollback, Sums
+from peers.tools.page.figures import Figures, State, figures_of
+from peers.tools.page.rounds import Records, Round, Share
+from peers.tools.page.sums import Credit, Point, Rollback, Sums
+from swarm.chain.run import Run
 from swarm.charter.countries import all_codes
 from swarm.charter.manifest import RateDecay, RunTable
 from swarm.charter.restart import Restart
 from swarm.identity.peer_id import PeerId, peer_id_of
 from swarm.net import wire
 from swarm.net.invite import Invite, encode
-from swarm.state.run import Run
 from tests.simulation import CREATED_S, clocked, make_charter
 
 DAY_S = 86_400

@@ -9,7 +9,7 @@ from peers.cli.bootstrap_place import place_of
 from swarm.charter import files
 from swarm.charter.signing import SignedCharter, run_id, sign_charter
 from swarm.net.invite import Invite, encode
-from swarm.node.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME
+from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME
 from tests.processes.processes import done, in_process
 from tests.simulation import MEMBER_KEYS, clocked, make_charter
 from tests.unit.peers.page.made_up import peer_id

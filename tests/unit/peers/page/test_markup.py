@@ -9,10 +9,10 @@ from html.parser import HTMLParser
 import pytest
 from msgspec.structs import replace
 
-from peers.page.chart import chart
-from peers.page.figures import Loss
-from peers.page.markup import TOP_PEERS, files_of
-from peers.page.words import percent, short
+from peers.tools.page.chart import chart
+from peers.tools.page.figures import Loss
+from peers.tools.page.markup import TOP_PEERS, files_of
+from peers.tools.page.words import percent, short
 from tests.unit.peers.page.made_up import HOSTILE, figures, peer_id
 
 

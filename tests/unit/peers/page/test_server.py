@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
-from peers.page import server
-from peers.page.server import Server, open_port
+from peers.tools.page import server
+from peers.tools.page.server import Server, open_port
 from swarm.errors import NetworkError, UsageError
 
 FILES = {"index.html": b"<p>page", "credit.json": b"[1]" * 400_000}

@@ -17,13 +17,13 @@ from peers.privacy.gradients import PerSample
 from peers.privacy.keystream import Keystream
 from peers.training.inner_optimizer import inner_optimizer
 from peers.training.learning_rate import share_at
+from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.judge import Judge
-from swarm.state.run import Run
 from swarm.vector.flatten import gather
 from tests.lab.privacy.sums import SecureMeans
 from tests.long import LONG

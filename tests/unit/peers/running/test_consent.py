@@ -24,8 +24,8 @@ from swarm.charter import passport as passports
 from swarm.charter.manifest import Training
 from swarm.charter.needs import stated
 from swarm.clock import unix_s
-from swarm.node.scouting import Found
-from swarm.state.placement import IN_FILES, IN_MEMORY
+from swarm.node.lifecycle.preflight_process import Found
+from swarm.storage.placement import IN_FILES, IN_MEMORY
 from tests.simulated.acceptance.papers import table, write_data
 from tests.unit.charter import samples
 from tests.unit.peers.machine.test_needs import large, written

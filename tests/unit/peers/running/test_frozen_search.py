@@ -12,15 +12,15 @@ import pytest
 from huggingface_hub import constants
 
 from peers.cli.bootstrap_frozen import point_to_frozen
-from peers.export.frozen_source import provide
 from peers.models import frozen_files, frozen_hub
 from peers.models.files import frozen_of
 from peers.running.frozen_search import Search
+from peers.tools.export.frozen_source import provide
 from swarm.corpora import desk, frozen, model_files
 from swarm.corpora.contents import PIECE_BYTES
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError, StateError
-from swarm.node.config import NodeConfig
+from swarm.node.lifecycle.config import NodeConfig
 from tests.unit.corpora.weights import FIRST, FIRST_BYTES, SECOND, files_in, flip, make_state, make_weights
 from tests.unit.peers.models.stand_in_hub import COMMIT, REPO, Hub, stand_in_hub
 

@@ -20,13 +20,13 @@ from peers.running.screen import Screen
 from peers.running.totals import Given, Totals
 from peers.terminal.figures import in_bytes
 from swarm import events
+from swarm.chain.run import Run
 from swarm.charter.manifest import Region
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.errors import CharterError, DeviceError, StateError, UsageError
 from swarm.net.invite import Invite, encode
-from swarm.node.scout import check_goes_on
-from swarm.node.scouting import Found
-from swarm.state.run import Run
+from swarm.node.lifecycle.preflight import check_goes_on
+from swarm.node.lifecycle.preflight_process import Found
 from tests.unit.charter import samples
 from tests.unit.peers.machine.test_needs import written
 

@@ -16,7 +16,7 @@ from peers.machine.resources import Room
 from peers.running import state_folders
 from swarm.charter import passport as passports
 from swarm.clock import unix_s
-from swarm.node.scouting import Found
+from swarm.node.lifecycle.preflight_process import Found
 from swarm.sovereignty.policy import read_policy
 from tests.simulated.acceptance.papers import table, write_data
 from tests.unit.charter import samples

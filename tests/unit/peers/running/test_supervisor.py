@@ -11,20 +11,20 @@ from rich.console import Console
 
 from peers.data.handover import Given
 from peers.data.tokenizer import tokenizer_digest_of
-from peers.lineage.subjects import STATEMENT_NAME
 from peers.running.options import Options
 from peers.running.run import run
 from peers.running.screen import Screen
 from peers.running.supervisor import Peer, Training, take_export
 from peers.running.totals import Totals
+from peers.tools.lineage.subjects import STATEMENT_NAME
 from swarm import events
 from swarm.charter import files
 from swarm.charter.signing import SignedCharter
 from swarm.clock import process_s
 from swarm.errors import StateError
-from swarm.node.config import NodeConfig
-from swarm.node.spawn import NodeProcess
-from swarm.node.state_lock import StateLock
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.spawn import NodeProcess
+from swarm.node.lifecycle.state_lock import StateLock
 from tests.simulation import make_charter
 
 

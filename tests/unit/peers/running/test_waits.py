@@ -11,10 +11,10 @@ from rich.console import Console
 from peers.running.screen import Screen
 from peers.running.totals import Given, Totals
 from swarm import events
-from swarm.node.messages import Busy, FromTrainer, Warned
-from swarm.node.reports import Reports
-from swarm.node.scouting import Found
-from swarm.node.startup import Startup
+from swarm.node.lifecycle.preflight_process import Found
+from swarm.node.lifecycle.startup import Startup
+from swarm.node.training.messages import Busy, FromTrainer, Warned
+from swarm.node.training.reports import Reports
 from swarm.telemetry.warnings import CLOCK_AGREES
 from tests.unit.peers.running.test_joining import ME, OTHER, committed, estimated, samples_started
 

@@ -9,7 +9,7 @@ from peers.training import launcher
 from peers.training.launcher import NODE_GONE, Launch, lead
 from swarm.diloco.ranks import BOARD_VARIABLE, WAITS
 from swarm.errors import DeviceError
-from swarm.node.spawn import make_shared_fd
+from swarm.node.lifecycle.spawn import make_shared_fd
 
 SLEEPS = "import time; time.sleep(60)"
 

@@ -21,7 +21,7 @@ from swarm.charter import files
 from swarm.charter.manifest import Model, Recipe, Training
 from swarm.charter.needs import stated
 from swarm.errors import DeviceError
-from swarm.node.messages import Begin, FromTrainer, HeldOut, Imported, SetUp, UpdateMade
+from swarm.node.training.messages import Begin, FromTrainer, HeldOut, Imported, SetUp, UpdateMade
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 from tests.long import LAB, LONG, lab_after
 from tests.simulation import make_charter

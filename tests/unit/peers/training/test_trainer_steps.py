@@ -24,7 +24,7 @@ from peers.training.step import InnerStep
 from swarm import events
 from swarm.charter.manifest import RateDecay, Recipe, Training
 from swarm.diloco.optimizer import SwarmOptimizer
-from swarm.node.messages import Base, FromTrainer, Skipped
+from swarm.node.training.messages import Base, FromTrainer, Skipped
 from swarm.vector.flatten import named_parameters, scatter
 from tests.unit.diloco.fake_node import FakeNode, Script, rounds, vector_of
 

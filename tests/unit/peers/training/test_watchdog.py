@@ -14,7 +14,7 @@ from peers.running import supervisor
 from peers.running.supervisor import EXPORT_LIMIT_S, EXPORT_QUIET_S, OUTPUT, Peer, Training
 from peers.training import watchdog
 from peers.training.watchdog import MOST_WORDS_BYTES, LastWords, Movement
-from swarm.node.config import NodeConfig
+from swarm.node.lifecycle.config import NodeConfig
 
 
 def test_a_process_that_says_much_ends_and_its_last_words_are_kept() -> None:

@@ -1,1 +1,1 @@
-"""Tests of `peers/watch`."""
+"""Tests of `peers/tools/watch`."""

@@ -6,9 +6,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from peers.dashboard.guard import HEADERS, hosts_of, refusal
-from peers.dashboard.server import dashboard, open_port
-from peers.watch.scene import Scene
+from peers.tools.dashboard.guard import HEADERS, hosts_of, refusal
+from peers.tools.dashboard.server import dashboard, open_port
+from peers.tools.watch.scene import Scene
 from swarm.errors import NetworkError
 from swarm.telemetry.view import View
 from tests.unit.telemetry.story import BEGAN_AT, ROUNDS, story

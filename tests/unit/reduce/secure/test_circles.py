@@ -8,15 +8,15 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
+from swarm.chain.seat import Seat
 from swarm.charter.manifest import SecureSum
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.plan import Plan
 from swarm.reduce.secure.circles import circles_of
-from swarm.state.roster import Roster
-from swarm.state.run import Run
-from swarm.state.seat import Seat
 from swarm.vector.secure_codes import SecureCodes
 from tests.simulation import Simulation, make_charter
 

@@ -14,7 +14,7 @@ from peers.training.inner_state import InnerState
 from peers.training.sharded_state import InnerParts
 from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.optimizer import SwarmOptimizer
-from swarm.node.messages import Base
+from swarm.node.training.messages import Base
 from swarm.vector import corrected
 from tests.unit.diloco.fake_node import FakeNode, vector_of
 from tests.unit.peers.training.lean.common import distance, first_moments_of, training_with, weights_of

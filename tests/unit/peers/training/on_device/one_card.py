@@ -37,7 +37,7 @@ from peers.training.waiting import Waiting
 from swarm.charter.manifest import Recipe, Training
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import ALONE
-from swarm.node.messages import Release, Released, Score, Scored, TrainerHello, Warned
+from swarm.node.training.messages import Release, Released, Score, Scored, TrainerHello, Warned
 from swarm.sovereignty.privacy import Budget
 from tests.unit.diloco.fake_node import FakeNode, Script, rounds, vector_of
 from tests.unit.peers.training.on_device.common import (

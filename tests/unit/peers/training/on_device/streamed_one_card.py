@@ -29,7 +29,7 @@ from peers.training.rungs import Rungs
 from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import ALONE
-from swarm.node.messages import TrainerHello
+from swarm.node.training.messages import TrainerHello
 from tests.unit.diloco.fake_node import FakeNode, Script, vector_of
 from tests.unit.peers.training.on_device.common import (
     MODEL,

@@ -1,0 +1,103 @@
+"""Begins a build: verifies the Shared Base, reads the policy, and makes the folder with its record."""
+
+import shutil
+from dataclasses import dataclass
+from importlib.metadata import version
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from peers.tools.build.folder import make_folder
+from peers.tools.build.limits import missing
+from peers.tools.build.record import Base, BuildRecord, write_record
+from peers.tools.build.sandboxed import BuildError
+from peers.tools.build.sources import Ground, decide, held_out_files, own_languages, read_ground
+from peers.tools.lineage.base import Verified, verify_base, write_base
+from peers.tools.lineage.mark import BASE_FOLDER
+from swarm.clock import unix_s
+from swarm.errors import StateError
+from swarm.storage.policies import keep_policy
+
+DISTRIBUTION = "tapestry-swarm"
+
+
+_NOT_YET = Base(run_id="", round=0, record="", state="", checkpoint="", weights="")
+"""Stands in until the base is verified, which takes longer than reading a policy."""
+
+
+@dataclass(frozen=True)
+class Beginning:
+    """The user's choices for a new build."""
+
+    source: Path
+    """A peer's state folder."""
+    round: int | None
+    """The base is taken after this round; None: the last round on record."""
+    data: Path
+    policy: Path
+    member: str = ""
+    jurisdiction: str = ""
+
+
+def begin(build: Path, beginning: Beginning) -> BuildRecord:
+    """Makes the folder `build`.
+
+    Raises:
+        UsageError: `build` already exists, or another path does not.
+        TapestryError: the base, the policy or the place is refused.
+    """
+    ground = read_ground(beginning.data, beginning.policy)
+    record = BuildRecord(
+        code=version(DISTRIBUTION),
+        created=unix_s(),
+        base=_NOT_YET,
+        member=beginning.member,
+        jurisdiction=beginning.jurisdiction,
+        data_folder=str(beginning.data.absolute()),
+        policy=str(beginning.policy.absolute()),
+        policy_digest=ground.policy.digest,
+    )
+    require_held_out(ground, record)
+    verified = verify_base(beginning.source, beginning.round)
+    make_folder(build, beginning.data)
+    try:
+        keep_policy(build, ground.policy)
+        record = replace(record, base=put_base(verified, build))
+        write_record(build, record)
+    except BaseException:
+        shutil.rmtree(build)  # made a moment ago; half a build is useless
+        raise
+    return record
+
+
+def require_held_out(ground: Ground, record: BuildRecord) -> None:
+    """Refuses a policy without enough held-out text to judge any stage, before the first stage is run.
+
+    Raises:
+        BuildError: text is missing for every data set that a stage could train on.
+    """
+    allowed = [name for name in ground.names if decide(ground, [name], record).verdict == "permit"]
+    lacking = [
+        missing(own_languages(ground, [name], record), held_out_files(ground, [name], record), ()) for name in allowed
+    ]
+    if lacking and all(lacking):
+        raise BuildError("; ".join(min(lacking, key=len)))
+
+
+def put_base(verified: Verified, build: Path) -> Base:
+    """Writes a verified base into a build folder. Raises ModelError or StateError."""
+    try:
+        weights = write_base(verified, build / BASE_FOLDER)
+    except OSError as error:
+        raise StateError(f"cannot write {build / BASE_FOLDER}: {error.strerror or error}") from None
+    return Base(
+        run_id=verified.run.id,
+        round=verified.mark.round,
+        record=verified.mark.digest.hex(),
+        state=verified.mark.state_digest.hex(),
+        checkpoint=str(verified.state.absolute()),
+        weights=weights,
+        origin=verified.run.charter.model.origin,
+        licence=verified.run.charter.model.licence,
+        frozen=verified.run.charter.model.adapter.frozen_digest,
+    )

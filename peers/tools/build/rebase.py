@@ -1,0 +1,241 @@
+"""Scores a finished build anew, or puts its adapters on a newer Shared Base as another build.
+
+An adapter adds its change to any weights. So a build whose stages are all adapters can move to another base, in order.
+The scores tell whether the result is as good as training again.
+"""
+
+import shutil
+from collections.abc import Callable
+from dataclasses import dataclass
+from importlib.metadata import version
+from pathlib import Path
+
+import msgspec
+
+from peers.data.digests import require_digest
+from peers.machine.accelerator import Device, cpu
+from peers.machine.sandbox_level import HIGHEST, Chosen
+from peers.tools.build.begin import DISTRIBUTION, put_base
+from peers.tools.build.folder import alone, make_folder
+from peers.tools.build.jobs import WEIGHTS_FOLDER, FromWorker, Rebase, Score
+from peers.tools.build.limits import judge
+from peers.tools.build.place import mended_record, place_model
+from peers.tools.build.record import (
+    DECISIONS_NAME,
+    WORK_FOLDER,
+    Base,
+    BuildRecord,
+    Evaluation,
+    LanguageScore,
+    Rebased,
+    Result,
+    write_record,
+)
+from peers.tools.build.sandboxed import BuildError, Ended, remove, run_sandboxed, work_folder
+from peers.tools.build.scored_on import readable, scoring_of
+from peers.tools.build.sources import read_ground, require_allowed
+from peers.tools.lineage.base import Verified, verify_base
+from peers.tools.lineage.history import last_record, round_with, walk
+from peers.tools.lineage.mark import BASE_FOLDER, MODEL_FOLDER
+from swarm.clock import unix_s
+from swarm.storage.disk import read_file, replace_file
+from swarm.storage.policies import POLICIES_NAME
+
+_OWNER_ONLY = 0o600
+
+
+@dataclass(frozen=True)
+class Judged:
+    """A model's scores, and the gate's reasons for refusing it; empty if it is accepted."""
+
+    record: BuildRecord
+    evaluation: Evaluation
+    reasons: tuple[str, ...]
+    isolation: str
+
+
+def evaluate_build(
+    build: Path, show: Callable[[FromWorker], None], sandbox: Chosen = HIGHEST, device: Device | None = None
+) -> Judged:
+    """Scores the build's model on the policy's current evaluation data. Does not change the record.
+
+    Raises:
+        BuildError: the build has no model yet, or the scoring failed.
+        KeyboardInterrupt: the scoring was ended early.
+        TapestryError: the model is not the one on record, the data cannot be used, or the disk refuses.
+    """
+    with alone(build):
+        record, _ = _finished(build)
+        ground = read_ground(Path(record.data_folder), Path(record.policy))
+        scoring = scoring_of(build, record, ground, record.accepted[-1].limits.tasks)
+        base, model, work = build / BASE_FOLDER, build / MODEL_FOLDER, build / WORK_FOLDER / "evaluate"
+        out = work_folder(work)
+        kind = (device or cpu()).kind
+        job = Score(
+            base=str(base.absolute()),
+            model=str(model.absolute()),
+            scoring=scoring,
+            out=str(out.absolute()),
+            device=kind,
+        )
+        read = [base, model, *readable(scoring)]
+        try:
+            ended = run_sandboxed(job, work, read=read, required=ground.policy.isolation, show=show, sandbox=sandbox)
+        finally:
+            remove(work)
+        found = ended.done.evaluation
+        reasons = judge(found, scoring.held_out, len(scoring.canaries), record.accepted[-1].limits)
+        return Judged(record, found, reasons, ended.isolation)
+
+
+def rebase(
+    build: Path,
+    source: Path,
+    round_number: int | None,
+    out: Path,
+    show: Callable[[FromWorker], None],
+    sandbox: Chosen = HIGHEST,
+    device: Device | None = None,
+) -> Judged:
+    """Makes `out`: the same adapters on the Shared Base of `source`, judged like a stage. `build` does not change.
+
+    Raises:
+        UsageError: `out` already exists, or `source` does not.
+        PolicyError: the policy does not allow a stage's data for builds any more.
+        BuildError: a stage changed all weights, the base is not a newer one of the build's run, or the build has no
+            model.
+        KeyboardInterrupt: the command was ended early; there is no `out`.
+        TapestryError: the base is not verified, or has another shape.
+    """
+    with alone(build):
+        record, result = _finished(build)
+        _require_adapters(build, record)
+        ground = read_ground(Path(record.data_folder), Path(record.policy))
+        require_allowed(build, ground, (), record, "rebase")
+        scoring = scoring_of(build, record, ground, record.accepted[-1].limits.tasks)
+        verified = verify_base(source, round_number)
+        _require_newer(build, record, source, verified)
+        make_folder(out, ground.folder)
+        try:
+            base = put_base(verified, out)
+            for stage in record.accepted:
+                shutil.copytree(build / stage.folder, out / stage.folder)
+            replace_file(out / DECISIONS_NAME, [read_file(build / DECISIONS_NAME) or b""], mode=_OWNER_ONLY)
+            if (build / POLICIES_NAME).is_dir():  # builds from earlier versions have no policies
+                shutil.copytree(build / POLICIES_NAME, out / POLICIES_NAME)
+            work = out / WORK_FOLDER / "rebase"
+            job = Rebase(
+                base=str((out / BASE_FOLDER).absolute()),
+                before=str((build / MODEL_FOLDER).absolute()),
+                adapters=tuple(str((out / stage.folder).absolute()) for stage in record.accepted),
+                scoring=scoring,
+                out=str(work_folder(work).absolute()),
+                device=(device or cpu()).kind,
+            )
+            read = [out / BASE_FOLDER, build / MODEL_FOLDER, *(out / stage.folder for stage in record.accepted)]
+            ended = run_sandboxed(
+                job,
+                work,
+                read=[*read, *readable(scoring)],
+                required=ground.policy.isolation,
+                show=show,
+                sandbox=sandbox,
+            )
+            found = ended.done.evaluation
+            reasons = judge(found, scoring.held_out, len(scoring.canaries), record.accepted[-1].limits)
+            moved = _moved(record, result, base, ended, reasons)
+            if reasons:
+                write_record(out, moved)
+            else:
+                moved = place_model(out, Path(job.out) / WEIGHTS_FOLDER, moved)
+            remove(out / WORK_FOLDER)
+        except BaseException:
+            shutil.rmtree(out)  # made a moment ago; half a build is useless
+            raise
+        return Judged(moved, found, reasons, ended.isolation)
+
+
+def _finished(build: Path) -> tuple[BuildRecord, Result]:
+    """The record of a build with a model, after checking its weights. Raises BuildError or ModelError."""
+    record = mended_record(build)
+    if record.result is None:
+        raise BuildError(f"{build} has no model yet: run a stage first")
+    require_digest(build / BASE_FOLDER, record.base.weights)
+    require_digest(build / MODEL_FOLDER, record.result.digest)
+    return record, record.result
+
+
+def _require_adapters(build: Path, record: BuildRecord) -> None:
+    for stage in record.accepted:
+        if stage.method == "full":
+            raise BuildError(
+                f"stage {stage.n}-{stage.name} of {build} changed all weights: only adapters carry over to another "
+                "base. Run its recipe on a new build"
+            )
+        require_digest(build / stage.folder, stage.result)
+
+
+def _require_newer(build: Path, record: BuildRecord, source: Path, verified: Verified) -> None:
+    """Refuses a base on which the build could never be signed.
+
+    The build's own base may be missing from the chain, after founders restarted the run or a partition healed. That is
+    no reason to refuse: a rebase helps then.
+
+    Raises:
+        BuildError: the base is of another run or older, or the records end before the build's own base.
+        LineageError: a record is not the one that its quorum signed.
+    """
+    run, base = verified.run, record.base
+    if run.id != base.run_id:
+        raise BuildError(
+            f"{source} holds a base of run {run.id}, and {build} stands on one of run {base.run_id}: "
+            "run its recipe on a new build"
+        )
+    if verified.mark.state_digest.hex() == base.state:
+        raise BuildError(f"{build} stands on that Shared Base already (round {base.round})")
+    places = [base, *(place.base for place, _ in record.moves)]
+    until = min(last_record(verified.state), max(place.round for place in places))
+    steps = list(walk(run, verified.state, until))
+    for place in places:
+        found = round_with(run, steps, place.state)
+        if found is None and place.round > until:
+            raise BuildError(
+                f"the records in {source} end at round {until}, before round {place.round} that {build} was made on: "
+                "give --base a state folder that has come so far"
+            )
+        if found is not None and verified.mark.round < found:
+            raise BuildError(
+                f"round {verified.mark.round} is older than round {found}, on which {build} was made: "
+                "take the base of a later one"
+            )
+
+
+def _moved(record: BuildRecord, result: Result, base: Base, ended: Ended, reasons: tuple[str, ...]) -> BuildRecord:
+    """The record on the newer base, without a result. The first stage begins with it; the last has new scores."""
+    first, *rest = record.accepted
+    stages = [msgspec.structs.replace(first, parent=base.weights), *rest]
+    found = ended.done.evaluation
+    stages[-1] = msgspec.structs.replace(
+        stages[-1], evaluation=found, reasons=reasons, verdict="refused" if reasons else "accepted"
+    )
+    return msgspec.structs.replace(
+        record,
+        code=version(DISTRIBUTION),
+        created=unix_s(),
+        base=base,
+        stages=tuple(stages),
+        result=None,
+        rebased=_came_from(record, result, found.languages),
+    )
+
+
+def _came_from(record: BuildRecord, result: Result, scores: tuple[LanguageScore, ...]) -> Rebased:
+    """The bases on which the stages were trained. Each stage is trained once, however often its build is rebased."""
+    count, before = len(record.accepted), sum(len(stages) for _, stages in record.moves)
+    earlier = record.rebased if before else None
+    if earlier is None:
+        return Rebased(base=record.base, build=result.digest, scores=scores, stages=count)
+    if before == count:
+        return msgspec.structs.replace(earlier, scores=scores, stages=count)
+    earlier = msgspec.structs.replace(earlier, stages=before)
+    return Rebased(base=record.base, build=result.digest, scores=scores, stages=count, earlier=earlier)

@@ -1,0 +1,183 @@
+"""Decides by the member's policy which data a build may train on and is scored on. Reads no data.
+
+A stage names data sets of the policy. Four rules are checked in this order. The data set has a label. Its `uses` name
+`sovereign-build`. It needs no attested enclave. It may be used in the machine's jurisdiction. The data of all earlier
+stages must meet the same rules, by the policy as it is now. The first broken rule gives the refusal's reason code.
+"""
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from peers.data.accounting import Accounting, accounting_of
+from peers.tools.build.decisions import note
+from peers.tools.build.jobs import DataFile
+from peers.tools.build.record import BuildRecord, Stage, StageName
+from swarm.errors import DataError, PolicyError, UnlabelledDataError
+from swarm.sovereignty.decisions import Decision
+from swarm.sovereignty.formats import format_of
+from swarm.sovereignty.labelling import LabelledFile, label_folder, survey
+from swarm.sovereignty.lattice import Labelled, restrictions_of
+from swarm.sovereignty.policy import Dataset, Policy, read_policy
+from swarm.sovereignty.reasons import Reason
+from swarm.sovereignty.uses import Privacy, Use
+
+SUBJECT = "build"
+"""The subject of these decisions; the gate's decisions are about updates."""
+
+
+@dataclass(frozen=True)
+class Ground:
+    """A data folder with its policy."""
+
+    folder: Path
+    policy: Policy
+    labelled: tuple[LabelledFile, ...]
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        return tuple(sorted({file.dataset.name for file in self.labelled}))
+
+
+def read_ground(folder: Path, policy: Path) -> Ground:
+    """Reads the policy and labels every file. Raises UsageError, PolicyError, UnlabelledDataError or DataError."""
+    rules = read_policy(policy)
+    return Ground(folder, rules, label_folder(folder, rules))
+
+
+def accounting_for(record: BuildRecord) -> Accounting:
+    """The files of a build's data folder that no stage may train on or score with. Raises as `read_ground`."""
+    folder = Path(record.data_folder)
+    found = survey(folder, read_policy(Path(record.policy)))
+    uses = {Use.SOVEREIGN_BUILD, Use.EVALUATION}
+    return accounting_of(folder, found, [file for file in found.labelled if not uses.isdisjoint(file.dataset.uses)])
+
+
+def decide(ground: Ground, names: Sequence[str], record: BuildRecord) -> Decision:
+    """Whether the policy allows a stage to train on these data sets, and the build to go on.
+
+    The data of earlier stages is checked as well, by the policy as it is now.
+    """
+
+    def denied(code: Reason, reason: str) -> Decision:
+        return Decision("denied", SUBJECT, record.base.round, code, ground.policy.digest, reason=reason)
+
+    asked = {file.dataset.name: file.dataset for file in ground.labelled}
+    in_force = {dataset.name: dataset for dataset in ground.policy.datasets}
+    for name in names:
+        dataset = asked.get(name)
+        if dataset is None:
+            known = ", ".join(ground.names)
+            return denied(Reason.UNLABELLED, f"{name!r} is no data set of {ground.policy.origin}, which has: {known}")
+        if broken := _broken_rule(dataset, name, ground, record):
+            return denied(*broken)
+    for stage, name in _trained_on(record):
+        dataset = in_force.get(name)
+        said = f"{name}, which stage {stage.n}-{stage.name} was trained on,"
+        if dataset is None:
+            return denied(Reason.UNLABELLED, f"{said} is no data set of {ground.policy.origin} any more")
+        if broken := _broken_rule(dataset, said, ground, record):
+            return denied(*broken)
+    return Decision("permit", SUBJECT, record.base.round, Reason.ALLOWED, ground.policy.digest)
+
+
+def require_allowed(build: Path, ground: Ground, names: Sequence[str], record: BuildRecord, what: str) -> Decision:
+    """Decides, and adds the decision to the build's file.
+
+    Args:
+        what: the action: a stage by its name, "rebase" or "sign".
+
+    Raises:
+        PolicyError: the policy denies the action.
+        StateError: the disk refuses.
+    """
+    decision = decide(ground, names, record)
+    note(build, ground.policy, what, names or [name for _, name in _trained_on(record)], decision)
+    if decision.verdict == "denied":
+        raise refusal(decision)
+    return decision
+
+
+def _trained_on(record: BuildRecord) -> list[tuple[Stage, str]]:
+    """The data sets of all stages by name, each with the first stage that was trained on it."""
+    found = {used.name: stage for stage in reversed(record.accepted) for used in stage.data}
+    return [(stage, name) for name, stage in sorted(found.items())]
+
+
+def _broken_rule(dataset: Dataset, said: str, ground: Ground, record: BuildRecord) -> tuple[Reason, str] | None:
+    """The first rule that a data set breaks, with a sentence that calls the data set `said`."""
+    if Use.SOVEREIGN_BUILD not in dataset.uses:
+        uses = ", ".join(dataset.uses)
+        return Reason.PURPOSE_MISMATCH, f"{said} may be used for {uses}, not for {Use.SOVEREIGN_BUILD}"
+    return _not_here(dataset, said, ground, record)
+
+
+def _not_here(dataset: Dataset, said: str, ground: Ground, record: BuildRecord) -> tuple[Reason, str] | None:
+    if dataset.privacy is Privacy.ENCLAVE:
+        return Reason.PRIVACY_MISSING, f"{said} may be used in an attested enclave only; there is none here"
+    if not _may_be_here(dataset, ground, record):
+        where = record.jurisdiction or "unknown: say it with `tapestry build new --jurisdiction`"
+        return (
+            Reason.OUTSIDE_RESIDENCY,
+            f"{said} is {dataset.label} data of {dataset.residency}; the jurisdiction of this machine is {where}",
+        )
+    return None
+
+
+def refusal(decision: Decision) -> PolicyError:
+    """A denial as the error that ends a command."""
+    if decision.code is Reason.UNLABELLED:
+        return UnlabelledDataError(f"{decision.reason}: data without a label is refused")
+    return PolicyError(decision.reason, decision.code)
+
+
+def training_files(ground: Ground, stage: StageName, names: Sequence[str]) -> tuple[LabelledFile, ...]:
+    """The files of these data sets, sorted by path. Raises DataError for a file that the stage cannot read."""
+    found = tuple(file for file in ground.labelled if file.dataset.name in names)
+    for file in found:
+        form = format_of(file.path.name)
+        if stage != "cpt" and (form is None or not form.has_rows):
+            raise DataError(f"{file.path}: the stage {stage} takes rows, JSON, CSV, Parquet or Arrow, not plain text")
+    return found
+
+
+def data_file(file: LabelledFile) -> DataFile:
+    of = file.dataset
+    return DataFile(path=str(file.path.absolute()), field=of.field, encoding=of.encoding, quoting=of.quoting)
+
+
+def held_out_files(
+    ground: Ground, names: Sequence[str], record: BuildRecord, of_tasks: Collection[Path] = ()
+) -> dict[str, tuple[DataFile, ...]]:
+    """Text to score the build on, by language: evaluation data sets that no stage trains on, this one included.
+
+    Data sets that may not be read here are left out. The gate then finds their languages missing. The files in
+    `of_tasks` hold questions, and are left out too.
+    """
+    found: dict[str, list[DataFile]] = {}
+    for file in ground.labelled:
+        if not_held_out(file.dataset, ground, names, record) is None and file.path.resolve() not in of_tasks:
+            found.setdefault(file.dataset.language, []).append(data_file(file))
+    return {language: tuple(files) for language, files in sorted(found.items())}
+
+
+def not_held_out(
+    dataset: Dataset, ground: Ground, names: Sequence[str], record: BuildRecord
+) -> tuple[Reason, str] | None:
+    """The first rule that keeps the gate from scoring on a data set, before a stage trains on those in `names`."""
+    if Use.EVALUATION not in dataset.uses:
+        return Reason.PURPOSE_MISMATCH, f'{dataset.name} is not for evaluation: add "{Use.EVALUATION}" to its `uses`'
+    if dataset.name in {*names, *(name for _, name in _trained_on(record))}:
+        return Reason.PURPOSE_MISMATCH, f"a stage trains on {dataset.name}: give held-out data a data set of its own"
+    return _not_here(dataset, dataset.name, ground, record)
+
+
+def own_languages(ground: Ground, names: Sequence[str], record: BuildRecord) -> frozenset[str]:
+    """The languages that some stage trains on, including those of the data sets in `names`."""
+    before = {score.language for stage in record.accepted for score in stage.evaluation.languages if score.is_own}
+    return frozenset(before | {file.dataset.language for file in ground.labelled if file.dataset.name in names})
+
+
+def _may_be_here(dataset: Labelled, ground: Ground, record: BuildRecord) -> bool:
+    bound = restrictions_of(dataset, ground.policy.isolation)
+    return bound.residency is None or bound.may_be_used_in(record.jurisdiction)

@@ -1,0 +1,208 @@
+"""Runs a stage of a build: decision, plan, sandboxed training, gate, and placing the result.
+
+A stage that is asked for again unchanged is not trained again. An accepted stage is skipped. A refused stage is scored
+and judged again, since held-out text and limits may have changed. An interrupted stage goes on from its last
+checkpoint.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+
+from peers.data.digests import require_digest
+from peers.data.fingerprint import data_used
+from peers.machine.accelerator import Device, cpu, devices_for
+from peers.machine.sandbox_level import HIGHEST, Chosen
+from peers.privacy.extraction import write_canaries
+from peers.tools.build.folder import alone
+from peers.tools.build.jobs import KNOWN_TO_TRAINER, WEIGHTS_FOLDER, FromWorker, Scoring, TrainStage
+from peers.tools.build.limits import judge
+from peers.tools.build.place import mended_record, place_model, place_stage, with_stage
+from peers.tools.build.plan import Plan, begin_or_resume, plan_behind, plan_of
+from peers.tools.build.recipe import Asked
+from peers.tools.build.record import WORK_FOLDER, BuildRecord, Stage, write_record
+from peers.tools.build.sandboxed import BuildError, Ended, remove, run_sandboxed, work_folder
+from peers.tools.build.scored_on import CANARIES_NAME, readable, scoring_of
+from peers.tools.build.sources import Ground, data_file, read_ground, require_allowed, training_files
+from peers.tools.lineage.base import longest_of
+from peers.tools.lineage.mark import BASE_FOLDER, MODEL_FOLDER
+from swarm.clock import unix_s
+from swarm.errors import DataError
+from swarm.sovereignty.artefacts import DataUsed
+from swarm.sovereignty.labelling import LabelledFile
+from swarm.storage.disk import told
+
+_OWNER_ONLY = 0o600
+
+
+@dataclass(frozen=True)
+class StageEnd:
+    """A stage's outcome."""
+
+    stage: Stage
+    record: BuildRecord
+    was_done: bool
+    """Whether it was already on record as accepted."""
+
+
+@dataclass(frozen=True)
+class _Allowed:
+    """A stage that the policy allows."""
+
+    asked: Asked
+    ground: Ground
+    files: tuple[LabelledFile, ...]
+    used: tuple[DataUsed, ...]
+    decision: str
+
+
+def run_stage(
+    build: Path,
+    asked: Asked,
+    show: Callable[[FromWorker], None],
+    position: int | None = None,
+    sandbox: Chosen = HIGHEST,
+    device: Device | None = None,
+) -> StageEnd:
+    """Runs the stage at a recipe's position. Without a position it runs the next stage, unless the last one is the
+    same.
+
+    As many devices train as share a batch evenly. Without a device, the CPU trains.
+
+    Raises:
+        PolicyError: the policy does not allow the data.
+        BuildError: the stage failed, a result is missing, or the position has another stage.
+        KeyboardInterrupt: the stage was ended early; its checkpoints are kept.
+        TapestryError: the data or the build's files cannot be used, or the disk refuses.
+    """
+    with alone(build):
+        record = mended_record(build)
+        ground = read_ground(Path(record.data_folder), Path(record.policy))
+        decision = require_allowed(build, ground, asked.data, record, asked.name)
+        files = training_files(ground, asked.name, asked.data)
+        used = data_used(ground.folder, files, build / WORK_FOLDER)
+        at = position if position is not None else _position(record, asked, used)
+        if at < len(record.accepted):
+            stage = record.accepted[at]
+            if not _is_stage(stage, asked, used):
+                raise BuildError(
+                    f"stage {at + 1} of {build} is another one ({stage.n}-{stage.name}): its data, method or settings "
+                    "differ. Begin another build for another recipe"
+                )
+            return StageEnd(stage, record, was_done=True)
+        return _train(
+            build, record, _Allowed(asked, ground, files, used, decision.line), show, sandbox, device or cpu()
+        )
+
+
+def _position(record: BuildRecord, asked: Asked, used: Sequence[DataUsed]) -> int:
+    accepted = record.accepted
+    return len(accepted) - 1 if accepted and _is_stage(accepted[-1], asked, used) else len(accepted)
+
+
+def _is_stage(stage: Stage, asked: Asked, used: Sequence[DataUsed]) -> bool:
+    return plan_behind(stage) == plan_of(asked, used, stage.parent)
+
+
+def _train(
+    build: Path,
+    record: BuildRecord,
+    allowed: _Allowed,
+    show: Callable[[FromWorker], None],
+    sandbox: Chosen,
+    device: Device,
+) -> StageEnd:
+    asked, ground = allowed.asked, allowed.ground
+    longest = longest_of(build / BASE_FOLDER)
+    if longest is not None and asked.settings.sequence_length > longest:
+        raise DataError(f"sequence_length is {asked.settings.sequence_length}, and the model takes {longest} tokens")
+    parent = _parent(build, record)
+    scoring = scoring_of(build, record, ground, asked.limits.tasks, asked.data)
+    n = len(record.accepted) + 1
+    folder = f"{n}-{asked.name}"
+    work = build / WORK_FOLDER / folder
+    plan = begin_or_resume(work, plan_of(asked, allowed.used, record.tip))
+    scoring = msgspec.structs.replace(
+        scoring, canaries=(*scoring.canaries, *plan.planted), alternatives=asked.canaries.alternatives
+    )
+    out = work_folder(work)
+    is_known = device.kind in KNOWN_TO_TRAINER
+    job = TrainStage(
+        stage=asked.name,
+        method=asked.method,
+        settings=asked.settings,
+        base=str((build / BASE_FOLDER).absolute()),
+        parent=str(parent.absolute()),
+        files=tuple(data_file(file) for file in allowed.files),
+        planted=plan.planted,
+        insertions=asked.canaries.insertions,
+        scoring=scoring,
+        out=str(out.absolute()),
+        device=device.kind,
+        precision=device.precision if is_known else "fp32",
+    )
+    read = [build / BASE_FOLDER, parent, *(file.path for file in allowed.files), *readable(scoring)]
+    ranks = devices_for(asked.settings.batch_size, sandbox.ranks if is_known else 1)
+    ended = run_sandboxed(
+        job, work, read=read, required=ground.policy.isolation, show=show, ranks=ranks, sandbox=sandbox
+    )
+    stage = _stage(n, folder, allowed, plan, scoring, ended)
+    return _settle(build, record, stage, out, plan)
+
+
+def _stage(n: int, folder: str, allowed: _Allowed, plan: Plan, scoring: Scoring, ended: Ended) -> Stage:
+    asked = allowed.asked
+    reasons = judge(ended.done.evaluation, scoring.held_out, len(scoring.canaries), asked.limits)
+    return Stage(
+        n=n,
+        name=asked.name,
+        method=asked.method,
+        data=allowed.used,
+        settings=asked.settings,
+        canaries=asked.canaries,
+        parent=plan.parent,
+        result="",
+        folder=folder,
+        evaluation=ended.done.evaluation,
+        limits=asked.limits,
+        verdict="refused" if reasons else "accepted",
+        reasons=reasons,
+        decision=allowed.decision,
+        isolation=ended.isolation,
+        final_loss=ended.done.final_loss,
+        started=plan.started,
+        finished=unix_s(),
+    )
+
+
+def _settle(build: Path, record: BuildRecord, stage: Stage, out: Path, plan: Plan) -> StageEnd:
+    """Writes a judged stage to the record, and puts an accepted one in its place."""
+    if stage.verdict == "refused":
+        record = with_stage(record, stage)
+        write_record(build, record)
+        return StageEnd(stage, record, was_done=False)
+    digest = place_stage(out, stage.method, build / stage.folder)
+    stage = msgspec.structs.replace(stage, result=digest)
+    path = build / stage.folder / CANARIES_NAME
+    with told(path):
+        write_canaries(path, plan.planted)
+        path.chmod(_OWNER_ONLY)
+    record = place_model(build, out / WEIGHTS_FOLDER, with_stage(record, stage))
+    remove(build / WORK_FOLDER / stage.folder)
+    return StageEnd(stage, record, was_done=False)
+
+
+def _parent(build: Path, record: BuildRecord) -> Path:
+    """The folder of the model that the next stage begins with, checked by digest. Raises ModelError or BuildError."""
+    require_digest(build / BASE_FOLDER, record.base.weights)
+    if record.result is None and record.rebased is not None:
+        raise BuildError(
+            f"the gate refused {build} when it was rebased, so it has no model to go on from: "
+            "run its recipe on a new build"
+        )
+    if record.result is None:
+        return build / BASE_FOLDER
+    require_digest(build / MODEL_FOLDER, record.result.digest)
+    return build / MODEL_FOLDER

@@ -1,0 +1,286 @@
+"""The build's worker, which reads the member's data: it trains a stage, or scores models.
+
+Run as `python -m peers.tools.build.worker JOB`. The worker has no network. Its launcher (`swarm.sandbox`) leaves it
+only the files of its job, its scratch folder, and a socket on which it reports progress. The worker ends with its
+parent.
+"""
+
+import os
+import select
+import socket
+import sys
+import warnings
+from collections.abc import Callable, Sequence
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from peers.data.digests import is_whole, weights_digest
+from peers.data.formats.rows import as_text
+from peers.models.byte_tokenizer import reading_of
+from peers.models.files import put_licences
+from peers.tools.build.evaluate import evaluate
+from peers.tools.build.jobs import (
+    ADAPTER_FOLDER,
+    WEIGHTS_FOLDER,
+    DataFile,
+    Doing,
+    Done,
+    FromWorker,
+    Job,
+    Rebase,
+    Score,
+    Stopped,
+    TrainStage,
+)
+from peers.tools.lineage.mark import DOMAIN_KEY, SOVEREIGN, mark_weights
+from swarm.errors import ModelError, TapestryError
+from swarm.net.lifeline import ignore_stop_signals
+from swarm.node.lifecycle.heap import importing
+from swarm.node.lifecycle.spawn import write_cause
+from swarm.sandbox.start import CONTROL_VARIABLE
+from swarm.sovereignty.policy import Quoting
+from swarm.storage.disk import read_file, replace_file, sync_folder
+
+if TYPE_CHECKING:
+    from peers.tools.build.tasks import GateTasks
+    from swarm.diloco.ranks import Ranks
+
+OFFLINE = ("HF_HUB_OFFLINE", "HF_DATASETS_OFFLINE", "TRANSFORMERS_OFFLINE", "HF_HUB_DISABLE_TELEMETRY")
+"""Keeps libraries from trying to download files: the worker has no network."""
+_TRAINED = "trained.json"
+"""A file below `out` with `_Trained`, written once all of a stage's output is on disk."""
+
+
+class _Trained(msgspec.Struct, frozen=True, kw_only=True):
+    """The record of a stage that was trained and written."""
+
+    final_loss: float | None
+    digests: dict[str, str]
+    """`weights_digest` of the folders that the stage made, below `out`."""
+
+
+def main() -> None:
+    os.environ.update(dict.fromkeys(OFFLINE, "1"))
+    ignore_stop_signals()  # Ctrl+C reaches the whole terminal; the parent decides
+    job: Job = msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Job)
+    if CONTROL_VARIABLE not in os.environ:
+        _import_for(job)
+        _help(job)
+        os._exit(0)
+    control = socket.socket(fileno=int(os.environ[CONTROL_VARIABLE]))
+
+    def tell(message: FromWorker) -> None:
+        control.sendall(msgspec.json.encode(message) + b"\n")
+
+    def is_asked_to_stop() -> bool:
+        return bool(select.select([control], [], [], 0)[0])
+
+    try:
+        tell(run(job, tell, is_asked_to_stop))
+    except TapestryError as error:
+        write_cause(error)
+        sys.exit(1)
+    except OSError as error:
+        write_cause(TapestryError(f"{error.filename or 'the build'}: {error.strerror or error}"))
+        sys.exit(1)
+    os._exit(0)  # skips torch's cleanup, which would take seconds
+
+
+def _import_for(job: Job) -> None:
+    with importing():
+        _quiet()
+        import_module("peers.tools.build.training" if isinstance(job, TrainStage) else "transformers.modeling_utils")
+
+
+def _help(job: Job) -> None:
+    """Another rank's part of a stage. It trains with the first rank, which does everything else."""
+    from peers.tools.build.training import train
+
+    assert isinstance(job, TrainStage), "nothing else has several ranks"
+    ranks = _come_together(job)
+    model = load(job.parent, job.device)
+    reading = reading_of(Path(job.parent), model.config)
+    train(job, model, _tokenizer(job.parent), reading, lambda message: None, lambda: False, ranks)
+
+
+def _come_together(job: TrainStage) -> "Ranks":
+    from peers.training.parallel import come_together, offered
+
+    return come_together(job.device, *offered())
+
+
+def run(job: Job, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool]) -> Done | Stopped:
+    """Does a job. Raises TapestryError."""
+    tell(Doing(what="loading"))
+    _import_for(job)
+    out = Path(job.out)
+    tasks = _tasks(job, tell)
+    match job:
+        case TrainStage():
+            done = _kept(job)
+            if done is None and (out / _TRAINED).exists():
+                tell(Doing(what="loading", is_damaged=True))
+                (out / _TRAINED).unlink()
+            if done is None:
+                done = _train(job, tell, is_asked_to_stop)
+            if isinstance(done, Stopped):
+                return done
+            final_loss = done.final_loss
+            before, after = job.parent, str(out / WEIGHTS_FOLDER)
+        case Score():
+            final_loss = None
+            before = after = job.model
+        case Rebase():
+            final_loss = None
+            before, after = job.before, str(out / WEIGHTS_FOLDER)
+            model = load(job.base, job.device)
+            for folder in job.adapters:
+                model = _with_adapter(model, folder)
+            _save(model, _tokenizer(job.base), Path(after))
+            put_licences(Path(job.base), Path(after))
+    tell(Doing(what="scoring"))
+    evaluation = evaluate(partial(load, device=job.device), job.base, before, after, _held_out(job), job.scoring, tasks)
+    return Done(evaluation=evaluation, final_loss=final_loss)
+
+
+def _tasks(job: Job, tell: Callable[[FromWorker], None]) -> "GateTasks | None":
+    """Loads the gate's tasks. A broken one must not cost the training of a stage."""
+    if not job.scoring.tasks:
+        return None
+    with importing():
+        from peers.tools.build.tasks import GateTasks
+    return GateTasks(job.scoring.tasks, Path(job.base), Path(job.out), tell)
+
+
+def _train(
+    job: TrainStage, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool]
+) -> _Trained | Stopped:
+    """Trains a stage and writes its output, unless the parent asks to stop earlier."""
+    from peers.tools.build.training import train
+
+    ranks = _come_together(job)
+    out, tokenizer, model = Path(job.out), _tokenizer(job.parent), load(job.parent, job.device)
+    reading = reading_of(Path(job.parent), model.config)
+    trained = train(job, model, tokenizer, reading, tell, is_asked_to_stop, ranks)
+    if not trained.is_finished:
+        return Stopped(step=trained.step)
+    if job.method == "lora":
+        _save_adapter(trained.model, out / ADAPTER_FOLDER)
+        # Loaded again from disk: the scored model is the one that will be used, without the trainer's changes.
+        model = _with_adapter(load(job.parent, job.device), str(out / ADAPTER_FOLDER))
+    else:
+        model = trained.model
+    _save(model, tokenizer, out / WEIGHTS_FOLDER)
+    put_licences(Path(job.parent), out / WEIGHTS_FOLDER)
+    for name in _made(job):
+        sync_folder(out / name)
+    digests = {name: weights_digest(out / name) for name in _made(job)}
+    done = _Trained(final_loss=trained.final_loss, digests=digests)
+    replace_file(out / _TRAINED, [msgspec.json.encode(done)])
+    return done
+
+
+def _kept(job: TrainStage) -> _Trained | None:
+    """The stage's earlier output, if it was trained to its end and is all intact."""
+    out = Path(job.out)
+    data = read_file(out / _TRAINED)
+    try:
+        done = None if data is None else msgspec.json.decode(data, type=_Trained)
+    except msgspec.DecodeError:  # from an earlier version, without digests
+        return None
+    if done is None or not all(is_whole(out / name, done.digests.get(name, "")) for name in _made(job)):
+        return None
+    return done
+
+
+def _made(job: TrainStage) -> tuple[str, ...]:
+    return (ADAPTER_FOLDER, WEIGHTS_FOLDER) if job.method == "lora" else (WEIGHTS_FOLDER,)
+
+
+def _held_out(job: Job) -> dict[str, list[Path]]:
+    """The text to score on, by language. Raises DataError."""
+    of_all = [file for files in job.scoring.held_out.values() for file in files]
+    text = dict(zip(of_all, _as_text(of_all, Path(job.out, "held_out")), strict=True))
+    return {language: [text[file] for file in files] for language, files in job.scoring.held_out.items()}
+
+
+def _as_text(files: Sequence[DataFile], scratch: Path) -> list[Path]:
+    scratch.mkdir(exist_ok=True)
+    fields = {file.path: file.field for file in files}
+    encodings = {file.path: file.encoding for file in files}
+    quotings: dict[str, Quoting] = {file.path: file.quoting for file in files}
+    return as_text([Path(file.path) for file in files], fields, scratch, encodings, quotings)
+
+
+def load(folder: str, device: str = "cpu") -> Any:
+    """A model in float32 from safetensors files. Raises ModelError."""
+    import torch
+    from transformers import AutoModelForCausalLM
+
+    try:
+        model: Any = AutoModelForCausalLM.from_pretrained(
+            folder, dtype=torch.float32, local_files_only=True, use_safetensors=True
+        )
+    except (OSError, ValueError, RuntimeError) as error:
+        raise ModelError(f"transformers refuses the model in {folder}: {_first_line(error)}") from None
+    return model.to(device)
+
+
+def _tokenizer(folder: str) -> Any:
+    from transformers import AutoTokenizer
+
+    return AutoTokenizer.from_pretrained(folder, local_files_only=True)
+
+
+def _save(model: Any, tokenizer: Any, folder: Path) -> None:
+    """Writes a model folder with its tokenizer, marked as a member's own.
+
+    Its config names the token that ends an answer, where generation stops.
+    """
+    for config in (model.config, model.generation_config):
+        for name in ("eos_token_id", "pad_token_id"):
+            if getattr(config, name) is None:
+                setattr(config, name, getattr(tokenizer, name))
+    setattr(model.config, DOMAIN_KEY, SOVEREIGN)
+    model.save_pretrained(folder)
+    tokenizer.save_pretrained(folder)
+    mark_weights(folder)
+
+
+def _with_adapter(model: Any, folder: str) -> Any:
+    """The model with an adapter's change added to its weights. Raises ModelError."""
+    from peft import PeftModel
+
+    try:
+        return PeftModel.from_pretrained(model, folder).merge_and_unload()
+    except (OSError, ValueError, RuntimeError, KeyError) as error:
+        raise ModelError(f"the adapter in {folder} does not fit the model: {_first_line(error)}") from None
+
+
+def _save_adapter(model: Any, folder: Path) -> None:
+    for config in model.peft_config.values():
+        config.base_model_name_or_path = ""  # a path on this machine means nothing elsewhere
+    model.save_pretrained(folder, safe_serialization=True)
+    mark_weights(folder)
+    (folder / "README.md").unlink(missing_ok=True)  # an empty form; the model has its own card
+
+
+def _quiet() -> None:
+    """Silences libraries: their warnings are for programmers."""
+    from transformers.utils import logging
+
+    warnings.simplefilter("ignore")
+    logging.set_verbosity_error()
+    logging.disable_progress_bar()
+
+
+def _first_line(error: BaseException) -> str:
+    return next(iter(str(error).splitlines()), type(error).__name__)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,84 @@
+"""Checks that need a network: p2pd, and with an address to join, the way in, the charter, clock, NAT and peers.
+
+The checks use a throw-away identity, so the run learns nothing of this peer. They send only a few requests.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+
+from multiaddr import Multiaddr
+
+from peers.machine.daily import Company
+from peers.tools.doctor.answers import clock, reachability
+from peers.tools.doctor.charters import charter_of, run_at
+from peers.tools.doctor.days import others_in
+from peers.tools.doctor.finding import Finding, good, note, wrong
+from swarm import events
+from swarm.charter.manifest import Charter
+from swarm.clock import unix_s
+from swarm.errors import CharterError, NetworkError
+from swarm.net.addresses import peer_of
+from swarm.net.calls import Caller
+from swarm.node.discovery.client_network import fresh_identity, from_outside, strangers_door
+from swarm.node.discovery.clocks import ClockCheck
+from swarm.node.discovery.entry import by_peer, connects
+from swarm.node.discovery.network import Network
+from swarm.node.discovery.reachability import Reaching
+from swarm.sovereignty.ledger import Ledger
+
+Say = Callable[[Finding], None]
+Days = Callable[[Charter, Company], Sequence[Finding]]
+"""Findings about a day in a run among these peers."""
+
+
+async def check(listen: Sequence[Multiaddr], joins: Sequence[Multiaddr], say: Say, days_of: Days) -> None:
+    """Reports one finding after another. Stops early if the next checks depend on something that is wrong."""
+    with fresh_identity() as key:
+        try:
+            await from_outside(key, partial(_with_daemon, joins, say, days_of), listen)
+        except NetworkError as error:
+            say(wrong("p2pd", str(error), "mend what its log names"))
+
+
+async def _with_daemon(joins: Sequence[Multiaddr], say: Say, days_of: Days, network: Network) -> None:
+    say(good("p2pd", "starts"))
+    if not joins:
+        say(note("reachability", "nobody to ask", "--join INVITE checks NAT and clock too"))
+        return
+    reached: list[Multiaddr] = []
+    for addresses in by_peer(joins).values():  # an invite has several addresses of one node, and one is enough
+        is_reached = await connects(network.transport, addresses)
+        reached += addresses[:1] if is_reached else ()
+        say(_answered(" or ".join(map(str, addresses)), network.transport.obstacle(addresses), is_reached=is_reached))
+    if not reached:
+        return
+    peers = [peer_of(address) for address in reached]
+    with Ledger(None, unix_s) as ledger:
+        caller = Caller(strangers_door(network.transport, ledger))
+        for address in reached:
+            say(await charter_of(caller, address))
+        heard: list[events.AnyEvent] = []
+        answers = await ClockCheck(unix_s, heard.append).check(caller, peers)
+        say(clock(heard, answers))
+        heard.clear()
+        await Reaching(network.transport, heard.append).ask(peers)
+        say(reachability(heard))
+        with suppress(NetworkError, CharterError, TimeoutError):  # the findings above name what does not answer
+            run = await run_at(caller, reached[0])
+            if run.charter.is_clocked:
+                for finding in days_of(run.charter, await others_in(run, network, peers)):
+                    say(finding)
+
+
+def _answered(address: str, obstacle: str, *, is_reached: bool) -> Finding:
+    if is_reached:
+        return good("way in", f"{address} answers")
+    remedy = obstacle or "is it running, is the address the one it printed, and does a firewall let TCP out?"
+    return wrong("way in", f"{address} does not answer", remedy)
+
+
+def run(listen: Sequence[Multiaddr], joins: Sequence[Multiaddr], say: Say, days_of: Days) -> None:
+    """Runs `check` on an event loop of its own."""
+    asyncio.run(check(listen, joins, say, days_of))

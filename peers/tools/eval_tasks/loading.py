@@ -1,0 +1,155 @@
+"""Lets the harness load tasks with their data: its own by name, and a member's from files."""
+
+import difflib
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import datasets
+import datasets.config
+from datasets.exceptions import DatasetNotFoundError, DatasetsError
+from huggingface_hub import constants, get_session
+from lm_eval.api.registry import metric_registry
+from lm_eval.tasks import TaskManager
+from lm_eval.tasks._yaml_loader import load_yaml
+
+from peers.data.formats.rows import rows
+from peers.models.hub_download import HTTP_ERROR
+from peers.tools.eval_tasks.confined import CodeError, confined
+from peers.tools.eval_tasks.questions import AS_TASK, read_questions
+from peers.tools.eval_tasks.task_files import OwnTask
+from swarm.errors import DataError, UsageError
+
+HUB_ANSWER_S = 5.0
+
+
+@dataclass(frozen=True)
+class Loaded:
+    """One task, or the tasks of one of the harness's groups, ready for any number of models."""
+
+    name: str
+    tasks: Mapping[str, Any]
+    groups: Mapping[str, Any]
+    allows_code: bool
+    is_private: bool
+
+
+def load_own(task: OwnTask, scratch: Path, encoding: str = "", *, allows_code: bool = False) -> Loaded:
+    """A member's task. Local data needs no network, and its only copy lies below `scratch`.
+
+    Args:
+        encoding: the code page of a file of questions.
+
+    Raises:
+        CodeError: the task needs code that is not allowed.
+        DataError: the task or its data cannot be used.
+    """
+    if task.has_code and not allows_code:
+        raise CodeError(f"{task.path} names Python functions (`!function`)")
+    with confined(str(task.path), allows_code=allows_code, is_private=True):
+        if not task.is_yaml:
+            data = {"test": datasets.Dataset.from_list(read_questions(task.path, encoding))}
+            config = {**AS_TASK, "task": task.name, "custom_dataset": _giving(data)}
+        else:
+            config = load_yaml(task.path, resolve_func=allows_code)
+            if task.splits:
+                config["custom_dataset"] = _giving(_local_data(task, config, scratch))
+        with _hub(task.name, is_reached=not task.splits and _is_hub_reached()):
+            found = TaskManager(include_defaults=False).load([config])
+    return _checked(Loaded(task.name, found["tasks"], {}, allows_code, is_private=True))
+
+
+def load_named(names: Sequence[str], say: Callable[[str], None], *, allows_code: bool = False) -> list[Loaded]:
+    """The harness's own tasks, groups and tags. Their data comes from the hub, or else from its cache.
+
+    Raises:
+        UsageError: a name is unknown.
+        CodeError: a task needs code that is not allowed.
+        DataError: a task or its data cannot be had.
+    """
+    say("reading the harness's list of tasks")
+    with confined("its list of tasks", allows_code=allows_code, is_private=False):
+        manager = TaskManager()
+    matched = list(dict.fromkeys(each for name in names for each in _matching(name, manager)))
+    is_reached = _is_hub_reached()
+    loaded: list[Loaded] = []
+    for name in matched:
+        say(f"loading the data of {name}")
+        with confined(name, allows_code=allows_code, is_private=False), _hub(name, is_reached=is_reached):
+            found = manager.load([name])
+        loaded.append(_checked(Loaded(name, found["tasks"], found.get("groups", {}), allows_code, is_private=False)))
+    return loaded
+
+
+def _matching(name: str, manager: TaskManager) -> list[str]:
+    if found := manager.match_tasks([name]):
+        return found
+    known = {each.casefold(): each for each in manager.all_tasks}
+    longer = sorted((each for each in known if each.startswith(name.casefold())), key=len)
+    near = list(dict.fromkeys([*longer[:3], *difflib.get_close_matches(name.casefold(), known, 3)]))
+    guess = f" (did you mean {', '.join(known[each] for each in near)}?)" if near else ""
+    raise UsageError(f"{name} is no file, and no task of the harness{guess}: `lm-eval ls tasks` lists those")
+
+
+def _giving(data: Any) -> Callable[..., Any]:
+    def dataset(**_: object) -> Any:
+        return data
+
+    return dataset
+
+
+def _local_data(task: OwnTask, config: dict[str, Any], scratch: Path) -> Any:
+    used = [config.get(f"{kind}_split") for kind in ("test", "validation", "training", "fewshot")]
+    if not any(used[:2]) or not {*filter(None, used)} <= task.splits.keys():
+        raise DataError(f"{task.path}: `test_split` and the other splits must be among {', '.join(task.splits)}")
+    files = {split: [str(path) for path in paths] for split, paths in task.splits.items()}
+    options: dict[str, Any] = {**config["dataset_kwargs"], "data_files": files, "cache_dir": str(scratch / "datasets")}
+    try:
+        with _hub(task.name, is_reached=False):
+            return datasets.load_dataset(config["dataset_path"], **options)
+    except (DatasetsError, ValueError):
+        for path in task.files if config["dataset_path"] == "json" else ():
+            with path.open("rb") as file:
+                for _ in rows(file, str(path), ()):
+                    pass  # our reader names the line, and quotes nothing
+        raise DataError(f"{task.path}: its data cannot be read; give each field one type in all rows") from None
+
+
+def _is_hub_reached() -> bool:
+    """The libraries would try for minutes."""
+    try:
+        return get_session().head(constants.ENDPOINT, timeout=HUB_ANSWER_S).status_code < 500
+    except (HTTP_ERROR, OSError):
+        return False
+
+
+@contextmanager
+def _hub(name: str, *, is_reached: bool) -> Generator[None]:
+    """Keeps the libraries from a hub that is out of reach, and explains a data set that cannot be had."""
+    is_offline = not is_reached or datasets.config.HF_HUB_OFFLINE
+    try:
+        with (
+            patch.object(datasets.config, "HF_HUB_OFFLINE", is_offline),
+            patch.object(constants, "HF_HUB_OFFLINE", is_offline),
+        ):
+            yield
+    except (ConnectionError, DatasetNotFoundError, HTTP_ERROR):
+        cause = "is out of reach, and its cache here lacks it" if is_offline else "does not give it to this machine"
+        remedy = "connect once" if is_offline else "if the data set is gated, accept its terms and run `hf auth login`"
+        raise DataError(
+            f"{name} needs a data set from Hugging Face. The hub {cause}: {remedy}, or give a task with local data"
+        ) from None
+
+
+def _checked(loaded: Loaded) -> Loaded:
+    for name, task in () if loaded.allows_code else loaded.tasks.items():
+        if getattr(task, "UNSAFE_CODE", False):
+            raise CodeError(f"{name} runs the code that the model writes")
+        for metric in () if task.config.process_results else task.config.metric_list or ():
+            named = metric["metric"]
+            if isinstance(named, str) and (named not in metric_registry or metric.get("hf_evaluate")):
+                raise CodeError(f"{name} takes the code of the metric {named} from the hub")
+    return loaded

@@ -1,0 +1,125 @@
+"""Puts a folder's tokenizer into a GGUF file: tokens, merges, special tokens and chat templates."""
+
+import json
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from gguf import GGUFWriter, TokenType
+from transformers import TokenizersBackend
+from transformers.convert_slow_tokenizer import bytes_to_unicode
+
+from peers.data.tokenizer import TOKENIZER_NAME
+from peers.data.tokens import read_tokenizer
+from peers.tools.export.gguf_model import not_written
+from peers.tools.export.gguf_splitting import SPACE, ByteLevel, SentencePiece, splitting_of
+
+_BYTE_TOKENS = frozenset(f"<0x{value:02X}>" for value in range(256))
+_SPARE = "[unused row {}]"
+_IDLE_MERGE = f"{SPACE} {SPACE}"
+"""llama.cpp demands merges. This one never applies, since no byte is spelled so."""
+
+
+def add_vocabulary(writer: GGUFWriter, folder: Path, size: int, stops: Sequence[int]) -> None:
+    """Adds the folder's tokenizer, or one of bytes if it has none.
+
+    Args:
+        size: rows of the model's embedding.
+        stops: the tokens that end a generation.
+
+    Raises:
+        ModelError: the tokenizer cannot be read, or llama.cpp would make other tokens.
+    """
+    if not (folder / TOKENIZER_NAME).is_file():
+        _add_bytes(writer, size, stops)
+        return
+    # Peers train by this file. `AutoTokenizer` may replace its rules with those of a class.
+    described = json.loads(read_tokenizer(folder).tokenizer.to_str())
+    splitting, merges = splitting_of(described), described["model"]["merges"]
+    tokenizer: Any = TokenizersBackend.from_pretrained(folder, local_files_only=True)
+    tokens = _tokens(described, size)
+    match splitting:
+        case ByteLevel(pre_tokenizer):
+            _add_merges(writer, pre_tokenizer, merges)
+        case SentencePiece(begins_with_space):
+            tokens |= dict.fromkeys(_BYTE_TOKENS & tokens.keys(), TokenType.BYTE)
+            writer.add_tokenizer_model("llama")
+            writer.add_token_scores(_scores(tokens, merges))
+            writer.add_add_space_prefix(begins_with_space)
+    writer.add_token_list(list(tokens))
+    writer.add_token_types(list(tokens.values()))
+    _add_special_tokens(writer, tokenizer, size, stops)
+    if templates := tokenizer.chat_template:
+        by_name: dict[str, str] = {"default": templates} if isinstance(templates, str) else templates
+        writer.add_chat_template([{"name": name, "template": text} for name, text in sorted(by_name.items())])
+
+
+def _add_bytes(writer: GGUFWriter, size: int, stops: Sequence[int]) -> None:
+    spelled = bytes_to_unicode()
+    if size < len(spelled):
+        raise not_written(f"a model of {size:,} tokens without a {TOKENIZER_NAME}")
+    _add_merges(writer, "gpt-2", [])
+    writer.add_token_list([spelled.get(row) or _SPARE.format(row) for row in range(size)])
+    writer.add_token_types([TokenType.NORMAL if row in spelled else TokenType.UNUSED for row in range(size)])
+    writer.add_add_bos_token(False)
+    writer.add_bos_token_id(ord("\n"))  # for an empty prompt: documents follow a line end
+    _add_stops(writer, [token for token in stops if 0 <= token < size] or [0])
+
+
+def _tokens(described: dict[str, Any], size: int) -> dict[str, TokenType]:
+    """Text and type of one token for each row of the embedding, which often has rows to spare."""
+    found = {number: (text, TokenType.NORMAL) for text, number in described["model"]["vocab"].items()}
+    for added in described["added_tokens"]:
+        found[added["id"]] = added["content"], TokenType.CONTROL if added["special"] else TokenType.USER_DEFINED
+    tokens = dict(found.get(number, (_SPARE.format(number), TokenType.UNUSED)) for number in range(size))
+    if max(found, default=0) >= size or len(tokens) != size:
+        raise not_written(f"a tokenizer that does not fit the model's {size:,} tokens")
+    return tokens
+
+
+def _add_merges(writer: GGUFWriter, pre_tokenizer: str, merges: Sequence[Sequence[str]]) -> None:
+    writer.add_tokenizer_model("gpt2")
+    writer.add_tokenizer_pre(pre_tokenizer)
+    writer.add_token_merges([" ".join(pair) for pair in merges] or [_IDLE_MERGE])
+
+
+def _scores(tokens: Mapping[str, TokenType], merges: Sequence[Sequence[str]]) -> list[float]:
+    """SentencePiece joins any two neighbours that make a token, highest score first. So the merges must allow all."""
+    pieces = {text for text, kind in tokens.items() if kind is TokenType.NORMAL}
+    halves = ((text[:cut], text[cut:]) for text in pieces for cut in range(1, len(text)))
+    allowed = {tuple(pair) for pair in merges}
+    if _BYTE_TOKENS - tokens.keys() or any(pieces.issuperset(pair) and pair not in allowed for pair in halves):
+        raise not_written("a BPE with byte fallback that SentencePiece has not made")
+    ranks: dict[str, int] = {}
+    for pair in merges:
+        ranks.setdefault("".join(pair), len(ranks))
+    return [-float(ranks.get(text, len(ranks))) for text in tokens]
+
+
+def _add_special_tokens(writer: GGUFWriter, tokenizer: Any, size: int, stops: Sequence[int]) -> None:
+    def known(*tokens: int | None) -> list[int]:
+        return [token for token in dict.fromkeys(tokens) if token is not None and 0 <= token < size]
+
+    encoded = tokenizer.backend_tokenizer.encode("a")
+    own = [place for place, is_added in enumerate(encoded.special_tokens_mask) if not is_added] or [0]
+    before, after = encoded.ids[: own[0]], encoded.ids[own[-1] + 1 :]
+    ends = known(*after, tokenizer.eos_token_id, *stops)
+    if len(before) > 1 or len(after) > 1:
+        raise not_written("tokenizers that put several tokens before or after a text")
+    if not ends:
+        raise not_written("a model without a token that ends a text")
+    writer.add_add_bos_token(bool(before))
+    writer.add_add_eos_token(bool(after))
+    writer.add_bos_token_id(known(*before, tokenizer.bos_token_id, *ends)[0])
+    _add_stops(writer, ends)
+    for token in known(tokenizer.unk_token_id):
+        writer.add_unk_token_id(token)
+    for token in known(tokenizer.pad_token_id):
+        writer.add_pad_token_id(token)
+
+
+def _add_stops(writer: GGUFWriter, stops: Sequence[int]) -> None:
+    """GGUF has places for three. llama.cpp also stops at the usual ones, which it knows by their text."""
+    places = writer.add_eos_token_id, writer.add_eot_token_id, writer.add_eom_token_id
+    for add, token in zip(places, stops, strict=False):
+        add(token)

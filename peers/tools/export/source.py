@@ -1,0 +1,200 @@
+"""Gets a verified Shared Base from the SOURCE of a command: a state folder, or an invite.
+
+A visit by invite needs a passport. The first of these gives one:
+
+1. A member's key signs a passport for a throw-away key.
+2. In a run that admits volunteers, a throw-away key signs its own.
+3. `tapestry join` has kept one. Two daemons with one key would take each other's streams, so while that peer runs,
+   its state folder is read instead.
+"""
+
+import asyncio
+import os
+import signal
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from peers.running import jurisdiction, state_folders
+from peers.tools.export.frozen_source import provide
+from peers.tools.lineage.base import Verified, verify_base
+from peers.tools.lineage.history import read_run, require_state
+from swarm.chain.run import Run
+from swarm.charter import passport as passports
+from swarm.charter.admission import Refused
+from swarm.charter.documents import read_document
+from swarm.charter.passport import SignedPassport
+from swarm.clock import unix_s
+from swarm.corpora.folder import CorpusFolder
+from swarm.errors import NetworkError, PassportError, UsageError
+from swarm.identity.key import Identity
+from swarm.net.invite import Invite, decode
+from swarm.node.lifecycle.paths import CHARTER_NAME, IDENTITY_NAME
+from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
+from swarm.sovereignty.ledger import LEDGER_NAME
+
+if TYPE_CHECKING:
+    from swarm.observer.entrance import Visitor
+
+_PASSPORT_S = 86_400
+_SHORTEST_INVITE = 40
+"""Letters. A shorter word counts as a name, a longer one as an invite, which may be cut."""
+
+T = TypeVar("T")
+
+
+def read_source(text: str) -> Path | Invite | None:
+    """The state folder or the invite that a word names; None for any other word.
+
+    Raises:
+        UsageError: the word is a damaged invite.
+    """
+    # Unlike the methods of `Path`, this takes a name that is too long as missing.
+    if os.path.exists(text):  # noqa: PTH110
+        return Path(text) if (Path(text) / CHARTER_NAME).is_file() else None
+    return decode(text) if "/" not in text and "@" not in text and len(text) >= _SHORTEST_INVITE else None
+
+
+@dataclass(frozen=True, kw_only=True)
+class Fetcher:
+    """Gets bases for one command."""
+
+    scratch: Path
+    """Takes the files that a visit brings."""
+    identity: Path | None = None
+    """A member's key file."""
+    say: Callable[[str], None]
+    """Gets the current work."""
+    warn: Callable[[str], None]
+    check: Callable[[Run], None] = lambda run: None
+    """Sees the run before any long work, and raises if the command cannot use it."""
+
+    def base(self, source: Path | Invite, round_number: int | None) -> Verified:
+        """The base after a round (None: the newest). Raises a TapestryError that names the remedy."""
+        if isinstance(source, Path):
+            self.check(read_run(require_state(source), None))
+            self.say("verifying the run's records and the model, from the charter on")
+            return verify_base(source, round_number, self.say)
+        self.say("looking for the run")
+        joined = None if self.identity is not None else _joined(source.run_id)
+        if joined is None:
+            return self.as_stranger(source, round_number)
+        if not state_folders.is_held(joined):
+            with state_folders.lock(joined):
+                return self._visit(source, self._peer(joined), round_number)
+        self.warn(f"this machine's peer is using its passport: the model comes from {joined}, as far as that peer is")
+        return self.base(joined, round_number)
+
+    def frozen(self, source: Path | Invite, base: Verified) -> None:
+        """Gets an adapter run's frozen weights to where `frozen_of(base.state, model)` looks. Raises as `provide`."""
+        model, peers_state = base.run.charter.model, list[Path]()
+        if model.is_adapter:
+            with suppress(UsageError):  # no home folder
+                peers_state.append(state_folders.place_of(base.run.id))
+            provide(base.state, model, peers_state, partial(self._frozen_from_peers, source), self.say)
+
+    def _frozen_from_peers(self, source: Path | Invite, folder: CorpusFolder, tell: Callable[[int], None]) -> None:
+        from swarm.observer.visit import fetch_frozen
+
+        joined = None if self.identity is not None or isinstance(source, Path) else _joined(source.run_id)
+        if isinstance(source, Path) or (joined is not None and state_folders.is_held(joined)):
+            raise NetworkError("other peers give them through the run's invite, while this machine's peer is stopped")
+        with ExitStack() as stack:
+            if joined is not None:
+                stack.enter_context(state_folders.lock(joined))
+            visitor = stack.enter_context(self._stranger()) if joined is None else self._peer(joined)
+            run_until_signal(fetch_frozen(source, visitor, folder, tell))
+
+    def as_stranger(self, invite: Invite, round_number: int | None) -> Verified:
+        """Visits a run with a throw-away key."""
+        with self._stranger() as visitor:
+            return self._visit(invite, visitor, round_number)
+
+    @contextmanager
+    def _stranger(self) -> Generator["Visitor"]:
+        from swarm.node.discovery.client_network import fresh_identity
+        from swarm.observer.entrance import Visitor
+
+        member = None if self.identity is None else Identity.load(self.identity)
+        with fresh_identity() as key:
+            yield Visitor(key, lambda run: self._admitted(run, new_passport(run, Identity.load(key), member)))
+
+    def _peer(self, state: Path) -> "Visitor":
+        from swarm.observer.entrance import Visitor
+
+        kept = passports.decode(read_document(state / PASSPORT_NAME, passports.MAX_PASSPORT_BYTES, PassportError))
+        return Visitor(state / IDENTITY_NAME, lambda run: self._admitted(run, kept), state / LEDGER_NAME)
+
+    def _admitted(self, run: Run, signed: SignedPassport) -> SignedPassport:
+        self.check(run)
+        verdict = run.rules.admit(signed, signed.payload.peer_id, unix_s())
+        if isinstance(verdict, Refused):
+            raise PassportError(
+                f"the run refuses this machine's passport ({verdict.reason.value.replace('_', ' ')}): "
+                "give --identity with a member's valid key file, or a state folder instead of the invite"
+            )
+        return signed
+
+    def _visit(self, invite: Invite, visitor: "Visitor", round_number: int | None) -> Verified:
+        from swarm.observer.visit import Visit
+
+        folder = self.scratch / invite.run_id
+        folder.mkdir(exist_ok=True)
+        run, taken = run_until_signal(Visit(invite, visitor, folder, self.say).take(round_number))
+        if taken.doubt:
+            self.warn(taken.doubt)
+        return Verified(run, taken.mark, taken.base_N, folder)
+
+
+def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
+    """Runs `work` on uvloop. A signal that would end the command cancels it, and then raises KeyboardInterrupt."""
+    import uvloop
+
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        loop = runner.get_loop()
+        task = loop.create_task(work)
+
+        def cancel(*_: object) -> None:
+            # It must not raise: inside a transport's callback, uvloop logs the exception and goes on.
+            loop.call_soon_threadsafe(task.cancel)
+
+        heard = [each for each in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP) if callable(signal.getsignal(each))]
+        before = {each: signal.signal(each, cancel) for each in heard}
+        try:
+            return loop.run_until_complete(task)
+        except asyncio.CancelledError:
+            raise KeyboardInterrupt from None
+        finally:
+            for each, handler in before.items():
+                signal.signal(each, handler)
+
+
+def _joined(run_id: str) -> Path | None:
+    """The state folder in which `tapestry join` keeps a passport for this run; None if there is none."""
+    try:
+        state = state_folders.place_of(run_id)
+    except UsageError:  # no home folder
+        return None
+    if not all((state / name).is_file() for name in (PASSPORT_NAME, IDENTITY_NAME, CHARTER_NAME)):
+        return None
+    read_run(state, run_id)  # the folder's name has only the beginning of the id
+    return state
+
+
+def new_passport(run: Run, visitor: Identity, member: Identity | None) -> SignedPassport:
+    charter, now_s = run.charter, unix_s()
+    # Any jurisdiction will do: a visitor has no data, and asks for nothing that a border stops.
+    guess = jurisdiction.guess(charter, ())
+    code = charter.regions[0].jurisdictions[0] if guess is None else guess.code
+    if member is not None and any(each.key == member.peer_id for each in charter.members):
+        return passports.issue(member, charter, visitor.peer_id, code, now_s + _PASSPORT_S, now_s, run=run.id)
+    if charter.admits_volunteers:
+        return passports.volunteer(visitor, charter, code, now_s + _PASSPORT_S, now_s, run=run.id)
+    other = "" if member is None else f", and {member.peer_id} is none"
+    raise PassportError(
+        f"run {charter.run.name} gives its model to members only{other}: give --identity with a member's key file, "
+        "such as the founder's, or get admitted with `tapestry join`"
+    )

@@ -1,0 +1,211 @@
+"""A run's past from a state folder: the charter, and all signed records in their order.
+
+Reads only, also while the folder's peer runs. A starting peer takes the records that verify and asks the swarm for the
+rest. A verifier is stricter: it stops with an error at the first record that is missing or lacks its quorum's
+signatures.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from hashlib import sha256
+from pathlib import Path
+from weakref import WeakValueDictionary
+
+from peers.tools.lineage.statement import STATE_DIGEST, Base, Counted, Parent, Span
+from swarm.chain.position import ChainPosition
+from swarm.chain.records import Decided
+from swarm.chain.run import Run
+from swarm.charter import files
+from swarm.charter.signing import run_id, verify_charter
+from swarm.errors import CharterError, LineageError, ProtocolError, UsageError
+from swarm.identity.peer_id import PeerId
+from swarm.storage.past_rounds import record_reader
+
+CHARTER_NAME = "charter.toml"
+
+
+@dataclass(frozen=True)
+class Step:
+    """One round of the verified chain."""
+
+    decided: Decided
+    before: ChainPosition
+    after: ChainPosition
+
+
+_STILL_HELD: WeakValueDictionary[bytes, Step] = WeakValueDictionary()
+"""Steps still in use, by a hash over the run and all records up to theirs: equal bytes are verified once."""
+
+
+def read_run(state: Path, expected_run_id: str | None) -> Run:
+    """The run of a state folder, verified by its founders' signatures. An expired run is accepted.
+
+    Raises:
+        UsageError: there is no charter.
+        LineageError: the signatures are not sufficient, or the charter is another run's.
+    """
+    return run_in(state / CHARTER_NAME, expected_run_id)
+
+
+def run_in(path: Path, expected_run_id: str | None) -> Run:
+    """The run of a charter file. Raises as `read_run`."""
+    signed = files.read(path)
+    if expected_run_id is not None and run_id(signed.charter) != expected_run_id:
+        raise LineageError(f"{path} is the charter of run {run_id(signed.charter)}, not of {expected_run_id}")
+    try:
+        return Run(verify_charter(signed))
+    except CharterError as error:
+        raise LineageError(f"{path}: {error}") from None
+
+
+def walk(run: Run, state: Path, until: int) -> Iterator[Step]:
+    """The rounds from 1 to `until`, each verified from the one before.
+
+    Raises:
+        LineageError: a record is missing, or its quorum did not sign it.
+    """
+    load, mark, trail = record_reader(state), ChainPosition.genesis(run), sha256(run.id.encode()).digest()
+    while mark.round < until:
+        data = load(mark.round + 1)
+        if data is None:
+            raise LineageError(f"the record of round {mark.round + 1} is missing in {state / 'records'}")
+        trail = sha256(trail + data).digest()
+        step = _STILL_HELD.get(trail)
+        if step is None:
+            try:
+                decided = mark.verify(run, data)
+            except ProtocolError as error:
+                raise LineageError(f"{state / 'records'}, round {mark.round + 1}: {error}") from None
+            step = _STILL_HELD[trail] = Step(decided, mark, ChainPosition.after(run, decided))
+        yield step
+        mark = step.after
+
+
+def last_record(state: Path) -> int:
+    """The highest round with a record in a state folder; 0 if there is none."""
+    folder = state / "records"
+    names = [path.name for path in folder.iterdir()] if folder.is_dir() else []
+    return max((int(name) for name in names if name.isdecimal()), default=0)
+
+
+def base_at(run: Run, mark: ChainPosition) -> Base:
+    """A point of the chain, as statements name it."""
+    return Base(
+        run_id=run.id,
+        run_name=run.charter.run.name,
+        round=mark.round,
+        record=mark.digest.hex(),
+        state=mark.state_digest.hex(),
+        epoch=mark.rules.epoch,
+        origin=run.charter.model.origin,
+        licence=run.charter.model.licence,
+        frozen=run.charter.model.adapter.frozen_digest,
+    )
+
+
+def round_with(run: Run, steps: Iterable[Step], state: str) -> int | None:
+    """The first round that led to a state, in hex; None if no round did. `steps` begin with round 1."""
+    marks = [ChainPosition.genesis(run), *(step.after for step in steps)]
+    return next((mark.round for mark in marks if mark.state_digest.hex() == state), None)
+
+
+def check_parents(run: Run, steps: Iterable[Step], parents: Iterable[Parent]) -> None:
+    """Whether this chain has every Shared Base among the parents, except for those that are called withdrawn.
+
+    Raises:
+        LineageError: a base is missing in the chain, or is there although it is called withdrawn.
+    """
+    states = {run.genesis.charter.model.state_digest, *(step.after.state_digest.hex() for step in steps)}
+    for parent in parents:
+        if parent.domain != "shared":
+            continue
+        is_there = parent.digest.get(STATE_DIGEST) in states
+        if not is_there and parent.relation != "withdrawn":
+            raise LineageError(f"a missing parent: {parent.name} is no state in the chain of run {run.id}")
+        if is_there and parent.relation == "withdrawn":
+            raise LineageError(f"{parent.name} is a state in the chain of run {run.id}, and is said to be withdrawn")
+
+
+def require_state(state: Path) -> Path:
+    """Returns a state folder. Raises UsageError if the folder has no charter."""
+    if not (state / CHARTER_NAME).is_file():
+        raise UsageError(f"{state} is not a peer's state folder: there is no {CHARTER_NAME} in it")
+    return state
+
+
+# --- spans ------------------------------------------------------------------------------------------------------------
+
+_Seat = tuple[PeerId, str, str, int]
+"""Peer, member, region, weight."""
+
+
+@dataclass
+class _Open:
+    """A span that may still grow."""
+
+    first: int
+    last: int
+    seats: tuple[_Seat, ...]
+    rejected: int = 0
+    counted: Counter[PeerId] = field(default_factory=Counter[PeerId])
+    tokens: Counter[PeerId] = field(default_factory=Counter[PeerId])
+
+    def add(self, decided: Decided) -> None:
+        self.last = decided.value.round
+        self.rejected += decided.value.is_rejected
+        for number in decided.counted:
+            seat = decided.roster.seats[number]
+            self.counted[seat.peer] += 1
+            self.tokens[seat.peer] += seat.tokens
+
+    def closed(self) -> Span:
+        roster = tuple(
+            Counted(
+                peer=peer,
+                member=member,
+                region=region,
+                weight=weight,
+                rounds=self.counted[peer],
+                tokens=self.tokens[peer],
+            )
+            for peer, member, region, weight in self.seats
+        )
+        return Span(first=self.first, last=self.last, rejected=self.rejected, roster=roster)
+
+
+def spans_of(run: Run, steps: Iterable[Step]) -> tuple[Span, ...]:
+    """Members' seats and weights over the rounds. Successive rounds with equal rosters and weights form one span."""
+    decided = [step.decided for step in steps]
+    if run.charter.is_clocked and decided:
+        return (_summed(decided),)
+    found: list[_Open] = []
+    for each in decided:
+        roster, value = each.roster, each.value
+        seats = tuple(
+            (seat.peer, seat.member, seat.region, weight)
+            for seat, weight in zip(roster.seats, roster.weights, strict=True)
+        )
+        if not found or found[-1].seats != seats:
+            found.append(_Open(value.round, value.round, seats))
+        found[-1].add(each)
+    return tuple(span.closed() for span in found)
+
+
+def _summed(decided: Sequence[Decided]) -> Span:
+    """One span of the peers whose updates counted, for rounds by the clock.
+
+    Their weights differ in every round. A span for each would outgrow a statement within weeks.
+    """
+    sums: dict[tuple[PeerId, str, str], tuple[int, int, int]] = {}
+    for each in decided:
+        for number in each.counted:
+            seat = each.roster.seats[number]
+            weight, rounds, tokens = sums.get(key := (seat.peer, seat.member, seat.region), (0, 0, 0))
+            sums[key] = weight + each.roster.weights[number], rounds + 1, tokens + seat.tokens
+    roster = tuple(
+        Counted(peer=peer, member=member, region=region, weight=weight, rounds=rounds, tokens=tokens)
+        for (peer, member, region), (weight, rounds, tokens) in sorted(sums.items())
+    )
+    rejected = sum(each.value.is_rejected for each in decided)
+    return Span(first=decided[0].value.round, last=decided[-1].value.round, rejected=rejected, roster=roster)

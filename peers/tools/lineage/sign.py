@@ -1,0 +1,153 @@
+"""Signs the lineage of a run's Shared Base, from a state folder.
+
+Every fact in the statement was checked right before. Records are verified from the charter on, and means and
+checkpoints are replayed as far as they are here. The model's weights are compared with the base bit for bit.
+"""
+
+import shutil
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from peers.data.tokenizer import has_tokenizer
+from peers.models.card import Place
+from peers.tools.lineage import dsse, statement
+from peers.tools.lineage.base import proven_base
+from peers.tools.lineage.code import code
+from peers.tools.lineage.history import Step, base_at, last_record, read_run, require_state, spans_of, walk
+from peers.tools.lineage.measured import voted
+from peers.tools.lineage.replay import replay
+from peers.tools.lineage.sources import data_of, privacy_of
+from peers.tools.lineage.statement import STATE_DIGEST, Lineage, Measure, Parent, Statement
+from peers.tools.lineage.subjects import STATEMENT_NAME, subjects_of
+from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base, write_model
+from swarm.chain.position import ChainPosition
+from swarm.chain.run import Run
+from swarm.errors import LineageError
+from swarm.identity.key import Identity
+from swarm.sovereignty.entry import Tier
+from swarm.storage.disk import replace_file
+from swarm.storage.shared_base import EXPORT, set_aside
+from swarm.vector.grid import Readable
+
+Measuring = Callable[[Run, Readable, Path], tuple[Measure, ...]]
+"""Scores a base, float32 [N], with its model folder."""
+
+
+@dataclass(frozen=True)
+class Signed:
+    """A signed statement and its file."""
+
+    file: Path
+    statement: Statement
+
+
+def sign_state(
+    state: Path,
+    identity: Identity,
+    *,
+    tier: Tier,
+    at: float,
+    folder: Path | None = None,
+    measure: Measuring | None = None,
+) -> Signed:
+    """Signs the Shared Base at a state folder's head. Writes the base as a model folder first, if it is not there.
+
+    Args:
+        at: Unix seconds.
+        folder: the model folder; by default the state folder's own.
+        measure: scores the base.
+
+    Raises:
+        UsageError: this is no state folder.
+        LineageError: the chain is broken, or nothing here leads to its last state.
+        ModelError: the charter names a tokenizer, and the state folder does not hold it.
+        StateError: a file cannot be read or written.
+    """
+    run = read_run(require_state(state), None)
+    steps = list(walk(run, state, last_record(state)))
+    base_N = replay(run, state, steps).base_N
+    if base_N is None:
+        raise LineageError(
+            f"no checkpoint and no means in {state} lead to round {len(steps)}, the last on record: "
+            "start the peer once, and it fetches them"
+        )
+    folder = folder or state / EXPORT
+    if not _is_written(run, base_N, state, folder):
+        _write(run, base_N, state, folder)
+    measured = () if measure is None else measure(run, base_N, folder)
+    return write_statement(folder, _lineage(run, state, folder, steps, measured, tier, at), identity)
+
+
+def sign_export(
+    folder: Path, place: Place, state: Path, identity: Identity, *, tier: Tier, at: float, measure: Measuring | None
+) -> Signed:
+    """Signs a folder of `tapestry export`, in any dtype. `place` is from its card. Raises as `sign_state`."""
+    if not any(folder.glob("*.safetensors")):
+        raise LineageError(f"{folder} has no safetensors to compare with the base: sign one of `export --format hf`")
+    run = read_run(require_state(state), place.run_id)
+    steps, base_N = proven_base(run, state, place.round)
+    if not _is_written(run, base_N, state, folder):
+        raise LineageError(f"the model in {folder} is not the base of round {place.round}: export it again")
+    measured = () if measure is None else measure(run, base_N, folder)
+    return write_statement(folder, _lineage(run, state, folder, steps, measured, tier, at), identity)
+
+
+def _lineage(
+    run: Run, state: Path, folder: Path, steps: list[Step], measured: tuple[Measure, ...], tier: Tier, at: float
+) -> Lineage:
+    """The checked lineage of the base that these rounds lead to."""
+    mark = steps[-1].after if steps else ChainPosition.genesis(run)
+    lineage = Lineage(
+        kind="shared-base",
+        made_at=at,
+        tier=tier,
+        parents=(state_zero_of(run),),
+        base=base_at(run, mark),
+        frozen_relation=frozen_relation(folder, run),
+        rounds=spans_of(run, steps),
+        data=data_of(state, tier),
+        privacy=privacy_of(run, state),
+        evaluation=(*voted(run, steps), *measured),
+        code=code(),
+    )
+    statement.check_rules(lineage)
+    statement.check_private_data(lineage, run)
+    return lineage
+
+
+def state_zero_of(run: Run) -> Parent:
+    """State 0, from which every Shared Base of a run descends."""
+    return Parent(
+        relation="shared-base",
+        domain="shared",
+        name=f"state 0 of run {run.charter.run.name}",
+        digest={STATE_DIGEST: run.genesis.charter.model.state_digest},
+    )
+
+
+def write_statement(folder: Path, lineage: Lineage, identity: Identity) -> Signed:
+    """Signs the files of a model folder, and writes the statement beside them.
+
+    Raises LineageError, UsageError or StateError.
+    """
+    made = Statement(subject=subjects_of(folder), predicate=lineage)
+    file = folder / STATEMENT_NAME
+    replace_file(file, [dsse.seal(statement.encode(made), identity)])
+    return Signed(file, made)
+
+
+def _is_written(run: Run, base_N: Readable, state: Path, folder: Path) -> bool:
+    """Whether a model folder holds this base, with the run's tokenizer and buffers."""
+    if not (folder.is_dir() and holds_base(folder, run, base_N, state)):
+        return False
+    return has_tokenizer(folder, run.charter.model.tokenizer_digest) and has_buffers(folder, run, state)
+
+
+def _write(run: Run, base_N: Readable, state: Path, folder: Path) -> None:
+    """Writes the base as a model folder. An older folder is set aside once the new one is whole."""
+    beside = folder.with_name(f"{folder.name}.new")
+    shutil.rmtree(beside, ignore_errors=True)
+    write_model(run, base_N, state, beside)
+    set_aside(folder)
+    beside.rename(folder)

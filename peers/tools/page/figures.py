@@ -1,0 +1,169 @@
+"""The figures of the page, as its JSON files have them. Pure."""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Literal
+
+import msgspec
+
+from peers.tools.page.sums import Credit, Point, Sums
+from swarm.chain.held_out import Curve, Jump
+from swarm.charter.countries import name_of
+from swarm.charter.epochs import Rules
+from swarm.charter.rules import UNNAMED_JURISDICTION
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.printable import printable
+
+MOST_POINTS = 400
+MOST_ROLLBACKS = 20
+MOST_PEERS = 20_000
+"""Keys are free, so the list of peers has an end."""
+
+State = Literal["waiting", "training", "paused", "finished", "expired"]
+
+
+class Loss(msgspec.Struct, frozen=True):
+    """The held-out loss of the state after a round, in nats a token."""
+
+    round: int
+    tokens: int
+    loss: float
+
+
+class Rollback(msgspec.Struct, frozen=True):
+    round: int
+    """The last round that stayed."""
+    tokens: int
+    lost_rounds: int
+    lost_tokens: int | None
+    lost_curve: tuple[Loss, ...]
+
+
+class Country(msgspec.Struct, frozen=True):
+    code: str
+    name: str
+    peers: int
+    training: int
+
+
+class Peer(msgspec.Struct, frozen=True):
+    peer: PeerId
+    name: str
+    country: str
+    tokens: int
+    rounds: int
+    is_training: bool
+    is_banned: bool
+
+
+class Figures(msgspec.Struct, frozen=True, kw_only=True):
+    run_id: str
+    name: str
+    parameters: int
+    frozen_parameters: int = 0
+    """In an adapter run; `parameters` are then the adapter's."""
+    origin: str
+    is_open: bool
+    invite: str | None
+    state: State
+    round: int
+    record: str
+    """Hex digest of the last record."""
+    tokens: int
+    planned_tokens: int | None
+    created: int
+    expires: int
+    updated: int
+    """These three are Unix seconds."""
+    loss: float | None
+    alarm: Jump | None
+    curve: tuple[Loss, ...]
+    rollbacks: tuple[Rollback, ...]
+    peers: int
+    """Peers that a record has counted."""
+    training: int
+    """Peers that the last round of updates counted, while the run trains."""
+    countries: tuple[Country, ...]
+    credit: tuple[Peer, ...]
+    """The most tokens first."""
+
+    @property
+    def is_over(self) -> bool:
+        return self.state in ("finished", "expired")
+
+
+def figures_of(
+    sums: Sums, rules: Rules, names: Mapping[PeerId, wire.Name], *, state: State, invite: str | None, now_s: float
+) -> Figures:
+    """`rules` are the newest ones, so that a ban counts before a record has it."""
+    charter, now = rules.charter, sums.now
+    bans = _Bans(rules)
+
+    def peer_of(peer: PeerId, credit: Credit) -> Peer:
+        stated, is_banned = names.get(peer), bans.has(peer, credit.member)
+        name = "" if stated is None or is_banned else stated.name
+        country = credit.country or (UNNAMED_JURISDICTION if stated is None else stated.country)
+        is_training = state == "training" and credit.last_round == now.trained_round and not is_banned
+        return Peer(peer, name, country, credit.tokens, credit.rounds, is_training, is_banned)
+
+    peers = sorted((peer_of(*each) for each in now.credit.items()), key=lambda each: (-each.tokens, each.peer))
+    curve = Curve()
+    for point in sums.points:
+        curve = curve.with_loss(point.round, point.loss)
+    return Figures(
+        run_id=rules.run_id,
+        name=printable(charter.run.name),
+        parameters=charter.model.parameters,
+        frozen_parameters=charter.model.adapter.frozen_parameters,
+        origin=printable(charter.model.origin),
+        is_open=charter.admits_volunteers,
+        invite=invite,
+        state=state,
+        round=now.round,
+        record=now.digest.hex(),
+        tokens=now.tokens,
+        planned_tokens=charter.lr_decay.tokens or None,
+        created=charter.run.created,
+        expires=charter.run.expires,
+        updated=int(now_s),
+        loss=round(sums.points[-1].loss, 4) if sums.points else None,
+        alarm=curve.jump,
+        curve=thinned(sums.points, MOST_POINTS),
+        rollbacks=tuple(
+            Rollback(each.round, each.tokens, each.lost_rounds, each.lost_tokens, thinned(each.lost_points, 24))
+            for each in sums.rollbacks[-MOST_ROLLBACKS:]
+        ),
+        peers=len(peers),
+        training=sum(each.is_training for each in peers),
+        countries=_countries(peers),
+        credit=tuple(peers[:MOST_PEERS]),
+    )
+
+
+def thinned(points: Sequence[Point], most: int) -> tuple[Loss, ...]:
+    """At most so many points: both ends, and the lowest and highest loss of each stretch, so that no spike is lost."""
+    if len(points) > most:
+        step = -(-len(points) // (most // 2 - 1))
+        stretches = [points[first : first + step] for first in range(0, len(points), step)]
+        extremes = (pick(each, key=lambda point: point.loss) for each in stretches for pick in (min, max))
+        points = sorted({points[0], *extremes, points[-1]})
+    return tuple(Loss(point.round, point.tokens, round(point.loss, 4)) for point in points)
+
+
+def _countries(peers: Sequence[Peer]) -> tuple[Country, ...]:
+    counts = Counter(each.country for each in peers)
+    training = Counter(each.country for each in peers if each.is_training)
+    found = (Country(code, name_of(code), count, training[code]) for code, count in counts.items())
+    return tuple(sorted(found, key=lambda each: (each.code == UNNAMED_JURISDICTION, -each.peers, each.name)))
+
+
+class _Bans:
+    """The peers that lost all their passports. One withdrawn passport is no ban."""
+
+    def __init__(self, rules: Rules) -> None:
+        self._peers = {entry.peer or entry.key for entry in rules.revoked.entries if not entry.passport}
+        self._members = {member.name for member in rules.charter.members if rules.revoked.has_key(member.key)}
+
+    def has(self, peer: PeerId, member: str) -> bool:
+        return peer in self._peers or member in self._members

@@ -1,0 +1,205 @@
+"""Turns the figures into the page's files. Each file stands alone: it has no script, and loads nothing.
+
+Every text of a stranger passes `_text`.
+"""
+
+import base64
+import hashlib
+from collections.abc import Sequence
+from html import escape
+from importlib.resources import files
+
+import msgspec
+
+from peers.terminal.figures import counted
+from peers.tools.page.chart import chart
+from peers.tools.page.figures import Country, Figures, Peer, Rollback
+from peers.tools.page.words import day, minute, percent, short
+from swarm.charter.rules import UNNAMED_JURISDICTION
+from swarm.names import SHORT_ID
+
+INDEX, FIGURES, CREDIT, CREDIT_FIGURES = "index.html", "page.json", "credit.html", "credit.json"
+TOP_PEERS, _TOP_COUNTRIES, _LISTED_ROLLBACKS = 12, 13, 3
+_DAY_S = 86_400
+_STYLE = files("peers.tools.page").joinpath("style.css").read_text(encoding="utf-8")
+_STYLE_HASH = base64.b64encode(hashlib.sha256(_STYLE.encode()).digest()).decode()
+POLICY = f"default-src 'none'; style-src 'sha256-{_STYLE_HASH}'; img-src data:; base-uri 'none'; form-action 'none'"
+"""The content security policy. The one image is the empty icon, which keeps browsers from asking for one."""
+_STATES = {
+    "waiting": "Waiting for the first round",
+    "training": "Training",
+    "paused": "Paused",
+    "finished": "Finished",
+    "expired": "Ended",
+}
+_CREDIT_RULE = (
+    "Tokens are the peers' own claims, as the commit records weigh them. Rounds that were rolled back count for nobody."
+)
+
+
+def files_of(figures: Figures) -> dict[str, bytes]:
+    """The files by name. Those that others link to come first."""
+    top = msgspec.structs.replace(figures, credit=figures.credit[:TOP_PEERS])
+    return {
+        FIGURES: msgspec.json.encode(top),
+        CREDIT_FIGURES: msgspec.json.encode({"round": figures.round, "credit": figures.credit}),
+        CREDIT: _document(figures, "Credit \N{MIDDLE DOT} ", _all_credit(figures)),
+        INDEX: _document(figures, "", _front(top)),
+    }
+
+
+def _text(text: str) -> str:
+    """Escaped, and isolated: right-to-left letters do not reorder their neighbours."""
+    return f"<bdi>{escape(text)}</bdi>"
+
+
+def _document(figures: Figures, title: str, main: str) -> bytes:
+    origin = f", continued from {_text(figures.origin)}" if figures.origin else ""
+    model = f"One language model of {short(figures.parameters)} parameters{origin}"
+    if figures.frozen_parameters:
+        frozen = f"{_text(figures.origin)}, a frozen language model of {short(figures.frozen_parameters)} parameters"
+        model = f"One adapter of {short(figures.parameters)} parameters for {frozen}"
+    verb = "trained" if figures.is_over else "train"
+    record = f" \N{MIDDLE DOT} record <code>{figures.record[:16]}</code>" if figures.record else ""
+    return f"""<!doctype html>
+<html lang="en"><head><meta charset="utf-8">
+<meta http-equiv="Content-Security-Policy" content="{POLICY}">
+<meta name="viewport" content="width=device-width, initial-scale=1"><meta name="referrer" content="no-referrer">
+<title>{title}{escape(figures.name)}</title><link rel="icon" href="data:,">
+<style>{_STYLE}</style></head>
+<body><header><p class="brand"><span class="mark"></span>A Tapestry run</p>
+<p id="state" class="pill {figures.state}">{_STATES[figures.state]}</p>
+<h1>{_text(figures.name)}</h1>
+<p class="lead">{model}. Its peers {verb} it together, with no coordinator.</p></header>
+<main>{main}</main>
+<footer><p>Updated {minute(figures.updated)}, at round {figures.round:,}. Peers choose their own names.</p>
+<p>Run <code>{figures.run_id[:16]}</code>{record} \N{MIDDLE DOT} <a href="{FIGURES}">{FIGURES}</a> \N{MIDDLE DOT} \
+<a href="credit.json">credit.json</a></p></footer></body></html>
+""".encode()
+
+
+def _front(figures: Figures) -> str:
+    more = f'<p class="more"><a href="credit.html">All {figures.peers:,} peers</a></p>' * (figures.peers > TOP_PEERS)
+    return f"""{_alarm(figures)}{_tiles(figures)}{_loss(figures)}{_join(figures)}
+<div class="pair"><section id="credit"><h2>Credit</h2>{_credit(figures)}{more}</section>
+<section id="countries"><h2>Peers by country <small>self-declared</small></h2>{_countries(figures)}</section></div>"""
+
+
+def _all_credit(figures: Figures) -> str:
+    shown = len(figures.credit)
+    scope = counted(shown, "peer") if shown == figures.peers else f"the first {shown:,} of {figures.peers:,} peers"
+    return f"""<p class="back"><a href="{INDEX}">Back to the run</a></p>
+<section id="credit"><h2>Credit <small>{scope}</small></h2>{_credit(figures)}</section>"""
+
+
+def _alarm(figures: Figures) -> str:
+    if (jump := figures.alarm) is None:
+        return ""
+    return f"""<section id="alarm" role="alert"><h2>The held-out loss has jumped</h2>
+<p>It went from {jump.good_loss:.2f} after round {jump.good_round:,} to {jump.loss:.2f} after round {jump.round:,}. \
+The founder can go back:</p><code>tapestry run rollback INVITE <span>--identity KEY</span> \
+<span>--before {jump.before}</span></code></section>"""
+
+
+def _tiles(figures: Figures) -> str:
+    loss, since = "\N{EN DASH}", "none on record"
+    if figures.loss is not None:
+        loss, since = f"{figures.loss:.3f}", f"from {figures.curve[0].loss:.3f}"
+    of_plan, plan_bar = f"in {counted(figures.round, 'round')}", ""
+    if figures.planned_tokens:
+        share = figures.tokens / figures.planned_tokens
+        of_plan, plan_bar = f"{percent(share)} of {short(figures.planned_tokens)}", _bar(share)
+    planned_s = figures.expires - figures.created
+    passed_s = min(max(0, figures.updated - figures.created), planned_s - 1)
+    time = ("Day", f"{passed_s // _DAY_S + 1:,}", f"of {-(-planned_s // _DAY_S):,}, to {day(figures.expires)}")
+    time_bar = _bar(passed_s / planned_s)
+    if figures.is_over:
+        time, time_bar = ("Rounds", f"{figures.round:,}", f"since {day(figures.created)}"), ""
+    tiles = (
+        ("Held-out loss", loss, since, ""),
+        ("Tokens", short(figures.tokens), of_plan, plan_bar),
+        (*time, time_bar),
+        ("Peers", f"{figures.peers:,}", f"{figures.training:,} training now", ""),
+    )
+    cells = (f"<div><dt>{name}</dt><dd><b>{big}</b>{escape(small)}{bar}</dd></div>" for name, big, small, bar in tiles)
+    return f'<dl id="tiles">{"".join(cells)}</dl>'
+
+
+def _bar(share: float, inner: float | None = None) -> str:
+    """With `inner`, the bar is pale, and solid up to that share."""
+    widths = (("full", share),) if inner is None else (("pale", share), ("full", inner))
+    parts = "".join(f'<rect class="{look}" width="{min(width, 1):.1%}" height="100%"/>' for look, width in widths)
+    return f'<svg class="bar" aria-hidden="true">{parts}</svg>'
+
+
+def _loss(figures: Figures) -> str:
+    if figures.curve:
+        drawn = chart(figures)
+    elif figures.round:
+        drawn = '<p class="empty">No record has a held-out loss. Peers state one if they train on the run\'s text.</p>'
+    else:
+        drawn = '<p class="empty">The curve begins with the first round.</p>'
+    notes = "".join(f"<li>{_rollback(each)}</li>" for each in figures.rollbacks[-_LISTED_ROLLBACKS:])
+    listed = f'<ul id="rollbacks">{notes}</ul>' if notes else ""
+    heading = "<h2>Held-out loss <small>nats a token, over tokens trained</small></h2>"
+    return f'<section id="loss">{heading}{drawn}{listed}</section>'
+
+
+def _rollback(rollback: Rollback) -> str:
+    if not rollback.lost_rounds:
+        return f"The founder restarted the run from round {rollback.round:,}."
+    lost = counted(rollback.lost_rounds, "round")
+    lost += f" with {short(rollback.lost_tokens)} tokens" if rollback.lost_tokens else ""
+    return f"The founder rolled the run back to round {rollback.round:,}, and gave up {lost}."
+
+
+def _join(figures: Figures) -> str:
+    invite, after = figures.invite or "INVITE", "" if figures.invite else " Ask the founder for the invite."
+    if figures.is_over:
+        title, line = "Take the model home", f"tapestry export {invite} --out model/"
+        text = "The export is verified against the run's commit records."
+    else:
+        title, line = "Take part", f"tapestry join {invite}"
+        text = "Tapestry says what the run needs, and asks once. Add <code>--name TEXT</code> to be named on this page."
+        text += "" if figures.is_open else " A member must admit your machine."
+    return f'<section id="join"><h2>{title}</h2><pre><code>{escape(line)}</code></pre><p>{text}{after}</p></section>'
+
+
+def _credit(figures: Figures) -> str:
+    if not figures.credit:
+        return '<p class="empty">No round has counted a peer yet. Yours can be the first.</p>'
+    countries = {each.code: escape(each.name) for each in figures.countries}
+    rows = "\n".join(_row(rank, peer, countries[peer.country], figures) for rank, peer in enumerate(figures.credit, 1))
+    legend = '<i class="on"></i>Training now. ' * bool(figures.training)
+    return f"""<table><thead><tr><th class="rank">#<th>Peer<th class="number">Tokens<th class="number share">Share\
+<th class="number">Rounds</thead><tbody>{rows}</tbody></table>
+<p class="note">{legend}{_CREDIT_RULE}</p>"""
+
+
+def _row(rank: int, peer: Peer, country: str, figures: Figures) -> str:
+    name = _text(peer.name) if peer.name else f"<em>{'banned' if peer.is_banned else 'no name'}</em>"
+    dot = '<i class="on" role="img" aria-label="training now"></i>' * peer.is_training
+    place = "" if peer.country == UNNAMED_JURISDICTION else f" <span>{country}</span>"
+    share = escape(percent(peer.tokens / max(1, figures.tokens)))
+    return (
+        f"<tr><td>{rank}<th scope=row>{name}<small>{dot}<code>{escape(peer.peer[-SHORT_ID:])}</code>{place}</small>"
+        f"<td>{short(peer.tokens)}<td class=share>{share}<td>{peer.rounds:,}"
+    )
+
+
+def _countries(figures: Figures) -> str:
+    if not figures.countries:
+        return '<p class="empty">None yet.</p>'
+    most = max(each.peers for each in figures.countries)
+
+    def row(country: Country) -> str:
+        bar = _bar(country.peers / most, country.training / most if figures.training else None)
+        return f"<li><span>{escape(country.name)}</span><b>{country.peers:,}</b>{bar}"
+
+    def listed(countries: Sequence[Country]) -> str:
+        return f"<ul>{''.join(map(row, countries))}</ul>"
+
+    top, rest = figures.countries[:_TOP_COUNTRIES], figures.countries[_TOP_COUNTRIES:]
+    more = f"<details><summary>{len(rest)} more</summary>{listed(rest)}</details>" if rest else ""
+    legend = '<p class="note">The solid part of a bar is training now.</p>' * (0 < figures.training < figures.peers)
+    return listed(top) + more + legend

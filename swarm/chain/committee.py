@@ -1,0 +1,95 @@
+"""Chooses the few voters of the next round from a committed roster (quorum kind `committee`). Pure.
+
+Three peers vote, at least two of them dialable: after the loss of any one, a quorum and a leader remain. If a roster
+has no such three, its first dialable peer votes alone. Two voters would make the run hang on both.
+
+    1. the member's auxiliary peers
+    2. the member's other peers
+    3. volunteers
+
+Within each class, peers that run at certain hours only come last. Otherwise the longer service comes first. Service
+counts the rounds that a peer has helped in, and every record carries it. Identities are free, and service is not.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+
+from swarm.chain.proofs import convicted
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
+from swarm.chain.seat import Seat
+from swarm.charter.rules import OPEN_MEMBER
+from swarm.identity.peer_id import PeerId
+
+Service = tuple[tuple[PeerId, int], ...]
+"""Rounds of service, sorted by peer; negative for a barred owner."""
+VOTERS, _DIALABLE_VOTERS = 3, 2
+PROVEN_ROUNDS = 2
+"""The service from which a volunteer owns chunks. Guards leave noise out of most chunks by its second round."""
+
+
+def committee(roster: Roster, service: Service) -> list[Seat]:
+    """The seats that vote on the round after a roster's."""
+    served = dict(service)
+
+    def rank(seat: Seat) -> tuple[int, bool, int, PeerId]:
+        kind = 2 if seat.member == OPEN_MEMBER else 0 if seat.is_auxiliary else 1
+        return kind, seat.is_part_time, -served.get(seat.peer, 0), seat.peer
+
+    ranked = sorted(roster.seats, key=rank)
+    staying = [seat for seat in ranked if not seat.leaves]
+    dialable = [seat for seat in staying if seat.dialable][:_DIALABLE_VOTERS]
+    if len(staying) >= VOTERS and len(dialable) == _DIALABLE_VOTERS:
+        return [*dialable, next(seat for seat in staying if seat not in dialable)]
+    return [next(seat for seat in (*staying, *ranked) if seat.dialable)]
+
+
+def service_after(run: Run, before: Service, roster: Roster, contributors: Sequence[bytes]) -> Service:
+    """The service that a value must state, given its bitmaps of contributors.
+
+    A peer gains a round if it has helped, or if it is a member's auxiliary peer. Every other peer loses half of its
+    service. So one missed round does not cost all of it, and peers that are gone drop out. A proof in the roster makes
+    its author's service negative, and every round of updates pays one back.
+    """
+    if not run.charter.is_clocked:
+        return before
+    after = served = dict(before)
+    if roster.has_updates:
+        helped = helpers(roster, contributors)
+        helped |= {seat.peer for seat in roster.seats if seat.is_auxiliary and seat.member != OPEN_MEMBER}
+        after = {peer: rounds + 1 if rounds < 0 else rounds // 2 for peer, rounds in before}
+        after |= {peer: served.get(peer, 0) + 1 for peer in helped}
+    proven = convicted(roster.refused, roster.round)
+    after |= {peer: min(-rounds, after.get(peer, 0)) for peer, rounds in proven.items()}
+    return tuple(sorted(pair for pair in after.items() if pair[1]))
+
+
+def helpers(roster: Roster, contributors: Sequence[bytes]) -> set[PeerId]:
+    """Peers whose updates have tokens, and are in more than half of the results that have any update.
+
+    One chunk is not enough: an owner that has just started has yet to find noise, and an owner may count itself.
+    """
+    bitmaps = Counter(bitmap for bitmap in contributors if any(bitmap))
+    chunks = [0] * len(roster.seats)
+    for bitmap, count in bitmaps.items():
+        for seat in roster.contributors(bitmap):
+            chunks[seat] += count
+    total = bitmaps.total()
+    return {seat.peer for seat, count in zip(roster.seats, chunks, strict=True) if seat.tokens and 2 * count > total}
+
+
+def unproven(roster: Roster, service: Service) -> frozenset[PeerId]:
+    """Volunteers that own chunks only if no other peer can. An owner can spoil the mean of its chunks."""
+    served = dict(service)
+    volunteers = (seat.peer for seat in roster.seats if seat.member == OPEN_MEMBER)
+    return frozenset(peer for peer in volunteers if served.get(peer, 0) < PROVEN_ROUNDS)
+
+
+def barred(service: Service) -> dict[PeerId, int]:
+    """Peers with a proof against them on record, and the rounds of updates for which they still own no chunks."""
+    return {peer: -rounds for peer, rounds in service if rounds < 0}
+
+
+def refused(roster: Roster, service: Service) -> frozenset[PeerId]:
+    """Peers that own chunks only if not even an unproven volunteer can. Members' peers may be among them."""
+    return frozenset((*barred(service), *(sealed.author for sealed in roster.refused)))

@@ -1,0 +1,224 @@
+"""A verified position in the chain of records, and the positions that stored records lead to.
+
+Each record is verified against the electorate that the record before it left, from the charter on.
+"""
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+
+from swarm.chain.electorate import Electorate
+from swarm.chain.records import (
+    NO_RECORD,
+    Decided,
+    Record,
+    Value,
+    kept_rules,
+    read_value,
+    value_digest,
+    verify_record,
+)
+from swarm.chain.restarts import ballot_term, named_by, read_restart, read_restarts, restarted
+from swarm.chain.roster import Roster, read_roster
+from swarm.chain.run import Run
+from swarm.charter.epochs import Rules
+from swarm.charter.restart import Restart
+from swarm.errors import ProtocolError
+from swarm.net import wire
+
+_VERIFIED_AGAIN = 8
+"""Records at the end of a kept chain that are verified at a start. All were verified before they were saved."""
+
+
+@dataclass(frozen=True)
+class ChainPosition:
+    """A verified point of the chain, with everything that decides which record may follow."""
+
+    round: int
+    digest: bytes
+    """Digest of the record of `round`; empty for round 0."""
+    electorate: Electorate
+    """The voters of the next round."""
+    state_digest: bytes
+    rules: Rules
+    """The rules in force after that record."""
+
+    @classmethod
+    def genesis(cls, run: Run) -> "ChainPosition":
+        return cls(
+            0, NO_RECORD, Electorate.genesis(run), bytes.fromhex(run.charter.model.state_digest), run.genesis.rules
+        )
+
+    @classmethod
+    def after(cls, run: Run, decided: Decided) -> "ChainPosition":
+        rules = decided.rules or run.genesis.rules
+        electorate = Electorate.after(run.under(rules), decided.roster, decided.voters, decided.value.service)
+        return cls(decided.value.round, decided.digest, electorate, decided.value.state_digest, rules)
+
+    def restarted(self, run: Run, documents: Sequence[bytes]) -> "ChainPosition":
+        """This point under founders' restarts that name it. Raises ProtocolError, which says which rule is broken."""
+        electorate = restarted(run, self.electorate, documents, round_number=self.round, record=self.digest)
+        return replace(self, electorate=electorate)
+
+    def read(self, run: Run, value: bytes) -> tuple[Value, Roster]:
+        """Decodes a value that may follow this point. Raises ProtocolError if it may not."""
+        return read_value(
+            value,
+            run.under(self.rules),
+            self.electorate,
+            round_number=self.round + 1,
+            previous=self.digest,
+            base_digest=self.state_digest,
+        )
+
+    def verify(self, run: Run, record: bytes) -> Decided:
+        """Verifies the record that follows this point. Raises ProtocolError unless a quorum signed it."""
+        return verify_record(
+            record,
+            run.under(self.rules),
+            self.electorate,
+            round_number=self.round + 1,
+            previous=self.digest,
+            base_digest=self.state_digest,
+        )
+
+
+def is_named(run: Run, documents: Sequence[bytes], mark: ChainPosition) -> bool:
+    """Whether restarts name this point of the chain and end in a term above the one in force there.
+
+    Raises:
+        ProtocolError: a restart is not valid.
+    """
+    newest = read_restarts(documents, run)
+    is_here = (newest.round, newest.record) == (mark.round, mark.digest.hex())
+    return is_here and ballot_term(run, newest) > mark.electorate.term
+
+
+def news_of(run: Run, documents: Sequence[bytes], term: int, known: Sequence[bytes]) -> Restart | None:
+    """The newest of some restarts, if its term is above `term`; `known` are those that this peer took last.
+
+    Raises:
+        ProtocolError: a restart is not valid, or this peer took another one of the same term.
+    """
+    newest = read_restarts(documents, run)
+    taken = read_restarts(known, run) if known else None
+    if taken is not None and ballot_term(run, taken) == ballot_term(run, newest) and taken != newest:
+        raise ProtocolError(
+            f"a second restart of term {newest.term}: the first names round {taken.round} and "
+            f"{len(taken.peers)} peers, this one round {newest.round} and {len(newest.peers)}"
+        )
+    return newest if ballot_term(run, newest) > term else None
+
+
+def kept_chain(
+    run: Run, load_record: Callable[[int], bytes | None], start: ChainPosition | None = None
+) -> Iterator[tuple[ChainPosition, Decided]]:
+    """The kept records after `start`, or from round 1 on, as far as they verify; each with the point it leads to."""
+    mark = start or ChainPosition.genesis(run)
+    while (data := load_record(mark.round + 1)) is not None:
+        try:
+            decided = mark.verify(run, data)
+        except ProtocolError:
+            return  # a damaged record: the next leader has a good copy
+        mark = ChainPosition.after(run, decided)
+        yield mark, decided
+
+
+def last_mark(
+    run: Run, load_record: Callable[[int], bytes | None], start: ChainPosition | None = None
+) -> ChainPosition:
+    """The point that the kept records lead to from `start`, or from the charter. Verifies each of them."""
+    mark = start or ChainPosition.genesis(run)
+    for after, _ in kept_chain(run, load_record, mark):
+        mark = after
+    return mark
+
+
+def kept_end(run: Run, load_record: Callable[[int], bytes | None]) -> ChainPosition:
+    """The end of a kept chain. Verifies the last few records, and older ones only if those are damaged."""
+    last, back = last_round(lambda number: load_record(number) is not None), _VERIFIED_AGAIN
+    while back < last:
+        start = kept_mark(run, load_record, last - back)
+        # Only the next record proves that the one at `start` is whole.
+        if start is not None and (end := last_mark(run, load_record, start)) != start:
+            return end
+        back *= 2
+    return last_mark(run, load_record)
+
+
+def kept_mark(run: Run, load_record: Callable[[int], bytes | None], round_number: int) -> ChainPosition | None:
+    """The point after a round, from records that were verified before they were saved; None if one is missing."""
+    if round_number == 0:
+        return ChainPosition.genesis(run)
+    data = load_record(round_number)
+    if data is None:
+        return None
+    try:
+        record = wire.decode(data, Record)
+        value = wire.decode(record.value, Value)
+        run = run.under(kept_rules(run, load_record, value))
+        roster = read_roster(value.roster, run, value.base_digest)
+        voters = _kept_voters(run, load_record, round_number, record)
+    except ProtocolError:
+        return None
+    if (value.run_id, value.round) != (run.id, round_number) or voters is None:
+        return None
+    electorate = Electorate.after(run, roster, voters, value.service)
+    return ChainPosition(round_number, value_digest(record.value), electorate, value.state_digest, run.rules)
+
+
+def kept_digest(load_record: Callable[[int], bytes | None], round_number: int) -> bytes | None:
+    """The digest of a round's record; None without one."""
+    if round_number == 0:
+        return NO_RECORD
+    data = load_record(round_number)
+    try:
+        return None if data is None else value_digest(wire.decode(data, Record).value)
+    except ProtocolError:
+        return None
+
+
+def kept_state(run: Run, load_record: Callable[[int], bytes | None], round_number: int) -> bytes | None:
+    """The digest of the state after a round, by a record that was verified before it was saved; None without one."""
+    if round_number == 0:
+        return bytes.fromhex(run.charter.model.state_digest)
+    data = load_record(round_number)
+    try:
+        return None if data is None else wire.decode(wire.decode(data, Record).value, Value).state_digest
+    except ProtocolError:
+        return None
+
+
+def _kept_voters(
+    run: Run, load_record: Callable[[int], bytes | None], round_number: int, record: Record
+) -> Electorate | None:
+    """The part of a kept record's electorate that decides the next one: its term, and the peers that founders named."""
+    term = _term_of(record)
+    if term == 0:
+        return Electorate.genesis(run)
+    if not record.restarts and run.charter.quorum.kind != "majority":
+        return Electorate(frozenset(), frozenset(), term=term)  # only witnesses outlast a term's first record
+    # Terms only rise along a chain, so bisection finds the first record of this one.
+    before, first = 0, round_number
+    while not record.restarts:
+        middle = (before + first) // 2
+        data = load_record(middle) if middle > before else None
+        if data is None:
+            return None
+        if _term_of(earlier := wire.decode(data, Record)) < term:
+            before = middle
+        else:
+            first, record = middle, earlier
+    return named_by(run, read_restart(record.restarts[-1], run))
+
+
+def _term_of(record: Record) -> int:
+    return max((wire.decode(sealed.payload, wire.Vote).ballot.term for sealed in record.votes), default=0)
+
+
+def last_round(is_kept: Callable[[int], bool]) -> int:
+    """The last round with a record, found by bisection; 0 if there is none. Records are kept from round 1 on."""
+    kept, missing = 0, 1
+    while is_kept(missing):
+        kept, missing = missing, 2 * missing
+    return kept + bisect_left(range(kept + 1, missing), True, key=lambda number: not is_kept(number))

@@ -1,0 +1,125 @@
+"""Applies founders' restarts: each names a record and the electorate that follows it. No I/O.
+
+The rules are checked in this order, and the error says which one is broken:
+
+ 1. the document is of this run and signed by enough founders, and by nobody else;
+ 2. it names the very record that this point of the chain stands at;
+ 3. its term is above the one in force: the higher term wins, and a term has one restart.
+
+A restarted electorate keeps the documents until a record carries them. It also keeps the electorate that it replaced.
+That one may have decided a value, which is then proposed again.
+
+Where rounds go by the clock, a term may have several restarts, since a founder may recover a run on both sides of a
+partition. Their digests order them (`ballot_term`). No value of an earlier term is proposed again there.
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import lru_cache
+
+from swarm.chain.electorate import Electorate, named_members
+from swarm.chain.run import Run
+from swarm.charter import restart as documents_of_founders
+from swarm.charter.restart import Restart
+from swarm.errors import CharterError, ProtocolError
+
+MAX_PENDING = 16
+"""Restarts that may follow one record. Founders try again if they lose the new electorate as well."""
+_REMEMBERED = 64
+_RANKS = 10**9
+"""Places for the restarts of one term. With the highest term, `ballot_term` is still exact in JSON."""
+
+
+def ballot_term(run: Run, restart: Restart) -> int:
+    """The term of ballots, electorates and statuses under a restart.
+
+    Where rounds go by the clock, its last nine digits come from the restart's digest. So Paxos treats two restarts of
+    one term as two terms, and every peer takes the same one as the later.
+    """
+    if not run.charter.is_clocked:
+        return restart.term
+    return restart.term * _RANKS + int.from_bytes(documents_of_founders.restart_digest(restart)) % _RANKS
+
+
+def next_term(run: Run, in_ballots: int) -> int:
+    """The term for a new restart, given the `ballot_term` in force."""
+    return 1 + (in_ballots // _RANKS if run.charter.is_clocked else in_ballots)
+
+
+def named_by(run: Run, restart: Restart) -> Electorate:
+    """The voters that a restart names."""
+    return Electorate(
+        frozenset(restart.peers),
+        frozenset(restart.witnesses),
+        term=ballot_term(run, restart),
+        members=named_members(restart.peers, restart.members),
+    )
+
+
+@lru_cache(_REMEMBERED)
+def read_restart(document: bytes, run: Run) -> Restart:
+    """Decodes and verifies a founders' restart of this run. Raises ProtocolError."""
+    try:
+        return documents_of_founders.verify_restart(documents_of_founders.decode(document), run.genesis.charter)
+    except CharterError as error:
+        raise ProtocolError(str(error)) from None
+
+
+def read_restarts(documents: Sequence[bytes], run: Run) -> Restart:
+    """Decodes restarts after one record, each of a higher term, and returns the newest. Raises ProtocolError."""
+    if not 1 <= len(documents) <= MAX_PENDING:
+        raise ProtocolError(f"{len(documents)} restarts at once, expected 1 to {MAX_PENDING}")
+    read = [read_restart(document, run) for document in documents]
+    terms = [ballot_term(run, restart) for restart in read]
+    if terms != sorted(set(terms)) or len({(restart.round, restart.record) for restart in read}) > 1:
+        raise ProtocolError("restarts that do not follow one record in the order of their terms")
+    return read[-1]
+
+
+def restarted(
+    run: Run, electorate: Electorate, documents: Sequence[bytes], *, round_number: int, record: bytes
+) -> Electorate:
+    """The electorate of the round after `round_number`, whose record has the digest `record`.
+
+    Raises:
+        ProtocolError: one of the rules above is broken; says which.
+    """
+    read_restarts(documents, run)
+    for document in documents:
+        restart = read_restart(document, run)
+        if restart in [read_restart(taken, run) for taken in electorate.restarts]:
+            continue
+        if (restart.round, restart.record) != (round_number, record.hex()):
+            raise ProtocolError(
+                f"a restart of term {restart.term} after round {restart.round} names an unknown record "
+                f"({restart.record[:16] or 'state 0'}): here round {round_number} has {record.hex()[:16] or 'state 0'}"
+            )
+        named = named_by(run, restart)
+        if named.term <= electorate.term:
+            is_second = named.term == electorate.term
+            raise ProtocolError(
+                f"a second restart of term {restart.term}: that term's electorate is in force already"
+                if is_second
+                else f"a restart of term {restart.term}, and term {electorate.term} is in force"
+            )
+        electorate = replace(named, restarts=(*electorate.restarts, document), replaced=electorate)
+    return electorate
+
+
+def in_force(
+    run: Run, electorate: Electorate, documents: Sequence[bytes], *, round_number: int, record: bytes
+) -> Electorate:
+    """The electorate that voted on a record with these restarts (`documents`); `electorate` is the one known so far.
+
+    Raises:
+        ProtocolError: the record's term is not the one in force, or a restart is not valid.
+    """
+    origin = electorate.origin
+    voters = restarted(run, origin, documents, round_number=round_number, record=record) if documents else origin
+    if voters.term < electorate.term:
+        raise ProtocolError(
+            f"a record of term {voters.term}, which the founders' restart of term {electorate.term} has ended"
+        )
+    if voters.term == electorate.term and voters.voters != electorate.voters:
+        raise ProtocolError(f"a second restart of term {voters.term}: that term's electorate is in force already")
+    return voters

@@ -1,0 +1,323 @@
+"""The roster of an attempt: a leader's sealed list of joins and short seats, checked, in one order at every peer."""
+
+import hashlib
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
+from statistics import median_high
+
+import blake3
+
+from swarm.chain.proofs import read_refused
+from swarm.chain.run import Run
+from swarm.chain.seat import MAX_BPS, MAX_HELD_OUT, MAX_HELD_OUT_AGE, Seat
+from swarm.chain.short_seats import SEAT_BYTES, unpack
+from swarm.chain.voices import Voices, voices
+from swarm.charter import passport as passports
+from swarm.charter.admission import Admitted, Refused
+from swarm.charter.epochs import RulesId
+from swarm.errors import PassportError, ProtocolError, RulesApartError
+from swarm.identity.peer_id import PeerId
+from swarm.identity.remembered import Remembered
+from swarm.net import wire
+from swarm.net.transport import Buffer
+from swarm.sovereignty.privacy import fault_of
+from swarm.vector.masks import KEY_BYTES
+from swarm.vector.weights import effective_peers
+
+_REMEMBERED_BITMAPS = 64
+_REMEMBERED_ROSTERS = 4
+"""One round shows each peer the same roster up to four times: closed, proposed, voted for, on record."""
+_REMEMBERED_ROSTER_BYTES = 8 * 1024 * 1024
+"""Longer ones are read anew each time; 4096 joins are about 5 MB."""
+_REMEMBERED_JOINS = 2
+"""For each author. A leader reads each join twice: when it arrives, and in the roster."""
+_REMEMBERED_JOIN_BYTES = 4 * 1024
+"""Longer joins are read anew each time: one that carries a vote for a value is as long as that value."""
+
+
+@dataclass(frozen=True, eq=False)
+class Roster:
+    """Seats sorted by peer id, so that an index means the same peer everywhere.
+
+    Compared by identity. All readers of the same bytes share one instance, so its cached properties are computed once.
+    """
+
+    round: int
+    ballot: wire.Ballot
+    seats: tuple[Seat, ...]
+    weights: tuple[int, ...]
+    """Integer weight of each seat; counts only for seats that contribute."""
+    digest: bytes = b""
+    """SHA-256 of the bytes its leader signed."""
+    capped: tuple[str, ...] = ()
+    """Members whose claims the charter's cap has lowered."""
+    refused: tuple[wire.Sealed, ...] = ()
+    """Verified statements of owners whose means were refused (`swarm.chain.proofs`)."""
+
+    @cached_property
+    def index(self) -> dict[PeerId, int]:
+        return {seat.peer: number for number, seat in enumerate(self.seats)}
+
+    @cached_property
+    def peers(self) -> tuple[PeerId, ...]:
+        return tuple(seat.peer for seat in self.seats)
+
+    @cached_property
+    def signed(self) -> "Roster":
+        """The seats that have signed joins. Its indices are not this roster's."""
+        numbers = [number for number, seat in enumerate(self.seats) if not seat.is_short]
+        seats, weights = (self.seats[n] for n in numbers), (self.weights[n] for n in numbers)
+        return replace(self, seats=tuple(seats), weights=tuple(weights))
+
+    @cached_property
+    def has_updates(self) -> bool:
+        return any(seat.contributes for seat in self.seats)
+
+    @cached_property
+    def regions(self) -> dict[PeerId, str]:
+        return {seat.peer: seat.region for seat in self.seats}
+
+    @cached_property
+    def undialable(self) -> frozenset[PeerId]:
+        return frozenset(seat.peer for seat in self.seats if not seat.dialable)
+
+    @cached_property
+    def reduce_s(self) -> float:
+        """The deadline of the all-reduce: the median of the times that its peers would wait.
+
+        It is the same for all. A peer that gave up earlier would give up honest peers that still wait for others.
+        """
+        return median_high(seat.reduce_s for seat in self.seats)
+
+    @cached_property
+    def voices(self) -> Voices:
+        """The shares of these peers in a vote among themselves, without witnesses."""
+        return voices(self.peers, (), {seat.peer: seat.member for seat in self.seats})
+
+    @cached_property
+    def _named(self) -> dict[bytes, tuple[int, ...]]:
+        """Seats by bitmap. The chunks of a round have few different bitmaps, and each result asks for its own."""
+        return {}
+
+    @cached_property
+    def _members(self) -> dict[bytes, int]:
+        """Distinct members by bitmap."""
+        return {}
+
+    def contributors(self, bitmap: bytes) -> tuple[int, ...]:
+        """Seat numbers in a bitmap. Raises ProtocolError for a wrong length or a seat that contributes nothing."""
+        numbers = self._named.get(bitmap)
+        if numbers is None:
+            numbers = self._read_bitmap(bitmap)
+            if len(self._named) < _REMEMBERED_BITMAPS:
+                self._named[bitmap] = numbers
+        return numbers
+
+    def effective_peers(self, bitmaps: Sequence[bytes]) -> tuple[float, ...]:
+        """The effective number of peers in each of these means. The outer rate may follow it."""
+        known = {
+            bitmap: effective_peers([self.weights[seat] for seat in self.contributors(bitmap)])
+            for bitmap in set(bitmaps)
+        }
+        return tuple(known[bitmap] for bitmap in bitmaps)
+
+    def _read_bitmap(self, bitmap: bytes) -> tuple[int, ...]:
+        if len(bitmap) != self.bitmap_bytes:
+            raise ProtocolError(f"a contributor bitmap of {len(bitmap)} bytes, expected {self.bitmap_bytes}")
+        bits = int.from_bytes(bitmap, "little")
+        if bits & ~int.from_bytes(self.givers, "little"):
+            raise ProtocolError("a contributor bitmap names a peer that contributes nothing")
+        return tuple([number for number, digit in enumerate(f"{bits:b}"[::-1]) if digit == "1"])
+
+    @cached_property
+    def givers(self) -> bytes:
+        """The bitmap of all seats that contribute."""
+        return self.bitmap(number for number, seat in enumerate(self.seats) if seat.contributes)
+
+    def bitmap(self, numbers: Iterable[int]) -> bytes:
+        return sum(1 << number for number in numbers).to_bytes(self.bitmap_bytes, "little")
+
+    @property
+    def bitmap_bytes(self) -> int:
+        return (len(self.seats) + 7) // 8
+
+    def may_cross(self, numbers: Iterable[int], least_members: int) -> bool:
+        """Whether a mean over these seats may go to every region.
+
+        A peer that knows a mean and its own region's part can compute the part of the others. So each region in the
+        mean must have at least `least_members` distinct members.
+        """
+        return least_members <= 1 or all(count >= least_members for count in self.members_by_region(numbers).values())
+
+    def members_by_region(self, numbers: Iterable[int]) -> dict[str, int]:
+        """Distinct members among these seats, by region."""
+        by_region: dict[str, set[str]] = {}
+        for number in numbers:
+            by_region.setdefault(self.seats[number].region, set()).add(self.seats[number].member)
+        return {region: len(members) for region, members in by_region.items()}
+
+    def members_in(self, bitmap: bytes) -> int:
+        """Distinct members in an aggregate."""
+        count = self._members.get(bitmap)
+        if count is None:
+            count = len({self.seats[number].member for number in self.contributors(bitmap)})
+            if len(self._members) < _REMEMBERED_BITMAPS:
+                self._members[bitmap] = count
+        return count
+
+
+def result_digest(contributors: bytes, data: Buffer) -> bytes:
+    """Digest of a result: its bytes, and the bitmap of its contributors. 32 bytes."""
+    return blake3.blake3(len(contributors).to_bytes(4, "little") + contributors).update(data).digest()
+
+
+def told_rules(rules: RulesId) -> str:
+    """The rules in a few words, for a message."""
+    amendment = f" ({rules.amendment.hex()[:8]})" if rules.amendment else ""
+    return f"epoch {rules.epoch}{amendment}, revocation list {rules.revocations.hex()[:8] or 'empty'}"
+
+
+def read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Seat]:
+    """Decodes a join, and checks its signature and passport.
+
+    The passport's expiry is judged elsewhere: by the clock when the join's stream is admitted and when the roster is
+    closed. In a roster on record, it is judged by the other passports. A pure function of the sealed bytes and the run,
+    so good joins are cached.
+
+    Raises:
+        ProtocolError: the join is not valid.
+    """
+    if len(sealed.payload) > _REMEMBERED_JOIN_BYTES:
+        return _read_join(sealed, run)
+    return _remembered_join(sealed.author, sealed, run)
+
+
+def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Seat]:
+    join = wire.unseal(sealed, wire.Join)
+    if join.run_id != run.id:
+        raise ProtocolError("a join for another run")
+    try:
+        signed = passports.decode(join.passport)
+    except PassportError as error:
+        raise ProtocolError(str(error)) from None
+    match run.rules.admit(signed, sealed.author, signed.payload.not_before):
+        case Refused(reason):
+            raise ProtocolError(f"a join with a passport that is refused: {reason}")
+        case Admitted(passport):
+            if passport.role != "peer":
+                raise ProtocolError("a join of an observer, who takes no part")
+    if run.genesis_members.get(sealed.author, passport.member) != passport.member:
+        raise ProtocolError("a join of a genesis peer with another member's passport than the charter says")
+    if not 0 <= join.tokens <= wire.MAX_ROUND:
+        raise ProtocolError("a join with an impossible number of tokens")
+    if not 0 <= join.tokens_per_s <= wire.MAX_ROUND:
+        raise ProtocolError("a join with an impossible pace")
+    if join.privacy is not None and (fault := fault_of(join.privacy)) is not None:
+        raise ProtocolError(f"a join whose statement of privacy is none: {fault}")
+    if not (0 <= join.up_bps <= MAX_BPS and 0 <= join.down_bps <= MAX_BPS):
+        raise ProtocolError("a join with an impossible rate")
+    if not 0 <= join.reduce_s <= wire.MAX_ROUND:
+        raise ProtocolError("a join with an impossible deadline")
+    if len(join.mask_key) != (KEY_BYTES if run.secure is not None and join.contributes else 0):
+        raise ProtocolError("a join without the mask key that the charter's aggregation takes, or with one too many")
+    if (join.is_auxiliary or join.is_part_time or join.leaves) and not run.charter.is_clocked:
+        raise ProtocolError("a join with a role that only rounds by the clock have")
+    if join.held_out is not None and not (run.charter.is_clocked and 0 <= join.held_out <= MAX_HELD_OUT):
+        raise ProtocolError("a join with an impossible held-out loss")
+    if not 0 <= join.held_out_age <= MAX_HELD_OUT_AGE:
+        raise ProtocolError("a join with a held-out loss of an impossible age")
+    if join.is_auxiliary and join.contributes:
+        raise ProtocolError("a join of an auxiliary peer with an update")
+    seat = Seat(
+        peer=sealed.author,
+        member=passport.member,
+        region=passport.region,
+        contributes=join.contributes,
+        dialable=join.dialable,
+        tokens=join.tokens,
+        up_bps=join.up_bps,
+        down_bps=join.down_bps,
+        reduce_s=join.reduce_s,
+        tokens_per_s=join.tokens_per_s,
+        mask_key=join.mask_key,
+        adds_noise=join.privacy is not None,
+        valid_from_s=passport.not_before,
+        expires_s=passport.expires,
+        passport=signed,
+        is_auxiliary=join.is_auxiliary,
+        is_part_time=join.is_part_time,
+        leaves=join.leaves,
+        held_out=join.held_out,
+        held_out_age=join.held_out_age,
+    )
+    return join, seat
+
+
+def is_still_admitted(sealed: wire.Sealed, run: Run) -> bool:
+    """Whether the rules of `run` still admit the passport of a verified join, its expiry aside."""
+    signed = passports.decode(wire.decode(sealed.payload, wire.Join).passport)
+    return isinstance(run.rules.admit(signed, sealed.author, signed.payload.not_before), Admitted)
+
+
+_remembered_join = Remembered(_read_join, authors=wire.MAX_PEERS, each=_REMEMBERED_JOINS)
+
+
+def read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
+    """Decodes a roster. Each join in it must be sealed by its author for this very ballot, on this base.
+
+    A pure function of its arguments, cached like `read_join`.
+
+    Raises:
+        ProtocolError: the roster is not valid, or its members cannot keep the charter's cap.
+    """
+    read = _remembered_roster if len(sealed.payload) <= _REMEMBERED_ROSTER_BYTES else _read_roster
+    return read(sealed, run, base_digest)
+
+
+def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
+    roster = wire.unseal(sealed, wire.Roster)
+    if roster.ballot.leader != sealed.author or roster.run_id != run.id:
+        raise ProtocolError("a roster that is not its leader's, or of another run")
+    if roster.rules != run.rules.in_force:
+        raise RulesApartError(f"a roster under {told_rules(roster.rules)}; here it is {told_rules(run.rules.in_force)}")
+    count = len(roster.joins) + len(roster.short_seats) // SEAT_BYTES
+    if not 1 <= count <= wire.MAX_PEERS:
+        raise ProtocolError(f"a roster of {count} peers")
+    seats = {seat.peer: seat for seat in unpack(roster.short_seats, run)}
+    for sealed_join in roster.joins:
+        join, seat = read_join(sealed_join, run)
+        if (join.round, join.ballot, join.base_digest) != (roster.round, roster.ballot, base_digest):
+            raise ProtocolError("a roster with a join for another round, ballot or base")
+        if join.rules != roster.rules:
+            raise ProtocolError(f"a roster under {told_rules(roster.rules)} with a join under {told_rules(join.rules)}")
+        seats[seat.peer] = seat
+    if len(seats) != count:
+        raise ProtocolError("a roster with a peer in it twice")
+    ordered = tuple(seats[peer] for peer in sorted(seats))
+    if not any(seat.dialable for seat in ordered):
+        raise ProtocolError("a roster in which nobody can be dialled")
+    if max(seat.valid_from_s for seat in ordered) >= min(seat.expires_s for seat in ordered):
+        raise ProtocolError("a roster with a passport that had expired before another one in it began")
+    weights, capped = _weights(run, ordered)
+    if read_refused(roster.refused, run.id) and not run.charter.is_clocked:
+        raise ProtocolError("a roster with refused owners, which only rounds by the clock have")
+    digest = hashlib.sha256(sealed.payload).digest()
+    return Roster(roster.round, roster.ballot, ordered, weights, digest, capped, roster.refused)
+
+
+def _weights(run: Run, seats: tuple[Seat, ...]) -> tuple[tuple[int, ...], tuple[str, ...]]:
+    """The weight of each seat, and the members that the cap lowers. Raises ProtocolError if it cannot be kept."""
+    # Seats without an update would lower the median claim, and make room under the cap.
+    counted = [seat for seat in seats if seat.contributes or not run.charter.is_clocked]
+    if not counted:
+        return (0,) * len(seats), ()
+    tokens, members = [seat.tokens for seat in counted], [seat.member for seat in counted]
+    try:
+        by_peer = dict(zip((seat.peer for seat in counted), run.weights(tokens, members), strict=True))
+    except ValueError as error:
+        raise ProtocolError(f"this roster cannot keep the charter's cap: {error}") from None
+    return tuple(by_peer.get(seat.peer, 0) for seat in seats), run.capped(tokens, members)
+
+
+_remembered_roster = lru_cache(_REMEMBERED_ROSTERS)(_read_roster)

@@ -1,0 +1,187 @@
+"""Announces a peer in the DHT and finds other peers there, until cancelled.
+
+The DHT gives addresses and progress only. The electorate is never read from it.
+
+Where rounds go by the clock, only voters and auxiliary peers read all of a large swarm's entries. The other peers read
+a sample, and look up a peer when they open a stream to it (`finding.py`).
+"""
+
+import asyncio
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import dataclass
+
+from swarm.charter.renewal import OwnPassport
+from swarm.clock import WallClock
+from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.audited import AuditedDHT
+from swarm.net.dht.listing import WHOLE_ENTRIES
+from swarm.net.transport import Some
+from swarm.node.discovery.announcements import MAX_CLOCK_SKEW_S, lifetime_s, read_announcement, rest_s
+from swarm.sovereignty.privacy import Spent
+from swarm.storage.rulebook import Rulebook
+
+ANNOUNCE_EVERY_S = 5.0
+LOOK_EVERY_S = 1.0
+LONGEST_LOOK_S = 15.0
+LOOKED_AT_PER_S = 64
+"""Entries per second that a peer reads while it does not lead: in a large swarm it looks less often."""
+_LEADER_LOOKS = 4
+"""Where rounds go by the clock, a leader looks so many times as often as other peers."""
+_SAMPLED_RESTS = 2
+"""A peer reads a sample so much more rarely than all entries. Entries are renewed after one rest, and last three."""
+
+
+@dataclass
+class Standing:
+    """The fields of a peer's announcement that change."""
+
+    addresses: tuple[str, ...] = ()
+    is_dialable: bool = True
+    relays: tuple[PeerId, ...] = ()
+    is_proxied: bool = False
+    phase: str = "joining"
+    tokens: int = 0
+    tokens_per_s: float = 0.0
+    privacy: Spent | None = None
+
+
+class Presence:
+    """One peer's side of the DHT."""
+
+    def __init__(
+        self,
+        rulebook: Rulebook,
+        identity: Identity,
+        passport: OwnPassport,
+        dht: AuditedDHT,
+        wall_clock: WallClock,
+        open_round: Callable[[], int],
+        say: Callable[[str], None],
+    ) -> None:
+        self.mine = Standing()
+        self.known: dict[PeerId, wire.Announcement] = {}
+        self.total = 0
+        """Entries in the DHT, also those that this peer has not read."""
+        self.needs_all: Callable[[], bool] = lambda: False
+        """Whether this peer reads all entries even of a large swarm."""
+        self._has_all = True
+        self._look_now = asyncio.Event()
+        self._rulebook = rulebook
+        """Its rules say which entries count."""
+        self._identity = identity
+        self.region = passport.signed().payload.region
+        self._passport = passport
+        self._dht = dht
+        self._wall_clock = wall_clock
+        self._open_round = open_round
+        self._say = say
+        self._passed_over = 0
+        self._announce_now = asyncio.Event()
+
+    def enter(self, phase: str) -> None:
+        """Announces a new phase soon."""
+        self.mine.phase = phase
+        self._announce_now.set()
+
+    def tell(self) -> None:
+        """Announces changes soon."""
+        self._announce_now.set()
+
+    @property
+    def is_sampled(self) -> bool:
+        """Whether peers may be missing from `known` although they announce themselves."""
+        return not self._has_all
+
+    def roles_changed(self) -> None:
+        """Looks soon if this peer now needs entries that it has not read."""
+        if self.is_sampled and self.needs_all():
+            self._look_now.set()
+
+    async def keep_announcing(self) -> None:
+        while True:
+            self._announce_now.clear()  # changes during this announcement go into the next one
+            pause_s = max(ANNOUNCE_EVERY_S, rest_s(self._rulebook.run))
+            try:
+                await self.announce()
+            except (TimeoutError, OSError) as error:
+                self._say(f"the DHT did not take the announcement ({error}); trying again")
+                pause_s = ANNOUNCE_EVERY_S
+            try:
+                async with asyncio.timeout(pause_s):
+                    await self._announce_now.wait()
+            except TimeoutError:
+                continue
+
+    async def announce(self) -> None:
+        """Announces this peer now. Raises TimeoutError or OSError when the DHT does not take it."""
+        me, mine = self._identity.peer_id, self.mine
+        entry = wire.Announcement(
+            run_id=self._rulebook.run.id,
+            peer=me,
+            region=self.region,
+            passport=self._passport.encoded(),
+            addresses=mine.addresses,
+            dialable=mine.is_dialable,
+            relays=mine.relays,
+            # The first release would pass over an entry with this field.
+            is_proxied=mine.is_proxied and bool(self._rulebook.run.charter.needs),
+            round=self._open_round(),
+            tokens=mine.tokens,
+            tokens_per_s=mine.tokens_per_s,
+            privacy=mine.privacy,
+            phase=mine.phase,
+            at=self._wall_clock(),
+        )
+        self.known[me] = entry
+        sealed = wire.encode_sealed(wire.seal(self._identity, entry))
+        await self._dht.announce(sealed, lifetime_s(self._rulebook.run))
+
+    async def keep_looking(self, leads: Callable[[], bool], looked: Callable[[], None]) -> None:
+        """Reads the DHT again and again, and calls `looked` each time.
+
+        A leader looks often: it has to know which peers to wait for. Other peers keep a view in case they lead next.
+        """
+        while True:
+            rare_s = min(max(LOOK_EVERY_S, len(self.known) / LOOKED_AT_PER_S), LONGEST_LOOK_S)
+            rest = rest_s(self._rulebook.run) * (_SAMPLED_RESTS if self.is_sampled and not self.needs_all() else 1)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(max(LOOK_EVERY_S, rest / _LEADER_LOOKS) if leads() else max(rare_s, rest)):
+                    await self._look_now.wait()
+            self._look_now.clear()
+            await self.look()
+            looked()
+
+    async def look(self, named: Collection[PeerId] = ()) -> None:
+        """Refreshes the view of other peers, or only of `named`. Entries that do not verify or are old are ignored."""
+        reads_all = not self._rulebook.run.charter.is_clocked or self.needs_all()
+        try:
+            found, total = Some(await self._dht.announcements(), 0) if reads_all else await self._dht.some(named)
+        except (TimeoutError, OSError):
+            return  # the last view stays
+        self.total, self._has_all = max(total, len(found)), total <= WHOLE_ENTRIES
+        fresh: dict[PeerId, wire.Announcement] = {}
+        passed_over, now_s, run = 0, self._wall_clock(), self._rulebook.run
+        for data in found:
+            entry = read_announcement(data, run, now_s)
+            if entry is None:
+                passed_over += 1
+            elif entry.phase != "leaving":
+                known = self.known.get(entry.peer)
+                fresh[entry.peer] = entry if known is None or entry.at >= known.at else known
+        mine = self.known.get(self._identity.peer_id)
+        if mine is not None:
+            fresh[self._identity.peer_id] = mine
+        self.known = fresh
+        self._report_passed_over(passed_over, len(found))
+
+    def _report_passed_over(self, count: int, entries: int) -> None:
+        """Reports unusable entries, once each time that they begin."""
+        if count and not self._passed_over:
+            self._say(
+                f"{count} of {entries} entries in the DHT are passed over: not signed or admitted, or of another "
+                f"time (more than {MAX_CLOCK_SKEW_S:.0f} s from this machine's clock)"
+            )
+        self._passed_over = count

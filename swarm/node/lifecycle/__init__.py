@@ -1,0 +1,1 @@
+"""Starting, running and stopping the node process. Read `process.py` first."""

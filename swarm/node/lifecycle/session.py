@@ -1,0 +1,110 @@
+"""Makes the parts that last as long as a node: its store, its gate, and the record of the data it trains on."""
+
+import math
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from swarm import events
+from swarm.chain.run import Run
+from swarm.charter.manifest import Charter
+from swarm.clock import unix_s
+from swarm.node.lifecycle.config import NodeConfig
+from swarm.sovereignty import trained
+from swarm.sovereignty.decisions import Decision
+from swarm.sovereignty.dispatch import protections_of
+from swarm.sovereignty.gate import Gate, InForce
+from swarm.sovereignty.ledger import Ledger
+from swarm.sovereignty.privacy import Budget
+from swarm.storage.chunk_stores import ChunkStores
+from swarm.storage.disk import told
+from swarm.storage.history import History
+from swarm.storage.placement import IN_MEMORY, choose, footprint
+from swarm.storage.store import DiskStore
+from swarm.vector.chunk_store import ChunkStore
+
+
+def placed(config: NodeConfig, charter: Charter, sink: Callable[[events.AnyEvent], None]) -> NodeConfig:
+    """The settings with a placement that fits `vectors_bytes`, if they name that."""
+    if config.vectors_bytes is None:
+        return config
+    placement = choose(charter, config.vectors_bytes, has_trainer=config.has_trainer)
+    if placement != IN_MEMORY:
+        written = footprint(charter, placement, has_trainer=config.has_trainer).written_bytes
+        whole = footprint(charter, IN_MEMORY, has_trainer=config.has_trainer).memory_bytes
+        text = (
+            f"some of the node's vectors lie in files, which take {written / 1e9:,.3g} GB of writes a round: "
+            f"swarm.join(memory_gb={math.ceil(whole / 1e8) / 10:g}) keeps all in memory"
+        )
+        sink(events.Note(text=text, is_warning=True))
+    return msgspec.structs.replace(config, placement=placement)
+
+
+def open_store(config: NodeConfig, bases: ChunkStore | None = None) -> DiskStore:
+    """Opens this peer's state folder as the settings say. A trainer shares `bases`. Raises StateError."""
+    chunks = ChunkStores(config.placement, Path(config.state), bases)
+    return DiskStore(Path(config.state), kept_snapshots=config.checkpoints, archive=config.archive, chunks=chunks)
+
+
+def history(config: NodeConfig, run: Run, store: DiskStore, sink: Callable[[events.AnyEvent], None]) -> History | None:
+    """An auxiliary peer's keeper of older checkpoints. Raises StateError."""
+
+    def free_bytes() -> int:
+        with told(store.folder):
+            return shutil.disk_usage(store.folder).free
+
+    return None if config.has_trainer else History(run, store, config.checkpoint_bytes, free_bytes, sink)
+
+
+def policy_of(config: NodeConfig) -> InForce:
+    return InForce(config.policy, config.restrictions, frozenset(config.figures_to))
+
+
+def make_gate(config: NodeConfig, run: Run, region: str, ledger: Ledger, budget: Budget | None) -> Gate:
+    """Makes the gate under this peer's policy and the run's rules. It records decisions before they take effect."""
+
+    def decided(decision: Decision) -> None:
+        ledger.note(decision.reason.encode(), decision.line)
+
+    gate = Gate(
+        region=region,
+        label=config.restrictions.label,
+        min_contributors=run.least_members,
+        policy=policy_of(config),
+        budget=budget,
+        decided=decided,
+        held_out=config.held_out,
+    )
+    for protection in protections_of(run.charter):
+        gate.protect(protection)
+    return gate
+
+
+def begin(
+    config: NodeConfig, ledger: Ledger, store: DiskStore, member: str, sink: Callable[[events.AnyEvent], None]
+) -> None:
+    """Records the data that this peer trains on from now on, before anything made from it can leave."""
+    begun = trained.begin(
+        Path(config.state),
+        ledger,
+        policy=config.policy,
+        data=config.data,
+        isolation=config.restrictions.isolation,
+        owner=member,
+        at=unix_s(),
+    )
+    if begun.withdrawn:
+        store.drop_residual()
+        names = ", ".join(begun.withdrawn)
+        sink(events.Note(text=f"what was left over of updates from data that is no longer used ({names}) is dropped"))
+    sink(
+        events.PolicyInForce(
+            policy=config.policy,
+            label=config.restrictions.label.value,
+            uses=tuple(sorted(config.restrictions.uses)),
+            privacy=tuple(sorted(config.restrictions.privacy)),
+            datasets=len(config.data),
+        )
+    )

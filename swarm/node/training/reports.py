@@ -1,0 +1,107 @@
+"""Turns a trainer's reports into events, and hands them to the parts of the node that need them."""
+
+import math
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from swarm import events
+from swarm.node.lifecycle.startup import Startup
+from swarm.node.training.messages import (
+    Busy,
+    Confined,
+    FromTrainer,
+    HeldOut,
+    Imported,
+    Progress,
+    SetUp,
+    Skipped,
+    TrainerHello,
+    UpdateMade,
+    Warned,
+)
+from swarm.node.training.privacy import PrivateTraining
+from swarm.round.trainer import HeldOutScore
+from swarm.sandbox.levels import UNCONFINED, typed
+from swarm.sovereignty.decisions import SANDBOX_ENTRY
+from swarm.sovereignty.gate import Gate
+from swarm.sovereignty.ledger import Ledger
+
+if TYPE_CHECKING:
+    from swarm.node.engine import Engine
+
+
+class Reports:
+    """Call it with each message of the trainer."""
+
+    def __init__(
+        self, sink: Callable[[events.AnyEvent], None], ledger: Ledger, startup: Startup, private: PrivateTraining | None
+    ) -> None:
+        self._sink = sink
+        self._ledger = ledger
+        self._startup = startup
+        self._private = private
+        self._isolation = UNCONFINED
+        """The trainer's level and detail, until its launcher says otherwise."""
+        self.engine: Engine | None = None
+        """Announces the trainer's progress, once there is an engine."""
+        self._gate: Gate | None = None
+
+    def judged_by(self, gate: Gate) -> None:
+        """Tells the gate how far the trainer is isolated, now and when its launcher has said more."""
+        self._gate = gate
+        gate.isolated(self._isolation[0])
+
+    def __call__(self, message: FromTrainer) -> None:
+        match message:
+            case Confined():
+                self._isolation = (message.isolation, message.detail)
+                if self._gate is not None:
+                    self._gate.isolated(message.isolation)
+            case Imported():
+                self._startup.trainer_imports_s = message.seconds
+            case TrainerHello():
+                level, detail = self._isolation
+                self._ledger.note(detail.encode(), f"{SANDBOX_ENTRY}{typed(level)}")
+                self._sink(events.TrainerReady(isolation=level, detail=detail))
+            case SetUp():
+                self._sink(message.event)
+            case Warned():
+                holds_up = "trainer" if message.holds_up else ""
+                self._sink(events.Note(text=message.text, is_warning=True, holds_up=holds_up))
+            case Busy():
+                self._sink(events.Note(text=message.text, holds_up="trainer"))
+            case Skipped():
+                self._sink(events.StepsSkipped(round=message.round, steps=message.steps, in_a_row=message.in_a_row))
+            case Progress():
+                if self.engine is not None:
+                    self.engine.progress(message.tokens, message.tokens_per_s)
+                self._sink(
+                    events.TrainingProgress(
+                        round=message.round,
+                        step=message.step,
+                        loss=_loss(message),
+                        tokens=message.tokens,
+                        tokens_per_s=message.tokens_per_s,
+                    )
+                )
+            case UpdateMade():
+                if self._private is not None:
+                    self._private.tell(message)
+                self._sink(
+                    events.UpdateReady(
+                        round=message.round, tokens=message.tokens, loss=_loss(message), steps=message.steps
+                    )
+                )
+            case HeldOut(round_number, loss):
+                ctx = None if self.engine is None else self.engine.ctx
+                if message.is_shared and ctx is not None and round_number <= ctx.head.round:
+                    stated = math.inf if loss is None else loss
+                    ctx.trainer.held_out = HeldOutScore(ctx.electorate.term, round_number, stated)
+                if loss is not None:
+                    self._sink(events.HeldOutLoss(round=round_number, loss=loss))
+            case _:
+                pass
+
+
+def _loss(message: Progress | UpdateMade) -> float:
+    return events.UNKNOWN_LOSS if message.loss is None else message.loss

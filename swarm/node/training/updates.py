@@ -1,0 +1,482 @@
+"""Keeps account of one peer's inner steps from round to round: offers updates, and keeps the rest that no round counts.
+
+    hand-over   x = scale * update + residual       it stays as it is until the record of its round is known
+    commit      the trainer takes the new base under the steps that it has made since (diloco/inner_steps.py)
+    settle      residual = x - the counted values   settle.py
+
+So every inner step is in one place: the trainer's weights, x, the residual, a committed mean, or an event that says it
+is lost. A round may be committed without this peer's steps or update. The charter's `training.late` then decides:
+`carry` keeps them for the next round, `drop` does not. After three such rounds in a row they are too old, and are
+dropped. So are updates that all owners left out three times. The protocol of rounds is in `swarm.round`.
+
+Where a round averages one fragment of the model, all of this is true of each fragment by itself.
+
+Shapes: N elements of the model, F of a round's fragment.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from enum import Enum, auto
+
+from swarm import events
+from swarm.chain.records import Decided
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
+from swarm.clock import monotonic_s
+from swarm.errors import StateError
+from swarm.identity.peer_id import PeerId
+from swarm.node.training.interface import Trainer, Update
+from swarm.node.training.round_length import planned_s, swarm_pace
+from swarm.reduce.reduction import Reduction
+from swarm.round.outcome import Offer
+from swarm.round.settle import settle
+from swarm.sovereignty.gate import rms_by_turns
+from swarm.storage.head import Head
+from swarm.storage.residual import Residual
+from swarm.storage.rulebook import Rulebook
+from swarm.vector import turns
+from swarm.vector.grid import Readable
+
+NOT_READY = "it was not ready when the round was committed"
+NOT_IN_ROSTER = "the round's roster was closed without it"
+TOO_OLD = "three rounds in a row were committed without it"
+ISLAND = "it was made while this peer was cut off"
+TOO_LARGE = "it is above the charter's norm bound"
+SPENT = "its self-mask had gone out when its secure sum failed"
+DAMAGED = "a bit of its base had flipped"
+RESTARTED = "the round counted one from before this peer's restart"
+TAKEN_BACK = "founders have taken back the rounds that it was made on"
+LEFT = "this peer left before the next round"
+NO_ROOM = "the disk has no room for it"
+UNKNOWN = "rounds went by without this peer, and nobody can say what they counted"
+
+MOST_MISSED = 3
+_ONE_STEP_S = 0.001
+"""Asks for an update as soon as it has one step. With 0 seconds, a trainer hands over even none."""
+
+
+def most_missed(run: Run) -> int:
+    """Rounds in a row that may be committed before a peer's uncounted steps are dropped: three for each fragment."""
+    return MOST_MISSED * run.fragments.count
+
+
+@dataclass(frozen=True)
+class Asked:
+    """The trainer was asked for the update of a round. The update may come when that round is over."""
+
+    round: int
+    update: asyncio.Future[Update]
+
+
+class Unasked(Enum):
+    """The trainer owes no update. It goes from `HANDED_OVER` to `Asked` and back, or to `ISLAND` until a round ends."""
+
+    HANDED_OVER = auto()
+    ISLAND = auto()
+    """It was sent on to make more steps, because no quorum could be reached."""
+
+
+class Steps(Enum):
+    """The fate of the trainer's steps since its last update, when it gets the next base."""
+
+    KEPT = auto()
+    DROPPED = auto()
+    DIVERGED = auto()
+    """They are dropped, and the inner optimizer forgets its state."""
+
+
+class UpdateTracker:
+    """The trainer's side of the rounds. In each round call `begin` and `bring`, then `ended` and `end`."""
+
+    def __init__(
+        self,
+        rulebook: Rulebook,
+        me: PeerId,
+        trainer: Trainer,
+        residual: Residual,
+        sink: Callable[[events.AnyEvent], None],
+        carried_tokens: int = 0,
+    ) -> None:
+        """Takes the residual that earlier rounds have left.
+
+        Args:
+            residual: only this object changes it.
+            carried_tokens: tokens of whole updates in the residual that no round has counted.
+        """
+        self._rulebook = rulebook
+        self._me = me
+        self._trainer = trainer
+        self._sink = sink
+        self._residual = residual
+        self._carried = Counter[int]()
+        """Tokens of whole updates in the residual, by fragment."""
+        self._carried_before = carried_tokens
+        self.spent_round = 0
+        """The last round for which an earlier process revealed its self-mask: new updates up to it are spent, too."""
+        self._rounds = 0
+        """Rounds that this process has begun. An earlier process may have given an update to the first of them."""
+        self._missed = 0
+        """Rounds in a row that were committed without any update of this peer."""
+        self._left_out = 0
+        """Rounds in a row whose owners all left out this peer's update."""
+        self._began_s = 0.0
+        """When the steps of the next update began."""
+        self._seconds: float | None = None
+        self._step_s = 0.0
+        """Seconds that the trainer's shortest step takes."""
+        self._state: Asked | Unasked = Unasked.HANDED_OVER
+        self._steps = Steps.KEPT
+        self._is_too_slow = False
+        self._scale = 1.0
+        """The factor for this peer's updates, from the last round in which it had tokens (`Run.update_scale`)."""
+        self._at_rest = asyncio.Event()
+        """Cleared while vectors are added up: a task that is cancelled in the middle would leave half a sum."""
+        self._at_rest.set()
+
+    def begin(self, head: Head, last: Roster | None, due_in_s: float = 0.0) -> None:
+        """Plans the round after a head.
+
+        Args:
+            last: the last committed roster, if there is one.
+            due_in_s: seconds until the update is due, if rounds go by the clock.
+        """
+        self._rounds += 1
+        self._carried[self._fragment(head.round + 1)] += self._carried_before
+        self._carried_before = 0
+        if self.run.charter.training.waits or self._rounds == 1:
+            self._began_s = monotonic_s()
+        self._seconds = self._plan(head.round + 1, last)
+        if last is not None and self._me in last.index and (tokens := last.seats[last.index[self._me]].tokens):
+            most_tokens = max((seat.tokens for seat in last.seats if seat.contributes), default=0)
+            self._scale = self.run.update_scale(tokens, most_tokens)
+        if self.run.charter.is_clocked:
+            self._began_s, self._seconds = monotonic_s(), due_in_s
+
+    async def bring(self, head: Head) -> Offer:
+        """Returns this peer's offer for the round after `head`, once the trainer has made its update."""
+        await self._trainer.release()
+        await self._take_late()
+        keeps = self._steps is Steps.KEPT
+        is_late = self._missed > 0 and keeps
+        left_s = self._left_s()
+        # A late update would stay late for ever if it were given as many steps again.
+        seconds = 0.0 if is_late and (left_s is None or left_s < self._step_s) else left_s
+        is_clocked = self.run.charter.is_clocked
+        if is_clocked and not (seconds or (is_late and self._carried[self._fragment(head.round + 1)])):
+            seconds = _ONE_STEP_S
+        round_number = head.round + 1
+        coming = self._trainer.begin(head, seconds, keeps=keeps, is_fresh=self._steps is Steps.DIVERGED)
+        self._state, self._steps = Asked(round_number, coming), Steps.KEPT
+        update = await asyncio.shield(coming)
+        if is_late and left_s is not None and not is_clocked:
+            # An early join starts the leader's clock, and would make the other peers late.
+            await asyncio.sleep(self._left_s() or 0.0)
+        self._state, self._began_s, self._step_s = Unasked.HANDED_OVER, monotonic_s(), update.step_s
+        fragment, x_F = self._fragment(round_number), update.update_N
+        is_void = (
+            is_clocked and update.tokens > 0 and await turns.is_zero(x_F, self.run.fragments.grid(fragment).elements)
+        )
+        if is_void:  # it must not weigh, or earn the ownership of chunks
+            text = f"round {round_number}: the trainer's steps have changed no weight, so they count for nothing"
+            self._sink(events.Note(text=f"{text}. Look at its device and its script", is_warning=True))
+        tokens = (0 if is_void else update.tokens) + self._carried[fragment]
+        with self._adding():
+            await self._residual.add_to(fragment, x_F, self._scale)
+        is_spent = round_number <= self.spent_round
+        return Offer(x_F, tokens, update.tokens_per_s, update.receipt, is_spent=is_spent)
+
+    async def _take_late(self) -> None:
+        """Adds an update to the residual if it came when its round was over."""
+        if not (isinstance(self._state, Asked) and self._state.update.done()):
+            return
+        round_number, update, self._state = self._state.round, self._state.update.result(), Unasked.HANDED_OVER
+        if self.run.charter.is_clocked:
+            self._step_s = update.step_s
+        if self._steps is not Steps.KEPT:
+            self._say_if_too_slow(round_number, update.step_s)
+            return
+        fragment, x_F = self._fragment(round_number), update.update_N
+        with self._adding():
+            await self._residual.add_to(fragment, x_F, self._scale)
+            self._carried[fragment] += update.tokens
+            if await self._is_within(x_F, round_number):
+                await self._keep(round_number, x_F, self._carried[fragment])
+            else:
+                self._drop(round_number, self._carried[fragment], TOO_LARGE)
+                self._steps = Steps.DIVERGED
+
+    def _say_if_too_slow(self, round_number: int, step_s: float) -> None:
+        """Tells the user, one time, of steps that are dropped because each outlasts the rounds that could count it."""
+        limit_s = (most_missed(self.run) - 1) * self.run.charter.training.round_seconds
+        if 0 < limit_s < step_s and not self._is_too_slow:
+            self._is_too_slow = True
+            self._sink(events.TooSlow(round=round_number, step_s=step_s, limit_s=limit_s))
+
+    def train_on(self) -> bool:
+        """Lets a trainer make more steps while no round can come. Returns False if the trainer is at work already."""
+        if self._state is not Unasked.HANDED_OVER:
+            return False
+        self._state = Unasked.ISLAND
+        self._trainer.go_on()
+        return True
+
+    async def bring_anew(self, head: Head, lost: Offer) -> Offer:
+        """Returns a new offer, after one has diverged or was spent in vain.
+
+        Nothing of the lost offer is used again. That includes the residual of earlier rounds, which was part of it.
+        """
+        self._drop(
+            head.round + 1, lost.tokens, DAMAGED if lost.is_damaged else TOO_LARGE if lost.has_diverged else SPENT
+        )
+        if lost.has_diverged:
+            self._steps = Steps.DIVERGED
+        elif lost.is_damaged:
+            self._steps = Steps.DROPPED
+        if not self.run.charter.is_clocked:
+            self._began_s = monotonic_s()
+        else:
+            self._seconds = 0.0
+        return await self.bring(head)
+
+    async def ended(self, pending: "asyncio.Future[Offer]", offer: Offer | None) -> Offer | None:
+        """The offer that the ended round was given, or would have been given; None if there was none."""
+        await self._at_rest.wait()
+        is_there = pending.done() and not pending.cancelled() and pending.exception() is None
+        return pending.result() if offer is None and is_there else offer
+
+    def hurry(self) -> None:
+        """Asks the trainer for its update now, because the other peers are ready."""
+        if self.run.charter.is_clocked:
+            self._seconds = 0.0  # the trainer may not have this round's base yet
+        if isinstance(self._state, Asked) and not self._state.update.done():
+            self._trainer.finish()
+
+    async def end(
+        self, round_number: int, offer: Offer | None, decided: Decided | None, reduction: Reduction | None, tokens: int
+    ) -> None:
+        """Ends a round: settles this peer's offer, and reports what becomes of steps that were not counted.
+
+        Args:
+            decided: the round's outcome; None if nobody can say what the round counted.
+            tokens: of the steps since the last update.
+        """
+        if self.run.charter.is_clocked and decided is not None and decided.value.is_empty:
+            await self._carry_over(round_number, offer)
+            return
+        if decided is not None and self._has_counted_earlier(offer, decided):
+            if not await self._take_residual_out(round_number, offer):
+                self._end_island(round_number, tokens)
+                return
+        elif offer is not None and decided is not None and self._contributes(decided):
+            await self._settle(offer, decided, reduction)
+            self._end_island(round_number, tokens)
+            return
+        self._missed += 1
+        if offer is None:
+            self._keep_steps(round_number, tokens, is_known=decided is not None)
+        else:
+            await self._keep_offer(round_number, offer, is_known=decided is not None)
+            self._end_island(round_number, tokens)
+        if self._is_too_old:
+            self._missed = 0
+
+    @property
+    def run(self) -> Run:
+        """The run under the rules in force."""
+        return self._rulebook.run
+
+    def _contributes(self, decided: Decided) -> bool:
+        seat = decided.roster.index.get(self._me)
+        return seat is not None and decided.roster.seats[seat].contributes
+
+    def _has_counted_earlier(self, offer: Offer | None, decided: Decided) -> bool:
+        """Whether a round counted an update that an earlier process of this peer had given."""
+        is_other = offer is None or decided.roster.ballot not in offer.ballots
+        if not (self._rounds == 1 and is_other and self._contributes(decided)):
+            return False
+        return decided.roster.index[self._me] in decided.averaged
+
+    async def _take_residual_out(self, round_number: int, offer: Offer | None) -> bool:
+        """Takes the residual out of an offer: an earlier process's update had it, and it must not count twice.
+
+        Returns False if the whole offer is lost.
+        """
+        fragment = self._fragment(round_number)
+        if offer is not None and offer.is_spent:
+            self._drop(round_number, offer.tokens - self._carried[fragment], RESTARTED)
+            return False
+        if offer is not None:
+            await self._residual.take_from(fragment, offer.x_N)
+            offer.tokens -= self._carried[fragment]
+        self._forget(round_number)
+        return True
+
+    async def _settle(self, offer: Offer, decided: Decided, reduction: Reduction | None) -> None:
+        """Settles the offer in a round whose roster has this peer's update."""
+        fragment = self._fragment(decided.value.round)
+        self._missed = self._carried[fragment] = 0
+        try:
+            with self._residual.anew(fragment) as left:
+                is_fit = await settle(self.run, self._me, offer, decided, reduction, left)
+        except StateError as error:
+            is_fit = True  # nothing of an unfit update is written
+            text = f"round {decided.value.round}: what is left over of this peer's update is dropped: {error}"
+            self._sink(events.Note(text=text, is_warning=True))
+        self._left_out = self._left_out + 1 if self._is_left_out(decided) else 0
+        if self._left_out >= most_missed(self.run):
+            self._left_out = 0
+            self._forget_all()
+            self._say(decided.value.round, offer.tokens, TOO_OLD, kept=False)
+        if not is_fit:
+            self._steps = Steps.DIVERGED
+        elif decided.value.is_rejected:
+            self._steps = Steps.DROPPED  # later steps began from weights that led nowhere
+
+    async def _carry_over(self, round_number: int, offer: Offer | None) -> None:
+        """Keeps an offer past a record without updates. That round has asked for none, so none is late."""
+        if offer is None:
+            return
+        if await self._is_within(offer.x_N, round_number):
+            await self._keep(round_number, offer.x_N, offer.tokens)
+        else:
+            self._drop(round_number, offer.tokens, TOO_LARGE)
+            self._steps = Steps.DIVERGED
+
+    def _keep_steps(self, round_number: int, tokens: int, *, is_known: bool) -> None:
+        """Handles a round for which no update was ready: the trainer's steps stay with it, or are dropped."""
+        if self._rounds == 1 and not is_known:
+            self._forget(round_number)
+        if self._state is Unasked.ISLAND:
+            self._state = Unasked.HANDED_OVER
+        is_old = self._carries and self._is_too_old
+        # One step may outlast many clocked rounds. It stays too old until the trainer has heard so.
+        is_old |= self._carries and self._steps is Steps.DROPPED and self.run.charter.is_clocked
+        if self._steps is not Steps.DIVERGED:
+            self._steps = Steps.KEPT if self._carries and not is_old else Steps.DROPPED
+        if is_old and self.carried_tokens:
+            tokens += self.carried_tokens
+            self._forget_all()
+        self._say(round_number, tokens, TOO_OLD if is_old else NOT_READY, kept=self._steps is Steps.KEPT)
+
+    async def _keep_offer(self, round_number: int, offer: Offer, *, is_known: bool) -> None:
+        """Handles an offer that the round has not counted: all of it goes into the residual, or is dropped."""
+        if offer.is_spent:
+            self._drop(round_number, offer.tokens, SPENT)
+        elif not is_known and (offer.ballots or self._rounds == 1):
+            self._drop(round_number, offer.tokens, UNKNOWN)  # another peer may have counted it
+        elif not await self._is_within(offer.x_N, round_number):
+            self._drop(round_number, offer.tokens, TOO_LARGE)
+            self._steps = Steps.DIVERGED
+        elif not self._carries:
+            self._say(round_number, offer.tokens, NOT_IN_ROSTER, kept=False)
+        elif self._is_too_old:
+            self._drop(round_number, offer.tokens, TOO_OLD)
+        elif await self._keep(round_number, offer.x_N, offer.tokens):
+            self._say(round_number, offer.tokens, ISLAND if self._state is Unasked.ISLAND else NOT_IN_ROSTER, kept=True)
+
+    async def _keep(self, round_number: int, x_F: Readable, tokens: int) -> bool:
+        """Makes whole updates the residual of a round's fragment. False if the disk refuses, and they are dropped."""
+        try:
+            await self._residual.keep(self._fragment(round_number), x_F)
+        except StateError:
+            self._drop(round_number, tokens, NO_ROOM)
+            return False
+        self._carried[self._fragment(round_number)] = tokens
+        return True
+
+    def _end_island(self, round_number: int, tokens: int) -> None:
+        """Reports what becomes of steps that were made beside an offer while no round could come."""
+        if self._state is Unasked.ISLAND:
+            self._state = Unasked.HANDED_OVER
+            if self._steps is Steps.KEPT and not self._carries:
+                self._steps = Steps.DROPPED
+            self._say(round_number, tokens, ISLAND, kept=self._steps is Steps.KEPT)
+
+    def drop_all(self, round_number: int, tokens: int) -> None:
+        """Drops all uncounted steps: the head has jumped far from the base that they were made on."""
+        self._say(round_number, max(tokens, self.carried_tokens), TOO_OLD, kept=False)
+        self._forget_all()
+        self._missed = 0
+        if self._steps is Steps.KEPT:
+            self._steps = Steps.DROPPED
+
+    def give_up(self, round_number: int, tokens: int) -> None:
+        """Drops all that the trainer has made, and its optimizer's state: founders have taken their bases back."""
+        if tokens := max(tokens, self.carried_tokens):
+            self._say(round_number, tokens, TAKEN_BACK, kept=False)
+        self._forget_all()
+        self._missed = self._left_out = self._carried_before = 0
+        self._steps = Steps.DIVERGED
+        if self._state is Unasked.ISLAND:
+            self._state = Unasked.HANDED_OVER
+
+    def leave(self, round_number: int, tokens: int) -> None:
+        """Reports late steps that are lost because this peer stops."""
+        if tokens and (self._state is Unasked.ISLAND or self._missed):
+            self._say(round_number, tokens, LEFT, kept=False)
+
+    @property
+    def carried_tokens(self) -> int:
+        """Tokens of whole updates in the residual."""
+        return self._carried_before + self._carried.total()
+
+    def _fragment(self, round_number: int) -> int:
+        return self.run.fragments.of_round(round_number)
+
+    def _forget(self, round_number: int) -> None:
+        self._residual.forget(self._fragment(round_number))
+        self._carried[self._fragment(round_number)] = 0
+
+    def _forget_all(self) -> None:
+        for fragment in range(self.run.fragments.count):
+            self._residual.forget(fragment)
+        self._carried.clear()
+
+    def _is_left_out(self, decided: Decided) -> bool:
+        """Whether a round counted updates of this peer's region, and no chunk of its own. A small region only waits."""
+        seats, seat = decided.roster.seats, decided.roster.index[self._me]
+        counted = decided.averaged
+        return seat not in counted and any(seats[other].region == seats[seat].region for other in counted)
+
+    @property
+    def _is_too_old(self) -> bool:
+        return self._missed >= most_missed(self.run)
+
+    @property
+    def _carries(self) -> bool:
+        return self.run.charter.training.late == "carry"
+
+    def _left_s(self) -> float | None:
+        return None if self._seconds is None else max(0.0, self._seconds - (monotonic_s() - self._began_s))
+
+    @contextmanager
+    def _adding(self) -> Generator[None]:
+        self._at_rest.clear()
+        try:
+            yield
+        finally:
+            self._at_rest.set()
+
+    def _plan(self, round_number: int, last: Roster | None) -> float | None:
+        target = self.run.charter.training.target_tokens
+        paces = () if last is None else [seat.tokens_per_s for seat in last.seats if seat.contributes]
+        seconds = planned_s(target, paces)
+        if seconds is not None:
+            pace = swarm_pace(paces)
+            self._sink(events.RoundPlanned(round=round_number, seconds=seconds, swarm_tokens_per_s=pace))
+        return seconds
+
+    async def _is_within(self, update_F: Readable, round_number: int) -> bool:
+        """Whether the gate would let an update out. An update that is too large would spoil the residual."""
+        run = self.run.of_round(round_number)
+        return await rms_by_turns(update_F, run.grid) <= run.charter.reduce.max_rms
+
+    def _drop(self, round_number: int, tokens: int, reason: str) -> None:
+        self._forget(round_number)
+        self._say(round_number, tokens, reason, kept=False)
+
+    def _say(self, round_number: int, tokens: int, reason: str, *, kept: bool) -> None:
+        self._sink(events.UpdateLate(round=round_number, tokens=tokens, kept=kept, reason=reason))

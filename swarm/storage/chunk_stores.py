@@ -1,0 +1,72 @@
+"""The chunk stores of one peer, each in memory or in a nameless file of its state folder."""
+
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Literal
+
+from swarm.storage.placement import IN_MEMORY, Placement
+from swarm.vector.chunk_store import ChunkStore
+from swarm.vector.fragments import Fragments
+from swarm.vector.grid import Grid, Readable
+from swarm.vector.slots import Backing
+from swarm.vector.stored import StoredVector, pin_all, slot_bytes
+from swarm.vector.turns import Turns, in_memory, on_disk
+
+Kind = Literal["base", "outer", "results", "residual"]
+_TRIMMED_AT_ONCE = 4
+
+
+class ChunkStores:
+    """One store for each kind of vector. By default all lie in this process's own memory."""
+
+    def __init__(
+        self, placement: Placement = IN_MEMORY, folder: Path | None = None, bases: ChunkStore | None = None
+    ) -> None:
+        """`bases` is the store that a trainer reads too, if there is a trainer."""
+        assert folder is not None or "files" not in (placement.state, placement.residual), placement
+        self.placement, self._folder = placement, folder
+        self._stores: dict[tuple[Kind, int], ChunkStore] = {}
+        if bases is not None:
+            self._stores["base", bases.slots.slot_bytes] = bases
+
+    def of(self, kind: Kind, size_bytes: int) -> ChunkStore:
+        """The store for such chunks; the same one in every call. Raises StateError."""
+        if (kind, size_bytes) not in self._stores:
+            self._stores.setdefault((kind, size_bytes), ChunkStore(size_bytes, self.backing(kind)))
+        return self._stores[kind, size_bytes]
+
+    def of_vector(self, grid: Grid, number: int) -> ChunkStore:
+        """The store for a vector of a state; vector 0 is the base. Raises StateError."""
+        return self.of("outer" if number else "base", slot_bytes(grid))
+
+    async def take_in(self, grid: Grid, vectors: Sequence[Readable]) -> tuple[StoredVector, ...]:
+        """Copies the vectors of a state into their stores, or pins those that lie there. Raises StateError."""
+        with ExitStack() as taken:
+            stored = [
+                taken.enter_context(await StoredVector.by_turns(grid, vector_N, self.of_vector(grid, number)))
+                for number, vector_N in enumerate(vectors)
+            ]
+            return pin_all(stored)
+
+    async def trim(self, fragments: Fragments, outer_vectors: int) -> None:
+        """Returns spare slots of the state and of results to the system, but for those that the next round takes.
+
+        A catch-up, a repair, a download or a slow checkpoint leaves more than that.
+        """
+        whole, others = fragments.whole, Turns()
+        results = [(store, 1) for (kind, _), store in self._stores.items() if kind == "results"]
+        for store, vectors in ((self.of_vector(whole, 0), 1), (self.of_vector(whole, 1), outer_vectors), *results):
+            kept = vectors * len(fragments.chunks(0))
+            do = on_disk if store.slots.is_on_disk else in_memory
+            while store.spare_slots > kept and await do(store.trim, kept, _TRIMMED_AT_ONCE):
+                await others.after(_TRIMMED_AT_ONCE * whole.chunk_elements)
+
+    def backing(self, kind: Kind) -> Backing:
+        """The place of a kind's slots. Results lie where the state does."""
+        medium = self.placement.residual if kind == "residual" else self.placement.state
+        return Backing(folder=self._folder if medium == "files" else None)
+
+    @property
+    def all(self) -> tuple[ChunkStore, ...]:
+        return tuple(self._stores.values())

@@ -1,0 +1,113 @@
+"""Keeps a peer's governance documents (amendments and revocations) on disk, and judges new ones.
+
+    STATE/governance/*      one document per file; the peer takes a file that is put there at its next round
+
+The rules in force follow from a verified record and these documents (`swarm.charter.holdings`). Documents stay after
+records have carried them. So a peer that asks gets all of them, and every one verifies from the charter.
+"""
+
+from collections.abc import Callable, Sequence
+
+from swarm import events
+from swarm.charter.amendment import SignedAmendment
+from swarm.charter.epochs import Rules, SignedDocument, decode, digest_of
+from swarm.charter.holdings import Equivocation, Rejected, Taken, judge, outvoted
+from swarm.charter.revocation import scope
+from swarm.storage.store import Store
+
+MOST_AT_ONCE = 4_096
+"""Documents of one message that are read; the rest comes with the next."""
+MOST_TOLD = 256
+"""Different causes of refusal that are reported, so that endless nonsense fills no log."""
+_NAME_HEX = 16
+
+
+class DocumentStore:
+    """One peer's documents, each valid when it came."""
+
+    def __init__(self, store: Store, sink: Callable[[events.AnyEvent], None]) -> None:
+        self.held: tuple[bytes, ...] = ()
+        self.carried_since = 0
+        """The last round whose record has documents, all of which are held here."""
+        self._store = store
+        self._sink = sink
+        self._told: set[str] = set()
+        """Refusals that were reported. Each is reported once, however often its document comes."""
+
+    def take(self, rules: Rules, documents: Sequence[bytes]) -> list[bytes]:
+        """Keeps and returns the new documents that are valid under the rules on record and the held documents."""
+        waiting = dict[bytes, str | None].fromkeys(documents[:MOST_AT_ONCE])
+        taken: list[bytes] = []
+        is_moving = True
+        while is_moving and waiting:
+            is_moving = False
+            for data in list(waiting):
+                match judge(rules, self.held, data):
+                    case Taken():
+                        self.held = (*self.held, data)
+                        taken.append(data)
+                        del waiting[data]
+                        is_moving = True
+                        self._say_taken(data)
+                    case Rejected(code, reason):
+                        waiting[data] = f"{code}:{reason}"
+                    case Equivocation(epoch, both, reason):
+                        del waiting[data]
+                        self._say_once(
+                            reason, events.MembersEquivocated(epoch=epoch, signers=tuple(sorted(both)), reason=reason)
+                        )
+                    case _:
+                        del waiting[data]
+        for said in waiting.values():
+            code, _, reason = (said or "").partition(":")
+            self._say_once(reason, events.DocumentRefused(code=code, reason=reason))
+        return taken
+
+    def hold(self, documents: Sequence[bytes]) -> list[bytes]:
+        """Keeps documents that a verified record has carried; returns the new ones."""
+        known = {digest_of(data) for data in self.held}
+        new = [data for data in documents if digest_of(data) not in known]
+        self.held = (*self.held, *new)
+        return new
+
+    def drop_outvoted(self, on_record: Rules) -> None:
+        """Forgets amendments that have lost to one on record: a start, which knows no record yet, might follow them.
+
+        Raises:
+            StateError: the disk refuses.
+        """
+        for data in outvoted(on_record, self.held):
+            self.held = tuple(each for each in self.held if each != data)
+            self._store.drop_document(data)
+            reason = f"{told(decode(data))}: another amendment is on record instead"
+            self._say_once(reason, events.DocumentRefused(code="refused", reason=reason))
+
+    def look(self, rules: Rules) -> list[bytes]:
+        """Takes new documents from the state folder. Raises StateError if it cannot be read."""
+        return self.take(rules, self._store.load_documents())
+
+    async def save(self, documents: Sequence[bytes]) -> None:
+        """Writes documents into the state folder. Raises StateError."""
+        for data in documents:
+            await self._store.save_document(f"{_kind_of(decode(data))}-{digest_of(data)[:_NAME_HEX]}.json", data)
+
+    def _say_taken(self, data: bytes) -> None:
+        document = decode(data)
+        self._sink(events.DocumentTaken(kind=_kind_of(document), digest=digest_of(data), told=told(document)))
+
+    def _say_once(self, reason: str, event: events.AnyEvent) -> None:
+        if reason not in self._told and len(self._told) < MOST_TOLD:
+            self._told.add(reason)
+            self._sink(event)
+
+
+def told(document: SignedDocument) -> str:
+    """The effect of a document, in a sentence."""
+    if isinstance(document, SignedAmendment):
+        amendment = document.amendment
+        return f"epoch {amendment.epoch} from round {amendment.from_round} on: {amendment.reason}"
+    return f"{scope(document.revocation)} withdrawn: {document.revocation.reason}"
+
+
+def _kind_of(document: SignedDocument) -> str:
+    return "amendment" if isinstance(document, SignedAmendment) else "revocation"

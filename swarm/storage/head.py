@@ -1,0 +1,208 @@
+"""The head of a peer: the last committed round, its Shared Base and outer state, and the next electorate.
+
+A round goes through the state once. Before the vote, `foresee` writes the next state into pins of the head's vectors,
+so only the round's fragment takes new room. The commit adopts them (`head_after`), and a failed round releases them.
+
+Every head and every successor holds pins of its own. The caller of a function that returns one releases it.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
+from typing import Self
+
+import numpy as np
+
+from swarm.chain.electorate import Electorate
+from swarm.chain.position import ChainPosition
+from swarm.chain.records import Decided
+from swarm.chain.run import Run
+from swarm.charter.epochs import Rules
+from swarm.clock import thread_cpu_s
+from swarm.vector.blocks import BlockCodec
+from swarm.vector.digest import Buffer, chunk_bytes, leaf_in, leaves_by_turns, root_of_state, state_leaf
+from swarm.vector.grid import Vector
+from swarm.vector.secure_codes import pack_ranges
+from swarm.vector.stored import StoredVector, pin_all, release_all
+from swarm.vector.turns import in_memory, lie_on_disk, on_disk
+
+
+@dataclass(frozen=True)
+class Head:
+    """State after `round` committed rounds; round 0 is the charter's state 0."""
+
+    round: int
+    record_digest: bytes
+    electorate: Electorate
+    vectors: tuple[StoredVector, ...] = field(repr=False)
+    """The base, then the outer optimiser's vectors."""
+    state_digest: bytes
+    rules: Rules
+    """The rules in force after that round's record."""
+    leaves: tuple[bytes, ...] = ()
+    """Merkle leaves of the state; empty if they are not known, and then donors hash the state."""
+
+    @classmethod
+    def at(cls, mark: ChainPosition, vectors: tuple[StoredVector, ...], leaves: tuple[bytes, ...] = ()) -> Self:
+        """The head at a point of the chain. It takes the vectors over; the caller has checked their digest."""
+        return cls(mark.round, mark.digest, mark.electorate, vectors, mark.state_digest, mark.rules, leaves)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+    @property
+    def base_N(self) -> StoredVector:
+        return self.vectors[0]
+
+    @property
+    def outer_VN(self) -> tuple[StoredVector, ...]:
+        return self.vectors[1:]
+
+    @property
+    def mark(self) -> ChainPosition:
+        """This head as a point of the chain, which verifies the next record."""
+        return ChainPosition(self.round, self.record_digest, self.electorate, self.state_digest, self.rules)
+
+    def pin(self) -> Self:
+        """The same head for code that reads it while other tasks run: the next commit releases this one."""
+        return replace(self, vectors=pin_all(self.vectors))
+
+    def release(self) -> None:
+        """Ends the vectors. The other fields stay good."""
+        release_all(self.vectors)
+
+
+@dataclass(frozen=True)
+class Successor:
+    """The state that follows the head if a round commits with given results."""
+
+    state_digest: bytes
+    results: Sequence[Buffer] | None
+    """The round's encoded results, by chunk; None if the state stays as it is."""
+    leaves: tuple[bytes, ...] = ()
+    step_cpu_s: float = 0.0
+    """Processor seconds that this took."""
+    ranges: bytes = b""
+    """Ranges for the secure sums of the next round (`Value.ranges`)."""
+    peers: Sequence[float] = ()
+    """The effective number of peers in each result."""
+    vectors: tuple[StoredVector, ...] = field(default=(), repr=False)
+    """Empty if the state stays as it is."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+    @property
+    def is_released(self) -> bool:
+        return any(vector_N.version.is_released for vector_N in self.vectors)
+
+    def release(self) -> None:
+        release_all(self.vectors)
+
+
+def unchanged(head: Head) -> Successor:
+    """The successor after a rejected or empty round, which has the same state."""
+    return Successor(head.state_digest, None, head.leaves)
+
+
+async def foresee(run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float]) -> Successor:
+    """The successor that the results of round `head.round + 1` lead to. The head stays as it is.
+
+    A pure function of the bits of the head, of the results, and of their `Roster.effective_peers`. Yields between
+    chunks.
+
+    Raises:
+        StateError: the disk refuses the next state.
+    """
+    with head.pin() as beside:
+        return await _write_over(run, beside, results, peers)
+
+
+def head_after(run: Run, head: Head, successor: Successor, decided: Decided) -> Head:
+    """The head that a committed round leads to, with pins of its own."""
+    return Head(
+        decided.value.round,
+        decided.digest,
+        Electorate.after(run, decided.roster, decided.voters, decided.value.service),
+        pin_all(successor.vectors or head.vectors),
+        successor.state_digest,
+        decided.rules or run.genesis.rules,
+        successor.leaves,
+    )
+
+
+async def replay_round(run: Run, head: Head, decided: Decided, results: Sequence[Buffer]) -> Head | None:
+    """The head after a committed round; None if the results lead to another state than its quorum signed.
+
+    This releases `head`, and writes over the chunks that nobody else has pinned. Raises StateError.
+    """
+    with head:
+        if decided.value.keeps_base:
+            return head_after(run, head, unchanged(head), decided)
+        with await _write_over(run, head, results, decided.effective_peers) as successor:
+            is_signed = successor.state_digest == decided.value.state_digest
+            return head_after(run, head, successor, decided) if is_signed else None
+
+
+async def is_intact(run: Run, head: Head, chunks: range) -> bool:
+    """Whether these chunks of the state still have the hashes of `head.leaves`. Yields between chunks."""
+    whole, do = run.fragments.whole, on_disk if lie_on_disk(*head.vectors) else in_memory
+    with head.pin() as held:
+        for chunk in chunks if head.leaves else ():
+            for number, vector_N in enumerate(held.vectors):
+                if await do(leaf_in, whole, number, vector_N, chunk) != head.leaves[number * whole.chunks + chunk]:
+                    return False
+            await asyncio.sleep(0)
+    return True
+
+
+async def _write_over(run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float]) -> Successor:
+    """Takes the outer step in the head's own vectors, on each chunk that the next round averages."""
+    fragments, whole, vectors = run.fragments, run.fragments.whole, head.vectors
+    fragment, steps = fragments.of_round(head.round + 1), head.round // fragments.count + 1
+    leaves = [b""] * (whole.chunks * len(vectors))
+    if fragments.count > 1:
+        leaves = list(head.leaves or await leaves_by_turns(whole, vectors))
+    mean_c, ranges, do = np.empty(whole.length(0), np.float32), list[Vector](), in_memory
+    if lie_on_disk(*vectors):
+        run, do = replace(run), on_disk  # a thread needs its own codec and rule
+
+    def step(chunk: int, result: Buffer, in_mean: float) -> float:
+        began_cpu_s, mean_n = thread_cpu_s(), mean_c[: whole.length(chunk)]
+        leaves[chunk :: whole.chunks] = _step_chunk(run, vectors, chunk, result, mean_n, steps, in_mean)
+        if (rule := run.secure) is not None:
+            ranges.append(run.secure_codes.next_ranges(mean_n, kappa=rule.kappa, floor_rms=rule.floor_rms))
+        return thread_cpu_s() - began_cpu_s
+
+    cpu_s = 0.0
+    for chunk, result, in_mean in zip(fragments.chunks(fragment), results, peers, strict=True):
+        cpu_s += await do(step, chunk, result, in_mean)
+        await asyncio.sleep(0)
+    packed = pack_ranges(np.concatenate(ranges)) if ranges else b""
+    return Successor(root_of_state(leaves), results, tuple(leaves), cpu_s, packed, peers, pin_all(vectors))
+
+
+def _step_chunk(
+    run: Run, vectors: Sequence[StoredVector], chunk: int, result: Buffer, mean_n: Vector, steps: int, peers: float
+) -> list[bytes]:
+    """The outer step of one chunk. Returns its new leaf in each vector.
+
+    In a run with secure sums it leaves the decoded result in `mean_n`, since the next ranges follow from that.
+    """
+    codec, mean = run.result_codec, mean_n
+    if isinstance(codec, BlockCodec) and run.secure is None:
+        mean = codec.checked(result, mean_n.size)
+    else:
+        codec.decode_into(result, mean_n)
+    base_n, *state_n = (vector_N.chunk(chunk) for vector_N in vectors)
+    with ExitStack() as writing:
+        after = tuple(writing.enter_context(vector_N.writing(chunk)) for vector_N in vectors)
+        run.rule.step(base_n, tuple(state_n), mean, steps, after, peers)
+        return [state_leaf(number, chunk, chunk_bytes(after_n)) for number, after_n in enumerate(after)]

@@ -1,0 +1,140 @@
+"""Keeps an auxiliary peer's older checkpoints for rollbacks, within a disk budget. `retention.py` ranks them.
+
+They lie in STATE/snapshots with the newest ones, so a restart, a donor and an export find them there. The newest
+`--checkpoints` and state 0 are outside the budget. On a disk that fills up, the others go before anything else fails.
+"""
+
+import asyncio
+import math
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+
+from swarm import events
+from swarm.chain.held_out import loss_near
+from swarm.chain.position import kept_digest
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
+from swarm.errors import ProtocolError
+from swarm.storage import retention
+from swarm.storage.archive import Archive
+from swarm.storage.store import Store
+
+DISK_SHARE = 1 / 3
+"""The default budget, of the disk's free space. Records and the ledger grow beside it."""
+_RECENT_S, _RECENT_SHARE = 600.0, 0.1
+"""Results of quick rounds stay this long, within this share of the budget: a founder needs time to choose a round."""
+_SMALL_FILES_BYTES = 4 * 2**20
+_LOOK_EVERY_S = 5.0
+
+
+def state_bytes(run: Run) -> int:
+    return 4 * run.charter.model.parameters * (1 + run.rule.vectors)
+
+
+def room_for_rounds(run: Run) -> int:
+    """Free bytes with which a peer can vote, if it writes no checkpoint."""
+    return 2 * run.of_round(1).encoded_bytes_total + _SMALL_FILES_BYTES
+
+
+class History:
+    """Takes the removal of old checkpoints over from a store. `keep` is a task of its own."""
+
+    def __init__(
+        self,
+        run: Run,
+        store: Store,
+        budget_bytes: int | None,
+        free_bytes: Callable[[], int],
+        sink: Callable[[events.AnyEvent], None],
+    ) -> None:
+        """Without a budget, a share of the free space is taken. Raises StateError."""
+        self._run = run
+        self._store = store
+        self._free_bytes = free_bytes
+        self._sink = sink
+        self._newest, store.kept_snapshots = store.kept_snapshots, sys.maxsize
+        if budget_bytes is None:
+            budget_bytes = int(DISK_SHARE * (free_bytes() + len(self._older()) * state_bytes(run)))
+        self._budget_bytes = budget_bytes
+        round_bytes = run.of_round(1).encoded_bytes_total
+        recent = min(_RECENT_S / self._round_s, _RECENT_SHARE * budget_bytes / round_bytes)
+        self._more_rounds = max(0, int(recent) - run.kept_rounds)
+        self._count = (budget_bytes - self._more_rounds * round_bytes) // state_bytes(run)
+        self._losses: dict[bytes | None, float] = {}
+        """By the digest of a checkpoint's record."""
+
+    @property
+    def budget(self) -> events.CheckpointBudget:
+        """Says how far back a rollback can go."""
+        hours, days = retention.reach(self._count)
+        run_days = (self._run.charter.run.expires - self._run.charter.run.created) / 86_400
+        return events.CheckpointBudget(
+            bytes=self._budget_bytes,
+            checkpoint_bytes=state_bytes(self._run),
+            checkpoints=self._count,
+            hours=hours,
+            days=min(days, math.ceil(run_days)),
+        )
+
+    def is_due(self, head_round: int) -> bool:
+        """Whether the current hour has no checkpoint yet."""
+        hour = retention.hour_rounds(self._round_s)
+        return self._count > 0 and head_round // hour > next(iter(self._store.snapshots()), 0) // hour
+
+    async def keep(self, run_now: Callable[[], Run]) -> None:
+        """Thins the checkpoints and watches the disk, until cancelled. Raises StateError."""
+        seen = None
+        while True:
+            self._run = run_now()
+            if (rounds := self._store.snapshots()) != seen:
+                seen, worthy = rounds, await self._ranked()
+                for number in set(self._older()).intersection(rounds).difference(worthy[: self._count]):
+                    await self._store.remove_snapshot(number)
+            has_room = await self.make_room()
+            self._store.kept_rounds = self._run.kept_rounds + has_room * self._more_rounds
+            await asyncio.sleep(min(_LOOK_EVERY_S, self._round_s))
+
+    async def make_room(self) -> bool:
+        """Gives up older checkpoints until the next one fits. Returns whether it does. Raises StateError."""
+        needed_bytes = state_bytes(self._run) + room_for_rounds(self._run)
+        if self._free_bytes() >= needed_bytes:
+            return True
+        self._store.remove_aside()
+        worthy, gone = await self._ranked(), list[int]()
+        for number in (*sorted(set(self._older()).difference(worthy)), *reversed(worthy)):
+            if self._free_bytes() >= needed_bytes:
+                break
+            await self._store.remove_snapshot(number)
+            gone.append(number)
+        if gone:
+            self._sink(events.CheckpointsGivenUp(rounds=tuple(sorted(gone)), left=len(self._store.snapshots())))
+        return self._free_bytes() >= needed_bytes
+
+    @property
+    def _round_s(self) -> float:
+        return self._run.charter.training.round_seconds
+
+    def _older(self) -> list[int]:
+        """The checkpoints that count against the budget."""
+        return [number for number in self._store.snapshots()[self._newest :] if number or not self._store.keeps_zero]
+
+    async def _ranked(self) -> list[int]:
+        """The older checkpoints that are worth keeping, the most valuable first."""
+        rounds, older, losses = self._store.snapshots(), set(self._older()), dict[int, float]()
+        digests = {number: kept_digest(self._store.load_record, number) for number in rounds}
+        for number, digest in digests.items():
+            if digest in self._losses:
+                losses[number] = self._losses[digest]
+            elif found := loss_near(self._roster, number):
+                losses[number] = found[1]
+            await asyncio.sleep(0)
+        # The newest checkpoint's own loss may not be on record yet.
+        self._losses = {digests[number]: losses[number] for number in rounds[1:] if number in losses}
+        return [number for number in retention.by_worth(rounds, self._round_s, losses) if number in older]
+
+    def _roster(self, round_number: int) -> Roster | None:
+        with suppress(ProtocolError):  # a damaged record
+            decided = Archive(self._run, self._store).committed(round_number)
+            return decided and decided.roster
+        return None

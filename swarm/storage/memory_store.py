@@ -1,0 +1,119 @@
+"""A `Store` in memory, for simulations and for programs that keep no state."""
+
+from collections.abc import Iterable, Sequence
+
+import numpy as np
+
+from swarm.chain.run import KEPT_ROUNDS
+from swarm.storage.chunk_stores import ChunkStores
+from swarm.storage.store import KEPT_SNAPSHOTS, oldest_kept
+from swarm.vector.bounds import Buffer
+from swarm.vector.grid import Readable
+
+
+class MemoryStore:
+    """A store that survives the death of a simulated peer, because the test keeps it."""
+
+    keeps_residual = True
+    keeps_zero = False
+
+    def __init__(self) -> None:
+        self.chunks = ChunkStores()
+        self.kept_rounds, self.kept_snapshots = KEPT_ROUNDS, KEPT_SNAPSHOTS
+        self._residual: bytes | None = None
+        self._spent = 0
+        self._acceptor: bytes | None = None
+        self._restarts: bytes | None = None
+        self._documents: dict[str, bytes] = {}
+        self._records: dict[int, bytes] = {}
+        self._results: dict[tuple[int, bytes], bytes] = {}
+        self._snapshots: dict[int, tuple[Readable, ...]] = {}
+
+    def load_acceptor(self) -> bytes | None:
+        return self._acceptor
+
+    async def save_acceptor(self, data: bytes) -> None:
+        self._acceptor = data
+
+    def load_restarts(self) -> bytes | None:
+        return self._restarts
+
+    async def save_restarts(self, data: bytes) -> None:
+        self._restarts = data
+
+    def load_documents(self) -> Sequence[bytes]:
+        return list(self._documents.values())
+
+    async def save_document(self, name: str, data: bytes) -> None:
+        self._documents[name] = data
+
+    def drop_document(self, data: bytes) -> None:
+        self._documents = {name: kept for name, kept in self._documents.items() if kept != data}
+
+    def load_record(self, round_number: int) -> bytes | None:
+        return self._records.get(round_number)
+
+    async def save_record(self, round_number: int, data: bytes) -> None:
+        self._records[round_number] = data
+
+    async def save_records(self, first: int, records: Sequence[bytes]) -> None:
+        for number, data in enumerate(records, first):
+            await self.save_record(number, data)
+
+    async def save_results(self, round_number: int, digest: bytes, results: Sequence[Buffer]) -> None:
+        self._results[round_number, digest] = b"".join(results)
+        oldest = oldest_kept(round_number, self.kept_rounds, self.snapshots())
+        for key in [key for key in self._results if key[0] < oldest]:
+            del self._results[key]
+
+    def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:
+        data = self._results.get((round_number, digest))
+        return None if data is None else data[offset : offset + length]
+
+    def map_results(self, round_number: int, digest: bytes) -> Buffer | None:
+        return self._results.get((round_number, digest))
+
+    async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
+        self._snapshots[round_number] = tuple(np.array(vector_N[:]) for vector_N in vectors)
+        for old in self.snapshots()[self.kept_snapshots :]:
+            if old or not self.keeps_zero:
+                del self._snapshots[old]
+
+    def snapshots(self) -> Sequence[int]:
+        return sorted(self._snapshots, reverse=True)
+
+    def load_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
+        return self._snapshots.get(round_number)
+
+    async def fetch_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
+        return self.load_snapshot(round_number)
+
+    def set_aside_snapshot(self, round_number: int) -> None:
+        self._snapshots.pop(round_number, None)
+
+    async def remove_snapshot(self, round_number: int) -> None:
+        self._snapshots.pop(round_number, None)
+
+    def remove_aside(self) -> None:
+        """It keeps none."""
+
+    def written_at(self, round_number: int) -> Sequence[float]:
+        return ()
+
+    def set_aside_record(self, round_number: int) -> None:
+        self._records.pop(round_number, None)
+
+    async def save_residual(self, parts: Iterable[Buffer]) -> None:
+        self._residual = b"".join(parts)
+
+    def load_residual(self, offset: int, length: int) -> bytes | None:
+        return None if self._residual is None else self._residual[offset : offset + length]
+
+    def drop_residual(self) -> None:
+        self._residual = None
+
+    async def save_spent(self, round_number: int) -> None:
+        self._spent = round_number
+
+    def load_spent(self) -> int:
+        return self._spent

@@ -1,0 +1,150 @@
+"""Downloads one state from many donors at once (`sources.py`), and checks each piece against its Merkle leaf.
+
+`catchup.py` decides which state is wanted, by the chain of records.
+"""
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from swarm import events
+from swarm.chain.run import Run
+from swarm.clock import monotonic_s
+from swarm.errors import ProtocolError
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.audited import AuditedStream
+from swarm.net.calls import Caller
+from swarm.sync.download_file import Target
+from swarm.sync.partial import Partial, Partials
+from swarm.sync.pieces import Pieces
+from swarm.sync.sources import STALL_LIMIT_S, Sources
+from swarm.vector.digest import LEAF_BYTES, chunk_bytes, root_of_state, state_leaf
+from swarm.vector.stored import StoredVector
+
+_PROGRESS_EVERY_S = 0.5
+_LEAF_OVERHEAD_BYTES = 8
+"""Bytes that a frame adds to each leaf."""
+
+
+class Download(Sources):
+    """One download of `target`. If it fails, its pieces stay in `partials`."""
+
+    def __init__(
+        self,
+        run: Run,
+        caller: Caller,
+        partials: Partials,
+        target: Target,
+        liars: set[PeerId],
+        sink: Callable[[events.AnyEvent], None],
+        *,
+        follows: bool = False,
+    ) -> None:
+        """
+        Args:
+            liars: donors that send wrong leaves or pieces are added.
+            follows: the caller goes on with the next state after a commit, so donors need not hold this one.
+        """
+
+        def report(donor: PeerId, reason: str) -> None:
+            sink(events.PeerLost(round=target.round, peer=donor, role="donor", reason=reason))
+
+        super().__init__(caller, liars, report, "the state")
+        self._run = run
+        self._beat_s = run.beat_s
+        self._partials = partials
+        self._target = target
+        self._sink = sink
+        self.follows = follows
+        self.has_gained = False
+        """Whether a missing piece came."""
+        self._partial: Partial
+        """Opened once a donor has shown the leaves. Until then, the pieces of an earlier download stay."""
+        self.leaves: tuple[bytes, ...] = ()
+        """Merkle leaves of the state; empty until a donor has shown them."""
+        self._checking = asyncio.Lock()
+        self._told_s = monotonic_s()
+        self._told_bytes = 0
+
+    async def run(self, donors: Sequence[PeerId]) -> tuple[StoredVector, ...] | None:
+        """Every vector of the state; None if these donors cannot complete it."""
+        await self.gather(donors)
+        return self.vectors
+
+    @property
+    def vectors(self) -> tuple[StoredVector, ...] | None:
+        """Every vector of the state; None while pieces are missing. They belong to `partials`."""
+        return self._partial.vectors if self._is_complete else None
+
+    def _request(self, wanted: tuple[int, ...]) -> wire.Frame:
+        return wire.GetState(self._target.round, wanted, self.follows)
+
+    async def _shown(self, stream: AuditedStream) -> wire.Missing | wire.Refusal | None:
+        """Receives the leaves of the state from a donor and checks them."""
+        count = (1 + self._run.rule.vectors) * self._run.grid.chunks
+        limit_bytes = count * (LEAF_BYTES + _LEAF_OVERHEAD_BYTES) + wire.MAX_CHUNK_OVERHEAD_BYTES
+        # A donor may have to read the state from its disk, and hash it.
+        async with asyncio.timeout(STALL_LIMIT_S + 2 * self._run.pass_s):
+            answer = await stream.receive(wire.StateIs | wire.Missing | wire.Refusal, limit_bytes)
+        if not isinstance(answer, wire.StateIs):
+            return answer
+        if len(answer.leaves) != count or root_of_state(answer.leaves) != self._target.state_digest:
+            raise ProtocolError("its state is not the one that its quorum signed")
+        await self._begin(answer.leaves)
+        return None
+
+    async def _begin(self, leaves: tuple[bytes, ...]) -> None:
+        """Takes the first right leaves, and finds the pieces of an earlier download that fit them."""
+        async with self._checking:
+            if self._pieces is not None:
+                return
+            self._partial = partial = await self._partials.open(self._target)
+            self.leaves = leaves
+            grid = self._run.grid
+            while partial.unchecked:
+                index = partial.unchecked.pop()
+                vector, chunk = divmod(index, grid.chunks)
+                if state_leaf(vector, chunk, chunk_bytes(partial.vectors[vector].chunk(chunk))) == leaves[index]:
+                    partial.held.add(index)
+                await asyncio.sleep(0)
+            # Chunk by chunk, since an outer step needs a chunk's pieces of all vectors.
+            in_order = sorted(range(len(leaves)), key=lambda index: index % grid.chunks)
+            self._pieces = Pieces(index for index in in_order if index not in partial.held)
+            self._tell(is_due=True)
+            self._changed.fire()
+
+    async def _receive(self, stream: AuditedStream) -> tuple[int, bytes] | wire.Waiting | wire.Missing:
+        limit_bytes = 4 * self._run.grid.chunk_elements + wire.MAX_CHUNK_OVERHEAD_BYTES
+        async with asyncio.timeout(STALL_LIMIT_S * self._run.coarseness + self._run.chunk_s):
+            answer = await stream.receive(wire.StateChunk | wire.Waiting | wire.Missing, limit_bytes)
+        return (answer.index, answer.data) if isinstance(answer, wire.StateChunk) else answer
+
+    def _is_right(self, index: int, data: bytes) -> bool:
+        vector, chunk = divmod(index, self._run.grid.chunks)
+        return state_leaf(vector, chunk, data) == self.leaves[index]
+
+    async def _keep(self, index: int, data: bytes) -> None:
+        self.has_gained = True
+        await self._partials.keep(self._partial, index, data)
+
+    def _distrust(self, donor: PeerId) -> None:
+        self._partials.distrust(donor)
+
+    def _tell(self, *, is_due: bool) -> None:
+        """Reports the progress: every `_PROGRESS_EVERY_S` at most, unless it is due."""
+        assert self._pieces is not None
+        now_s = monotonic_s()
+        if not is_due and now_s - self._told_s < _PROGRESS_EVERY_S:
+            return
+        self._sink(
+            events.StateProgress(
+                round=self._target.round,
+                pieces=len(self.leaves) - self._pieces.left,
+                pieces_total=len(self.leaves),
+                bytes_total=4 * self._run.grid.elements * (1 + self._run.rule.vectors),
+                bytes_received=self._received,
+                bytes_per_s=(self._received - self._told_bytes) / max(now_s - self._told_s, 1e-6),
+                donors=len(self._giving),
+            )
+        )
+        self._told_s, self._told_bytes = now_s, self._received

@@ -1,0 +1,113 @@
+"""Finds where another peer's chain parts from this peer's, and which of the two is the better.
+
+Under quorum kind `available` both sides of a partition go on, so chains part. The better chain is, in this order:
+
+ 1. the one of the higher term, which founders have restarted;
+ 2. the one with more weight since the fork;
+ 3. the one whose first record after the fork has the lower digest.
+
+The weight of a round is the number of members whose updates it counted. So more passports give a member no more weight,
+and all volunteers are one member. In a run without members each peer counts instead. Otherwise every round would weigh
+the same, and a peer that goes on alone, quicker than many together, would soon win.
+
+Records count once they are verified, from the last common one on.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import islice
+
+from swarm.chain.position import ChainPosition, kept_chain, kept_mark
+from swarm.chain.records import Decided
+from swarm.chain.run import Run
+from swarm.identity.peer_id import PeerId
+from swarm.net.calls import Caller
+from swarm.storage.store import Store
+from swarm.sync.fetching import fetch_records
+
+_BEYOND = 256
+"""Rounds beyond this peer's chain after which a better chain is not read on: more records only make it better."""
+
+
+@dataclass(frozen=True)
+class Fork:
+    """Two chains with a common history up to `at`."""
+
+    run: Run
+    at: ChainPosition
+    ours: tuple[Decided, ...]
+    theirs: tuple[Decided, ...]
+
+    @property
+    def weight_lost(self) -> int:
+        return sum(weight_of(self.run, item) for item in self.ours)
+
+    @property
+    def weight_won(self) -> int:
+        return sum(weight_of(self.run, item) for item in self.theirs)
+
+    @property
+    def is_theirs_better(self) -> bool:
+        if not self.theirs:
+            return False
+        if not self.ours:
+            return True
+        terms = _term_of(self.theirs), _term_of(self.ours)
+        weights = self.weight_won, self.weight_lost
+        if terms[0] != terms[1]:
+            return terms[0] > terms[1]
+        if weights[0] != weights[1]:
+            return weights[0] > weights[1]
+        return self.theirs[0].digest < self.ours[0].digest
+
+
+def weight_of(run: Run, decided: Decided) -> int:
+    """Members whose updates a round counted (peers, in a run without members); 0 if it was rejected."""
+    if not run.genesis.charter.members:
+        return len(decided.counted)
+    return len({decided.roster.seats[seat].member for seat in decided.counted})
+
+
+async def find_fork(
+    run: Run, store: Store, caller: Caller, donor: PeerId, *, our_round: int, their_round: int, first_look: int
+) -> Fork | None:
+    """The fork between the chain of `donor` and the one in `store`; None if the donor gives no record that verifies.
+
+    The search begins `first_look` rounds back, then goes twice as far each time, down to the charter.
+    """
+    back = first_look
+    while True:
+        start = max(0, min(our_round, their_round) - back)
+        mark = kept_mark(run, store.load_record, start)
+        if mark is not None:
+            theirs, _ = await fetch_records(run, caller, donor, mark, our_round + _BEYOND)
+            if theirs:
+                fork = _parted(run, store, mark, theirs, our_round)
+                if fork.is_theirs_better or theirs[-1].value.round < our_round + _BEYOND:
+                    return fork
+                more, _ = await fetch_records(run, caller, donor, ChainPosition.after(run, theirs[-1]))
+                return replace(fork, theirs=(*fork.theirs, *more))
+        if start == 0:
+            return None
+        back *= 2
+
+
+def _parted(run: Run, store: Store, mark: ChainPosition, theirs: Sequence[Decided], our_round: int) -> Fork:
+    """The fork, without the records that both chains have."""
+    at, shared = mark, 0
+    for item in theirs:
+        ours = kept_mark(run, store.load_record, item.value.round)
+        if ours is None or item.value.round > our_round or ours != ChainPosition.after(run, item):
+            break
+        at, shared = ours, shared + 1
+    return Fork(run, at, tuple(_kept_records(run, store, at, our_round)), tuple(theirs[shared:]))
+
+
+def _kept_records(run: Run, store: Store, mark: ChainPosition, last: int) -> list[Decided]:
+    """This peer's own records after a point of its chain, up to round `last`."""
+    return [decided for _, decided in islice(kept_chain(run, store.load_record, mark), max(0, last - mark.round))]
+
+
+def _term_of(chain: Sequence[Decided]) -> int:
+    voters = chain[-1].voters
+    return 0 if voters is None else voters.term

@@ -1,0 +1,123 @@
+"""Fetches the results of one round from several peers that hold them.
+
+The first holder is asked for all chunks, from the front. Small results need no more than that one request. After a
+second, other holders help with batches from the back. A holder that fails makes way for the next one.
+"""
+
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
+from contextlib import aclosing
+
+from swarm.chain.records import Value
+from swarm.chain.run import Run
+from swarm.identity.peer_id import PeerId
+from swarm.net.calls import Caller
+from swarm.net.tasks import Signal, all_of, first_of
+from swarm.sync.fetching import results_from
+from swarm.vector.bounds import Buffer
+
+_ALONE_S = 1.0
+_HELPERS = 5
+"""A home link receives about five times as fast as it sends."""
+_BATCHES = 24
+_MOST_OWING = 3
+"""Holders that one chunk is asked from at a time."""
+
+
+async def fetch_results(
+    run: Run,
+    caller: Caller,
+    holders: Iterable[PeerId],
+    value: Value,
+    digest: bytes,
+    chunks: Sequence[int],
+    *,
+    check: Callable[[Buffer, int], None] | None = None,
+    hold: Callable[[bytes], Buffer] = bytes,
+) -> dict[int, Buffer]:
+    """The encoded results of some chunks of a value, as far as `holders` give them. The first holders are preferred.
+
+    A holder may be slow as long as it does not stall, since often no other peer has the results.
+
+    Args:
+        check: gets a result and its number of elements; raises ProtocolError if no peer may vote for it.
+        hold: gives each result its place when it arrives (`Archive.hold`).
+    """
+    others = [holder for holder in dict.fromkeys(holders) if holder != caller.peer_id]
+    fetch = _Fetch(
+        others, chunks, lambda holder, some: results_from(run, caller, holder, value, digest, some, check), hold
+    )
+    if chunks and others:
+        await fetch.run()
+    return fetch.found
+
+
+class _Fetch:
+    def __init__(
+        self,
+        holders: list[PeerId],
+        chunks: Sequence[int],
+        ask: Callable[[PeerId, Sequence[int]], AsyncGenerator[tuple[int, bytes | None]]],
+        hold: Callable[[bytes], Buffer],
+    ) -> None:
+        self._unasked = holders
+        self._lacking: list[PeerId] = []
+        self._chunks = chunks
+        self._ask = ask
+        self._hold = hold
+        self._owing = Counter[int]()
+        self._changed = Signal()
+        self._complete = Signal()
+        self.found: dict[int, Buffer] = {}
+
+    async def run(self) -> None:
+        await first_of(self._complete.wait(), self._ask_all())
+
+    async def _ask_all(self) -> None:
+        is_first_done, first_ends = False, Signal()
+
+        async def begin() -> None:
+            nonlocal is_first_done
+            await self._work(len(self._chunks), self._chunks)
+            is_first_done = True
+            first_ends.fire()
+
+        async def help_later() -> None:
+            pause_s = _ALONE_S
+            while self._unasked and not is_first_done and not await first_ends.wait_within(pause_s):
+                batch = -(-len(self._chunks) // _BATCHES)
+                await all_of(*(self._work(batch, self._chunks[::-1]) for _ in range(_HELPERS)))
+                # A peer gives the results of a proposal only once it has checked them, which takes seconds.
+                self._unasked += self._lacking
+                self._lacking, pause_s = [], 2 * pause_s
+
+        await all_of(begin(), help_later())
+
+    async def _work(self, batch: int, order: Sequence[int]) -> None:
+        while self._unasked:
+            await self._from(self._unasked.pop(0), batch, order)
+
+    async def _from(self, holder: PeerId, batch: int, order: Sequence[int]) -> None:
+        """Asks one holder until it fails, or has none of the missing chunks."""
+        answered = set[int]()
+        while missing := [chunk for chunk in order if chunk not in self.found and chunk not in answered]:
+            free = [chunk for chunk in missing if self._owing[chunk] < _MOST_OWING]
+            wanted = sorted(free, key=self._owing.__getitem__)[:batch]
+            if not wanted:
+                await self._changed.wait()
+                continue
+            self._owing.update(wanted)
+            async with aclosing(self._ask(holder, wanted)) as answers:
+                async for chunk, data in answers:
+                    answered.add(chunk)
+                    if data is None:
+                        batch = len(order)  # it probably lacks the whole round, and one more request shows that
+                        continue
+                    self.found[chunk] = self._hold(data)
+                    if len(self.found) == len(order):
+                        self._complete.fire()
+            self._owing.subtract(wanted)
+            self._changed.fire()
+            if not answered.issuperset(wanted):
+                return
+        self._lacking.append(holder)

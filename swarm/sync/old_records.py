@@ -1,0 +1,163 @@
+"""Fetches a long stretch of old records: in batches, from several donors at once, within a fixed amount of memory.
+
+Each donor is asked for the first records that nobody has been asked for. Batches are checked in order
+(`certificates.py`) and saved. A donor that stalls or gives a wrong record is left, and others get its rounds.
+The newest records are left to `fetching.py`, which verifies each in full.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from itertools import takewhile
+
+from swarm.chain.certificates import check_batch
+from swarm.chain.run import Run
+from swarm.clock import monotonic_s
+from swarm.errors import ProtocolError
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.calls import Caller
+from swarm.net.tasks import Signal
+from swarm.net.transport import StreamLostError
+from swarm.storage.store import RECORDS_AT_ONCE
+from swarm.sync.fetching import RECORD_S, STALL_LIMIT_S
+from swarm.sync.records_ahead import RecordsAhead
+
+RECENT = 32
+"""A record is old if its donor has so many later ones."""
+_BATCH_BYTES = 2 * 1024 * 1024
+_BATCH_S = 5.0
+"""A slow donor hands in what it has sent by then."""
+_FIRST_BATCH = 16
+"""Records in a batch while their size is unknown."""
+_BATCHES_AHEAD = 16
+_AHEAD_BYTES = _BATCHES_AHEAD * _BATCH_BYTES
+
+
+class OldRecords:
+    """Adds old records to a chain."""
+
+    def __init__(
+        self,
+        run: Run,
+        caller: Caller,
+        records: RecordsAhead,
+        progress: Callable[[int], None],
+        say: Callable[[str], None],
+    ) -> None:
+        """`progress` gets the bytes of each saved batch, and `say` the fault of each donor that is left."""
+        self._run = run
+        self._caller = caller
+        self._records = records
+        self._progress = progress
+        self._say = say
+        self._until: dict[PeerId, int] = {}
+        """The donors that have not been left, each with its last old round."""
+        self._arrived: dict[int, tuple[PeerId, bytes]] = {}
+        self._asked: Counter[int] = Counter()
+        """How many donors are being asked for a round."""
+        self._batch = _FIRST_BATCH
+        self._changed = Signal()
+
+    async def take(self, statuses: Mapping[PeerId, wire.Status]) -> None:
+        """Goes as far as these donors give old records. Raises StateError if the disk refuses."""
+        # Donors of a lower term may be on a chain that founders have given up.
+        for term in sorted({status.term for status in statuses.values()}, reverse=True):
+            if term < self._records.last.electorate.term:
+                return
+            least = self._next + 2 * RECENT
+            heads = {donor: status.head for donor, status in statuses.items() if status.term == term}
+            self._until = {donor: head - RECENT for donor, head in heads.items() if head >= least}
+            asking = [asyncio.create_task(self._keep_asking(donor)) for donor in self._until]
+            for task in asking:
+                task.add_done_callback(lambda _: self._changed.fire())
+            try:
+                await self._keep_checking(asking)
+            finally:
+                for task in asking:
+                    task.cancel()
+                await asyncio.gather(*asking, return_exceptions=True)
+                self._arrived.clear()
+                self._asked.clear()
+
+    @property
+    def _next(self) -> int:
+        return self._records.last.round + 1
+
+    async def _keep_checking(self, asking: list[asyncio.Task[None]]) -> None:
+        while self._next in self._arrived or self._next <= max(self._until.values(), default=0):
+            for task in filter(asyncio.Task[None].done, asking):
+                task.result()  # the ledger's disk may be full
+            if self._next in self._arrived:
+                await self._check_next()
+                self._changed.fire()
+            else:
+                await self._changed.wait()
+
+    async def _check_next(self) -> None:
+        """Checks and saves the next records, as far as they come from one donor."""
+        first, arrived = self._next, self._arrived
+        donor = arrived[first][0]
+        rounds = takewhile(lambda n: n in arrived and arrived[n][0] == donor, range(first, first + self._batch))
+        batch = [arrived[number][1] for number in rounds]
+        try:
+            mark, restarts = check_batch(self._run, self._records.last, batch)
+        except ProtocolError as error:
+            self._arrived = {number: each for number, each in arrived.items() if each[0] != donor}
+            self._leave(donor, str(error))
+            return
+        await self._records.add_batch(batch, mark, restarts)
+        for number in range(first, self._next):
+            del arrived[number]
+        size_bytes = sum(map(len, batch))
+        self._batch = max(1, min(RECORDS_AT_ONCE, _BATCH_BYTES * len(batch) // size_bytes))
+        self._progress(size_bytes)
+
+    async def _keep_asking(self, donor: PeerId) -> None:
+        while self._next <= self._until.get(donor, 0):
+            rounds = self._rounds_for(donor)
+            if not rounds:
+                await self._changed.wait()
+                continue
+            self._asked.update(rounds)
+            began_s, found = monotonic_s(), await self._ask(donor, rounds)
+            self._asked -= Counter(rounds)
+            for number, record in zip(rounds, found, strict=False):
+                if number >= self._next and donor in self._until:
+                    self._arrived.setdefault(number, (donor, record))
+            if not found or monotonic_s() - began_s > _BATCH_S + RECORD_S * len(found):
+                self._leave(donor, "")
+            self._changed.fire()
+
+    def _rounds_for(self, donor: PeerId) -> list[int]:
+        """The rounds to ask a donor for now."""
+        ahead = range(self._next, min(self._until[donor] + 1, self._next + _BATCHES_AHEAD * self._batch))
+        first = next((n for n in ahead if n not in self._arrived and not self._asked[n]), None)
+        if first is None or sum(len(record) for _, record in self._arrived.values()) > _AHEAD_BYTES:
+            # All wait for the next record, so a second donor is asked for it. The first may be slow.
+            first, asked = self._next, 1
+        else:
+            asked = 0
+        rounds = range(first, min(ahead.stop, first + self._batch))
+        return list(takewhile(lambda n: n not in self._arrived and self._asked[n] <= asked, rounds))
+
+    async def _ask(self, donor: PeerId, rounds: list[int]) -> list[bytes]:
+        """The first of these records, unchecked; none if the donor fails."""
+        found: list[bytes] = []
+        left_bytes, until_s = 2 * _BATCH_BYTES, monotonic_s() + _BATCH_S
+        with suppress(StreamLostError, ProtocolError, TimeoutError):
+            stream = await self._caller.open_bulk(donor, wire.GetRecords(rounds[0], len(rounds)), STALL_LIMIT_S)
+            try:
+                while not found or (len(found) < len(rounds) and left_bytes > 0 and monotonic_s() < until_s):
+                    async with asyncio.timeout(STALL_LIMIT_S):
+                        found.append((await stream.receive(wire.RecordIs, wire.MAX_CONTROL_BYTES)).record)
+                    left_bytes -= len(found[-1])
+            finally:
+                stream.close()
+        return found
+
+    def _leave(self, donor: PeerId, fault: str) -> None:
+        self._until.pop(donor, None)
+        if fault:
+            self._say(f"{donor} gave records up to round {self._next - 1}: {fault}")

@@ -1,0 +1,226 @@
+"""Fetches a state, or a file of a corpus, in pieces from many donors at once. Each piece is checked on arrival.
+
+Every donor has its own stream, over which it is asked for a few pieces ahead (`pieces.py`). Before it gives any piece,
+it must show the right digests of all pieces. A donor that sends a wrong piece is dropped for good. A donor that stalls
+or is lost leaves its pieces to the others. A busy donor is asked again.
+
+Subclasses say which data is fetched and where it is kept.
+"""
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from typing import Literal
+
+from swarm.clock import monotonic_s
+from swarm.errors import ProtocolError
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.audited import AuditedStream
+from swarm.net.calls import Caller
+from swarm.net.tasks import Signal, all_of, first_of
+from swarm.net.transport import StreamLostError
+from swarm.sync.download_queue import BUSY, TELL_EVERY_S
+from swarm.sync.pieces import Pieces
+
+ASK_LIMIT_S = 5.0
+STALL_LIMIT_S = 30.0
+"""How long a donor may be silent. Donors that have nothing else to do take over its pieces sooner."""
+_TURN_LIMIT_S = 600.0
+"""How long a donor may promise a piece that waits for its turn (`upload.py`)."""
+_MOST_WAITS = 2 * round(_TURN_LIMIT_S / TELL_EVERY_S)
+"""How often a donor may promise the same piece: a flood of promises would keep this peer busy."""
+_BUSY_PAUSE_S = 5.0
+_BUSY_BEATS = 6
+_BUSY_PATIENCE_S = 600.0
+"""How long a busy donor is asked again."""
+_LOST_PAUSE_S = 2.0
+_LOST_TRIES = 2
+"""Streams in a row that a donor may lose without having given a piece."""
+_LOOK_EVERY_S = 1.0
+"""How often a donor that owes nothing is considered for a late piece of another donor."""
+
+
+class LieError(ProtocolError):
+    """A donor sent a wrong piece, or one that it was not asked for. No change of chains explains that."""
+
+
+class Sources(ABC):
+    """One download from many donors."""
+
+    def __init__(self, caller: Caller, liars: set[PeerId], report: Callable[[PeerId, str], None], subject: str) -> None:
+        """
+        Args:
+            liars: donors that are not asked; donors that send wrong digests or pieces are added.
+            report: is called with each donor that is given up, and the reason.
+            subject: name of the data in those reports, such as "the state".
+        """
+        self._caller = caller
+        self._liars = liars
+        self._report = report
+        self._subject = subject
+        self._pieces: Pieces | None = None
+        """None until a donor has shown the digests."""
+        self._changed = Signal()
+        self._giving: set[PeerId] = set()
+        self._refused: set[PeerId] = set()
+        """Donors whose refusal was reported: once each, though a busy donor is asked again and again."""
+        self._received = 0
+        self._beat_s = 0.0
+        """`Run.beat_s`, where a subclass knows it: long downloads ask busy donors less often."""
+        self.is_refused = False
+        """Whether a donor that answered lacks the data, or stayed busy for `_BUSY_PATIENCE_S`."""
+        self.is_in_line = False
+        """Whether a donor was busy."""
+
+    # --- what is fetched ----------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    def _request(self, wanted: tuple[int, ...]) -> wire.Frame:
+        """The request for these pieces; the first request on a stream wants none."""
+
+    @abstractmethod
+    async def _shown(self, stream: AuditedStream) -> wire.Missing | wire.Refusal | None:
+        """Receives a donor's digests, and makes `_pieces` with the first right ones.
+
+        Raises:
+            ProtocolError: the digests are of other data.
+        """
+
+    @abstractmethod
+    async def _receive(self, stream: AuditedStream) -> tuple[int, bytes] | wire.Waiting | wire.Missing:
+        """The next piece; `Missing` if the donor no longer has the data. Raises TimeoutError."""
+
+    @abstractmethod
+    def _is_right(self, index: int, data: bytes) -> bool:
+        """Whether the piece has the digest that the donors have shown."""
+
+    @abstractmethod
+    async def _keep(self, index: int, data: bytes) -> None:
+        """Stores a right piece. The same piece may come from two donors at once."""
+
+    def _tell(self, *, is_due: bool) -> None:  # noqa: B027
+        """Reports the progress; does nothing by default."""
+
+    # --- fetching -----------------------------------------------------------------------------------------------------
+
+    @property
+    def received_bytes(self) -> int:
+        """Bytes of all pieces that came, second copies and wrong pieces included."""
+        return self._received
+
+    async def gather(self, donors: Sequence[PeerId]) -> bool:
+        """Fetches all pieces; returns False if these donors cannot complete them."""
+        await first_of(self._until_complete(), all_of(*(self._from(donor) for donor in donors)))
+        return self._is_complete
+
+    @property
+    def _is_complete(self) -> bool:
+        return self._pieces is not None and not self._pieces.left
+
+    async def _until_complete(self) -> None:
+        while not self._is_complete:
+            await self._changed.wait()
+
+    async def _from(self, donor: PeerId) -> None:
+        """Fetches from one donor until all pieces are here or the donor is given up."""
+        until_s = monotonic_s() + _BUSY_PATIENCE_S
+        lost = 0
+        while donor not in self._liars and lost < _LOST_TRIES and monotonic_s() < until_s:
+            before = self._received
+            match await self._visit(donor):
+                case "busy":
+                    self.is_in_line = True
+                    await asyncio.sleep(max(_BUSY_PAUSE_S, _BUSY_BEATS * self._beat_s))
+                    self.is_refused |= monotonic_s() >= until_s
+                case "lost":
+                    lost = 1 if self._received > before else lost + 1
+                    until_s = monotonic_s() + _BUSY_PATIENCE_S
+                    await asyncio.sleep(_LOST_PAUSE_S)
+                case "over":
+                    return
+
+    async def _visit(self, donor: PeerId) -> Literal["busy", "lost", "over"]:
+        """Opens one stream to a donor, fetches over it, and returns how it ended."""
+        try:
+            stream = await self._caller.open_bulk(donor, self._request(()), ASK_LIMIT_S)
+        except StreamLostError as error:
+            self._report(donor, str(error))
+            return "lost"
+        try:
+            refused = await self._shown(stream)
+            if refused is not None:
+                return self._refusal(donor, refused)
+            self._giving.add(donor)
+            await self._take(donor, stream)
+        except ProtocolError as error:
+            self._liars.add(donor)
+            if isinstance(error, LieError):
+                self._distrust(donor)
+            self._report(donor, f"dropped as a source of {self._subject}: {error}")
+        except TimeoutError:
+            self._report(donor, f"gave no piece of {self._subject} in time")
+        except StreamLostError as error:
+            self._report(donor, str(error))
+            return "lost"
+        finally:
+            stream.close()
+            self._giving.discard(donor)
+            if self._pieces is not None:
+                self._pieces.leave(donor)
+                self._changed.fire()
+        return "over"
+
+    def _distrust(self, donor: PeerId) -> None:  # noqa: B027
+        """Is called with a donor that showed the right digests and sent other pieces; does nothing by default."""
+
+    def _refusal(self, donor: PeerId, answer: wire.Missing | wire.Refusal) -> Literal["busy", "over"]:
+        if isinstance(answer, wire.Missing):
+            self.is_refused = True
+            return "over"
+        if donor not in self._refused:
+            self._report(donor, f"gives no {self._subject.removeprefix('the ')}: {answer.reason}")
+        self._refused.add(donor)
+        return "busy" if answer.code == BUSY else "over"
+
+    async def _take(self, donor: PeerId, stream: AuditedStream) -> None:
+        """Requests, receives and checks pieces until all are here.
+
+        Raises:
+            ProtocolError: the donor sent a piece that is wrong or that it was not asked for.
+            TimeoutError: the donor gave nothing for too long.
+        """
+        assert self._pieces is not None
+        while self._pieces.left:
+            wanted = self._pieces.ask(donor, monotonic_s())
+            if wanted:
+                await stream.send(self._request(wanted))
+            if not self._pieces.asked_of(donor):
+                await self._changed.wait_within(max(_LOOK_EVERY_S, self._beat_s))
+                continue
+            answer = await self._next_piece(stream)
+            if isinstance(answer, wire.Missing):
+                return
+            index, data = answer
+            came_s = monotonic_s()
+            self._received += len(data)
+            if index not in self._pieces.asked_of(donor):
+                raise LieError(f"it sent piece {index}, which it was not asked for")
+            if not self._is_right(index, data):
+                raise LieError(f"it sent a piece {index} that is not what its digest says")
+            if self._pieces.is_missing(index):
+                await self._keep(index, data)  # stored before it counts: the last piece completes the download
+            self._pieces.arrived(donor, index, came_s)
+            self._tell(is_due=not self._pieces.left)
+            if not self._pieces.left:
+                self._changed.fire()
+
+    async def _next_piece(self, stream: AuditedStream) -> tuple[int, bytes] | wire.Missing:
+        """The donor's next piece. Raises TimeoutError if the donor is silent, or only promises pieces for too long."""
+        until_s = monotonic_s() + _TURN_LIMIT_S
+        for _ in range(_MOST_WAITS):
+            async with asyncio.timeout(max(0.0, until_s - monotonic_s())):
+                answer = await self._receive(stream)
+            if not isinstance(answer, wire.Waiting):
+                return answer
+        raise TimeoutError
