@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import typer
 
-from benchmarks.document import say, show, to_json
+from benchmarks.harness import say, show, to_json
 from swarm.errors import UsageError
 
 app = typer.Typer(name="bench", help="Measure this machine and the engine.", no_args_is_help=True)
@@ -81,8 +81,8 @@ def allreduce(
     json: Json = False,
 ) -> None:
     """Measure the all-reduce and the whole round between local peers: seconds, CPU seconds, bytes, memory."""
-    from benchmarks import report
-    from benchmarks.allreduce import run
+    from benchmarks.allreduce import report
+    from benchmarks.allreduce.run import run
 
     others = [*(one.value for one in baseline or []), *(f"{report.OURS}-{one.value}" for one in variant or [])]
     document = run(peers, mb, codec, rounds, others, say, fragments)
@@ -241,8 +241,8 @@ def curves(
 
     A training takes one core for a minute or two; ten, with a million parameters.
     """
-    from benchmarks import curves_report
-    from benchmarks.curves import run, save
+    from benchmarks.curves import report as curves_report
+    from benchmarks.curves.run import run, save
     from swarm.charter.manifest import Nesterov
 
     document = run(
@@ -334,8 +334,8 @@ def device(
     json: Json = False,
 ) -> None:
     """Measure the trainer's step on this machine: rungs, memory, dtypes, tokens per second, optimizer memory."""
-    from benchmarks import device_report
-    from benchmarks.device import run
+    from benchmarks.device import report as device_report
+    from benchmarks.device.measure import run
 
     document = run(charter, on, largest, say, () if rung == "all" else (rung,))
     show(document, *device_report.lines(document), as_json=json)
@@ -350,8 +350,8 @@ def train(
     json: Json = False,
 ) -> None:
     """Compare the built-in trainer with a bare PyTorch loop: tokens per second, and time lost on waiting."""
-    from benchmarks import train_report
-    from benchmarks.train import run
+    from benchmarks.train import report as train_report
+    from benchmarks.train.measure import run
 
     document = run(charter, on, steps, pairs, say)
     show(document, *train_report.lines(document), as_json=json)
@@ -363,8 +363,8 @@ def quantise(
     json: Json = False,
 ) -> None:
     """Compare our codecs with hivemind's and bitsandbytes': speed on one thread, error, bytes per element."""
-    from benchmarks import quantise_report
-    from benchmarks.quantise import run
+    from benchmarks.quantise import report as quantise_report
+    from benchmarks.quantise.measure import run
 
     document = run(mb, say)
     say(str(document.machine))
@@ -377,7 +377,7 @@ def blocks(
     json: Json = False,
 ) -> None:
     """Compare block sizes of int8, int4, int3 and int2: bytes per element, error with and without outliers, speed."""
-    from benchmarks import blocks as sizes
+    from benchmarks.quantise import blocks as sizes
 
     found = sizes.run(mb, say)
     show(found, sizes.table(found), as_json=json)

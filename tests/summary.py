@@ -5,8 +5,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
-from benchmarks.document import to_json
-from benchmarks.machine import Machine
+from benchmarks.harness import Machine, to_json
 
 
 def write_summary(path: Path | None, machine: Machine, command: str, figures: Mapping[str, object]) -> None:

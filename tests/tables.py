@@ -15,7 +15,7 @@ import msgspec
 from benchmarks.home.report import FIGURES, shown
 from benchmarks.scaling import continued_report
 from benchmarks.scaling import report as scaling_report
-from benchmarks.train_report import with_spread
+from benchmarks.train.report import with_spread
 from peers.machine.needs import DRIVER_BYTES, Choices, needs_of
 from peers.terminal.figures import in_bytes
 from tests.lab.adapter_memory import cases as adapter_cases

@@ -6,7 +6,7 @@ from statistics import median
 
 import msgspec
 
-from benchmarks import machine as computers
+from benchmarks import harness as computers
 from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S, Setup, outages
 from benchmarks.home.links import DHT
 from benchmarks.home.log import Log, Round, Session

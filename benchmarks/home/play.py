@@ -9,7 +9,7 @@ disk.py      one machine's files                      usage.py     a PC's growth
 import asyncio
 from collections.abc import Callable, Sequence
 
-from benchmarks.document import commit
+from benchmarks.harness import commit, fingerprint
 from benchmarks.home import charters, day
 from benchmarks.home.coarse import coarse_chunks
 from benchmarks.home.figures import Document, document
@@ -20,7 +20,6 @@ from benchmarks.home.loop import QuickLoop
 from benchmarks.home.machine import Machine, See, World
 from benchmarks.home.network import HomeNetwork
 from benchmarks.home.scale import CHUNKS_A_ROUND, CHUNKS_OF_SERVERS, Scale
-from benchmarks.machine import fingerprint
 from swarm.charter.manifest import Charter
 from swarm.clock import monotonic_s, process_s, thread_cpu_s
 from swarm.reduce.cohorts import SERVER_BPS

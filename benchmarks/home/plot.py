@@ -10,7 +10,7 @@ from matplotlib.ticker import MaxNLocator
 from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S, hosts, outages
 from benchmarks.home.figures import Document
 from benchmarks.home.report import title
-from benchmarks.plot_style import STYLE
+from benchmarks.report import STYLE
 
 _ON, _COUNTED, _OUTAGE = "#c9ced6", "#0072b2", "#d55e00"
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
+from benchmarks.engines.tapestry_peer import Card
 from benchmarks.overlap.rows import Played
-from benchmarks.tapestry_peer import Card
 from swarm.charter.manifest import Charter
 from swarm.vector.flatten import schema_digest
 

@@ -22,13 +22,13 @@ import msgspec
 
 from benchmarks.harness import Say
 from benchmarks.overlap.rows import Played
-from benchmarks.process_group import cpu_s, members
 from benchmarks.wan import lab as wan_lab
 from benchmarks.wan import machine_load
 from benchmarks.wan.topology import Host, Topology
-from benchmarks.worker import CommitFigures, Site
-from benchmarks.worker_process import Command
-from benchmarks.workers import ask
+from benchmarks.workers.control import ask
+from benchmarks.workers.interface import CommitFigures, Site
+from benchmarks.workers.process import Command
+from benchmarks.workers.process_group import cpu_s, members
 from swarm.clock import process_s
 
 PEERS = 4

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import msgspec
 from rich.table import Table
 
-from benchmarks.machine import Machine
+from benchmarks.harness import Machine
 from benchmarks.overlap.measure import PEERS, Measured
 from benchmarks.overlap.rows import Played, Row
 

@@ -6,12 +6,12 @@ from typing import TypeVar
 import numpy as np
 import torch
 
+from benchmarks.engines.tapestry_peer import meet
+from benchmarks.engines.volatile_store import VolatileStore
+from benchmarks.harness import BenchError
 from benchmarks.overlap.charter import charter_for
 from benchmarks.overlap.trainer import StandInTrainer
-from benchmarks.tapestry_peer import meet
-from benchmarks.volatile_store import VolatileStore
-from benchmarks.worker import CommitFigures, Seat, Worker
-from benchmarks.workers import BenchError
+from benchmarks.workers.interface import CommitFigures, Seat, Worker
 from swarm import events
 from swarm.clock import process_s
 from swarm.node.engine import Engine

@@ -15,10 +15,8 @@ from statistics import mean
 
 from msgspec.structs import replace
 
-from benchmarks.document import commit
-from benchmarks.harness import Say
+from benchmarks.harness import Say, commit, fingerprint
 from benchmarks.home import charters
-from benchmarks.machine import fingerprint
 from benchmarks.scaling import continued_report as report
 from benchmarks.scaling.continued_task import BaselineJob, Losses, SwarmJob, Task, Work, documents_of, write_tokens
 from benchmarks.scaling.pool import Pool

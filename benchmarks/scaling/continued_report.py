@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 import msgspec
 from rich.table import Table
 
-from benchmarks.machine import Machine
+from benchmarks.harness import Machine
 from benchmarks.scaling.worth import Worth
 from swarm.charter.manifest import Outer, Reduce, Training
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.document import say as say_progress
+from benchmarks.harness import say as say_progress
 from benchmarks.scaling.pool import STEP_SOURCES, SWARM_SOURCES
 from benchmarks.scaling.sizes import Size
 from benchmarks.scaling.trainers import Batch

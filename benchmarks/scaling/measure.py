@@ -14,9 +14,7 @@ from functools import partial
 from pathlib import Path
 from statistics import mean
 
-from benchmarks.document import commit
-from benchmarks.harness import Say
-from benchmarks.machine import fingerprint
+from benchmarks.harness import Say, commit, fingerprint
 from benchmarks.scaling.pool import Pool
 from benchmarks.scaling.report import Baseline, Document, OfSeed, Result, bars
 from benchmarks.scaling.rows import DEFAULTS, RELEASE, Row, rows_of

@@ -7,7 +7,7 @@ from typing import Any
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
-from benchmarks.plot_style import INK, MUTED, STYLE
+from benchmarks.report import INK, MUTED, STYLE
 from benchmarks.scaling.report import Document, Result
 from benchmarks.scaling.rows import DEFAULTS, RELEASE, RELEASE_AT_BEST
 from benchmarks.scaling.worth import Worth

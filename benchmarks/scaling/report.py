@@ -7,7 +7,7 @@ import msgspec
 from rich.box import SIMPLE_HEAD
 from rich.table import Table
 
-from benchmarks.machine import Machine
+from benchmarks.harness import Machine
 from benchmarks.scaling.rows import DEFAULTS, RELEASE, SLOW_PEERS, USUAL_PEERS, with_slow
 from benchmarks.scaling.sizes import Size
 from benchmarks.scaling.worth import Bound, Tried, Worth, is_bracketed

@@ -15,13 +15,14 @@ from pathlib import Path
 
 import msgspec
 
-from benchmarks import process_group, workers
+from benchmarks.harness import BenchError
 from benchmarks.wan import counters, link_process, namespace, plan
 from benchmarks.wan.counters import Counters
 from benchmarks.wan.topology import Topology, host_inner
-from benchmarks.worker import Site
-from benchmarks.worker_process import Command, Place
-from benchmarks.workers import BenchError, deaf_to_ctrl_c
+from benchmarks.workers import control, process_group
+from benchmarks.workers.control import deaf_to_ctrl_c
+from benchmarks.workers.interface import Site
+from benchmarks.workers.process import Command, Place
 
 _PREPARE_S = 180.0
 _PACKAGES = {"ip": "iproute2", "tc": "iproute2", "nft": "nftables"}
@@ -112,17 +113,17 @@ def started(topology: Topology) -> Generator[Lab]:
 @contextmanager
 def with_workers(
     topology: Topology, sites: Sequence[Site], *, module: str, codec: str, elements: int
-) -> Generator[tuple[Lab, Sequence[workers.Peer]]]:
+) -> Generator[tuple[Lab, Sequence[control.Peer]]]:
     """Builds the network, with a prepared worker on each host. Each site gets its host's address."""
     with started(topology) as lab:
         places = [
             Place(site=replace(site, listen=str(host_inner(index, nat=host.nat))), namespace=lab.namespace_of(index))
             for index, (site, host) in enumerate(zip(sites, topology.hosts, strict=True))
         ]
-        with workers.started(
+        with control.started(
             module=module, codec=codec, world=len(places), elements=elements, threads=1, places=places
         ) as peers:
-            workers.ask(peers, Command("prepare"), _PREPARE_S, lab.check)
+            control.ask(peers, Command("prepare"), _PREPARE_S, lab.check)
             yield lab, peers
 
 

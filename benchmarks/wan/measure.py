@@ -12,22 +12,23 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from benchmarks import process_group
-from benchmarks.harness import Say, counted, most_rms_error
+from benchmarks.allreduce.rounds import counted, most_rms_error
+from benchmarks.harness import Say
 from benchmarks.wan import lab as wan_lab
 from benchmarks.wan import machine_load
 from benchmarks.wan.counters import Traffic
 from benchmarks.wan.lab import Lab
 from benchmarks.wan.scenarios import Scenario
-from benchmarks.worker import RoundFigures, Site
-from benchmarks.worker_process import Checked, Command
-from benchmarks.workers import Peer, ask
+from benchmarks.workers import process_group
+from benchmarks.workers.control import Peer, ask
+from benchmarks.workers.interface import RoundFigures, Site
+from benchmarks.workers.process import Checked, Command
 from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS
 from swarm.clock import pause_s, process_s
 from swarm.vector.codec import make_codec
 
 WARM_UP_ROUNDS = 3
-ENGINE = "benchmarks.tapestry_worker"
+ENGINE = "benchmarks.engines.tapestry_worker"
 _ELEMENTS_PER_MB = 250_000
 _FILL_S, _CLOSE_S = 120.0, 15.0
 _ROUND_FLOOR_S, _ROUND_TIMES_IDEAL = 300.0, 20

@@ -7,7 +7,7 @@ import msgspec
 from rich import box
 from rich.table import Table
 
-from benchmarks.machine import Machine
+from benchmarks.harness import Machine
 from benchmarks.wan.machine_load import SATURATED
 from benchmarks.wan.measure import Measured, RoundSample
 from benchmarks.wan.scenarios import Scenario

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from benchmarks import machine
-from benchmarks.allreduce import check_memory
+from benchmarks import harness
+from benchmarks.allreduce.run import check_memory
 from benchmarks.harness import Say
 from benchmarks.wan import report
 from benchmarks.wan.measure import measure
@@ -25,8 +25,8 @@ def run(
     """
     for scenario in scenarios:
         size_mb = _size_mb(scenario, mb)
-        check_memory(peers=scenario.peers, mb=size_mb, available_bytes=machine.available_memory_bytes())
-    before = machine.fingerprint()
+        check_memory(peers=scenario.peers, mb=size_mb, available_bytes=harness.available_memory_bytes())
+    before = harness.fingerprint()
     results = tuple(
         _result(scenario, mb=mb, rounds=rounds, rest_s=rest_s, codec=codec, say=say) for scenario in scenarios
     )

@@ -8,18 +8,18 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
-from benchmarks import process_group
-from benchmarks.harness import Say
+from benchmarks.harness import BenchError, Say
 from benchmarks.wan import lab as wan_lab
 from benchmarks.wan import machine_load
 from benchmarks.wan.lab import Lab
 from benchmarks.wan.state_scenarios import StateScenario
-from benchmarks.worker import JoinFigures, RoundFigures, Site
-from benchmarks.worker_process import Command
-from benchmarks.workers import BenchError, Peer, ask, tell
+from benchmarks.workers import process_group
+from benchmarks.workers.control import Peer, ask, tell
+from benchmarks.workers.interface import JoinFigures, RoundFigures, Site
+from benchmarks.workers.process import Command
 from swarm.clock import process_s
 
-WORKER = "benchmarks.state_worker"
+WORKER = "benchmarks.engines.state_worker"
 WARM_UP_ROUNDS = 2
 _ELEMENTS_PER_MB = 250_000
 _FILL_S, _ROUND_S, _CLOSE_S = 120.0, 300.0, 15.0

@@ -18,7 +18,7 @@ from pathlib import Path
 from resource import RUSAGE_CHILDREN, getrusage
 from typing import Any
 
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint
 from peers.models.weights import save_model
 from swarm.chain.run import Run
 from swarm.charter import files

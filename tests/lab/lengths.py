@@ -17,8 +17,7 @@ import numpy as np
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
-from benchmarks.document import to_json
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint, to_json
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from peers.models.model import load_vector

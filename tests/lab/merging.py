@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from msgspec.structs import replace
 
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint
 from peers.data.chat import ChatTemplate, Tally, conversations
 from peers.data.masks import count_targets, masked, sequence_of
 from peers.founding.recipe import rate_of

@@ -15,8 +15,7 @@ from pathlib import Path
 from typing import Any
 from xml.etree import ElementTree
 
-from benchmarks.document import say, to_json
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint, say, to_json
 from swarm import events
 from tests.processes.conftest import LOOPBACK
 from tests.processes.papers import MODEL, write_data

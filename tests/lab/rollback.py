@@ -12,12 +12,11 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from benchmarks.document import to_json
+from benchmarks.harness import fingerprint, to_json
 from benchmarks.home import charters, play
 from benchmarks.home.day import DAY_S, MINUTE_S, Setup
 from benchmarks.home.log import Log
 from benchmarks.home.machine import Machine
-from benchmarks.machine import fingerprint
 from swarm import events
 from swarm.chain.position import kept_digest
 from swarm.charter import restart as restarts

@@ -25,7 +25,7 @@ from collections.abc import Iterator, Sequence, Set
 from contextlib import suppress
 from pathlib import Path
 
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint
 from swarm import events
 from swarm.chain.records import Record, value_digest
 from swarm.errors import ProtocolError

@@ -16,8 +16,7 @@ from contextlib import ExitStack, chdir
 from pathlib import Path
 from typing import Any
 
-from benchmarks.document import to_json
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint, to_json
 from swarm import events
 from tests.faulty_owner import RealFault
 from tests.lab.continued.peers import typed

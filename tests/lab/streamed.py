@@ -10,8 +10,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from benchmarks.document import say, to_json
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint, say, to_json
 from swarm import events
 from swarm.charter.manifest import Training
 from swarm.charter.signing import run_id

@@ -8,7 +8,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from benchmarks.document import to_json
+from benchmarks.harness import to_json
 from benchmarks.home import charters, report
 from benchmarks.home.day import Setup
 from benchmarks.home.figures import Document

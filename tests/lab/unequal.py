@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from benchmarks.document import to_json
+from benchmarks.harness import to_json
 from swarm import events
 from swarm.clock import pause_s, process_s
 from swarm.identity.key import Identity

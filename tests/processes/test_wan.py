@@ -16,12 +16,12 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.harness import BenchError
 from benchmarks.wan import lab, measure, probe, tun
 from benchmarks.wan.lab import Lab
 from benchmarks.wan.probe import Transfer
 from benchmarks.wan.scenarios import Scenario
 from benchmarks.wan.topology import SUPER_PACKET_BYTES, Border, Host, Topology
-from benchmarks.workers import BenchError
 from swarm.errors import NetworkError
 from tests.processes.processes import LIMIT_S
 

@@ -190,8 +190,12 @@ class _RecordedPeer:
 
 def _results() -> dict[str, Any]:
     """Types of the documents that take long to make."""
-    from benchmarks import blocks, curves_report, device, quantise_report, report
+    from benchmarks.allreduce import report
+    from benchmarks.curves import report as curves_report
+    from benchmarks.device import measure
     from benchmarks.overlap import report as overlap_report
+    from benchmarks.quantise import blocks
+    from benchmarks.quantise import report as quantise_report
     from benchmarks.wan import link_report
     from benchmarks.wan import report as wan_report
     from peers.demo.result import Result
@@ -202,7 +206,7 @@ def _results() -> dict[str, Any]:
         "bench allreduce": report.Document,
         "bench blocks": blocks.Blocks,
         "bench curves": curves_report.Document,
-        "bench device": device.Document,
+        "bench device": measure.Document,
         "bench overlap": overlap_report.Document,
         "bench quantise": quantise_report.Document,
         "bench wan": wan_report.Document,

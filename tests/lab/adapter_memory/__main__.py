@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint
 from peers.machine.accelerator import cpu
 from peers.machine.needs import DRIVER_BYTES
 from tests.lab.adapter_memory import real, tracker

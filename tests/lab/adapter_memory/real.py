@@ -18,7 +18,7 @@ from safetensors.torch import save_file
 from tokenizers import Tokenizer, models
 from transformers import PreTrainedTokenizerFast
 
-from benchmarks.device import BOUNDARY, documents
+from benchmarks.device.measure import BOUNDARY, documents
 from peers.machine.accelerator import cpu
 from peers.models.frozen import mapped
 from peers.training.frozen_weights import FrozenWeights

@@ -19,8 +19,8 @@ from typing import Any
 
 import psutil
 
+from benchmarks.harness import fingerprint
 from benchmarks.home import charters
-from benchmarks.machine import fingerprint
 from swarm import events
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import BOOTSTRAP_PASSPORT_NAME

@@ -25,8 +25,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from benchmarks.document import commit, say, to_json
-from benchmarks.machine import available_memory_bytes, fingerprint
+from benchmarks.harness import available_memory_bytes, commit, fingerprint, say, to_json
 from peers.machine.needs import Choices, needs_of
 from swarm import events
 from swarm.charter import files

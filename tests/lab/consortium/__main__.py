@@ -12,8 +12,7 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from benchmarks.document import to_json
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint, to_json
 from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from swarm.charter import files
 from tests.lab.consortium import plain, shared

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from benchmarks.document import commit, say
+from benchmarks.harness import commit, say
 
 
 def kept(file: Path, work: Callable[..., dict[str, Any]], *arguments: object) -> dict[str, Any]:

@@ -17,8 +17,7 @@ from typing import Any
 
 from transformers import AutoTokenizer
 
-from benchmarks.document import to_json
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint, to_json
 from tests import llama_cpp
 from tests.lab.continued.peers import typed
 from tests.lab.continued.scores import QUESTIONS, judged

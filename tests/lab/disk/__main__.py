@@ -12,8 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from benchmarks.document import commit, to_json
-from benchmarks.machine import fingerprint
+from benchmarks.harness import commit, fingerprint, to_json
 from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from peers.machine.daily import Daily
 from peers.training.state_files import NAME

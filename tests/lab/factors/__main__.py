@@ -10,8 +10,7 @@ from pathlib import Path
 from msgspec.structs import replace
 from transformers import AutoTokenizer
 
-from benchmarks.document import say, to_json
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint, say, to_json
 from peers.founding.recipe import rate_of
 from peers.founding.usual_recipe import usual_decay, usual_recipe
 from peers.models.locate import resolve

@@ -11,8 +11,7 @@ from contextlib import ExitStack, chdir
 from pathlib import Path
 from typing import Any
 
-from benchmarks.document import to_json
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint, to_json
 from benchmarks.wan import lab
 from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from swarm.charter import files

@@ -86,7 +86,7 @@ def precisions(found: Device) -> dict[str, Any]:
 
 def steps(found: Device) -> dict[str, Any]:
     """The built-in trainer's own step, compiled where it would be, on packed documents of a real vocabulary."""
-    from benchmarks.device import measure
+    from benchmarks.device.measure import measure
 
     training = _training(found)
     results: list[dict[str, Any]] = []
@@ -105,7 +105,7 @@ def steps(found: Device) -> dict[str, Any]:
 
 def memory(found: Device) -> dict[str, Any]:
     """The peak of the step that needs least, and of scoring after it, beside the prediction. A CPU counts no peak."""
-    from benchmarks.stepping import BOUNDARY, documents, reset_peak
+    from benchmarks.device.stepping import BOUNDARY, documents, reset_peak
     from peers.machine.needs import DRIVER_BYTES, Choices, needs_of
     from peers.training.held_out import HeldOutText
     from peers.training.step import InnerStep, StepOptions
@@ -131,15 +131,15 @@ def memory(found: Device) -> dict[str, Any]:
 
 def link(found: Device) -> dict[str, Any]:
     """The speed of copies between host and device, with and without pinned memory."""
-    from benchmarks.copies import link_of
+    from benchmarks.device.copies import link_of
 
     return msgspec.to_builtins(link_of(found))
 
 
 def rungs(found: Device) -> dict[str, Any]:
     """Every rung with AdamW and with Muon, on the same weights and tokens. The last job gets no pinned memory."""
-    from benchmarks.device import with_each_optimizer
-    from benchmarks.rungs import Job, compared, measure_apart
+    from benchmarks.device.measure import with_each_optimizer
+    from benchmarks.device.rungs import Job, compared, measure_apart
     from tests.lab.sizes.rows import TOLERANCE
 
     training = _training(found)
@@ -169,7 +169,7 @@ def rungs(found: Device) -> dict[str, Any]:
 
 def adapter(found: Device) -> dict[str, Any]:
     """An adapter's step on frozen weights in bf16 and in NF4: its loss, and its peak beside the prediction."""
-    from benchmarks.stepping import BOUNDARY, documents, reset_peak
+    from benchmarks.device.stepping import BOUNDARY, documents, reset_peak
     from peers.models.frozen import mapped
     from peers.training.frozen_weights import FrozenWeights
     from peers.training.step import InnerStep, StepOptions
@@ -226,7 +226,7 @@ def hand_over(found: Device) -> dict[str, Any]:
 
 def out_of_memory(found: Device) -> dict[str, Any]:
     """A batch that does not fit is cut until it does, and the step is made."""
-    from benchmarks.stepping import BOUNDARY, documents
+    from benchmarks.device.stepping import BOUNDARY, documents
     from peers.training.step import InnerStep, StepOptions
 
     model, most = _model(_sizes(found)[0], found, 64), 8
@@ -308,14 +308,14 @@ def _sizes(found: Device) -> list[int]:
 
 
 def _training(found: Device) -> Training:
-    from benchmarks.device import sample_model
+    from benchmarks.device.measure import sample_model
 
     _, training, _ = sample_model(found)
     return replace(training, batch_size=2, sequence_length=32) if found.kind in _SLOW else training
 
 
 def _config(millions: int, length: int) -> dict[str, object]:
-    from benchmarks.device import WORDS
+    from benchmarks.device.measure import WORDS
     from tests.lab.gpu.papers import config_of
 
     config = config_of(millions) | {"max_position_embeddings": length, "vocab_size": WORDS}

@@ -8,8 +8,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from benchmarks.document import to_json
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint, to_json
 from swarm.charter.manifest import Reduce
 from tests.lab.languages.crews import Row, rows
 from tests.lab.languages.updates import MODEL, Training, updates

@@ -16,8 +16,8 @@ import numpy as np
 import torch
 from msgspec.structs import replace
 
+from benchmarks.harness import fingerprint
 from benchmarks.home.charters import of_found
-from benchmarks.machine import fingerprint
 from peers.founding.first_model import SHAPES, config_of
 from peers.founding.recipe import Chosen
 from peers.machine.accelerator import cpu

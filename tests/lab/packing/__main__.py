@@ -21,7 +21,7 @@ from typing import Any
 
 import psutil
 
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint
 from peers.models.locate import resolve
 from tests.lab.packing.texts import write_quick_tokenizer, write_text
 from tests.summary import write_summary

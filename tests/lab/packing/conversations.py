@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint
 from peers.data.masks import begins, count_targets, is_target
 from peers.data.shards.layout import CONVERSATIONS, Shard, ShardWriter
 from peers.data.shards.sampler import PackedSampler

@@ -18,8 +18,7 @@ from dp_accounting.pld import PLDAccountant
 from dp_accounting.rdp import RdpAccountant
 from huggingface_hub import snapshot_download
 
-from benchmarks.document import commit
-from benchmarks.machine import fingerprint
+from benchmarks.harness import commit, fingerprint
 from peers.data.gather import DataFile
 from peers.models.frozen import adapted
 from peers.models.model import vector_parameters

@@ -10,8 +10,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from benchmarks.document import to_json
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint, to_json
 from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from tests.lab.proxy import scenes
 from tests.lab.proxy.world import HOME, World

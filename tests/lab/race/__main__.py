@@ -10,8 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from benchmarks.document import to_json
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint, to_json
 from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from tests.lab.race import heat, plot, search, verdict
 from tests.lab.race.course import DURATION_S, STEP_S, Course, lay_out

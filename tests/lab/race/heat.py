@@ -17,11 +17,10 @@ import numpy as np
 import psutil
 import torch
 
-from benchmarks import process_group
-from benchmarks.document import say
+from benchmarks.harness import BenchError, say
 from benchmarks.wan import lab, namespace
 from benchmarks.wan.topology import host_outer
-from benchmarks.workers import BenchError
+from benchmarks.workers import process_group
 from peers.models.model import build, load_vector
 from peers.models.scoring import bits_per_byte
 from tests.lab.race.course import DURATION_S, LENGTH, PEERS, STEP_S, Course

@@ -5,7 +5,7 @@ from pathlib import Path
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
-from benchmarks.plot_style import MUTED, STYLE
+from benchmarks.report import MUTED, STYLE
 from tests.lab.race.verdict import OURS, PATCHED, THEIRS, Row
 
 _LINES = {OURS: ("#1f6feb", "-"), THEIRS: ("#d1600a", "-"), PATCHED: ("#d1600a", ":")}

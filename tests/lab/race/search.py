@@ -12,8 +12,7 @@ from typing import Any
 
 import msgspec
 
-from benchmarks.document import commit, say, to_json
-from benchmarks.machine import fingerprint
+from benchmarks.harness import commit, fingerprint, say, to_json
 from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from tests.lab.race import heat
 from tests.lab.race.course import LINKS_MBIT, lay_out

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from msgspec.structs import replace
 
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint
 from benchmarks.scaling.fortunes import fetch_fortunes
 from tests.lab.rungs.cases import OPEN_MODEL, Case, cases
 from tests.lab.rungs.products import quick_bfloat16

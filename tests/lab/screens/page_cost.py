@@ -10,8 +10,7 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks.document import to_json
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint, to_json
 from peers.tools.page.markup import files_of
 from peers.tools.page.page import Heard, Page
 from peers.tools.page.rounds import Records

@@ -7,7 +7,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint
 from tests.lab.sizes.rows import LENGTH, ROWS, TOLERANCE
 from tests.lab.sizes.tracker import peak_bytes
 from tests.summary import write_summary

@@ -7,7 +7,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint
 from tests.lab.sizes.cases import CASES
 from tests.lab.sizes.rows import LENGTH, TOLERANCE
 from tests.lab.sizes.rung_tracker import tracked

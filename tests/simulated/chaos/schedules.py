@@ -22,7 +22,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint
 from benchmarks.memory_network import Link, run_virtual
 from swarm import events
 from swarm.chain.records import Electorate, Value, value_digest

@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from benchmarks.lying_transport import bend
+from benchmarks.engines.lying_transport import bend
 from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.charter.manifest import Admission, Charter, Quorum

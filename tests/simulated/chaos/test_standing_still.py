@@ -14,8 +14,8 @@ from unittest.mock import patch
 import msgspec
 import numpy as np
 
+from benchmarks.engines.volatile_store import VolatileStore
 from benchmarks.memory_network import Link, run_virtual
-from benchmarks.volatile_store import VolatileStore
 from swarm.charter.manifest import RateDecay, Reduce
 from swarm.clock import thread_cpu_s
 from swarm.node.training.control import ControlSocket

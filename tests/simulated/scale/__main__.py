@@ -8,7 +8,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from benchmarks.machine import fingerprint
+from benchmarks.harness import fingerprint
 from tests.hash_seed import hold_hash_seed, replay
 from tests.simulated.scale.measure import Round, total_share
 from tests.simulated.scale.play import figures, play, report

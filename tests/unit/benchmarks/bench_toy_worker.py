@@ -14,7 +14,7 @@ import sys
 
 import torch
 
-from benchmarks.worker import RoundFigures, Seat
+from benchmarks.workers.interface import RoundFigures, Seat
 
 _SEEN_S = 0.3
 """The harness looks at memory every 50 ms."""

@@ -5,7 +5,7 @@ import io
 import pytest
 from rich.console import Console
 
-from benchmarks import blocks
+from benchmarks.quantise import blocks
 
 
 def test_every_size_is_measured_on_both_vectors(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness import WARM_UP_ROUNDS, Plan, measure
-from benchmarks.workers import BenchError
+from benchmarks.allreduce.rounds import WARM_UP_ROUNDS, Plan, measure
+from benchmarks.harness import BenchError
 from tests.long import LONG, long_after
 
 _TOY = "tests.unit.benchmarks.bench_toy_worker"
@@ -69,7 +69,7 @@ def test_no_process_outlives_a_harness_that_was_killed(tmp_path: Path) -> None:
     fifo = tmp_path / "alive"
     os.mkfifo(fifo)
     script = (
-        "from benchmarks.harness import Plan, measure\n"
+        "from benchmarks.allreduce.rounds import Plan, measure\n"
         f"measure(Plan(module={_TOY!r}, codec='parent', peers=1, elements=10, rounds=1), print)\n"
     )
     path = os.pathsep.join([str(Path(__file__).parent), *sys.path])

@@ -2,8 +2,8 @@
 
 import pytest
 
-from benchmarks.harness import Plan
-from benchmarks.memory import bytes_per_parameter
+from benchmarks.allreduce.memory import bytes_per_parameter
+from benchmarks.allreduce.rounds import Plan
 from tests.long import LONG
 
 

@@ -4,7 +4,7 @@ import os
 import socket
 import time
 
-from benchmarks import process_group
+from benchmarks.workers import process_group
 
 
 def test_this_process_is_in_its_own_group() -> None:

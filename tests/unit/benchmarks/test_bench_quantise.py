@@ -10,9 +10,10 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
-from benchmarks import quantise, quantise_contestants, quantise_report
 from benchmarks.cli import app
-from benchmarks.quantise_contestants import Entry, OurCodec
+from benchmarks.quantise import contestants, report
+from benchmarks.quantise import measure as quantise
+from benchmarks.quantise.contestants import Entry, OurCodec
 from swarm.vector.grid import Vector
 from tests.long import LAB
 
@@ -37,7 +38,7 @@ def _missing() -> Halver:
     raise ImportError("No module named 'imaginary'\nand more")
 
 
-def _document() -> quantise_report.Document:
+def _document() -> report.Document:
     entries = (Entry("halver", Halver), Entry("missing", _missing), Entry("int8", lambda: OurCodec("int8", 128)))
     return quantise.run(2, lambda line: None, entries, repetitions=3)
 
@@ -63,26 +64,26 @@ def test_a_missing_competitor_is_named_with_its_cause() -> None:
     ]
     assert any("missing is absent" in line for line in said)
     text = io.StringIO()
-    Console(file=text, width=80).print(quantise_report.table(document))
+    Console(file=text, width=80).print(report.table(document))
     assert "missing is absent: ImportError" in text.getvalue()
 
 
 def test_the_table_fits_a_terminal() -> None:
     text = io.StringIO()
-    Console(file=text, width=80).print(quantise_report.table(_document()))
+    Console(file=text, width=80).print(report.table(_document()))
     assert "halver" in text.getvalue() and "50.00" in text.getvalue()
     assert "GB/s are per second of CPU time" in text.getvalue()
     assert all(len(line) <= 80 for line in text.getvalue().splitlines())
 
 
 def test_our_codecs_and_all_competitors_take_part() -> None:
-    codecs = [entry.codec for entry in quantise_contestants.entries()]
+    codecs = [entry.codec for entry in contestants.entries()]
     assert codecs[: len(OURS)] == OURS
     assert codecs[len(OURS) :] == ["hivemind uniform", "hivemind quantile", "hivemind blockwise", "bitsandbytes"]
 
 
 def test_json_has_the_names_of_the_contract(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quantise, "entries", lambda: quantise_contestants.entries()[: len(OURS)])
+    monkeypatch.setattr(quantise, "entries", lambda: contestants.entries()[: len(OURS)])
     done = CliRunner().invoke(app, ["quantise", "--mb", "1", "--json"])
     assert done.exit_code == 0, done.output
     parsed = json.loads(done.stdout)

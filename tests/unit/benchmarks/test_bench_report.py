@@ -9,11 +9,12 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
-from benchmarks import machine, report
-from benchmarks.allreduce import ENGINES, check_memory
+from benchmarks import harness
+from benchmarks.allreduce import report
+from benchmarks.allreduce.rounds import Measured, RoundSample
+from benchmarks.allreduce.run import ENGINES, check_memory
 from benchmarks.cli import app
-from benchmarks.document import to_json
-from benchmarks.harness import Measured, RoundSample
+from benchmarks.harness import to_json
 from swarm.errors import UsageError
 
 
@@ -54,7 +55,7 @@ def test_medians_and_spread() -> None:
 
 
 def test_json_has_the_names_of_the_contract() -> None:
-    document = report.Document(machine=machine.fingerprint(), results=(_result("tapestry", 1.0),))
+    document = report.Document(machine=harness.fingerprint(), results=(_result("tapestry", 1.0),))
     parsed = json.loads(to_json(document))
     setup = {"engine", "codec", "peers", "mb", "rounds"}
     figures = {"form_s", "data_s", "cpu_s_per_peer", "wire_bytes_per_peer", "rss_extra_bytes"}
@@ -79,10 +80,10 @@ def test_table_shows_the_whole_round_beside_the_all_reduce() -> None:
 
 
 def test_fingerprint_names_no_host_and_no_path() -> None:
-    text = to_json(report.Document(machine=machine.fingerprint(), results=()))
+    text = to_json(report.Document(machine=harness.fingerprint(), results=()))
     assert platform.node() == "" or f'"{platform.node()}"' not in text
     assert os.getcwd() not in text
-    assert machine.fingerprint().packages.keys() >= {"torch", "hivemind"}
+    assert harness.fingerprint().packages.keys() >= {"torch", "hivemind"}
 
 
 def test_memory_that_is_not_there_is_a_usage_error() -> None:

@@ -5,7 +5,7 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks import sample
+from benchmarks.workers import sample
 from tests.long import example_count
 
 

@@ -12,13 +12,14 @@ from msgspec.structs import replace
 from rich.console import Console
 from typer.testing import CliRunner
 
-from benchmarks import curves, curves_plot, curves_report, machine
+from benchmarks import harness
 from benchmarks.cli import app
-from benchmarks.curves_pacing import Paced
-from benchmarks.curves_report import Curve, Document
-from benchmarks.curves_setup import BAR_PERCENT, CODECS, NUDGED, REFERENCE, Fault, Setup, Variant, variants
-from benchmarks.curves_texts import Texts, write_texts
-from benchmarks.curves_training import train
+from benchmarks.curves import plot, report, run
+from benchmarks.curves.pacing import Paced
+from benchmarks.curves.report import Curve, Document
+from benchmarks.curves.setup import BAR_PERCENT, CODECS, NUDGED, REFERENCE, Fault, Setup, Variant, variants
+from benchmarks.curves.texts import Texts, write_texts
+from benchmarks.curves.training import train
 from peers.demo.text.store import Corpus
 from swarm.diloco.algorithm import all_reduce
 from swarm.vector.codec import make_codec
@@ -167,17 +168,17 @@ def _document() -> Document:
         for name, finals in losses.items()
         for final in [finals[seed - 1]]
     )
-    results = tuple(curves_report.result(variant, runs, 1.0) for variant in variants(["int8"]))
+    results = tuple(report.result(variant, runs, 1.0) for variant in variants(["int8"]))
     return Document(
-        machine=machine.fingerprint(),
-        command=curves.command(["int8"], seeds=2, rounds=10),
+        machine=harness.fingerprint(),
+        command=run.command(["int8"], seeds=2, rounds=10),
         rounds=10,
         seeds=(1, 2),
         parameters=1,
         setup=TINY,
         corpus="made up",
-        float32_spread_percent=curves_report.spread_percent([2.0, 4.0]),
-        nudge_percent=curves_report.nudge_percent(results),
+        float32_spread_percent=report.spread_percent([2.0, 4.0]),
+        nudge_percent=report.nudge_percent(results),
         results=results,
         curves=runs,
     )
@@ -196,7 +197,7 @@ def test_differences_are_taken_seed_by_seed() -> None:
 
 def test_the_table_judges_the_worst_seed() -> None:
     text = io.StringIO()
-    Console(file=text, width=120).print(curves_report.table(_document()))
+    Console(file=text, width=120).print(report.table(_document()))
     assert "MISSED" in text.getvalue()
     assert "kept" not in text.getvalue()
 
@@ -214,23 +215,23 @@ def test_guards_hold_back_one_broken_peer(tmp_path: Path, fault: Fault) -> None:
 def test_what_was_measured_before_stays(tmp_path: Path) -> None:
     row = Paced(name="a", peers=2, bytes_per_parameter=1, bits_per_byte=3, change_percent=0, spread_percent=0)
     before = replace(_document(), variants=(row, replace(row, name="b")))
-    curves.save(before, tmp_path)
-    curves.save(replace(before, results=(), curves=(), variants=(replace(row, peers=4),)), tmp_path)
-    after = msgspec.json.decode((tmp_path / curves.JSON_NAME).read_bytes(), type=Document)
+    run.save(before, tmp_path)
+    run.save(replace(before, results=(), curves=(), variants=(replace(row, peers=4),)), tmp_path)
+    after = msgspec.json.decode((tmp_path / run.JSON_NAME).read_bytes(), type=Document)
     assert after.results == before.results and [(one.name, one.peers) for one in after.variants] == [("b", 2), ("a", 4)]
 
 
 def test_the_files_are_written(tmp_path: Path) -> None:
     document = _document()
-    curves.save(document, tmp_path / "new")
-    assert msgspec.json.decode((tmp_path / "new" / curves.JSON_NAME).read_bytes(), type=Document) == document
-    picture = (tmp_path / "new" / curves.PLOT_NAME).read_bytes()
+    run.save(document, tmp_path / "new")
+    assert msgspec.json.decode((tmp_path / "new" / run.JSON_NAME).read_bytes(), type=Document) == document
+    picture = (tmp_path / "new" / run.PLOT_NAME).read_bytes()
     assert picture.startswith(b"\x89PNG")
-    assert picture == curves_plot.draw(document)
+    assert picture == plot.draw(document)
 
 
 def test_the_command_that_is_recorded_is_one_the_command_line_takes() -> None:
-    words = curves.command(["int8", "int4"], seeds=3, rounds=200, parts=["codecs"], is_full=True).split()
+    words = run.command(["int8", "int4"], seeds=3, rounds=200, parts=["codecs"], is_full=True).split()
     assert words[:3] == ["tapestry", "bench", "curves"]
     assert CliRunner().invoke(app, [*words[2:], "--help"]).exit_code == 0
     assert CliRunner().invoke(app, ["curves", "--codec", "int5"]).exit_code == 2
@@ -243,16 +244,16 @@ def test_the_committed_curves_keep_the_bars() -> None:
     results = {one.variant.name: one for one in document.results}
     for name, bar_percent in BAR_PERCENT.items():
         one = results[name]
-        assert one == curves_report.result(one.variant, document.curves, one.bytes_per_element), "by its own curves"
+        assert one == report.result(one.variant, document.curves, one.bytes_per_element), "by its own curves"
         assert len(one.difference_percent) == 3
         assert max(map(abs, one.difference_percent)) <= bar_percent
 
 
 def test_a_file_without_a_commit_loads_and_its_rows_get_no_newer_one(tmp_path: Path) -> None:
-    old, path = msgspec.to_builtins(_document()), tmp_path / curves.JSON_NAME
+    old, path = msgspec.to_builtins(_document()), tmp_path / run.JSON_NAME
     del old["commit"]
     path.write_bytes(msgspec.json.encode(old))
-    curves.save(replace(_document(), commit="aaaaaaa", results=(), curves=()), tmp_path)
+    run.save(replace(_document(), commit="aaaaaaa", results=(), curves=()), tmp_path)
     assert msgspec.json.decode(path.read_bytes())["commit"] == "unknown, aaaaaaa"
-    curves.save(replace(_document(), commit="bbbbbbb"), tmp_path)
+    run.save(replace(_document(), commit="bbbbbbb"), tmp_path)
     assert msgspec.json.decode(path.read_bytes())["commit"] == "bbbbbbb"

@@ -4,10 +4,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from benchmarks import curves_pacing
-from benchmarks.curves_pacing import WAYS, compared, train
-from benchmarks.curves_setup import Setup
-from benchmarks.curves_texts import Texts
+from benchmarks.curves import pacing
+from benchmarks.curves.pacing import WAYS, compared, train
+from benchmarks.curves.setup import Setup
+from benchmarks.curves.texts import Texts
 
 TINY = Setup(languages=("de", "fr"), hidden_size=8, layers=1, heads=1, intermediate_size=8, batch_size=1)
 
@@ -28,7 +28,7 @@ def test_with_one_peer_and_a_whole_step_waiting_in_parts_changes_next_to_nothing
     """The mean of one peer is its own update, so the base equals its weights but for the last steps."""
     (tmp_path / "de").write_text("A peer alone learns as ever.\n" * 60)
     texts = Texts((tmp_path / "de",), (b"A peer alone. " * 8,))
-    whole = curves_pacing.WAYS[1]
+    whole = pacing.WAYS[1]
     alone = replace(TINY, inner_lr=1e-3)
     once = train(alone, texts, whole, seed=1, phases=3)
     parts = train(alone, texts, replace(whole, name="parts", fragments=4), seed=1, phases=3)

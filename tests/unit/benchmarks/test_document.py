@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.document import UNKNOWN, commit, commit_of
-from benchmarks.machine import fingerprint
+from benchmarks.harness import UNKNOWN, commit, commit_of, fingerprint
 from tests.summary import write_summary
 from tests.tables import RESULTS
 

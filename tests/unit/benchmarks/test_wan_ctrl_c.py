@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from benchmarks.workers import deaf_to_ctrl_c
+from benchmarks.workers.control import deaf_to_ctrl_c
 
 
 @pytest.fixture

@@ -5,8 +5,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from benchmarks.document import to_json
-from benchmarks.machine import Machine
+from benchmarks.harness import Machine, to_json
 from benchmarks.wan import counters, machine_load, report
 from benchmarks.wan.counters import Counters, Traffic
 from benchmarks.wan.measure import Measured, RoundSample

@@ -2,13 +2,13 @@
 
 import pytest
 
-from benchmarks.lying_transport import bend
+from benchmarks.engines.lying_transport import bend
 from benchmarks.wan import report, scenarios
 from benchmarks.wan.state_measure import JoinSample, RoundSample
 from benchmarks.wan.state_report import state_result, state_rounds_result
 from benchmarks.wan.state_scenarios import STATE_MB, STATE_SCENARIOS, StateScenario
 from benchmarks.wan.topology import Host, Topology
-from benchmarks.worker import JoinFigures
+from benchmarks.workers.interface import JoinFigures
 from swarm.net import wire
 
 MB = 10**6

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from multiaddr import Multiaddr
 
-from benchmarks.machine import available_memory_bytes
+from benchmarks.harness import available_memory_bytes
 from benchmarks.memory_network import MemoryNetwork, run_virtual
 from peers.tools.doctor import answers, machine, sandbox
 from peers.tools.doctor.charters import charter_of

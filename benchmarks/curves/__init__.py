@@ -1,0 +1,1 @@
+"""`tapestry bench curves`: held-out loss under different codecs, timings and faults. Read `run.py` first."""

@@ -1,0 +1,1 @@
+"""`tapestry bench device`: the trainer's step on this machine. Read `measure.py` first."""

@@ -1,0 +1,256 @@
+"""`tapestry bench device`: measures how well this machine can train for a run, with the trainer's own step.
+
+For each rung: speed, memory and losses (`rungs.py`). On the float32 rung also, for each precision the device has: the
+micro-batch that the trainer finds, and its tokens per second. For each kind of optimizer state: whether it works here,
+its memory, and the seconds of a step. The tokens are random words of the model's vocabulary, in packed documents. If
+something does not run, the result names the cause.
+"""
+
+import json
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, get_args
+
+import msgspec
+import torch
+
+from benchmarks.device.copies import Link, link_of
+from benchmarks.device.rungs import Job, RungFacts, compared, measure_apart
+from benchmarks.device.stepping import BOUNDARY, documents, limit_memory, reset_peak, seconds_of
+from benchmarks.harness import Machine, fingerprint
+from peers.demo.terms import PILOT_MODEL
+from peers.founding.usual_recipe import usual_recipe
+from peers.machine.accelerator import Choice, Device, Precision, Rung
+from peers.machine.device import NoMemoryError, cause_of, is_out_of_memory, peak_bytes, probe, release_memory
+from peers.machine.discovery import find
+from peers.training.inner_optimizer import inner_optimizer
+from peers.training.step import InnerStep, StepOptions, model_for
+from swarm.charter import files
+from swarm.charter.manifest import Training
+from swarm.errors import CharterError, DeviceError, UsageError
+
+WORDS = 49_152
+"""The vocabulary of SmolLM2. With 256 words the loss would cost nothing, and in a small model it costs most."""
+MEASURED_S = 2.0
+"""Steps are repeated for so long, after one that warms up."""
+
+
+class DeviceFacts(msgspec.Struct, frozen=True, kw_only=True):
+    kind: str
+    name: str
+    memory_bytes: int
+    dtypes: tuple[str, ...]
+    chosen_dtype: str
+    """The precision that `tapestry peer` would compute in."""
+
+
+class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
+    source: str
+    parameters: int
+    sequence_length: int
+    batch_size: int
+    vocabulary: int
+
+
+class Throughput(msgspec.Struct, frozen=True, kw_only=True):
+    """Inner steps in one precision."""
+
+    dtype: str
+    micro_batch: int
+    """Sequences; 0 if a step with one does not fit."""
+    is_limit: bool
+    """Whether memory set this size; if not, as many sequences as were asked for fit."""
+    tokens_per_s: float
+    peak_bytes: int | None
+    """Memory at the peak, on an accelerator; None on a CPU, whose allocator does not say."""
+    is_checkpointed: bool = False
+    """Whether activations are computed twice."""
+    compiling: str = ""
+    """The trainer's report on compiling its step; empty if it did not try."""
+
+
+class OptimiserFacts(msgspec.Struct, frozen=True, kw_only=True):
+    name: str
+    cause: str
+    """Why it does not run here; empty if it does."""
+    state_bytes: int
+    step_s: float
+
+
+class Document(msgspec.Struct, frozen=True, kw_only=True):
+    machine: Machine
+    device: DeviceFacts
+    model: ModelFacts
+    results: tuple[Throughput, ...]
+    optimisers: tuple[OptimiserFacts, ...]
+    """Like `results`, they are of the float32 rung, and empty without it."""
+    rungs: tuple[RungFacts, ...] = ()
+    link: Link | None = None
+    """None on a CPU."""
+
+
+def run(
+    charter: Path | None, choice: Choice, largest: int | None, say: Callable[[str], None], rungs: Sequence[Rung] = ()
+) -> Document:
+    """Measures one device of this machine with the charter's model, or with `sample_model` and both optimizers.
+
+    Args:
+        largest: the micro-batch to begin with in each precision, if not the trainer's own.
+        rungs: by default all that the device has.
+
+    Raises:
+        DeviceError: an accelerator does not start, the one asked for is not there, or it has no room for the model.
+        CharterError, ModelError: the charter or its model cannot be used.
+        UsageError: the device does not have such a rung.
+    """
+    chosen = None if charter is None else charter_model(charter)
+    found = find(choice)  # says why a device does not start, and takes none of its memory
+    if found.kind == "cpu" and "streamed" in rungs:
+        raise UsageError("the streamed rung needs an accelerator: on a CPU, take --rung float32 or --rung lean")
+    config_json, training, source = chosen or sample_model(found)
+    say(f"{found.kind}: {found.name}, {source} model")
+    rungs = rungs or (("float32", "lean") if found.kind == "cpu" else get_args(Rung))
+    jobs = [
+        Job(kind=found.kind, config_json=config_json, training=each, rung=rung)
+        for each in ((training,) if chosen else with_each_optimizer(training))
+        for rung in rungs
+    ]
+    of_rungs = compared([measure_apart(job, say) for job in jobs])
+    working = {each.rung for each in of_rungs if not each.cause}
+    has_float32 = "float32" in (working or rungs)
+    device = probe(found.kind)
+    limit_memory(device)
+    link = None if device.kind == "cpu" else link_of(device)
+    model = model_for(config_json, rung="float32" if has_float32 else "lean")
+    results: list[Throughput] = []
+    for precision in device.precisions if has_float32 else ():
+        # A trainer on an accelerator compiles at its start, and only its own precision is worth that wait.
+        compiles = device.kind != "cpu" and precision == device.precision
+        say(f"{precision}: {'compiling, which can take minutes, and ' * compiles}making steps")
+        results.append(measure(model, device, precision, training, largest, compiles=compiles))
+    return Document(
+        machine=fingerprint(),
+        device=DeviceFacts(
+            kind=device.kind,
+            name=device.name,
+            memory_bytes=device.memory_bytes,
+            dtypes=device.precisions,
+            chosen_dtype=device.precision,
+        ),
+        model=ModelFacts(
+            source=source,
+            parameters=sum(parameter.numel() for parameter in model.parameters()),
+            sequence_length=training.sequence_length,
+            batch_size=training.batch_size,
+            vocabulary=len(model.get_input_embeddings().weight),
+        ),
+        results=tuple(results),
+        optimisers=optimisers(model, device, training) if has_float32 else (),
+        rungs=of_rungs,
+        link=link,
+    )
+
+
+def with_each_optimizer(training: Training) -> list[Training]:
+    return [
+        msgspec.structs.replace(training, recipe=usual_recipe("diloco", optimizer, training.inner_steps, None))
+        for optimizer in ("adamw", "muon")
+    ]
+
+
+def measure(
+    model: Any,
+    device: Device,
+    precision: Precision,
+    training: Training,
+    most: int | None = None,
+    *,
+    compiles: bool = False,
+) -> Throughput:
+    """The pace of the trainer's step, which halves a micro-batch of `most` sequences until it fits.
+
+    Raises:
+        NoMemoryError: the weights alone do not fit.
+    """
+    training = msgspec.structs.replace(training, batch_size=max(most or 0, training.batch_size))
+    step = InnerStep(model, training, device, StepOptions(precision=precision, boundary=BOUNDARY))
+    first = step.accumulator.setting = (most or step.accumulator.micro_batch, False)
+    tokens_BL = documents(model, training.batch_size, training.sequence_length)
+    try:
+        compiling = step.compile() if compiles else ""
+        step(tokens_BL)
+        reset_peak(device)  # the attempts that failed have filled the device
+        step_s = seconds_of(lambda: step(tokens_BL), device, MEASURED_S)
+        return Throughput(
+            dtype=precision,
+            micro_batch=step.accumulator.micro_batch,
+            is_limit=step.accumulator.setting != first,
+            tokens_per_s=training.batch_size * training.sequence_length / step_s,
+            peak_bytes=peak_bytes(device),
+            is_checkpointed=step.accumulator.setting[1],
+            compiling=compiling,
+        )
+    except NoMemoryError:
+        return Throughput(dtype=precision, micro_batch=0, is_limit=True, tokens_per_s=0.0, peak_bytes=None)
+    finally:
+        step.inner.state.clear()
+        model.zero_grad(set_to_none=True)
+        release_memory()
+
+
+def optimisers(model: Any, device: Device, training: Training) -> tuple[OptimiserFacts, ...]:
+    """The charter's inner optimizer with full states, and with those of `--inner-state 8bit`."""
+    muon = "Muon and " * (training.recipe.optimizer == "muon")
+    return (
+        _optimiser(f"{muon}AdamW", lambda: inner_optimizer(model, training), model, device),
+        _optimiser(f"{muon}AdamW8bit (bitsandbytes)", lambda: inner_optimizer(model, training, "8bit"), model, device),
+    )
+
+
+def _optimiser(name: str, make: Callable[[], torch.optim.Optimizer], model: Any, device: Device) -> OptimiserFacts:
+    try:
+        # A step needs gradients, but not their activations: those need not fit into memory beside it.
+        for parameter in model.parameters():
+            parameter.grad = torch.full_like(parameter, 1e-3)
+        optimiser = make()
+        optimiser.step()
+        step_s = seconds_of(optimiser.step, device, MEASURED_S / 2)
+    except (DeviceError, RuntimeError, MemoryError) as error:
+        cause = "out of memory" if is_out_of_memory(error) else cause_of(error)
+        return OptimiserFacts(name=name, cause=cause, state_bytes=0, step_s=0.0)
+    finally:
+        model.zero_grad(set_to_none=True)
+        release_memory()
+    return OptimiserFacts(name=name, cause="", state_bytes=state_bytes(optimiser), step_s=step_s)
+
+
+def state_bytes(optimiser: torch.optim.Optimizer) -> int:
+    """Bytes of an optimiser's tensors; a tensor that several parameters share (a quantisation map) counts once."""
+    held = {
+        value.data_ptr(): value.numel() * value.element_size()
+        for of_parameter in optimiser.state.values()
+        for value in of_parameter.values()
+        if isinstance(value, torch.Tensor)
+    }
+    return sum(held.values())
+
+
+def sample_model(device: Device) -> tuple[str, Training, str]:
+    """A model with a real vocabulary: SmolLM2-135M's sizes on an accelerator, and the pilot's layers on a CPU."""
+    config = PILOT_MODEL | {"vocab_size": WORDS}
+    training = Training(recipe=usual_recipe("diloco", "adamw", Training().inner_steps, None))
+    if device.kind != "cpu":
+        config |= {"hidden_size": 576, "intermediate_size": 1536, "num_hidden_layers": 30}
+        config |= {"num_attention_heads": 9, "num_key_value_heads": 3, "max_position_embeddings": 2048}
+        training = msgspec.structs.replace(training, sequence_length=2048, batch_size=8)
+    return json.dumps(config), training, "a sample"
+
+
+def charter_model(charter: Path | None) -> tuple[str, Training, str]:
+    """The charter's model, or the pilot's. Raises CharterError."""
+    if charter is None:
+        return msgspec.json.encode(PILOT_MODEL).decode(), Training(), "the pilot's"
+    found = files.read(charter).charter
+    if not found.model.config_json:
+        raise CharterError("the charter's members bring their model themselves: there is none in it to measure")
+    return found.model.config_json, found.training, "the charter's"

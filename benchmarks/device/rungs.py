@@ -1,0 +1,214 @@
+"""Measures the trainer's step on one rung: speed, memory beside its prediction, and the first losses.
+
+Each job has a process of its own, whose peak of host memory is that of the job. All jobs of a model begin with the same
+weights, and repeat the same batch. Steps are not compiled, since the streamed rung's cannot be.
+"""
+
+import os
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager, nullcontext
+from typing import Any
+
+import msgspec
+import psutil
+import torch
+from msgspec.structs import replace
+
+from benchmarks.device.copies import without_copies, without_pinning
+from benchmarks.device.stepping import BOUNDARY, documents, limit_memory, reset_peak, seconds_of
+from benchmarks.harness import available_memory_bytes
+from benchmarks.workers import process_group
+from peers.machine.accelerator import Device, Rung
+from peers.machine.device import NoMemoryError, peak_bytes, probe
+from peers.machine.needs import DRIVER_BYTES, Choices, Needs, needs_of
+from peers.models.model import build
+from peers.models.weights import weightless
+from peers.training.step import InnerStep, StepOptions, model_for
+from peers.training.streamed.accumulator import StreamedAccumulator
+from swarm.charter.manifest import Charter, Founders, Genesis, Model, RunTable, Training
+from swarm.vector import corrected
+
+MEASURED_S = 1.0
+"""Each timed part of a step is repeated for so long."""
+_COMPARED_STEPS = 3
+_PIECE_ELEMENTS = 2**22
+_WATCH_S = 0.02
+
+
+class Job(msgspec.Struct, frozen=True, kw_only=True):
+    kind: str
+    config_json: str
+    training: Training
+    rung: Rung
+    refuses_pinning: bool = False
+
+
+class RungFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """Inner steps on one rung, in the precision that a peer would choose."""
+
+    rung: str
+    optimizer: str
+    cause: str = ""
+    """Why it does not run here; empty if it does."""
+    tokens_per_s: float = 0.0
+    micro_batch: int = 0
+    step_s: float = 0.0
+    optimizer_s: float = 0.0
+    """The part of a step after the passes. On the streamed rung it holds the copies of weights and states."""
+    copy_wait_share: float | None = None
+    """Of a streamed step: the time by which its passes are longer than the same passes without copies."""
+    pinning_refusal: str = ""
+    peak_bytes: int | None = None
+    """Of the tensors on the device, at this speed; None where torch does not count them."""
+    least_bytes: int | None = None
+    """The same in the step that needs least: one sequence, with activation checkpointing."""
+    predicted_bytes: int = 0
+    """The prediction of `least_bytes`."""
+    host_bytes: int = 0
+    """The peak of the process's anonymous and shared memory."""
+    predicted_host_bytes: int = 0
+    losses: tuple[float, ...] = ()
+    """Of the first steps."""
+    loss_gap: float | None = None
+    """Their largest relative distance from those of the highest rung with this optimizer; None for that rung."""
+
+
+def measure_apart(job: Job, say: Callable[[str], None]) -> RungFacts:
+    """As `measure`, in a new process. If that fails, the result names the cause."""
+    say(f"{job.rung} rung, {job.training.recipe.optimizer}: making steps")
+    command = [sys.executable, "-P", "-m", __name__]
+    done = subprocess.run(command, input=msgspec.json.encode(job), capture_output=True, check=False)
+    if done.returncode == 0:
+        return msgspec.json.decode(done.stdout.splitlines()[-1], type=RungFacts)
+    said = done.stderr.decode(errors="replace").strip().splitlines() if done.returncode > 0 else []
+    return _failed(job, said[-1] if said else f"its process ended with {done.returncode}")
+
+
+def measure(job: Job, device: Device) -> RungFacts:
+    needs = _predicted(job, device)
+    held_bytes = _host_bytes()
+    if needs.trainer_bytes > held_bytes + available_memory_bytes():
+        return _failed(job, f"it needs about {needs.trainer_bytes / 1e9:.1f} GB of the machine's memory")
+    try:
+        with _watching_host() as seen_bytes, without_pinning() if job.refuses_pinning else nullcontext():
+            facts = _steps(job, device)
+    except NoMemoryError as error:
+        return _failed(job, f"no memory for {error.what}")
+    predicted_bytes = max(0, needs.accelerator_bytes - DRIVER_BYTES)
+    return replace(
+        facts, host_bytes=max(seen_bytes), predicted_host_bytes=needs.trainer_bytes, predicted_bytes=predicted_bytes
+    )
+
+
+def compared(results: Sequence[RungFacts]) -> tuple[RungFacts, ...]:
+    """The same results with their `loss_gap`. Higher rungs must come first."""
+    highest = {each.optimizer: each for each in reversed(results) if not each.cause}
+
+    def gap(facts: RungFacts) -> float | None:
+        if facts.cause or facts is (first := highest[facts.optimizer]):
+            return None
+        return max(abs(loss / other - 1) for loss, other in zip(facts.losses, first.losses, strict=True))
+
+    return tuple(replace(each, loss_gap=gap(each)) for each in results)
+
+
+def _steps(job: Job, device: Device) -> RungFacts:
+    training, model = job.training, model_for(job.config_json, rung=job.rung)
+    step = InnerStep(model, training, device, StepOptions(rung=job.rung, boundary=BOUNDARY))
+    _fill(model, device.kind)
+    accumulator, tokens_BL = step.accumulator, documents(model, training.batch_size, training.sequence_length)
+    losses = tuple(float(step(tokens_BL)) for _ in range(_COMPARED_STEPS))
+    reset_peak(device)  # the attempts that failed have filled the device
+    step_s = seconds_of(lambda: step(tokens_BL), device, MEASURED_S)
+    facts = RungFacts(
+        rung=job.rung,
+        optimizer=training.recipe.optimizer,
+        tokens_per_s=training.batch_size * training.sequence_length / step_s,
+        micro_batch=accumulator.micro_batch,
+        step_s=step_s,
+        peak_bytes=peak_bytes(device),
+        losses=losses,
+    )
+    passes_s = seconds_of(lambda: accumulator.backward(tokens_BL), device, MEASURED_S)
+    if isinstance(accumulator, StreamedAccumulator):
+        with without_copies():
+            computing_s = seconds_of(lambda: accumulator.backward(tokens_BL), device, MEASURED_S)
+        share = max(0.0, passes_s - computing_s) / step_s
+        facts = replace(facts, copy_wait_share=share, pinning_refusal=accumulator.copies.refusal)
+    accumulator.setting = (1, True)
+    reset_peak(device)
+    step(tokens_BL[:1])
+    return replace(facts, optimizer_s=max(0.0, step_s - passes_s), least_bytes=peak_bytes(device))
+
+
+def _failed(job: Job, cause: str) -> RungFacts:
+    return RungFacts(rung=job.rung, optimizer=job.training.recipe.optimizer, cause=cause)
+
+
+@torch.no_grad()
+def _fill(model: Any, kind: str) -> None:
+    """Gives a model the same random weights on every rung, piece by piece. The device draws them: a CPU is slow."""
+    torch.manual_seed(0)
+    for name, parameter in model.named_parameters():
+        if parameter.ndim < 2:
+            parameter.fill_(0.0 if name.endswith("bias") else 1.0)
+            continue
+        for first in range(0, parameter.numel(), _PIECE_ELEMENTS):
+            part = slice(first, min(first + _PIECE_ELEMENTS, parameter.numel()))
+            values_n = torch.empty(part.stop - first, device=kind).normal_(std=0.02)
+            if corrected.correction_of(parameter) is None:
+                parameter.view(-1)[part].copy_(values_n)
+            else:
+                corrected.assign(parameter, values_n, part)
+
+
+def _predicted(job: Job, device: Device) -> Needs:
+    """The needs of a trainer that makes such steps, and keeps nothing else for its run."""
+    with weightless():
+        parameters = sum(each.numel() for each in build(job.config_json).parameters())
+    charter = Charter(
+        run=RunTable(name="bench", created=0, expires=1),
+        model=Model(parameters=parameters, schema_digest="", state_digest="", config_json=job.config_json),
+        training=replace(job.training, mode="diloco", waits=True),
+        regions=(),
+        members=(),
+        founders=Founders(keys=(), threshold=1),
+        genesis=Genesis(peers=()),
+    )
+    is_apart = device.kind != "cpu" or job.rung == "streamed"
+    return needs_of(charter, Choices(on_accelerator=is_apart, device_bytes=device.memory_bytes, rung=job.rung))
+
+
+@contextmanager
+def _watching_host() -> Generator[list[int]]:
+    """Gives a list with the most that `_host_bytes` has been. The kernel keeps no such peak."""
+    seen_bytes, ended = [_host_bytes()], threading.Event()
+
+    def watch() -> None:
+        while not ended.wait(_WATCH_S):
+            seen_bytes[0] = max(seen_bytes[0], _host_bytes())
+
+    threading.Thread(target=watch, daemon=True).start()
+    try:
+        yield seen_bytes
+    finally:
+        ended.set()
+
+
+def _host_bytes() -> int:
+    """Outside Linux it counts mapped libraries too."""
+    return process_group.memory_bytes([os.getpid()]) or psutil.Process().memory_info().rss
+
+
+def main() -> None:
+    job = msgspec.json.decode(sys.stdin.buffer.read(), type=Job)
+    device = probe(job.kind)
+    limit_memory(device)
+    print(msgspec.json.encode(measure(job, device)).decode(), flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,19 @@
+"""A network inside one process, under virtual time, for the simulated tests and `tapestry bench home`."""
+
+from benchmarks.memory_network.dht import MemoryDHT, MemoryDHTView
+from benchmarks.memory_network.streams import End, Link, MemoryNetwork, MemoryTransport
+from benchmarks.memory_network.virtual_time import VirtualDeadlockError, VirtualTimeLoop, run_virtual
+
+__all__ = [
+    "End",
+    "Link",
+    "MemoryDHT",
+    "MemoryNetwork",
+    "MemoryTransport",
+    "VirtualDeadlockError",
+    "VirtualTimeLoop",
+    "run_virtual",
+]
+
+MemoryDirectoryView, _End = MemoryDHTView, End
+"""For scripts written against 0.8."""

@@ -1,0 +1,79 @@
+"""An event loop whose clock jumps to the next timer instead of waiting.
+
+A test sees minutes of protocol in milliseconds, the same way every time. If all tasks wait for ever, the loop raises
+`VirtualDeadlockError` instead of hanging.
+"""
+
+import asyncio
+import itertools
+import selectors
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+from swarm.vector.turns import DISK_THREADS
+
+T = TypeVar("T")
+
+
+class VirtualDeadlockError(RuntimeError):
+    """No task can run and no timer is set, so the code under test would wait for ever."""
+
+
+class _SkippingSelector(selectors.SelectSelector):
+    """Never waits: a timeout moves the clock forward instead."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.now_s = 0.0
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        if timeout == 0:
+            return []  # callbacks are due; events of other threads can wait
+        ready = super().select(0)
+        if not ready:
+            if timeout is None:
+                raise VirtualDeadlockError("every task waits and no timer is set")
+            self.now_s += max(timeout, 0.0)
+        return ready
+
+
+class _NumberedTask(asyncio.Task[Any]):
+    """A task that hashes by its number, not its address, so that sets of tasks have the same order in every process."""
+
+    def __init__(self, number: int, loop: asyncio.AbstractEventLoop, coro: Any, **kwargs: Any) -> None:
+        self._number = number
+        super().__init__(coro, loop=loop, **kwargs)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
+class VirtualTimeLoop(asyncio.SelectorEventLoop):
+    """An asyncio loop whose `time()` is virtual seconds since it was made."""
+
+    def __init__(self) -> None:
+        self._virtual = _SkippingSelector()
+        super().__init__(self._virtual)
+        numbers = itertools.count()
+
+        def numbered(loop: asyncio.AbstractEventLoop, coro: object, **kwargs: Any) -> _NumberedTask:
+            return _NumberedTask(next(numbers), loop, coro, **kwargs)
+
+        self.set_task_factory(numbered)
+
+    def time(self) -> float:
+        return self._virtual.now_s
+
+    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> "asyncio.Future[T]":
+        """Work on files of chunks takes no time here, so a simulation has the same events with them as without."""
+        if executor is not DISK_THREADS:
+            return super().run_in_executor(executor, func, *args)
+        done: asyncio.Future[T] = self.create_future()
+        done.set_result(func(*args))
+        return done
+
+
+def run_virtual(main: Coroutine[Any, Any, T]) -> T:
+    """Runs `main` to its end under virtual time and returns its result."""
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        return runner.run(main)

@@ -1,0 +1,194 @@
+"""The two loops of `tapestry bench train`, which take turns on one model, and the time that each spends."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from benchmarks.train.stand_in_node import StandInNode
+from peers.data.shards.sampler import PackedSampler
+from peers.machine.device import DTYPES, wait_for
+from peers.models.loss import Loss
+from peers.training.feed import Feed
+from peers.training.held_out import HeldOutText
+from peers.training.inner_loop import train_plainly
+from peers.training.inner_optimizer import inner_optimizer
+from peers.training.inner_state import InnerState
+from peers.training.step import InnerStep
+from swarm.clock import process_cpu_s, process_s
+from swarm.diloco.optimizer import SwarmOptimizer
+
+_TURN = 3
+"""Steps of one loop before the other's turn."""
+
+
+@dataclass
+class Spent:
+    """By one loop in one pair."""
+
+    steps: int = 0
+    wall_s: float = 0.0
+    cpu_s: float = 0.0
+    waited_s: float = 0.0
+    """For tokens."""
+
+
+@dataclass(frozen=True)
+class Pair:
+    ours: Spent
+    bare: Spent
+
+    @property
+    def share(self) -> float:
+        """The built-in trainer's pace, divided by the bare loop's."""
+        return (self.ours.steps / self.ours.wall_s) / (self.bare.steps / self.bare.wall_s)
+
+    @property
+    def share_by_cpu(self) -> float:
+        return (self.ours.steps / self.ours.cpu_s) / (self.bare.steps / self.bare.cpu_s)
+
+
+class Loops:
+    """Both loops over one model and the same tokens."""
+
+    def __init__(self, step: InnerStep, folder: Path, shard: Path, pause_s: float) -> None:
+        """`pause_s` is the least time between two saves of the trainer's inner state."""
+        self._step, self._folder, self._pause_s = step, folder, pause_s
+        sizes = step.training.batch_size, step.training.sequence_length
+        self._sampler = PackedSampler([shard], *sizes, seed=0)
+        self._bare = _Bare(step, PackedSampler([shard], *sizes, seed=0))
+
+    def compile(self) -> str:
+        """Compiles both loops; returns the built-in trainer's report."""
+        said = self._step.compile()
+        self._bare.make_steps(_TURN, Spent())
+        return said
+
+    def run(self, pairs: int, on_pair: Callable[[Pair], None]) -> dict[str, float]:
+        """Plays a round to warm up, a round for each pair, and one that is watched. Returns its shares of time."""
+        step, model, watched = self._step, self._step.model, _Watched(self._step)
+        held_out = HeldOutText(self._sampler.held_out(), step)
+        kept = InnerState(self._folder, model, step.inner, "", pause_s=self._pause_s)
+        with StandInNode(model, pairs + 2) as node, Feed(self._sampler.batches(), step.device) as feed:
+            optimizer = SwarmOptimizer(model, step.inner, node.trainer, node.shared, step.training)
+            turns = _Turns(step, feed, self._bare)
+
+            def score() -> None:
+                if (nats := optimizer.of_base(held_out.loss_of)) is not None:
+                    float(nats)
+
+            def at_base() -> None:
+                pair = turns.end_pair()
+                if optimizer.round > 2:
+                    on_pair(pair)
+                turns.begin_pair()
+                if optimizer.round < pairs + 2:
+                    score()
+                    return
+                turns.are_taken = False
+                watched.begin()
+                step.accumulator.backward = watched.part("gradients", step.accumulator.backward)
+                step.updater.step = watched.part("optimizer", step.updater.step)
+                feed.take = watched.part("tokens", feed.take)
+                watched.part("held-out loss", score)()
+
+            train_plainly(optimizer, step, turns, node.trainer, kept, at_base)
+            return watched.shares()
+
+
+class _Bare:
+    """The loop that an engineer would write."""
+
+    def __init__(self, step: InnerStep, sampler: PackedSampler) -> None:
+        self._step, self._batches = step, sampler.batches()
+        self._loss: Loss = torch.compile(step.loss_of_text, dynamic=False)
+        self._optimizer = inner_optimizer(step.model, step.training)
+        self._scaler = torch.amp.GradScaler(step.device.kind, enabled=step.device.precision == "fp16")
+
+    def make_steps(self, count: int, spent: Spent) -> None:
+        model, device, optimizer, scaler = self._step.model, self._step.device, self._optimizer, self._scaler
+        most_norm = self._step.training.recipe.max_grad_norm or float("inf")
+        for _ in range(count):
+            asked_s = process_s()
+            tokens_BL = torch.from_numpy(next(self._batches)).to(device.kind)
+            spent.waited_s += process_s() - asked_s
+            with torch.autocast(device.kind, dtype=DTYPES[device.precision], enabled=device.precision != "fp32"):
+                nats = self._loss(model, tokens_BL)
+            scaler.scale(nats).backward()
+            scaler.unscale_(optimizer)
+            torch.nn.utils.clip_grad_norm_(model.parameters(), most_norm)
+            scaler.step(optimizer)
+            scaler.update()
+            optimizer.zero_grad(set_to_none=True)
+        spent.steps += count
+
+
+class _Turns:
+    """The trainer's source of tokens. Before it gives any, the bare loop may have its turn."""
+
+    def __init__(self, step: InnerStep, feed: Feed, bare: _Bare) -> None:
+        self._step, self._feed, self._bare = step, feed, bare
+        self.are_taken = True
+        self.begin_pair()
+
+    def take(self, sequences: int) -> Tensor:
+        if self.are_taken and self._pair.ours.steps - self._pair.bare.steps >= _TURN:
+            self._let_bare_catch_up()
+        self._pair.ours.steps += 1
+        return self._feed.take(sequences)
+
+    def begin_pair(self) -> None:
+        self._pair = Pair(Spent(waited_s=-self._feed.waited_s), Spent())
+        self._since_s = process_s(), process_cpu_s()
+
+    def end_pair(self) -> Pair:
+        self._let_bare_catch_up()
+        self._pair.ours.waited_s += self._feed.waited_s
+        return self._pair
+
+    def _let_bare_catch_up(self) -> None:
+        ours, bare = self._pair.ours, self._pair.bare
+        self._step.inner.zero_grad()  # the trainer leaves that to its next step
+        self._charge(ours)
+        self._bare.make_steps(ours.steps - bare.steps, bare)
+        self._charge(bare)
+
+    def _charge(self, spent: Spent) -> None:
+        wait_for(self._step.device)
+        (wall_s, cpu_s), self._since_s = self._since_s, (process_s(), process_cpu_s())
+        spent.wall_s += self._since_s[0] - wall_s
+        spent.cpu_s += self._since_s[1] - cpu_s
+
+
+class _Watched:
+    """Seconds of each part of the trainer's loop. It waits for the device after each."""
+
+    def __init__(self, step: InnerStep) -> None:
+        self._device = step.device
+        # On a shared CPU, the time of other programs would count for the part that they interrupt.
+        self._now_s = process_cpu_s if step.device.kind == "cpu" else process_s
+        self._seconds: dict[str, float] = {}
+        self._began_s = 0.0
+
+    def begin(self) -> None:
+        self._began_s = self._now_s()
+
+    def part(self, name: str, work: Callable[..., Any]) -> Callable[..., Any]:
+        """The same work, with its seconds counted."""
+
+        def counted(*words: Any, **named: Any) -> Any:
+            began_s = self._now_s()
+            result = work(*words, **named)
+            wait_for(self._device)
+            self._seconds[name] = self._seconds.get(name, 0.0) + self._now_s() - began_s
+            return result
+
+        return counted
+
+    def shares(self) -> dict[str, float]:
+        took_s = self._now_s() - self._began_s
+        shares = {name: seconds / took_s for name, seconds in self._seconds.items()}
+        return shares | {"all else": max(0.0, 1 - sum(shares.values()))}
