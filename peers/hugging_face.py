@@ -24,11 +24,11 @@ import torch
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 import swarm
-from peers.models import adapter
 from peers.models.files import frozen_of
+from peers.models.lora import adapter
 from peers.running.frozen_search import Search
 from swarm.charter.manifest import Model
-from swarm.corpora import desk
+from swarm.corpora import mailbox
 from swarm.diloco.library import log_note
 from swarm.errors import UsageError
 from swarm.node.lifecycle.config import NodeConfig
@@ -64,7 +64,7 @@ def frozen_folder(run: "swarm.Swarm") -> Path:
     def is_here() -> bool:
         for note in search.news() if search else ():
             log_note(note)
-        return desk.has_frozen(run.state / SCRATCH_NAME)
+        return mailbox.has_frozen(run.state / SCRATCH_NAME)
 
     try:
         run.wait_until(is_here)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from peers.data.places import noted_place
 from peers.data.progress import shown_reading
-from peers.models import frozen_files, hub
+from peers.models import hub, resolver
 from peers.models.locate import resolve
 from swarm.charter.manifest import Model
 from swarm.corpora import frozen, model_files
@@ -29,13 +29,13 @@ def point_to_frozen(charter: Path, model: Model, typed: Path | None, state: Path
         return False
     folder = frozen.folder_in(state, model.adapter)
     adopted = typed and resolve(typed).folder
-    for source in filter(None, (adopted, noted_place(charter, folder.digest), frozen_files.in_cache(model))):
+    for source in filter(None, (adopted, noted_place(charter, folder.digest), resolver.in_cache(model))):
         # The typed folder replaces an earlier one, whose files may have changed.
-        numbers = frozen_files.not_from(source, folder) if source is adopted else frozen.lacking(folder)
+        numbers = resolver.not_from(source, folder) if source is adopted else frozen.lacking(folder)
         with shown_reading(source) as progress:
-            faults = frozen_files.point_to(source, folder, numbers, progress)
+            faults = resolver.point_to(source, folder, numbers, progress)
         if faults and source is adopted:
-            raise frozen_files.other_weights(faults[0], model)
+            raise resolver.other_weights(faults[0], model)
         if faults:
             say(f"frozen weights: {faults[0]}")
     if frozen.lacking(folder):

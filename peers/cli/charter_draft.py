@@ -16,7 +16,7 @@ from peers.founding.pacing import Wish
 from peers.founding.recipe import Chosen
 from peers.founding.secure import NO_CLOCK, refuse_contradictions
 from peers.founding.usual_recipe import usual_decay, usual_recipe
-from peers.models.lora import Lora, wished
+from peers.models.lora.options import Lora, wished
 from swarm.charter import countries, manifest
 from swarm.charter.model_config import with_tokens
 from swarm.charter.needs import stated

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from peers.tools.eval_tasks.loading import Loaded
     from peers.tools.eval_tasks.scoring import Asking, Result
     from peers.tools.export.eval_loss import HeldOut, Score
-    from peers.tools.export.opened import Opened
+    from peers.tools.export.loading import LoadedModel
     from peers.tools.export.source import Fetcher
 
 _CONTEXT = 1024
@@ -83,8 +83,7 @@ def evaluate(
     as_json: JsonFlag = False,
 ) -> None:
     """Score a model on held-out text or on tasks, beside round 0. Your text stays on this machine."""
-    from peers.tools.export.eval_tasks import beside, find_tasks, load_tasks, task_table
-    from peers.tools.export.eval_text import find_text
+    from peers.tools.export.eval_inputs import beside, find_tasks, find_text, load_tasks, task_table
     from swarm.charter.countries import code_of
 
     warn = Warnings()
@@ -102,9 +101,9 @@ def evaluate(
     from peers.machine.temporary import temporary_folder
 
     with ended_by_signals(), Doing() as doing, temporary_folder("tapestry-eval-") as scratch:
-        from peers.models.byte_tokenizer import reading_of
+        from peers.models.reading import reading_of
         from peers.tools.export.eval_loss import held_out
-        from peers.tools.export.opened import open_model
+        from peers.tools.export.loading import open_model
         from peers.tools.export.source import Fetcher
 
         # Tasks come first: a wrong one must not cost the download of a model.
@@ -156,7 +155,7 @@ def evaluate(
     show(document, "\n".join(lines), as_json=as_json)
 
 
-def _of_text(opened: "Opened", now: _Scores, first: _Scores | None) -> tuple[dict[str, Any], list[str]]:
+def _of_text(opened: "LoadedModel", now: _Scores, first: _Scores | None) -> tuple[dict[str, Any], list[str]]:
     """The losses for `--json`, and as a table."""
     loss, zero = now.text, None if first is None else first.text
     assert loss is not None, "the text was scored"
@@ -168,7 +167,7 @@ def _of_text(opened: "Opened", now: _Scores, first: _Scores | None) -> tuple[dic
     ]
 
 
-def _context(opened: "Opened", typed: int | None, most: int) -> int:
+def _context(opened: "LoadedModel", typed: int | None, most: int) -> int:
     longest = opened.longest
     if typed is not None:
         if longest is not None and typed > longest:
@@ -181,7 +180,7 @@ def _context(opened: "Opened", typed: int | None, most: int) -> int:
 
 
 def _scorer(
-    opened: "Opened",
+    opened: "LoadedModel",
     held: "HeldOut | None",
     loaded: "Sequence[Loaded]",
     asking: "Asking | None",
@@ -216,10 +215,10 @@ def _scorer(
 
 
 def _scores(
-    opened: "Opened", scored: Callable[[str], _Scores], round0: str | None, fetcher: "Fetcher"
+    opened: "LoadedModel", scored: Callable[[str], _Scores], round0: str | None, fetcher: "Fetcher"
 ) -> tuple[_Scores, _Scores | None]:
     """The scores of the model and of round 0. The model holds the weights of round 0 afterwards."""
-    from peers.tools.export.round_zero import way_to_round_zero
+    from peers.tools.export.loading import way_to_round_zero
 
     if opened.round == 0 and opened.source is not None:
         only = scored("round 0")
@@ -238,7 +237,7 @@ def _scores(
     return now, scored("round 0")
 
 
-def _name(opened: "Opened") -> str:
+def _name(opened: "LoadedModel") -> str:
     is_named = opened.round or (opened.round == 0 and opened.source is not None)
     return f"round {opened.round}" if is_named else "the model"
 

@@ -50,7 +50,7 @@ def extraction(
     planted = gate.read_canaries(arguments.existing_file(canaries, "--canaries"))
     adapted = None
     if (arguments.existing_file(checkpoint, "CHECKPOINT") / ADAPTER_CONFIG_NAME).is_file():
-        from peers.tools.export.opened import open_folder
+        from peers.tools.export.loading import open_folder
 
         adapted = open_folder(str(checkpoint)).model
     score = score_of(checkpoint, adapted)

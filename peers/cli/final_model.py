@@ -11,7 +11,7 @@ from swarm import events
 def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
     """Exports the model. Returns its folder, and the sentence that says so. Raises StateError."""
     from peers.models.files import ADAPTER_NAME
-    from peers.tools.export.final import export_final
+    from peers.tools.export.write import export_final
 
     signal.signal(signal.SIGINT, signal.default_int_handler)  # the peer that took Ctrl+C has ended
     with ended_by_signals(), Doing() as doing:

@@ -51,7 +51,7 @@ def sample(
     from peers.machine.temporary import temporary_folder
 
     with ended_by_signals(), Doing() as doing, temporary_folder("tapestry-sample-") as scratch:
-        from peers.tools.export.opened import open_model
+        from peers.tools.export.loading import open_model
         from peers.tools.export.sampling import Sampling, write_text
         from peers.tools.export.source import Fetcher
 

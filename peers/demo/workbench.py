@@ -141,7 +141,8 @@ def make_tokenizer(job: MakeTokenizer) -> TokenizerFacts:
 
 def make_state0(job: MakeState0) -> State0Facts:
     """Writes the fresh weights of state 0."""
-    from peers.models.model import initial_state, write_state0
+    from peers.models.model import initial_state
+    from peers.models.state0_file import write_state0
 
     state0 = initial_state(job.config_json, job.seed, job.outer, job.reduce)
     write_state0(Path(job.path), state0.base)

@@ -14,7 +14,7 @@ from peers.data.tokenizer import tokenizer_digest_of
 from peers.data.tokens import read_tokenizer
 from peers.founding.chat_template import given_template
 from peers.models import locate
-from peers.models.lora import Lora
+from peers.models.lora.options import Lora
 from peers.tools.lineage.verify import require_shareable
 from swarm.charter.manifest import Charter, Outer
 from swarm.charter.model_config import text_config
@@ -39,7 +39,7 @@ class Start:
     """The charter's state digest was computed for this outer step and these chunks."""
     files: dict[str, bytes] = field(default_factory=dict[str, bytes])
     adopted_LV: "Tensor | None" = None
-    """Logits of the adopted checkpoint, for `peers.models.trial`."""
+    """Logits of the adopted checkpoint, for `peers.models.dry_run`."""
     adapted: Any = None
     """The frozen model with its adapter, in an adapter run."""
     frozen: Path | None = None
@@ -51,7 +51,7 @@ class Start:
 
     def try_with(self, charter: Charter) -> None:
         """Tries a training step as a peer will make it. Raises ModelError."""
-        from peers.models.trial import try_model, try_step  # imports torch
+        from peers.models.dry_run import try_model, try_step  # imports torch
 
         if self.adapted is None:
             try_model(charter, self.base_N, self.files, self.adopted_LV)

@@ -17,7 +17,7 @@ HALF_BYTES = 2
 _KEPT_WIDTHS, _KEPT_INNER_WIDTHS, _KEPT_LOGITS = 10, 4, 3
 """Floats kept for each token: per layer, for its width and its inner layer's width; at the end, for each word."""
 _PIECE_WORDS = 4096
-"""The loss holds two floats for each token and each of so many words (peers.models.cross_entropy)."""
+"""The loss holds two floats for each token and each of so many words (peers.models.loss)."""
 _CARRIED = 3
 """Copies of the hidden states, and of their gradient, that a streamed passage holds beside the layers' inputs."""
 MUON_STACK_ELEMENTS = 2**21

@@ -1,23 +1,31 @@
-"""Gives models of `transformers` an attention that needs no mask of L x L values.
+"""Gives models of `transformers` a causal attention inside packed documents that needs no mask of L x L values.
 
 `transformers` asks one function for a mask, and hands the answer to another in every layer. Our answer only says where
 documents begin. With padding or a cache, both functions are those of `sdpa`. The models get text, never images.
 
-Shapes: B sequences of L tokens; H heads of queries and K of keys and values, each of E values.
+    varlen      one call of FlashAttention for all documents, where a trial shows that the device computes it rightly
+    by spans    everywhere else: torch's `scaled_dot_product_attention`, document by document
+
+Shapes: B sequences of L tokens, T = B x L; H heads of queries and K of keys and values, each of E values.
 """
 
-from collections.abc import Callable
+import warnings
+from collections.abc import Callable, Iterator
+from functools import cache
+from itertools import pairwise
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch._subclasses.fake_tensor import is_fake
 from torch.nn import functional
+from torch.nn.attention.varlen import varlen_attn
 from transformers.integrations.sdpa_attention import sdpa_attention_forward
 from transformers.masking_utils import AttentionMaskInterface, sdpa_mask
 from transformers.modeling_utils import AttentionInterface
 
-from peers.models.attention_kernels import attend
-from peers.models.torch_modes import product_dtype
+from peers.machine.device import is_out_of_memory
+from peers.models.torch_modes import autograd_in_operator, outside_of_modes, product_dtype
 
 MASKLESS = frozenset(
     {"llama", "mistral", "mixtral", "qwen2", "qwen3", "qwen3_moe", "olmo2", "olmo3", "olmoe", "apertus", "smollm3"}
@@ -27,6 +35,14 @@ MASKLESS = frozenset(
 _NEED_THE_MASK = ("attention_dropout", "attn_pdrop", "num_kv_shared_layers")
 """Settings that rule a model out. Gemma 4 slices the mask for its layers with shared keys."""
 _NAME = "tapestry"
+SPAN = 256
+"""The most queries under one mask. Shorter documents share a call, so that many of them do not make a step slow."""
+_TRIED_BORDERS = [0, 1, 8, 45, 320, 384]
+"""Documents of the trial: one token, short ones, and one that is longer than a kernel's tile."""
+_TRIED_WINDOW = 4
+"""So short that one key more or less shows."""
+_TOLERANCE = 0.03
+"""Share of a tensor's norm; bf16 alone causes about a tenth of it."""
 
 
 class _Documents(NamedTuple):
@@ -81,3 +97,176 @@ def _padded(heads: Tensor, size: int) -> Tensor:
 
 AttentionMaskInterface.register(_NAME, _mask)
 AttentionInterface.register(_NAME, _attention)
+
+
+def attend(
+    query_BLHE: Tensor, key_BLKE: Tensor, value_BLKE: Tensor, begins_BL: Tensor | None, window: int, scale: float
+) -> Tensor:
+    """The attention's output [B, L, H, E].
+
+    Args:
+        begins_BL: on the CPU, true for the first token of every sequence and document. None: a sequence is a document.
+        window: how many tokens a query sees, with its own; 0 for all.
+    """
+    if torch.compiler.is_compiling():
+        return _opaque_attend(query_BLHE, key_BLKE, value_BLKE, begins_BL, window, scale)
+    return _attend(query_BLHE, key_BLKE, value_BLKE, begins_BL, window, scale)
+
+
+def _attend(
+    query_BLHE: Tensor, key_BLKE: Tensor, value_BLKE: Tensor, begins_BL: Tensor | None, window: int, scale: float
+) -> Tensor:
+    rows, length, heads, size = query_BLHE.shape
+    tokens = rows * length
+    if begins_BL is None or is_fake(begins_BL):
+        borders = list(range(0, tokens + 1, length))
+    else:
+        borders = [*begins_BL.flatten().nonzero().flatten().tolist(), tokens]
+    if has_varlen(query_BLHE.device, query_BLHE.dtype, heads, key_BLKE.shape[2], size):
+        kernel = _varlen
+    elif len(borders) == rows + 1 and not window:
+        return _sdpa(query_BLHE, key_BLKE, value_BLKE, None, scale).contiguous()
+    else:
+        kernel = _by_spans
+    query_THE, key_TKE, value_TKE = (each.flatten(0, 1) for each in (query_BLHE, key_BLKE, value_BLKE))
+    return kernel(query_THE, key_TKE, value_TKE, borders, window, scale).unflatten(0, (rows, length)).contiguous()
+
+
+def _varlen(
+    query_THE: Tensor, key_TKE: Tensor, value_TKE: Tensor, borders: list[int], window: int, scale: float
+) -> Any:
+    on_device = torch.tensor(borders, dtype=torch.int32).to(query_THE.device, non_blocking=True)
+    longest = max(end - begin for begin, end in pairwise(borders))
+    tensors = query_THE.contiguous(), key_TKE.contiguous(), value_TKE.contiguous()
+    places = on_device, on_device, longest, longest
+    return varlen_attn(*tensors, *places, scale=scale, window_size=(window - 1, 0), enable_gqa=True)  # -1: no limit
+
+
+def _by_spans(
+    query_THE: Tensor, key_TKE: Tensor, value_TKE: Tensor, borders: list[int], window: int, scale: float
+) -> Tensor:
+    spans = list(_spans(borders))
+    lengths = [span[-1] - span[0] for span in spans]
+    # One split, since the gradient of every single slice would be as large as the whole.
+    pieces = zip(spans, *(each[None].split(lengths, 1) for each in (query_THE, key_TKE, value_TKE)), strict=True)
+    outputs: list[Tensor] = []
+    for span, query, key, value in pieces:
+        if len(span) == 2 and not 0 < window < query.shape[1]:
+            outputs.append(_sdpa(query, key, value, None, scale))
+            continue
+        first_n = _first_keys(span, window).to(query.device, non_blocking=True)
+        places_n = torch.arange(len(first_n), device=query.device)
+        for begin in range(0, len(first_n), SPAN):
+            queries, keys = slice(begin, begin + SPAN), slice(max(0, begin - window), begin + SPAN)
+            sees = (first_n[queries, None] <= places_n[keys]) & (places_n[keys] <= places_n[queries, None])
+            outputs.append(_sdpa(query[:, queries], key[:, keys], value[:, keys], sees, scale))
+    return torch.cat(outputs, 1)[0]
+
+
+def _spans(borders: list[int]) -> Iterator[list[int]]:
+    """The borders of one long document at a time, or of short ones with at most `SPAN` tokens together."""
+    span = borders[:2]
+    for border in borders[2:]:
+        if border - span[0] > SPAN:
+            yield span
+            span = span[-1:]
+        span.append(border)
+    yield span
+
+
+def _first_keys(borders: list[int], window: int) -> Tensor:
+    """For each token between these borders the first token that it sees, counted from the first border."""
+    first_n = torch.cat([torch.full([end - begin], begin - borders[0]) for begin, end in pairwise(borders)])
+    return first_n.maximum(torch.arange(len(first_n)) - window + 1) if window else first_n
+
+
+def _sdpa(query_BLHE: Tensor, key_BLKE: Tensor, value_BLKE: Tensor, sees: Tensor | None, scale: float) -> Tensor:
+    """Causal unless a mask [queries, keys] is given."""
+    groups = query_BLHE.shape[2] // key_BLKE.shape[2]
+    # Without FlashAttention, as on a T4, `enable_gqa` would leave a GPU only the kernel that holds all scores.
+    is_grouped = groups > 1 and query_BLHE.device.type == "cpu"
+    if groups > 1 and not is_grouped:
+        key_BLKE, value_BLKE = (
+            each[:, :, :, None].expand(-1, -1, -1, groups, -1).flatten(2, 3) for each in (key_BLKE, value_BLKE)
+        )
+    query, key, value = (each.transpose(1, 2) for each in (query_BLHE, key_BLKE, value_BLKE))
+    return functional.scaled_dot_product_attention(
+        query, key, value, sees, is_causal=sees is None, scale=scale, enable_gqa=is_grouped
+    ).transpose(1, 2)
+
+
+@cache
+def has_varlen(device: torch.device, dtype: torch.dtype, heads: int, key_heads: int, size: int) -> bool:
+    """Whether `varlen_attn` runs with such heads, and gives the outputs and gradients of attention by spans."""
+    if dtype not in (torch.bfloat16, torch.float16):
+        return False
+    try:
+        error = outside_of_modes(lambda: _error_of_varlen(device, dtype, heads, key_heads, size))
+    except (RuntimeError, ValueError, TypeError) as refusal:
+        if is_out_of_memory(refusal):
+            raise
+        return False
+    if not error <= _TOLERANCE:
+        warnings.warn(f"torch's varlen_attn is wrong on {device} by {error:.0%}, and is not used", stacklevel=1)
+    return error <= _TOLERANCE
+
+
+def _error_of_varlen(device: torch.device, dtype: torch.dtype, heads: int, key_heads: int, size: int) -> float:
+    random = torch.Generator().manual_seed(0)
+    *inputs, of_output = (
+        torch.randn(_TRIED_BORDERS[-1], count, size, generator=random).to(device, dtype)
+        for count in (heads, key_heads, key_heads, heads)
+    )
+
+    def outcome(kernel: Any, window: int, dtype: torch.dtype) -> list[Tensor]:
+        leaves = [each.to(dtype).detach().requires_grad_() for each in inputs]
+        output = kernel(*leaves, _TRIED_BORDERS, window, 0.7 * size**-0.5)  # not the default scale
+        return [output.detach(), *torch.autograd.grad(output, leaves, of_output.to(dtype))]
+
+    errors = [
+        (fast - plain).norm() / plain.norm()
+        for window in (0, _TRIED_WINDOW)
+        for fast, plain in zip(outcome(_varlen, window, dtype), outcome(_by_spans, window, torch.float32), strict=True)
+    ]
+    return float(torch.stack(errors).max())
+
+
+def _gradients(
+    query_BLHE: Tensor,
+    key_BLKE: Tensor,
+    value_BLKE: Tensor,
+    begins_BL: Tensor | None,
+    of_output_BLHE: Tensor,
+    window: int,
+    scale: float,
+) -> list[Tensor]:
+    """Computes the attention again: torch's kernels share no public form for what their backward passes need."""
+    with autograd_in_operator():
+        leaves = [each.detach().requires_grad_() for each in (query_BLHE, key_BLKE, value_BLKE)]
+        output_BLHE = _attend(leaves[0], leaves[1], leaves[2], begins_BL, window, scale)
+        return [each.contiguous() for each in torch.autograd.grad(output_BLHE, leaves, of_output_BLHE)]
+
+
+def _empty_output(query_BLHE: Tensor, *_: Any) -> Tensor:
+    return query_BLHE.new_empty(query_BLHE.shape)
+
+
+def _empty_gradients(*arguments: Any) -> list[Tensor]:
+    return [each.new_empty(each.shape) for each in arguments[:3]]
+
+
+def _keep(ctx: Any, inputs: tuple[Any, ...], output: Tensor) -> None:
+    *tensors, ctx.window, ctx.scale = inputs
+    ctx.save_for_backward(*tensors)
+
+
+def _backward(ctx: Any, of_output_BLHE: Tensor) -> tuple[Tensor | None, ...]:
+    return *_opaque_gradients(*ctx.saved_tensors, of_output_BLHE, ctx.window, ctx.scale), None, None, None
+
+
+# The compiler gets opaque operators with fixed shapes: documents differ from step to step.
+_opaque_gradients = torch.library.custom_op("tapestry::attend_backward", _gradients, mutates_args=())
+_opaque_gradients.register_fake(_empty_gradients)
+_opaque_attend = torch.library.custom_op("tapestry::attend", _attend, mutates_args=())
+_opaque_attend.register_fake(_empty_output)
+_opaque_attend.register_autograd(_backward, setup_context=_keep)

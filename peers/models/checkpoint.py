@@ -24,12 +24,12 @@ from transformers.pytorch_utils import Conv1D
 from peers.data.digests import files_digest
 from peers.data.tokenizer import TOKENIZER_NAME, tokenizer_digest_of, tokenizer_files
 from peers.data.tokens import read_tokenizer
-from peers.models.adapter import add_adapter, targets_in
+from peers.models.dry_run import logits_of
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, ORIGINAL_CARD_NAME, licence_in, read_files, require_size
-from peers.models.frozen import forget_after_use, load_frozen
-from peers.models.frozen_files import contents_in
 from peers.models.hub import CONFIG_NAME, INDEX_NAME, refuse_only_pickles
-from peers.models.lora import Lora
+from peers.models.lora.adapter import add_adapter, targets_in
+from peers.models.lora.frozen import forget_after_use, load_frozen
+from peers.models.lora.options import Lora
 from peers.models.model import (
     BYTE_VALUES,
     IN_MEMORY,
@@ -43,7 +43,7 @@ from peers.models.model import (
     state_of,
     vector_parameters,
 )
-from peers.models.trial import logits_of
+from peers.models.resolver import contents_in
 from peers.models.weights import buffers_of, generation_settings, load_each, outline_of
 from swarm.charter.manifest import Adapter, Dtype, Outer, Reduce
 from swarm.charter.rules import MAX_CONFIG_BYTES
@@ -72,7 +72,7 @@ class Checkpoint:
     licence: str
     dtype: Dtype
     logits_LV: torch.Tensor | None
-    """The checkpoint's own answer to the tokens of `peers.models.trial`, unless it stays frozen."""
+    """The checkpoint's own answer to the tokens of `peers.models.dry_run`, unless it stays frozen."""
     adapter: Adapter
     adapted: Any
     """The frozen model with its new adapter, as a peer loads it; None without an adapter."""

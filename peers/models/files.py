@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from peers.data.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, tokenizer_of
-from peers.models.frozen_files import MISSING, downloaded, fault_of, in_cache, places, require_frozen
 from peers.models.hub import CONFIG_NAME, has_weights, pinned, weight_names
 from peers.models.locate import resolve
+from peers.models.resolver import MISSING, downloaded, fault_of, in_cache, places, require_frozen
 from swarm.charter.manifest import Model
 from swarm.charter.rules import MAX_ORIGIN_CHARACTERS
-from swarm.corpora import desk, frozen, model_files
+from swarm.corpora import frozen, mailbox, model_files
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError
 from swarm.printable import printable
@@ -83,7 +83,7 @@ def await_files(node: "TrainerEnd", state: Path, model: Model) -> Path:
     Raises:
         NetworkError: the node ended first.
     """
-    _await(node, desk.has_model_files, state, "the model's files")
+    _await(node, mailbox.has_model_files, state, "the model's files")
     folder = state / model_files.FOLDER_NAME
     return folder if model.files_digest else folder / TOKENIZER_FOLDER
 
@@ -94,7 +94,7 @@ def await_frozen(node: "TrainerEnd", state: Path, model: Model) -> Path:
     Raises:
         NetworkError: the node ended first.
     """
-    _await(node, desk.has_frozen, state, "the frozen weights")
+    _await(node, mailbox.has_frozen, state, "the frozen weights")
     folder = frozen.folder_in(state, model.adapter)
     return _closed(folder.path, folder)
 

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from peers.models.frozen_layers import FrozenLinear
+from peers.models.lora.frozen_layers import FrozenLinear
 from peers.models.torch_modes import outside_of_modes, wide_product_dtype
 
 _TINY, _HUGE = 2.0**-20, 2.0**60

@@ -14,19 +14,19 @@ from typing import Any
 
 import numpy as np
 import torch
+from torch import Tensor, nn
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
+from transformers.integrations.moe import ExpertsInterface, grouped_mm_experts_forward
 from transformers.models.auto.configuration_auto import CONFIG_MAPPING
 from transformers.utils import logging as transformers_logging
 
 from peers.data.shards.encoding import BYTE_VALUES
 from peers.models.attention import attend_without_mask
-from peers.models.experts import cast_experts
 from peers.models.mapped import mapped_tensors
 from peers.models.outline import Outline, Take, weightless
-from peers.models.state0_file import new_state0
+from peers.models.torch_modes import product_dtype
 from swarm.chain.run import outer_rule
 from swarm.charter.manifest import Outer, Reduce
-from swarm.corpora.model_files import Files
 from swarm.errors import ModelError, UsageError
 from swarm.vector.digest import state_digest
 from swarm.vector.flatten import elements, named_parameters, places, scatter, schema, schema_digest, trained_parameters
@@ -43,6 +43,10 @@ Say = Callable[[str], None]
 Room = Callable[[int], Vector]
 """Gives room for a base of so many elements, such as `NewState0.room`."""
 IN_MEMORY: Room = partial(np.empty, dtype=np.float32)
+_EXPERTS_NAME = "tapestry"
+_MATRICES = ("gate_up_proj", "up_proj", "down_proj")
+_ROW_BYTES = 16
+"""`grouped_mm` takes only rows of a multiple of these."""
 
 
 def quiet(text: str) -> None:
@@ -152,13 +156,6 @@ def adopted_state(path: Path, outer: Outer, reduce: Reduce, room: Room = IN_MEMO
     return state_of(named, outer, reduce, room, say)
 
 
-def write_state0(path: Path, base_N: Vector, files: Files | None = None) -> None:
-    """Writes a base that is in memory as a state 0 file. Raises StateError; nothing half-written is left."""
-    with new_state0(path) as file:
-        file.room(base_N.size)[:] = base_N
-        file.finish(files or {})
-
-
 def load_vector(model: PreTrainedModel, vector_N: Readable) -> None:
     """Puts a flat base into a model. Raises ValueError if the base is another model's."""
     scatter(vector_N, vector_parameters(model))
@@ -216,3 +213,34 @@ def first_line(error: BaseException) -> str:
     """The beginning of a library's message, for a sentence of ours."""
     first, *more = str(error).splitlines() or [type(error).__name__]
     return f"{first} {more[0].strip()}" if more and first.endswith(":") else first
+
+
+def cast_experts(model: Any) -> None:
+    """Makes a model's experts, if it has any, compute in autocast's precision. Saved configs do not show it.
+
+    `transformers` multiplies all experts at once with `grouped_mm`, which autocast does not know.
+    """
+    config = model.config.get_text_config()
+    if config._experts_implementation == "grouped_mm":
+        model.set_experts_implementation({"" if config is model.config else "text_config": _EXPERTS_NAME})
+
+
+class _Cast:
+    """Experts whose matrices have another type."""
+
+    def __init__(self, experts: nn.Module, dtype: torch.dtype) -> None:
+        self._experts = experts
+        self._dtype = dtype
+
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(self._experts, name)
+        return found.to(self._dtype) if name in _MATRICES else found
+
+
+def _experts_forward(experts: Any, *arguments: Any, **named: Any) -> Tensor:
+    dtype = product_dtype(experts.down_proj)
+    fits = all(size * dtype.itemsize % _ROW_BYTES == 0 for size in experts.down_proj.shape[1:])
+    return grouped_mm_experts_forward(_Cast(experts, dtype) if fits else experts, *arguments, **named)  # pyright: ignore[reportArgumentType]
+
+
+ExpertsInterface.register(_EXPERTS_NAME, _experts_forward)

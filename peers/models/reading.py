@@ -1,8 +1,12 @@
-"""Defines how the built-in trainer reads text: as bytes, or in the tokens of the adopted checkpoint.
+"""Defines how a model reads text: as bytes, or in the tokens of the adopted checkpoint.
 
 The charter decides, by the tokenizer's digest. The peer's tokenizer folder must have exactly that digest.
+
+When a model of bytes leaves a run, it gets a tokenizer that `transformers` loads by itself (`peers.data.byte_tokens`).
+That adds no token to the model's vocabulary, so an adapter fits every later Shared Base.
 """
 
+import json
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,6 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from peers.data.batches import ByteSampler
+from peers.data.byte_tokens import CHAT_TEMPLATE, END, PAD, byte_tokenizer, byte_vocabulary
 from peers.data.shards.encoding import Encoding, InBytes, InWords
 from peers.data.text import Text
 from peers.data.tokenizer import tokenizer_digest_of
@@ -19,6 +24,8 @@ from peers.data.tokens import TokenSampler, Words, bits_per_byte_of_tokens, boun
 from peers.models.scoring import MAX_SCORED_BYTES, WINDOWS_AT_ONCE, bits_per_byte, pieces_of
 from swarm.charter.manifest import Model, Training
 from swarm.errors import ModelError
+
+Encode = Callable[[bytes], Sequence[int]]
 
 
 class Sampler(Protocol):
@@ -97,3 +104,42 @@ def read_as(charter_model: Model, config: Any, adopted: str, *, bos: bool = Fals
         raise ModelError(f"the tokenizer in {folder} is not the one this run began with ({wanted[:16]}...)")
     words = read_tokenizer(folder)
     return Reading(folder, words, boundary_of(config), words.bos if bos else None)
+
+
+def write_tokenizer(folder: Path, longest: int) -> None:
+    """Writes tokenizer.json and the files beside it. `longest` is the model's context length in tokens."""
+    from transformers import PreTrainedTokenizerFast
+
+    wrapped = PreTrainedTokenizerFast(
+        tokenizer_object=byte_tokenizer(),
+        eos_token=END,
+        pad_token=PAD,
+        clean_up_tokenization_spaces=False,
+        model_max_length=longest,
+        chat_template=CHAT_TEMPLATE,
+    )
+    wrapped.save_pretrained(folder)
+
+
+def reading_of(folder: Path, config: Any) -> Reading:
+    """The tokenizer and rules by which the model in a folder reads text. Raises ModelError."""
+    if _is_ours(folder):
+        return Reading(None, None, 0)
+    return Reading(folder, read_tokenizer(folder), boundary_of(config))
+
+
+def encoder(reading: Reading) -> Encode:
+    """A function from text to tokens. Where tokens are not bytes, it skips bytes that are not UTF-8."""
+    words = reading.words
+    if words is None:
+        return list
+    return lambda text: words.encode(text.decode("utf-8", "ignore"))
+
+
+def _is_ours(folder: Path) -> bool:
+    """Whether a folder's tokenizer is the one that `write_tokenizer` writes."""
+    try:
+        vocabulary = json.loads((folder / "tokenizer.json").read_bytes())["model"]["vocab"]
+    except (OSError, ValueError, KeyError, TypeError):
+        return False
+    return vocabulary == byte_vocabulary()

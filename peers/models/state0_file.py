@@ -8,16 +8,23 @@ import json
 import mmap
 import os
 import shutil
-from collections.abc import Generator
+import subprocess
+import sys
+from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import numpy as np
 
 from peers.machine.scratch import hidden_beside
+from peers.models.hub import has_weights
 from peers.terminal.figures import in_bytes
+from swarm.charter.manifest import Nesterov, Reduce
 from swarm.corpora.model_files import Files, as_tensors
-from swarm.errors import StateError
+from swarm.errors import StateError, TapestryError
+from swarm.node.lifecycle.heap import importing
+from swarm.node.lifecycle.paths import BROUGHT_NAME
+from swarm.storage.store import snapshot_rounds
 from swarm.vector.grid import Vector
 from swarm.vector.slots import write_all
 
@@ -84,3 +91,43 @@ def _told(path: Path) -> Generator[None]:
         yield
     except OSError as error:
         raise StateError(f"cannot write {path}: {error.strerror}") from None
+
+
+def write_state0(path: Path, base_N: Vector, files: Files | None = None) -> None:
+    """Writes a base that is in memory as a state 0 file. Raises StateError; nothing half-written is left."""
+    with new_state0(path) as file:
+        file.room(base_N.size)[:] = base_N
+        file.finish(files or {})
+
+
+def state0_from_weights(weights: Path | None, state: Path, say: Callable[[str], None]) -> None:
+    """Leaves state 0 in a state folder that has no state yet, if `weights` is a whole model folder.
+
+    So a new peer need not download it. A process of its own does the work, since the supervisor would keep torch's
+    memory for the whole run. The node checks the result against the charter (`swarm.node.lifecycle.credentials`), and
+    asks the swarm if anything is amiss.
+    """
+    if weights is None or not has_weights(weights) or snapshot_rounds(state):
+        return
+    say(f"taking the first weights from {weights}")
+    command = [sys.executable, "-P", "-m", __name__, str(weights), str(state / BROUGHT_NAME)]
+    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    if done.returncode:
+        cause = next(reversed(done.stderr.splitlines()), "their reader was killed")
+        say(f"these weights cannot be used ({cause}): the peer asks the swarm instead")
+
+
+def main(weights: Path, out: Path) -> None:
+    with importing():
+        from peers.models.checkpoint import adopt
+
+    try:
+        with new_state0(out) as file:
+            # The outer rule and the chunks only change digests, which are not used.
+            file.finish(adopt(weights, Nesterov(momentum=0.0), Reduce(), room=file.room).files)
+    except TapestryError as error:
+        sys.exit(str(error))
+
+
+if __name__ == "__main__":
+    main(*map(Path, sys.argv[1:]))

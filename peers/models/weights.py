@@ -26,7 +26,7 @@ from peers.models.hub import CONFIG_NAME, weight_names
 from peers.models.mapped import forget_pages, mapped_tensors
 from peers.models.model import Say, build, first_line, quiet
 from peers.models.outline import Outline, Take, weightless
-from peers.models.shards import save_weights
+from peers.models.shard_writer import save_weights
 from swarm.charter.manifest import Dtype, Model
 from swarm.errors import ModelError
 from swarm.vector.flatten import check_length, gather, named_parameters, places, put

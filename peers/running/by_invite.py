@@ -10,8 +10,8 @@ import typer
 from peers.data.shards.own import places_of
 from peers.machine.accelerator import Device
 from peers.machine.fit import Planned, check_fit
-from peers.models.brought import bring
 from peers.models.hub import cached
+from peers.models.state0_file import state0_from_weights
 from peers.running import consent, estimate, jurisdiction, public_name
 from peers.running.checks import read_passport
 from peers.running.options import Options
@@ -83,7 +83,7 @@ def enter(
     # Weights in the Hugging Face cache help only while peers still have the results that lead on from them.
     is_young = found.round <= Run(charter).kept_rounds
     if charter.model.origin and not charter.model.is_adapter and options.adopt is None and is_young:
-        bring(cached(charter.model.origin), options.folder, screen.say)
+        state0_from_weights(cached(charter.model.origin), options.folder, screen.say)
     return node
 
 

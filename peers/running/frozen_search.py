@@ -10,12 +10,12 @@ import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from peers.models import frozen_files, frozen_hub
+from peers.models import frozen_hub, resolver
 from peers.models.hub import HubId
 from swarm import events
 from swarm.charter.manifest import Model
 from swarm.clock import process_s
-from swarm.corpora import desk, frozen
+from swarm.corpora import frozen, mailbox
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError
 from swarm.node.lifecycle.config import NodeConfig
@@ -57,7 +57,7 @@ class Search:
 
     def _run(self) -> None:
         try:
-            while not desk.has_model_files(self._state / SCRATCH_NAME):  # the contents are among them
+            while not mailbox.has_model_files(self._state / SCRATCH_NAME):  # the contents are among them
                 if self._ended.wait(_LOOK_EVERY_S):
                     return
             folder = frozen.folder_in(self._state, self._model.adapter)
@@ -70,11 +70,11 @@ class Search:
             self._news.put(error)
 
     def _search(self, folder: CorpusFolder) -> None:
-        self._warn(frozen_files.check(folder, self._counter(f"in {folder.path} are checked")), "it is fetched again")
+        self._warn(resolver.check(folder, self._counter(f"in {folder.path} are checked")), "it is fetched again")
         if self._adopted is not None and (faults := self._take(self._adopted, folder)):
-            raise frozen_files.other_weights(faults[0], self._model)
-        if self._settings.needs_frozen and (cached := frozen_files.in_cache(self._model)):
-            faults = [fault for fault in self._take(cached, folder) if not fault.endswith(frozen_files.MISSING)]
+            raise resolver.other_weights(faults[0], self._model)
+        if self._settings.needs_frozen and (cached := resolver.in_cache(self._model)):
+            faults = [fault for fault in self._take(cached, folder) if not fault.endswith(resolver.MISSING)]
             self._warn(faults, "delete it from the Hugging Face cache. The peer looks elsewhere")
 
     def _take_turns(self, folder: CorpusFolder) -> None:
@@ -113,7 +113,7 @@ class Search:
             raise _EndedError
 
     def _take(self, source: Path, folder: CorpusFolder) -> list[str]:
-        return frozen_files.take(source, folder, self._counter(f"in {source} are checked"))
+        return resolver.take(source, folder, self._counter(f"in {source} are checked"))
 
     def _warn(self, faults: list[str], remedy: str) -> None:
         for fault in faults:
@@ -128,7 +128,7 @@ class Search:
 
         return tell
 
-    def _counter(self, doing: str) -> frozen_files.Count:
+    def _counter(self, doing: str) -> resolver.Count:
         tell, done_bytes = self._teller(doing), 0
 
         def count(size_bytes: int) -> None:

@@ -7,8 +7,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from peers.machine.fit import check_fit
-from peers.models.brought import bring
 from peers.models.hub import has_weights
+from peers.models.state0_file import state0_from_weights
 from peers.running import by_invite, configs, consent, pausing, public_name, state_folders, supervisor
 from peers.running.hours import parse_hours
 from peers.running.options import Options
@@ -87,7 +87,7 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
         if text is not None:
             node, training = text.add_to(node, training, screen)
         if training.adopted and has_weights(training.adopted) and _trains_all_weights(node, training.hidden):
-            bring(training.adopted, state, screen.say)
+            state0_from_weights(training.adopted, state, screen.say)
         ranks = training.devices
         if rules := _rules(charter):
             node, training = configs.placed(node, training, planned, rules)

@@ -7,7 +7,7 @@ import torch
 from peers.machine.accelerator import Device, Form, Precision
 from peers.machine.device import NoMemoryError, cause_of, is_out_of_memory, release_memory
 from peers.machine.needs import Holding
-from peers.models.frozen import place
+from peers.models.lora.frozen import place
 from peers.training.attempts import require
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.errors import DeviceError
@@ -24,7 +24,7 @@ class FrozenWeights:
     ) -> None:
         """
         Args:
-            model: from `peers.models.frozen.mapped`.
+            model: from `peers.models.lora.frozen.mapped`.
             is_auto: whether the form was predicted, and not typed. Only then may it change.
         """
         self.form: Form = holding.form

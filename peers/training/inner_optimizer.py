@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from peers.machine.accelerator import PREFERRED
 from peers.machine.device import DTYPES, Device, probe
-from peers.models.nf4 import import_bitsandbytes
+from peers.models.lora.nf4 import import_bitsandbytes
 from peers.training.lean.adamw import LeanAdamW
 from peers.training.lean.muon import LeanMuon
 from peers.training.lean.optimizer import LeanOptimizer

@@ -91,10 +91,10 @@ def train(config: TrainerConfig) -> None:
     from peers.data.shards.chat_files import has_conversations
     from peers.data.shards.mixture import Mixture
     from peers.machine import needs
-    from peers.models.adapter_folder import save_adapter
     from peers.models.chat_scoring import first_answers
     from peers.models.files import await_files, await_frozen
-    from peers.models.frozen import mapped
+    from peers.models.lora.adapter_folder import save_adapter
+    from peers.models.lora.frozen import mapped
     from peers.models.packing import PackedText, packed_among
     from peers.models.reading import read_as
     from peers.models.scoring import MAX_SCORED_BYTES

@@ -10,19 +10,17 @@ owners have mostly not reached those yet, so few shards are trained on twice.
 Shapes: S shards, P peers.
 """
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 
 import blake3
 import numpy as np
 from numpy.typing import NDArray
 
+from swarm.corpora.mailbox import ShardId, Trained
 from swarm.identity.peer_id import PeerId
 
 _MOST_AT_ONCE = 2**22
 """Hashes that are in memory at the same time."""
-
-ShardId = tuple[str, int]
-"""A corpus by its digest, and the shard's place in its contents."""
 
 
 def owned(run_id: str, epoch: int, shards: Sequence[ShardId], peers: Sequence[PeerId], me: PeerId) -> list[ShardId]:
@@ -66,3 +64,53 @@ def _mixed(values: NDArray[np.uint64]) -> NDArray[np.uint64]:
     values = (values ^ (values >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)  # wraps around, as it should
     values = (values ^ (values >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     return values ^ (values >> np.uint64(31))
+
+
+class ShardAssignment:
+    """Deals one peer its shares, epoch by epoch, while other peers come and go.
+
+    When a peer leaves in the middle of an epoch, its share falls to the others. It has trained on the first shards
+    already, but no record says on how many. So each other peer assumes that it was as far as itself. After a restart,
+    shards of peers that left before it count as not trained on.
+    """
+
+    def __init__(self, run_id: str, me: PeerId) -> None:
+        self._run_id = run_id
+        self._me = me
+        self._shards: Sequence[ShardId] = ()
+        self._peers: tuple[PeerId, ...] = ()
+        self._shares: dict[int, list[ShardId]] = {}
+        self._settled: tuple[int, set[ShardId]] = 0, set()
+        """An epoch, and the shards that count as trained on in it by peers that have left."""
+
+    def deal(self, shards: Sequence[ShardId], peers: Sequence[PeerId], trained: Trained) -> None:
+        """Takes note of all shards and of the peers that share them.
+
+        Args:
+            peers: the last roster.
+            trained: how far this peer is.
+        """
+        if self._settled[0] != trained.epoch:
+            self._settled = trained.epoch, set()
+        if (shards, tuple(peers)) == (self._shards, self._peers):
+            return
+        if shards == self._shards:
+            self._settle(set(self._peers) - set(peers) - {self._me}, trained)
+        self._shards, self._peers, self._shares = shards, tuple(peers), {}
+
+    def share(self, epoch: int) -> list[ShardId]:
+        """This peer's shards in an epoch, in the order in which to train on them."""
+        if epoch not in self._shares:
+            self._shares[epoch] = self._owned(epoch, self._me)
+        settled = self._settled[1] if epoch == self._settled[0] else ()
+        return [shard for shard in self._shares[epoch] if shard not in settled]
+
+    def _settle(self, gone: Set[PeerId], trained: Trained) -> None:
+        mine = self._owned(trained.epoch, self._me)
+        part = len({*mine} & {*trained.done}) / max(1, len(mine))
+        for peer in gone:
+            theirs = self._owned(trained.epoch, peer)
+            self._settled[1].update(theirs[: int(part * len(theirs))])
+
+    def _owned(self, epoch: int, peer: PeerId) -> list[ShardId]:
+        return owned(self._run_id, epoch, self._shards, self._peers, peer)

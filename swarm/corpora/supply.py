@@ -18,13 +18,12 @@ from typing import Literal
 from swarm import events
 from swarm.charter.manifest import Corpus
 from swarm.clock import monotonic_s
-from swarm.corpora import desk
-from swarm.corpora.dealing import Dealer
-from swarm.corpora.desk import Offered, Trained, Turn
+from swarm.corpora import mailbox
 from swarm.corpora.fetching import FileFetch, fetch_contents
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
-from swarm.corpora.shares import ShardId, owner
+from swarm.corpora.mailbox import Offered, ShardId, Trained, Turn
+from swarm.corpora.shares import ShardAssignment, owner
 from swarm.errors import DataError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.calls import Caller
@@ -46,7 +45,7 @@ _EPOCHS_AHEAD = 64
 
 
 @dataclass(frozen=True)
-class Around:
+class NodeView:
     """Calls to the node for its current view."""
 
     corpora: Callable[[], Sequence[Corpus]]
@@ -68,7 +67,7 @@ class Supply:
         run_id: str,
         caller: Caller,
         giver: Giver,
-        around: Around,
+        around: NodeView,
         folder: Path,
         scratch: Path,
         limit_bytes: int,
@@ -103,7 +102,7 @@ class Supply:
         """Shards that no donor had when asked. Other shards come first."""
         self._again_s: dict[str, float] = {}
         """When to ask again for a corpus that no donor gave."""
-        self._dealer = Dealer(run_id, caller.peer_id)
+        self._dealer = ShardAssignment(run_id, caller.peer_id)
         self._since_s = monotonic_s()
         """When a shard last came, or none was missing."""
         self._said = ""
@@ -138,7 +137,7 @@ class Supply:
         if not any(begun):
             self._wait_for(f"corpus {corpora[0].name}")
             return _TRY_AGAIN_S
-        trained = desk.trained(self._scratch)
+        trained = mailbox.trained(self._scratch)
         scored = await self._keep_scored(trained)
         at_once = self._at_once(spared=len(scored))
         coming = await asyncio.to_thread(self._coming, trained, 2 * at_once)
@@ -198,7 +197,7 @@ class Supply:
 
     def _offer(self, now: Offered) -> None:
         if now != self._offered:
-            desk.offer(self._scratch, now)
+            mailbox.offer(self._scratch, now)
             self._offered = now
 
     def _has(self, shard: ShardId) -> bool:

@@ -141,11 +141,14 @@ class Swarm:
             UsageError: the run has adopted no model folder.
             NetworkError: the node process has ended.
         """
-        from swarm.corpora import desk, model_files  # numpy
+        from swarm.corpora import (
+            mailbox,  # numpy
+            model_files,  # numpy
+        )
 
         if not self.charter.model.files_digest:
             raise UsageError("this run has adopted no model folder, so it has no such files: bring your own")
-        self.wait_until(partial(desk.has_model_files, self.state / SCRATCH_NAME))
+        self.wait_until(partial(mailbox.has_model_files, self.state / SCRATCH_NAME))
         return self.state / model_files.FOLDER_NAME
 
     def wait_until(self, is_here: Callable[[], bool]) -> None:

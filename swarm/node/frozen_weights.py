@@ -7,7 +7,7 @@ from pathlib import Path
 
 from swarm import events
 from swarm.clock import monotonic_s
-from swarm.corpora import desk, frozen
+from swarm.corpora import frozen, mailbox
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.supply import PATIENCE_S
 from swarm.identity.peer_id import PeerId
@@ -24,7 +24,7 @@ _NOBODY = "start a peer that has them, or give `--adopt FOLDER` to this peer or 
 
 def begin(state: Path) -> None:
     """Takes back what was said of the weights before this start. Raises StateError."""
-    desk.offer_frozen(state / SCRATCH_NAME, are_whole=False)
+    mailbox.offer_frozen(state / SCRATCH_NAME, are_whole=False)
     _end_turn(state)
 
 
@@ -56,7 +56,7 @@ async def keep(
         await asyncio.sleep(_ASK_AGAIN_S)
         await _own_turn(state)
     sink(events.Note(text="the frozen weights are here, checked against the charter", holds_up="files"))
-    desk.offer_frozen(state / SCRATCH_NAME, are_whole=True)
+    mailbox.offer_frozen(state / SCRATCH_NAME, are_whole=True)
 
 
 async def _own_turn(state: Path) -> None:

@@ -16,8 +16,8 @@ from swarm import events
 from swarm.chain.electorate import few_of
 from swarm.charter.manifest import Charter, Corpus
 from swarm.clock import monotonic_s
-from swarm.corpora import desk, model_files
-from swarm.corpora.supply import PATIENCE_S, Around, Supply
+from swarm.corpora import mailbox, model_files
+from swarm.corpora.supply import PATIENCE_S, NodeView, Supply
 from swarm.errors import UnlabelledDataError
 from swarm.identity.peer_id import PeerId
 from swarm.net.tasks import all_of, first_of
@@ -59,7 +59,7 @@ def labelled(config: NodeConfig, charter: Charter) -> NodeConfig:
     replace_file(path, [_policy(corpora, charter).encode()])
     rules = read_policy(path)
     keep_policy(Path(config.state), rules)
-    desk.mix(Path(config.state) / SCRATCH_NAME, corpora)
+    mailbox.mix(Path(config.state) / SCRATCH_NAME, corpora)
     return msgspec.structs.replace(
         config,
         policy=rules.digest,
@@ -91,7 +91,7 @@ def _policy(corpora: Sequence[Corpus], charter: Charter) -> str:
 def begin(config: NodeConfig, charter: Charter) -> None:
     """Takes back an earlier node's word on the model's files, before the trainer starts. Raises StateError."""
     if model_files.digest_of(charter):
-        desk.offer_model_files(Path(config.state) / SCRATCH_NAME, are_whole=False)
+        mailbox.offer_model_files(Path(config.state) / SCRATCH_NAME, are_whole=False)
     if charter.model.is_adapter:
         frozen_weights.begin(Path(config.state))
 
@@ -129,11 +129,11 @@ def works(
 async def _until_more_text(config: NodeConfig, engine: Engine) -> None:
     """Returns when a record has added a corpus, or changed the shares. The supplies see to withdrawn corpora."""
     known, state = {used.digest for used in config.data}, Path(config.state)
-    mixed = desk.mixture(state / SCRATCH_NAME)
+    mixed = mailbox.mixture(state / SCRATCH_NAME)
     while True:
         await asyncio.sleep(_LOOK_EVERY_S)
         corpora = engine.head.rules.charter.data.corpora
-        shares = {desk.folder_of(state / SCRATCH_NAME, each.digest): each.share for each in corpora if each.share}
+        shares = {mailbox.folder_of(state / SCRATCH_NAME, each.digest): each.share for each in corpora if each.share}
         is_settled = corpora == engine.run_now.charter.data.corpora  # no later amendment waits for its record
         if is_settled and ({each.digest for each in corpora} - known or not shares.items() <= mixed.items()):
             return
@@ -168,15 +168,15 @@ def _supplies(
     named = ", ".join(f"{corpus.name}, {corpus.bytes / 1e6:,.1f} MB" for corpus in corpora())
     text = f"this peer trains on text that the run provides ({named}): it waits for the first shard"
     sink(events.Note(text=text))
-    around = Around(
+    around = NodeView(
         corpora=corpora,
         roster=lambda: roster(engine.head.round),
         donors=partial(_donors, engine, seeds),
         downloading=downloading,
     )
     scratch = state / SCRATCH_NAME
-    digest_at = {desk.folder_of(scratch, digest): digest for digest in digests}
-    folders = desk.mixture(scratch)
+    digest_at = {mailbox.folder_of(scratch, digest): digest for digest in digests}
+    folders = mailbox.mixture(scratch)
     # By the founding charter, so that the held-out loss of all rounds is of one text.
     main = max(engine.run_info.charter.data.corpora, key=lambda corpus: corpus.share, default=None)
     return [
@@ -221,7 +221,7 @@ async def _keep_model_files(
             folder = await model_files.fetch(engine.caller, donors(), charter, Path(config.state), refusals.__setitem__)
         if folder is not None:
             engine.giver.offer(folder)
-            desk.offer_model_files(Path(config.state) / SCRATCH_NAME, are_whole=True)
+            mailbox.offer_model_files(Path(config.state) / SCRATCH_NAME, are_whole=True)
             break
         if monotonic_s() >= warn_s:
             warn_s, why = math.inf, next(iter(refusals.values()), "no peer has it")

@@ -24,14 +24,14 @@ from benchmarks.harness import fingerprint
 from peers.data.chat import ChatTemplate, Tally, conversations
 from peers.data.masks import count_targets, masked, sequence_of
 from peers.founding.recipe import rate_of
-from peers.models.adapter import add_adapter, targets_in
-from peers.models.adapter_folder import hollow
 from peers.models.checkpoint import adopt
-from peers.models.frozen import load_frozen
 from peers.models.locate import resolve
-from peers.models.lora import Lora
+from peers.models.lora.adapter import add_adapter, targets_in
+from peers.models.lora.adapter_folder import hollow
+from peers.models.lora.frozen import load_frozen
+from peers.models.lora.merge import save_merged
+from peers.models.lora.options import Lora
 from peers.models.loss import loss_of_one
-from peers.models.merge import save_merged
 from peers.models.model import vector_parameters
 from swarm.charter.manifest import Adapter, Model, Nesterov, Reduce
 from swarm.vector.flatten import elements, gather, schema, schema_digest

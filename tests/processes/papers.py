@@ -75,7 +75,8 @@ class Papers:
         chunk_elements: int = 4096,
         admission: Literal["member", "mixed"] = "member",
     ) -> None:
-        from peers.models.model import initial_state, write_state0
+        from peers.models.model import initial_state
+        from peers.models.state0_file import write_state0
 
         folder.mkdir(parents=True, exist_ok=True)
         self.folder = folder

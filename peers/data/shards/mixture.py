@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 
 from peers.data.shards.provided import NO_TEXT, NoShardError, ProvidedText
 from swarm.charter.manifest import Training
-from swarm.corpora import desk
+from swarm.corpora import mailbox
 from swarm.node.training.link import TrainerEnd
 
 T = TypeVar("T")
@@ -36,7 +36,7 @@ class Mixture:
         return [sentence for text in self._shares for sentence in text.sentences]
 
     def _offered_shares(self) -> dict[ProvidedText, float]:
-        return {self._text_in(folder): share for folder, share in desk.mixture(self._scratch).items()}
+        return {self._text_in(folder): share for folder, share in mailbox.mixture(self._scratch).items()}
 
     def await_first(self, end: TrainerEnd) -> Path:
         """Waits for a shard of every corpus, and returns the folder of one. Raises NetworkError or DataError."""

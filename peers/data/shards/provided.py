@@ -18,8 +18,8 @@ from peers.data.shards.place import Place
 from peers.data.shards.sampler import PackedSampler, TooShortError
 from peers.data.shards.text import shard_path
 from swarm.charter.manifest import Training
-from swarm.corpora import desk
-from swarm.corpora.desk import Trained, Turn
+from swarm.corpora import mailbox
+from swarm.corpora.mailbox import Trained, Turn
 from swarm.errors import DataError, NetworkError, StateError
 from swarm.node.training.link import TrainerEnd
 
@@ -45,7 +45,7 @@ class ProvidedText:
         self._scratch = scratch
         self._training = training
         self._seed = seed
-        self._trained = desk.trained(scratch)
+        self._trained = mailbox.trained(scratch)
         self._place: Place | None = None
         self._sampler: PackedSampler | None = None
 
@@ -55,7 +55,7 @@ class ProvidedText:
         Raises:
             NetworkError: the node ended before there was any text.
         """
-        while not (offered := desk.offered(self._scratch)).turns:
+        while not (offered := mailbox.offered(self._scratch)).turns:
             if offered.is_withdrawn:
                 return None
             if end.has_word(_LOOK_EVERY_S):
@@ -88,7 +88,7 @@ class ProvidedText:
             except TooShortError as error:
                 cause = f": {error}"
             except DataError:
-                if set(turns) <= set(desk.offered(self._scratch).turns):
+                if set(turns) <= set(mailbox.offered(self._scratch).turns):
                     raise
                 turns = ()  # the run has withdrawn them
                 continue
@@ -105,7 +105,7 @@ class ProvidedText:
 
     def shared_held_out(self) -> NDArray[np.int64]:
         """[H, L+1] tokens that all peers score; H is 0 if the node offers none. Raises DataError."""
-        path = desk.offered(self._scratch).held_out
+        path = mailbox.offered(self._scratch).held_out
         return self._held_out_of([shard_path(Path(path))] if path else [])
 
     def _held_out_of(self, paths: Sequence[Path]) -> NDArray[np.int64]:
@@ -127,7 +127,7 @@ class ProvidedText:
 
     def _coming(self) -> Sequence[Turn]:
         """The next shards to draw from together. All are of one epoch."""
-        offered, trained = desk.offered(self._scratch), self._trained
+        offered, trained = mailbox.offered(self._scratch), self._trained
         done = {(trained.epoch, shard) for shard in trained.done}
         new = [turn for turn in offered.turns if turn.epoch >= trained.epoch and (turn.epoch, turn.shard) not in done]
         return [turn for turn in new if turn.epoch == new[0].epoch][: offered.at_once]
@@ -158,4 +158,4 @@ class ProvidedText:
     def _tell(self, trained: Trained) -> None:
         self._trained = trained
         with suppress(StateError):  # if the disk is full, a restart repeats some text
-            desk.note(self._scratch, trained)
+            mailbox.note(self._scratch, trained)

@@ -9,8 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from peers.models.byte_tokenizer import encoder, reading_of
-from peers.models.reading import Reading
+from peers.models.reading import Reading, encoder, reading_of
 from peers.models.scoring import MAX_SCORED_BYTES
 from peers.privacy.extraction import causal_score, measure
 from peers.tools.build.jobs import Scoring

@@ -21,8 +21,7 @@ from transformers.trainer import SCALER_NAME
 from peers.data.chat import Cause, ChatTemplate, Tally
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, gather
-from peers.models.byte_tokenizer import encoder
-from peers.models.reading import Reading
+from peers.models.reading import Reading, encoder
 from peers.tools.build import checkpoints
 from peers.tools.build.examples import Order, instructions, preferences
 from peers.tools.build.jobs import CHECKPOINTS_FOLDER, KNOWN_TO_TRAINER, Doing, FromWorker, Step, TrainStage

@@ -12,7 +12,7 @@ import numpy as np
 
 from peers.data.batches import as_one
 from peers.data.text import Text
-from peers.models.byte_tokenizer import Encode
+from peers.models.reading import Encode
 from peers.privacy.extraction import Canary
 from swarm.errors import DataError
 

@@ -20,8 +20,8 @@ import msgspec
 
 from peers.data.digests import is_whole, weights_digest
 from peers.data.formats.rows import as_text
-from peers.models.byte_tokenizer import reading_of
 from peers.models.files import put_licences
+from peers.models.reading import reading_of
 from peers.tools.build.evaluate import evaluate
 from peers.tools.build.jobs import (
     ADAPTER_FOLDER,

@@ -21,9 +21,9 @@ from peers.data.masks import ids_of, is_target, masked
 from peers.data.shards.chat_files import has_conversations, rows_of
 from peers.data.tokens import Words
 from peers.models.chat_scoring import answer_bytes
-from peers.models.cross_entropy import IGNORED
+from peers.models.loss import IGNORED
 from peers.models.reading import Reading
-from peers.tools.export.eval_text import TextFile
+from peers.tools.export.eval_inputs import TextFile
 from swarm.errors import DataError, ModelError
 
 _CHARACTERS_PER_TOKEN = 64

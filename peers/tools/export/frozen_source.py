@@ -5,7 +5,7 @@ import math
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from peers.models import frozen_files, frozen_hub
+from peers.models import frozen_hub, resolver
 from swarm.charter.manifest import Model
 from swarm.corpora import frozen
 from swarm.corpora.folder import CorpusFolder
@@ -29,7 +29,7 @@ def provide(
         StateError: the disk refuses, or is too small.
     """
     listed = frozen.folder_in(state, model.adapter)
-    places = [CorpusFolder(path, listed.encoded, listed.contents) for path in frozen_files.places(state, model)]
+    places = [CorpusFolder(path, listed.encoded, listed.contents) for path in resolver.places(state, model)]
     if not all(map(frozen.lacking, places)):
         return
     folder, lock = places[-1], places[-1].path.with_suffix(".lock")
@@ -39,9 +39,9 @@ def provide(
     with held:
         say("looking for the frozen weights")
         fcntl.flock(held, fcntl.LOCK_EX)  # another command may be downloading them
-        frozen_files.check(folder, lambda _: None)
+        resolver.check(folder, lambda _: None)
         for path in (*(place.path for place in places[:-1]), *(other / frozen.FOLDER_NAME for other in others)):
-            frozen_files.take(path, folder, lambda _: None)
+            resolver.take(path, folder, lambda _: None)
         _download(folder, model, from_peers, say)
 
 

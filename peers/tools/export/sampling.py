@@ -12,7 +12,7 @@ from peers.data.byte_tokens import CHAT_TEMPLATE
 from peers.data.chat import ChatTemplate
 from peers.data.chat.source import read_source
 from peers.data.tokenizer import TOKENIZER_NAME
-from peers.tools.export.opened import Opened
+from peers.tools.export.loading import LoadedModel
 from swarm.errors import ModelError, UsageError
 
 
@@ -39,7 +39,7 @@ class Sample:
     tokens: list[int]
 
 
-def write_text(opened: Opened, prompt: str, sampling: Sampling) -> Sample:
+def write_text(opened: LoadedModel, prompt: str, sampling: Sampling) -> Sample:
     """Continues or answers a prompt.
 
     Raises:
@@ -88,7 +88,7 @@ def write_text(opened: Opened, prompt: str, sampling: Sampling) -> Sample:
     return Sample(text=text, chat=chat, greedy=not settings["do_sample"], prompt_tokens=ids, tokens=tokens)
 
 
-def tokenizer_of(opened: Opened) -> Any:
+def tokenizer_of(opened: LoadedModel) -> Any:
     """The model's tokenizer, as transformers has it. Raises ModelError."""
     try:
         return AutoTokenizer.from_pretrained(opened.tokenizer, config=opened.model.config, trust_remote_code=False)

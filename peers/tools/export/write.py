@@ -3,25 +3,29 @@
 import errno
 import os
 import re
+import shlex
 import shutil
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
+from peers.machine.scratch import hidden_beside
 from peers.models.card import CHARTER_COPY, model_card
 from peers.models.files import CARD_NAME, put_licences
 from peers.terminal.figures import in_bytes
-from peers.tools.lineage.base import Verified, put_byte_tokenizer, write_loadable
-from peers.tools.lineage.weights import write_model
+from peers.tools.lineage.base import Verified, put_byte_tokenizer, verify_base, write_loadable
+from peers.tools.lineage.weights import holds_base, write_model
 from swarm.chain.run import Run
 from swarm.charter.manifest import Dtype
-from swarm.errors import ModelError, StateError
+from swarm.errors import ModelError, StateError, TapestryError
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.storage.disk import sync_folder
+from swarm.storage.shared_base import set_aside
 
 _NO_ROOM = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)))
 _NAME_CHARACTERS = 48
+FINAL = "final-model"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -104,3 +108,28 @@ def _as_gguf(verified: Verified, model: Path, folder: Path) -> Path:
     shutil.copyfile(model / CARD_NAME, folder / CARD_NAME)
     put_licences(model, folder)
     return folder
+
+
+def export_final(state: Path, say: Callable[[str], None]) -> Path:
+    """Verifies the newest base of a state folder, and writes it as `tapestry export` does. Returns the folder.
+
+    An adapter is written alone, as with `--format peft`.
+
+    Raises:
+        StateError: it cannot be written; the message has the line that tries again.
+    """
+    wanted = Export(out=state / FINAL, form="hf", dtype="original")
+    try:
+        with wanted.disk_errors(), hidden_beside(wanted.out, "tapestry export") as scratch:
+            say("verifying the run's records and the model, from the charter on")
+            verified = verify_base(state, None)
+            if verified.run.charter.model.is_adapter:  # a node may lack the frozen weights, or the room for a merge
+                wanted = replace(wanted, form="peft")
+            if not (wanted.out.exists() and holds_base(wanted.out, verified.run, verified.base_N, state)):
+                wanted.check(verified.run)
+                set_aside(wanted.out)
+                wanted.write(verified, scratch, say)
+    except TapestryError as error:
+        line = f"tapestry export {shlex.quote(str(state))} --out DIR"
+        raise StateError(f"the run has ended, and `{line}` must write its model: {error}") from None
+    return wanted.out

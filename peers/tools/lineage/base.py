@@ -126,7 +126,7 @@ def write_loadable(
     """As `write_model`, but an adapter is merged into its frozen weights, and bytes get a tokenizer too."""
     model, state = verified.run.charter.model, verified.state
     if model.is_adapter:
-        from peers.models.merge import save_merged
+        from peers.models.lora.merge import save_merged
 
         say("checking the frozen weights")
         save_merged(model, verified.base_N, frozen_of(state, model), files_of(state, model), folder, dtype, say)
@@ -137,7 +137,7 @@ def write_loadable(
 
 def put_byte_tokenizer(run: Run, folder: Path) -> None:
     """Gives a model folder a tokenizer if the run's tokens are bytes."""
-    from peers.models.byte_tokenizer import write_tokenizer
+    from peers.models.reading import write_tokenizer
 
     model = run.charter.model
     if model.config_json and not model.tokenizer_digest:

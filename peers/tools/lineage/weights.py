@@ -35,10 +35,10 @@ def holds_base(folder: Path, run: Run, base_N: Readable, state: Path) -> bool:
     if not model.is_adapter:
         return is_base(folder, base_N)
     if frozen_relation(folder, run) == "merge":
-        from peers.models.merge import is_merge_of
+        from peers.models.lora.merge import is_merge_of
 
         return is_merge_of(folder, model, base_N, frozen_of(state, model))
-    from peers.models.adapter_folder import is_adapter_of
+    from peers.models.lora.adapter_folder import is_adapter_of
 
     return is_adapter_of(folder, model, base_N)
 
@@ -123,7 +123,7 @@ def write_model(
     files = files_of(state, model)
     folder.mkdir()
     if model.is_adapter:
-        from peers.models.adapter_folder import save_adapter
+        from peers.models.lora.adapter_folder import save_adapter
 
         save_adapter(model, base_N, files, folder)
         return

@@ -20,7 +20,7 @@ from transformers import PreTrainedTokenizerFast
 
 from benchmarks.device.measure import BOUNDARY, documents
 from peers.machine.accelerator import cpu
-from peers.models.frozen import mapped
+from peers.models.lora.frozen import mapped
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.step import InnerStep, StepOptions, model_for
 from tests.lab.adapter_memory.cases import RANK, Case

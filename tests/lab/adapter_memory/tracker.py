@@ -7,8 +7,8 @@ import torch
 from torch._subclasses.fake_tensor import FakeTensorMode
 
 from peers.machine.accelerator import Device
-from peers.models import frozen
-from peers.models.adapter import add_adapter
+from peers.models.lora import frozen
+from peers.models.lora.adapter import add_adapter
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.step import InnerStep, StepOptions, model_for
 from tests.lab.adapter_memory.cases import Case

@@ -14,7 +14,7 @@ from benchmarks.harness import fingerprint, say, to_json
 from peers.founding.recipe import rate_of
 from peers.founding.usual_recipe import usual_decay, usual_recipe
 from peers.models.locate import resolve
-from peers.models.lora import Lora
+from peers.models.lora.options import Lora
 from swarm.charter.manifest import Adapter, Model, Nesterov, Training
 from tests.lab.consortium.conversations import Pair, fetch_conversations
 from tests.lab.factors.training import Example, Plan, adapted_model, score, train

@@ -14,8 +14,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from peers.models.adapter import add_adapter, targets_in
-from peers.models.lora import Lora
+from peers.models.lora.adapter import add_adapter, targets_in
+from peers.models.lora.options import Lora
 from peers.models.weights import load_model
 from peers.training.learning_rate import share_at
 from swarm.charter.manifest import Adapter, Nesterov, RateDecay, Training

@@ -170,7 +170,7 @@ def rungs(found: Device) -> dict[str, Any]:
 def adapter(found: Device) -> dict[str, Any]:
     """An adapter's step on frozen weights in bf16 and in NF4: its loss, and its peak beside the prediction."""
     from benchmarks.device.stepping import BOUNDARY, documents, reset_peak
-    from peers.models.frozen import mapped
+    from peers.models.lora.frozen import mapped
     from peers.training.frozen_weights import FrozenWeights
     from peers.training.step import InnerStep, StepOptions
     from tests.lab.adapter_memory.cases import SMALL, Case

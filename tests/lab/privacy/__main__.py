@@ -20,7 +20,7 @@ from huggingface_hub import snapshot_download
 
 from benchmarks.harness import commit, fingerprint
 from peers.data.gather import DataFile
-from peers.models.frozen import adapted
+from peers.models.lora.frozen import adapted
 from peers.models.model import vector_parameters
 from peers.privacy.reading import RecordReader
 from peers.privacy.records import Records

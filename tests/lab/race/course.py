@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from benchmarks.home.charters import of_found
 from benchmarks.wan.topology import Host, Topology
 from peers.founding.recipe import step_seconds
-from peers.models.model import initial_state, write_state0
+from peers.models.model import initial_state
+from peers.models.state0_file import write_state0
 from swarm.charter import files, passport, signing
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import CHUNKS_A_FRAGMENT

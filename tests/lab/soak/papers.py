@@ -7,7 +7,8 @@ from pathlib import Path
 from peers.data.choice import choose
 from peers.data.gather import DataFile
 from peers.data.handover import Given
-from peers.models.model import initial_state, write_state0
+from peers.models.model import initial_state
+from peers.models.state0_file import write_state0
 from swarm.charter import files, manifest
 from swarm.charter import passport as passports
 from swarm.charter.documents import write_document

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.corpora import desk, frozen, giving
+from swarm.corpora import frozen, giving, mailbox
 from swarm.corpora.contents import PIECE_BYTES
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, StateError
@@ -53,7 +53,7 @@ class Download:
         )
         await frozen_weights.keep(config, cast(Engine, engine), lambda: donors, asyncio.Lock(), self.notes.append)
         supervisor.cancel()
-        assert files_in(self.folder.path) == files_in(self.weights) and desk.has_frozen(self.state / "trainer")
+        assert files_in(self.folder.path) == files_in(self.weights) and mailbox.has_frozen(self.state / "trainer")
 
     @property
     def warnings(self) -> list[str]:
@@ -88,7 +88,7 @@ def test_a_lying_donor_is_named_with_the_file_and_the_peer_waits_for_another(tmp
         donors = [await download.town.add(1, lying), await download.town.add(2, changed)]
         running = asyncio.create_task(download.run(donors))
         await asyncio.sleep(80)
-        assert not desk.has_frozen(download.state / "trainer")
+        assert not mailbox.has_frozen(download.state / "trainer")
         donors.append(await download.town.add(3, download.copy("honest")))
         await running
         return donors[0]

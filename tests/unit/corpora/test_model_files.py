@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
-from peers.models.model import write_state0
+from peers.models.state0_file import write_state0
 from swarm.chain.run import Run
 from swarm.corpora import model_files
 from swarm.errors import ModelError

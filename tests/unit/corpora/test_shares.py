@@ -4,9 +4,8 @@ from collections import Counter
 
 import pytest
 
-from swarm.corpora.dealing import Dealer
-from swarm.corpora.desk import Trained
-from swarm.corpora.shares import ShardId, owned, owner
+from swarm.corpora.mailbox import ShardId, Trained
+from swarm.corpora.shares import ShardAssignment, owned, owner
 from swarm.identity.peer_id import PeerId
 
 RUN = "a" * 64
@@ -53,7 +52,7 @@ def test_a_newcomer_counts_before_a_roster_names_it() -> None:
 def test_little_is_trained_on_twice_when_peers_change_in_the_middle(after: list[PeerId], most: float) -> None:
     before = people(0, 40)
     trained = Counter[ShardId]()
-    dealers = {peer: Dealer(RUN, peer) for peer in {*before, *after}}
+    dealers = {peer: ShardAssignment(RUN, peer) for peer in {*before, *after}}
     done = dict.fromkeys(dealers, Trained())
     for peer in before:
         dealers[peer].deal(SHARDS, before, done[peer])

@@ -9,12 +9,12 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.corpora import desk
-from swarm.corpora.desk import Trained
+from swarm.corpora import mailbox
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
+from swarm.corpora.mailbox import Trained
 from swarm.corpora.shares import owned
-from swarm.corpora.supply import PATIENCE_S, Around, Supply
+from swarm.corpora.supply import PATIENCE_S, NodeView, Supply
 from swarm.errors import DataError
 from swarm.identity.peer_id import PeerId
 from swarm.sync.upload import free_upload
@@ -52,7 +52,7 @@ class Home:
             run_id=town.run.id,
             caller=town.caller(),
             giver=Giver(town.gate(), free_upload(), town.said.append),
-            around=Around(lambda: self.corpora, lambda: roster, lambda: donors),
+            around=NodeView(lambda: self.corpora, lambda: roster, lambda: donors),
             folder=self.folder,
             scratch=self.scratch,
             limit_bytes=room * (SHARD_BYTES + 50),
@@ -66,7 +66,7 @@ class Home:
             pass
 
     def offered(self) -> list[int]:
-        turns = desk.offered(self.scratch).turns
+        turns = mailbox.offered(self.scratch).turns
         assert all(Path(turn.path).stat().st_size == SHARD_BYTES for turn in turns)
         return [turn.shard[1] for turn in turns]
 
@@ -106,12 +106,12 @@ def test_the_shard_with_the_held_out_text_stays_if_two_others_fit(
         trained: list[int] = []
         while len(trained) < SHARDS:
             await home.steps()
-            path = desk.offered(home.scratch).held_out
+            path = mailbox.offered(home.scratch).held_out
             assert Path(path).name == ("shard-0-000000.tokens.bin" if room > 2 else "")
             assert room == 2 or 0 in home.held(source)
             assert len(home.held(source)) <= room and not home.notes()
             trained.append(next(number for number in home.offered() if number not in trained))
-            desk.note(home.scratch, Trained(done=_ids(source, trained)))
+            mailbox.note(home.scratch, Trained(done=_ids(source, trained)))
 
     run_virtual(scenario())
 
@@ -126,14 +126,14 @@ def test_what_was_trained_on_makes_room_for_what_comes_next(source: CorpusFolder
         while len(trained) < SHARDS:
             now = [number for number in home.offered() if number not in trained][:2]
             assert len(now) == 2  # no waiting between two shards
-            desk.note(home.scratch, Trained(done=_ids(source, trained), now=_ids(source, now)))
+            mailbox.note(home.scratch, Trained(done=_ids(source, trained), now=_ids(source, now)))
             await home.steps()
             assert set(now) <= home.held(source) and len(home.held(source)) <= 4
             trained += now
         assert sorted(trained) == [*range(SHARDS)]
-        desk.note(home.scratch, Trained(done=_ids(source, trained)))
+        mailbox.note(home.scratch, Trained(done=_ids(source, trained)))
         await home.steps()
-        assert {turn.epoch for turn in desk.offered(home.scratch).turns} == {1}
+        assert {turn.epoch for turn in mailbox.offered(home.scratch).turns} == {1}
 
     run_virtual(scenario())
 

@@ -10,10 +10,10 @@ from safetensors.torch import load_file
 from torch import nn
 from transformers import AutoModelForCausalLM, BitsAndBytesConfig, GPT2Config
 
-from peers.models.adapter import lora_config
 from peers.models.checkpoint import adopt
-from peers.models.frozen import adapted
-from peers.models.lora import Lora
+from peers.models.lora.adapter import lora_config
+from peers.models.lora.frozen import adapted
+from peers.models.lora.options import Lora
 from peers.models.model import vector_parameters
 from swarm.charter.manifest import Model
 from swarm.diloco.parameters import unwrapped, vector_in

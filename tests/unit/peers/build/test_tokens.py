@@ -7,7 +7,7 @@ from transformers import AutoTokenizer, LlamaConfig
 
 from peers.data.byte_tokens import SPECIAL
 from peers.data.tokenizer import put_tokenizer
-from peers.models.byte_tokenizer import encoder, reading_of, write_tokenizer
+from peers.models.reading import encoder, reading_of, write_tokenizer
 from tests.unit.peers.models.checkpoints import make_checkpoint
 
 TEXTS = (

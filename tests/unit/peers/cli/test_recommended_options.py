@@ -31,7 +31,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.machine.fit._of_accelerator": ("found", "bootstrap"),
     "peers.machine.fit._of_memory": ("found",),
     "peers.machine.fit.Comparison": ("found",),
-    "peers.models.adapter.targets_in": ("join", "peer"),  # they take the layers from the charter
+    "peers.models.lora.adapter.targets_in": ("join", "peer"),  # they take the layers from the charter
     "peers.tools.page.markup._join": ("page",),  # the page explains its line of `tapestry join`
     "peers.tools.exit.guide.guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
     # `bench device` reports on that option of a peer, and the others never ask for 8 bits.

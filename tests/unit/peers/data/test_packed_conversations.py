@@ -24,7 +24,7 @@ from peers.data.shards.text import shard_documents
 from peers.data.tokens import read_tokenizer
 from swarm import growing
 from swarm.charter.manifest import Training
-from swarm.corpora import desk
+from swarm.corpora import mailbox
 from swarm.errors import DataError
 from tests.unit.peers.data.packing import contents, pack, run
 from tests.unit.peers.models.chat import chat_tokenizer
@@ -146,7 +146,9 @@ def test_nothing_takes_packed_conversations_for_plain_text(corpus: Path) -> None
 
 def test_a_run_provides_conversations_with_shared_held_out_ones(corpus: Path, tmp_path: Path) -> None:
     path = str(corpus / "shard-0-000001.tokens.bin")
-    desk.offer(tmp_path, desk.Offered(turns=(desk.Turn(epoch=0, shard=("c", 1), path=path),), at_once=1, held_out=path))
+    mailbox.offer(
+        tmp_path, mailbox.Offered(turns=(mailbox.Turn(epoch=0, shard=("c", 1), path=path),), at_once=1, held_out=path)
+    )
     text = ProvidedText(tmp_path, Training(batch_size=4, sequence_length=44), seed=1)
     held = answers(text.shared_held_out(), corpus)
     drawn = answers(np.concatenate(list(islice(text.batches(), 60))), corpus)

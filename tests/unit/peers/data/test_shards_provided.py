@@ -10,8 +10,8 @@ import pytest
 from peers.data.shards.layout import ShardWriter
 from peers.data.shards.provided import ProvidedText
 from swarm.charter.manifest import Training
-from swarm.corpora import desk
-from swarm.corpora.desk import Offered, Turn
+from swarm.corpora import mailbox
+from swarm.corpora.mailbox import Offered, Turn
 from swarm.errors import DataError, NetworkError
 from swarm.node.training.link import TrainerEnd
 
@@ -36,30 +36,30 @@ def drawn(batches: Iterator[np.ndarray], count: int) -> list[int]:
 
 def test_shards_come_one_after_another_and_the_last_again(tmp_path: Path) -> None:
     one, two, three = (turn(tmp_path, number) for number in (1, 2, 3))
-    desk.offer(tmp_path, Offered(turns=(one,)))
+    mailbox.offer(tmp_path, Offered(turns=(one,)))
     batches = ProvidedText(tmp_path, TRAINING, seed=5).batches()
     first = drawn(batches, 5)
-    assert set(first) == {1} and desk.trained(tmp_path).now == (("c", 1),)
-    desk.offer(tmp_path, Offered(turns=(one, two, three), at_once=2))
+    assert set(first) == {1} and mailbox.trained(tmp_path).now == (("c", 1),)
+    mailbox.offer(tmp_path, Offered(turns=(one, two, three), at_once=2))
     rest = drawn(batches, 400)
     assert {2, 3} <= set(rest) and rest[-1] in (2, 3)  # nothing else came
     assert rest.count(1) < 8
-    told = desk.trained(tmp_path)
+    told = mailbox.trained(tmp_path)
     assert (told.epoch, set(told.done)) == (0, {("c", 1), ("c", 2), ("c", 3)})
-    desk.offer(tmp_path, Offered(turns=(turn(tmp_path, 1, epoch=1),)))
+    mailbox.offer(tmp_path, Offered(turns=(turn(tmp_path, 1, epoch=1),)))
     assert drawn(batches, 100)[-1] == 1
 
 
 def test_a_restart_goes_on_in_the_same_shard(tmp_path: Path) -> None:
     shard = turn(tmp_path, 1, tokens=1000)
-    desk.offer(tmp_path, Offered(turns=(shard,)))
+    mailbox.offer(tmp_path, Offered(turns=(shard,)))
     text = ProvidedText(tmp_path, TRAINING, seed=5)
     batches = text.batches()
     drawn(batches, 50)
     text.keep(50)
     again = ProvidedText(tmp_path, TRAINING, seed=5).batches()
     drawn(again, 20)
-    assert desk.trained(tmp_path).done == (("c", 1),)  # some 60 sequences are in it
+    assert mailbox.trained(tmp_path).done == (("c", 1),)  # some 60 sequences are in it
 
 
 def test_shards_shorter_than_a_sequence_are_passed_over_or_named(
@@ -67,21 +67,21 @@ def test_shards_shorter_than_a_sequence_are_passed_over_or_named(
 ) -> None:
     monkeypatch.setattr("peers.data.shards.provided._LOOK_EVERY_S", 0.0)
     short = turn(tmp_path, 1, tokens=5)
-    desk.offer(tmp_path, Offered(turns=(short, turn(tmp_path, 2))))
+    mailbox.offer(tmp_path, Offered(turns=(short, turn(tmp_path, 2))))
     assert drawn(ProvidedText(tmp_path, TRAINING, seed=5).batches(), 1) == [2]
-    desk.offer(tmp_path, Offered(turns=(turn(tmp_path, 1, epoch=1),)))
+    mailbox.offer(tmp_path, Offered(turns=(turn(tmp_path, 1, epoch=1),)))
     with pytest.raises(DataError, match="too short for sequences of 16"):
         drawn(ProvidedText(tmp_path, TRAINING, seed=5).batches(), 1)
 
 
 def test_text_that_the_run_withdraws_ends_nothing_while_there_is_other_text(tmp_path: Path) -> None:
     gone = turn(tmp_path, 1)
-    desk.offer(tmp_path, Offered(turns=(gone,)))
+    mailbox.offer(tmp_path, Offered(turns=(gone,)))
     text = ProvidedText(tmp_path, TRAINING, seed=5)
     Path(gone.path).unlink()
     with pytest.raises(DataError, match="cannot be read"):
         drawn(text.batches(), 1)  # it is offered, and torn
-    desk.offer(tmp_path, Offered())
+    mailbox.offer(tmp_path, Offered())
     with pytest.raises(DataError, match="provides no text any more"):
         drawn(text.batches(), 1)
 
@@ -93,5 +93,5 @@ def test_a_trainer_that_waits_for_the_first_shard_ends_with_its_node(tmp_path: P
         node.close()
         with pytest.raises(NetworkError):
             text.await_first(TrainerEnd(end))
-        desk.offer(tmp_path, Offered(turns=(turn(tmp_path, 1),)))
+        mailbox.offer(tmp_path, Offered(turns=(turn(tmp_path, 1),)))
         assert text.await_first(TrainerEnd(end)) == tmp_path

@@ -15,10 +15,10 @@ from safetensors.torch import load_file
 from typer.testing import CliRunner
 
 from peers.cli.app import app
-from peers.models.lora import Lora
-from peers.models.trial import logits_of
+from peers.models.dry_run import logits_of
+from peers.models.lora.options import Lora
 from peers.models.weights import load_model
-from peers.tools.export.final import export_final
+from peers.tools.export.write import export_final
 from peers.tools.lineage.statement import FROZEN_DIGEST
 from tests.long import LAB, LONG
 from tests.unit.peers.build.ground import OWN, Member

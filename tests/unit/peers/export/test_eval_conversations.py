@@ -10,8 +10,8 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from peers.data.gather import DataFile
-from peers.models.byte_tokenizer import reading_of
 from peers.models.chat_scoring import first_answers
+from peers.models.reading import reading_of
 from peers.training.held_out import for_votes
 from swarm.diloco.ranks import ALONE
 from tests.unit.peers.data.test_packed_conversations import turns, write

@@ -14,7 +14,7 @@ from huggingface_hub import constants
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from peers.models import hub
-from peers.models.lora import Lora
+from peers.models.lora.options import Lora
 from tests.long import LAB, LONG
 from tests.unit.peers.build.ground import Member
 from tests.unit.peers.export.ground import ORIGIN, make_adopted, told

@@ -10,7 +10,7 @@ import pytest
 from huggingface_hub import constants
 
 from peers.data.shards import writing
-from peers.founding import hub_file
+from peers.founding import hub_text
 from tests.unit.peers.data.packing import contents, given_tokenizer, pack, rows, run, texts
 from tests.unit.peers.models.chat import chat_tokenizer
 from tests.unit.peers.models.stand_in_hub import COMMIT, DATASET, Hub, stand_in_hub
@@ -25,7 +25,7 @@ CONFIGS = [
 
 @pytest.fixture
 def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
-    monkeypatch.setattr(hub_file, "RETRIES", 0)
+    monkeypatch.setattr(hub_text, "RETRIES", 0)
     with stand_in_hub(tmp_path / "cache") as hub:
         hub.card = {"license": "cc-by-4.0", "language": ["de"]}
         hub.files = {

@@ -7,7 +7,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from peers.models.model import initial_state, write_state0
+from peers.models.model import initial_state
+from peers.models.state0_file import write_state0
 from swarm.chain.run import outer_rule
 from swarm.charter.manifest import AdamW, Nesterov, Outer, Reduce
 from swarm.errors import StateError

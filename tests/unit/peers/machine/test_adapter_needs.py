@@ -14,7 +14,7 @@ from peers.machine.fit import Planned, check_fit
 from peers.machine.needs import Choices, Holding, holding_of, is_cut, needs_of
 from peers.machine.resources import Room
 from peers.machine.step_memory import shape_of
-from peers.models.frozen import adapted
+from peers.models.lora.frozen import adapted
 from peers.tools.doctor.needs import needs as doctor_needs
 from peers.tools.doctor.needs import planned_here
 from swarm.charter import files

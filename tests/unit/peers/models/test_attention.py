@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch._subclasses.fake_tensor import FakeTensorMode
 
-from peers.models import attention_kernels
+from peers.models import attention
 from peers.models.attention import MASKLESS
 from peers.models.loss import causal_loss, loss_for
 from peers.models.model import build
@@ -60,7 +60,7 @@ def squares(seen: Operations, length: int) -> list[str]:
 
 @pytest.fixture
 def _short_spans(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(attention_kernels, "SPAN", 16)
+    monkeypatch.setattr(attention, "SPAN", 16)
 
 
 @pytest.mark.usefixtures("_short_spans")
@@ -95,7 +95,7 @@ def test_an_accelerator_without_flash_attention_gets_no_grouped_heads(monkeypatc
 
     monkeypatch.setattr("torch.nn.functional.scaled_dot_product_attention", sdpa)
     query, key = (torch.empty(1, 64, heads, 8, device="meta") for heads in (4, 2))
-    attention_kernels.attend(query, key, key, None, 0, 1.0)
+    attention.attend(query, key, key, None, 0, 1.0)
     assert asked == [(4, True, False)]
 
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from safetensors.torch import load_file
 
 from peers.founding.recipe import Chosen, rate_of, with_adapter_batch
-from peers.models.frozen import adapted
+from peers.models.lora.frozen import adapted
 from peers.models.model import load_vector, vector_parameters
 from swarm.charter import files
 from swarm.charter.adapter import check_adapter

@@ -14,12 +14,12 @@ from safetensors.torch import load_file, save_file
 
 from peers.machine.accelerator import Form, cpu
 from peers.machine.needs import Holding
-from peers.models import frozen, frozen_layers
-from peers.models.adapter import add_adapter, targets_in
-from peers.models.frozen import adapted, load_frozen, place
+from peers.models.dry_run import try_step
+from peers.models.lora import frozen, frozen_layers
+from peers.models.lora.adapter import add_adapter, targets_in
+from peers.models.lora.frozen import adapted, load_frozen, place
+from peers.models.lora.nf4 import dequantised
 from peers.models.loss import loss_for
-from peers.models.nf4 import dequantised
-from peers.models.trial import try_step
 from peers.models.weights import load_model
 from peers.training.accumulation import computes_activations_twice
 from peers.training.frozen_weights import FrozenWeights
@@ -148,7 +148,9 @@ def test_a_cut_file_is_named(tmp_path: Path) -> None:
 
 
 def test_a_device_without_nf4_gets_a_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peers.models.nf4._OPERATORS", Mock(quantize_4bit=Mock(side_effect=RuntimeError("no kernel"))))
+    monkeypatch.setattr(
+        "peers.models.lora.nf4._OPERATORS", Mock(quantize_4bit=Mock(side_effect=RuntimeError("no kernel")))
+    )
     with pytest.raises(DeviceError, match=r"\(no kernel\): give --frozen bf16"):
         FrozenWeights(
             load_frozen(make_checkpoint(tmp_path)), Holding("nf4", "fp32", computes_twice=False), cpu()
@@ -170,6 +172,6 @@ def test_a_step_goes_on_after_compiling(name: str, tmp_path: Path, monkeypatch: 
 @LAB
 def test_bitsandbytes_says_nothing_and_fetches_no_kernel(tmp_path: Path) -> None:
     (tmp_path / "kernels.py").write_text("print('the fetcher of kernels was imported')")
-    code = "from peers.models.nf4 import *; quantised(torch.ones(64))"
+    code = "from peers.models.lora.nf4 import *; quantised(torch.ones(64))"
     done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=True)
     assert done.stdout + done.stderr == ""

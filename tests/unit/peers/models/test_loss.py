@@ -10,7 +10,6 @@ import torch.distributed as dist
 from torch import nn
 from torch._subclasses.fake_tensor import FakeTensorMode
 
-from peers.models import cross_entropy
 from peers.models.head import has_plain_head
 from peers.models.loss import causal_loss, causal_loss_in_pieces, loss_for
 from peers.models.model import build
@@ -37,7 +36,7 @@ def model_of(kind: str, **changes: Any) -> Any:
 
 @pytest.fixture(autouse=True)
 def _three_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cross_entropy, "WORDS_AT_ONCE", 256)
+    monkeypatch.setattr("peers.models.loss.WORDS_AT_ONCE", 256)
 
 
 @pytest.mark.parametrize("kind", KINDS)

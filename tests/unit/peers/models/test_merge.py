@@ -10,16 +10,16 @@ import torch
 from peft import PeftModel
 from safetensors.torch import load_file, save_file
 
-from peers.models import merge
-from peers.models.adapter import add_adapter
-from peers.models.adapter_folder import is_adapter_of, save_adapter
 from peers.models.checkpoint import adopt
-from peers.models.frozen import adapted
+from peers.models.dry_run import logits_of
 from peers.models.hub import weight_names
-from peers.models.lora import Lora
-from peers.models.merge import is_merge_of, save_merged
+from peers.models.lora import merge
+from peers.models.lora.adapter import add_adapter
+from peers.models.lora.adapter_folder import is_adapter_of, save_adapter
+from peers.models.lora.frozen import adapted
+from peers.models.lora.merge import is_merge_of, save_merged
+from peers.models.lora.options import Lora
 from peers.models.model import load_vector
-from peers.models.trial import logits_of
 from peers.models.weights import load_model
 from swarm.charter.manifest import Model, Nesterov, Reduce
 from tests.long import lab_after

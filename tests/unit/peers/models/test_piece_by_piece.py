@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load_file, save_file
 from transformers import AutoConfig
 
-from peers.models import model, shards
+from peers.models import model, shard_writer
 from peers.models.checkpoint import adopt
 from peers.models.model import build, initial_state
 from peers.models.outline import Outline, weightless
@@ -58,7 +58,7 @@ def test_a_seed_gives_the_weights_of_transformers_and_an_export_its_bytes(kind: 
 def test_shards_with_stacked_experts_are_loaded_adopted_and_verified(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shards, "SHARD_BYTES", 20_000)
+    monkeypatch.setattr(shard_writer, "SHARD_BYTES", 20_000)
     config = config_of("mixtral", **BYTES)
     made = initial_state(config, 0, OUTER, REDUCE)
     save_model(model_of(config), made.base, None, tmp_path)

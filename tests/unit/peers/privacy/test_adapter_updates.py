@@ -10,7 +10,7 @@ import pytest
 import torch
 from numpy.typing import NDArray
 
-from peers.models.frozen import adapted
+from peers.models.lora.frozen import adapted
 from peers.models.loss import loss_of_one
 from peers.models.model import load_vector, vector_parameters
 from peers.privacy.gradients import PerSample

@@ -11,7 +11,7 @@ from torch import nn
 
 from peers.data.masks import NO_TARGET, ids_of, is_target
 from peers.machine.accelerator import Form
-from peers.models.frozen import adapted
+from peers.models.lora.frozen import adapted
 from peers.models.loss import causal_loss, loss_of_one
 from peers.models.model import build
 from peers.privacy.account import ACCOUNT, Account

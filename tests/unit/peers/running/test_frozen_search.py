@@ -12,11 +12,11 @@ import pytest
 from huggingface_hub import constants
 
 from peers.cli.bootstrap_frozen import point_to_frozen
-from peers.models import frozen_files, frozen_hub
+from peers.models import frozen_hub, resolver
 from peers.models.files import frozen_of
 from peers.running.frozen_search import Search
 from peers.tools.export.frozen_source import provide
-from swarm.corpora import desk, frozen, model_files
+from swarm.corpora import frozen, mailbox, model_files
 from swarm.corpora.contents import PIECE_BYTES
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError, StateError
@@ -33,7 +33,7 @@ class Machine:
         self.turn = self.state / frozen.SEARCHED_NAME
         self.searches: list[Search] = []
         hub.files = files_in(self.weights)
-        desk.offer_model_files(self.state / "trainer", are_whole=True)
+        mailbox.offer_model_files(self.state / "trainer", are_whole=True)
 
     def start(self, adopted: Path | None = None, *, trains: bool = True) -> str:
         """Searches until it is the node's turn. Returns the warnings."""
@@ -118,7 +118,7 @@ def test_a_changed_file_is_replaced_and_the_cache_is_never_written(machine: Mach
 def test_an_index_cannot_name_other_files(machine: Machine, tmp_path: Path) -> None:
     (machine.weights / SECOND).unlink()
     model, folder = make_state(tmp_path / "other", machine.weights)
-    frozen_files.take(machine.weights, folder, id)
+    resolver.take(machine.weights, folder, id)
     with pytest.raises(ModelError, match=f"{SECOND} would be loaded"):
         frozen_of(tmp_path / "other", model)
 
@@ -186,7 +186,7 @@ def test_a_command_downloads_once(machine: Machine, tmp_path: Path, fault: str) 
 
     def from_peers(folder: CorpusFolder, tell: Callable[[int], None]) -> None:
         asked.append(folder)
-        frozen_files.take(machine.weights, folder, tell)
+        resolver.take(machine.weights, folder, tell)
 
     machine.hub.fault = fault
     for _ in range(2):
@@ -205,9 +205,9 @@ def test_a_command_names_why_each_source_failed(machine: Machine) -> None:
 
 
 def test_estimates_leave_out_what_the_machine_has(machine: Machine) -> None:
-    assert frozen_files.here_bytes(machine.state, None, machine.model) == (0, 0)
+    assert resolver.here_bytes(machine.state, None, machine.model) == (0, 0)
     machine.fill_cache()
-    assert frozen_files.here_bytes(machine.state, None, machine.model) == (machine.model.adapter.frozen_bytes,) * 2
+    assert resolver.here_bytes(machine.state, None, machine.model) == (machine.model.adapter.frozen_bytes,) * 2
 
 
 def test_a_model_folder_in_place_of_the_peers_own_is_left_as_it_is(machine: Machine) -> None:

@@ -15,8 +15,8 @@ from simulated_device.driver import DRIVER
 from peers.machine.accelerator import Device
 from peers.machine.device import release_memory
 from peers.machine.needs import Holding
-from peers.models.adapter import add_adapter
-from peers.models.frozen import freeze
+from peers.models.lora.adapter import add_adapter
+from peers.models.lora.frozen import freeze
 from peers.models.model import build
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.sharding import local

@@ -307,7 +307,7 @@ def test_bench_scaling_trains_on_a_card_as_on_the_processor(monkeypatch: pytest.
 
 @pytest.mark.parametrize("when", ["in a step", "at the start"])
 def test_frozen_weights_go_to_nf4_if_16_bits_do_not_fit(when: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peers.models.frozen.MOVED_AT_ONCE", 2**13)
+    monkeypatch.setattr("peers.models.lora.frozen.MOVED_AT_ONCE", 2**13)
     tokens_BL, said = TOKENS_BL[:1], list[str]()
     wanted = float(adapter_step_on(cpu(), Holding("nf4", "bf16", computes_twice=True))(tokens_BL))
     leave(3_200_000 if when == "at the start" else None)

@@ -18,7 +18,7 @@ from torch.utils.checkpoint import checkpoint
 from transformers.pytorch_utils import Conv1D
 
 from peers.machine.adapter_memory import CONVERTED_AT_ONCE
-from peers.models.nf4 import dequantised
+from peers.models.lora.nf4 import dequantised
 from peers.models.torch_modes import wide_product_dtype
 
 

@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from transformers.pytorch_utils import Conv1D
 
-from peers.models.nf4 import import_bitsandbytes
+from peers.models.lora.nf4 import import_bitsandbytes
 from swarm.charter.manifest import Adapter
 from swarm.errors import ModelError
 from swarm.printable import printable

@@ -19,7 +19,6 @@ from typing import TypeVar
 import msgspec
 
 from swarm.charter.manifest import Corpus
-from swarm.corpora.shares import ShardId
 from swarm.errors import StateError
 from swarm.storage.disk import read_file, replace_file, told
 
@@ -28,6 +27,8 @@ _MIXTURE, _MODEL_FILES, _FROZEN = "mixture.json", "model-files.json", "frozen.js
 _OWNER_ONLY = 0o600
 
 T = TypeVar("T")
+ShardId = tuple[str, int]
+"""A corpus by its digest, and the shard's place in its contents."""
 
 
 class Turn(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -18,10 +18,10 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor
 from transformers.conversion_mapping import get_model_conversion_mapping
 
-from peers.models.adapter_folder import hollow, put_adapter
 from peers.models.files import put_files
 from peers.models.hub import weight_names
-from peers.models.shards import shard_names, write_index
+from peers.models.lora.adapter_folder import hollow, put_adapter
+from peers.models.shard_writer import shard_names, write_index
 from peers.models.weights import save_tensors, write_config
 from swarm.charter.manifest import Dtype, Model
 from swarm.errors import ModelError

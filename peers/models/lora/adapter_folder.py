@@ -13,10 +13,10 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from peers.models.adapter import add_adapter
 from peers.models.card import hub_repository
 from peers.models.files import ADAPTER_CONFIG_NAME, ADAPTER_NAME, put_files
-from peers.models.frozen import adapted
+from peers.models.lora.adapter import add_adapter
+from peers.models.lora.frozen import adapted
 from peers.models.model import build, load_vector, vector_parameters
 from peers.models.outline import weightless
 from peers.models.weights import save_tensors, with_settings, without_memory

@@ -17,12 +17,12 @@ from torch import Tensor, nn
 
 from peers.machine.accelerator import Form, Kind
 from peers.machine.adapter_memory import MOVED_AT_ONCE, NF4_BLOCK
-from peers.models.adapter import ROUTERS, add_adapter
 from peers.models.attention import attend_without_mask
-from peers.models.experts import cast_experts
-from peers.models.frozen_layers import FrozenConv1D, FrozenLinear, convert_by_layer, has_large_weights
+from peers.models.lora.adapter import ROUTERS, add_adapter
+from peers.models.lora.frozen_layers import FrozenConv1D, FrozenLinear, convert_by_layer, has_large_weights
+from peers.models.lora.nf4 import quantised
 from peers.models.mapped import forget_pages
-from peers.models.nf4 import quantised
+from peers.models.model import cast_experts
 from peers.models.weights import load_mapped
 from swarm.charter.manifest import Adapter
 
