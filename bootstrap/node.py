@@ -38,8 +38,8 @@ from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.dht.kademlia import KademliaDHT
 from swarm.net.interfaces import bridged_hosts
+from swarm.net.nat.relay import Relay
 from swarm.net.offered import Offered, announced, offered
-from swarm.net.relay import Relay
 from swarm.net.server import Server
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.discovery.network import open_network

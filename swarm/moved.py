@@ -25,6 +25,10 @@ MOVED = {
     **went("swarm.node", "swarm.node.discovery", "address_book"),
     **went("swarm.node", "swarm.node.lifecycle", "heap process"),
     **went("swarm.node", "swarm.node.training", "link spending work:updates"),
+    **went("swarm.net", "swarm.net.nat", "circuit dialback punch relay relayed"),
+    **went("swarm.net", "swarm.net.tcp", "lane lanes pipe port"),
+    **went("swarm.sovereignty", "swarm.sovereignty.auditing", "audit export reconcile withdrawal"),
+    **went("swarm.sovereignty", "swarm.sovereignty.files", "formats labelling"),
     **went("swarm", "swarm", "state:chain"),
     **went("swarm.state", "swarm.chain", "stated:own_statements"),
     **went("swarm.state", "swarm.storage", "head name_book placement tensors"),
@@ -32,6 +36,7 @@ MOVED = {
     **went("peers", "peers", "corpus:demo.text joining:running usual_recipe:founding.usual_recipe"),
     **went("peers", "peers.data", "batches ecosystem:formats fingerprint shards"),
     **went("peers", "peers.tools", "build dashboard doctor export harness:eval_tasks leaving:exit lineage page watch"),
+    **went("peers.lineage", "peers.provenance", "dsse mark statement subjects"),
     **went("peers.doctor", "peers.tools.doctor", "confinement:sandbox"),
     **went("peers", "peers.machine", "accelerator device fit inside:sandboxed needs room:resources scratch"),
     **went("peers", "peers.models", "loss model scoring shards.training:packing"),
@@ -40,7 +45,8 @@ MOVED = {
     **went("peers.joining", "peers.running", "arrival:by_invite control:pausing given:totals outlook:estimate"),
     **went("peers.joining", "peers.running", "place:state_folders shift:schedule"),
     **went("peers", "peers.training", "accumulation compiling feed foreman:launcher held_out joint:parallel trainer"),
-    **went("peers", "peers.training", "inner_loop inner_optimizer inner_state learning_rate skipped_steps"),
+    **went("peers", "peers.training", "inner_loop inner_optimizer learning_rate skipped_steps"),
+    **went("peers", "peers.training.state", "inner_state"),
 }
 
 

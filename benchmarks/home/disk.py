@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from benchmarks.home.scale import Scale, pass_s
 from peers.machine.daily import PAGE_BYTES
 from peers.machine.needs import Choices, inner_state_bytes, needs_of
-from peers.training.state_files import Saves
+from peers.training.state.files import Saves
 from swarm.chain.position import last_round
 from swarm.clock import monotonic_s
 from swarm.storage import write_budget

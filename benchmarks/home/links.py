@@ -16,7 +16,7 @@ _QUEUE_S = 0.05
 """Assumed wait in the router of a busy link."""
 _SOON_S = 1e-6
 _WINDOW_BYTES, _KEPT_ROUNDS = 4_000_000, 3
-"""As in `swarm.net.rates`."""
+"""As in `swarm.net.tcp.rates`."""
 _OF_THE_MODEL = (b"Part", b"Sum", b"ChunkResult", b"StateChunk")
 
 Done = Callable[[], None]

@@ -15,7 +15,7 @@ from swarm.vector.flatten import schema_digest
 
 def charter_for(played: Played, cards: list[Card]) -> Charter:
     """Every peer is in genesis and has a member of its own."""
-    from peers.cli.charter_draft import draft  # the command line, needed by one peer only
+    from peers.cli.charter.draft import draft  # the command line, needed by one peer only
     from peers.founding.pacing import paced
     from peers.models.model import state0_digest
 

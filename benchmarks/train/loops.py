@@ -16,7 +16,7 @@ from peers.training.feed import Feed
 from peers.training.held_out import HeldOutText
 from peers.training.inner_loop import train_plainly
 from peers.training.inner_optimizer import inner_optimizer
-from peers.training.inner_state import InnerState
+from peers.training.state.inner_state import InnerState
 from peers.training.step import InnerStep
 from swarm.clock import process_cpu_s, process_s
 from swarm.diloco.optimizer import SwarmOptimizer

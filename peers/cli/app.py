@@ -1,52 +1,50 @@
 """Lists every command of `tapestry`, grouped by who needs it.
 
+This is the only module of the core that knows the tools, the demo and the benchmarks.
+
 Command modules import torch, transformers, hivemind and other slow modules inside their functions. So `--help` and the
 document commands answer at once; a test checks that.
 """
 
+import inspect
 from collections.abc import Callable
+from functools import partial, update_wrapper
+from typing import Any, cast
 
 import typer
 
 from benchmarks import cli as bench
-from peers.cli import (
-    admit,
-    audit,
-    bootstrap,
-    build,
-    charter,
-    corpus,
-    data,
-    demo,
-    doctor,
-    evaluate,
-    exit,
-    export,
-    found,
-    invite,
-    keys,
-    lineage,
-    page,
-    passport,
-    pause,
-    peer,
-    run,
-    sample,
-    watch,
-)
+from peers.cli import admit, data, found, invite, keys, passport, pause, peer, run
+from peers.cli.bootstrap import commands as bootstrap
+from peers.cli.charter import commands as charter
+from peers.cli.corpus import commands as corpus
 from peers.cli.output import TapestryGroup
+from peers.demo.cli import demo
+from peers.tools.cli import audit, build, doctor, evaluate, exit, export, lineage, page, sample, watch
+from peers.tools.cli.final_model import final_model
 
 _HELP = """Train one language model with others over the internet, and keep your data at home.
 
 Streaming DiLoCo without a coordinator: a Kademlia DHT, quantised all-reduce with error feedback, Paxos commits and \
 a sandboxed trainer.
 """
+
+
+def _exporting(command: Callable[..., None]) -> Callable[..., None]:
+    """Binds the export tool to a command that writes the final model when its run ends."""
+    bound = partial(command, final_model)
+    options = inspect.signature(bound)
+    update_wrapper(bound, command)
+    cast(Any, bound).__signature__ = options  # Typer reads it
+    return bound
+
+
 _GROUPS: dict[str, dict[str, typer.Typer | Callable[..., None]]] = {
-    "To try it": {"demo": demo.demo, "doctor": doctor.doctor, "bench": bench.app},
-    "For volunteers": {"join": peer.join, "pause": pause.pause, "resume": pause.resume},
+    "To try it": {"demo": demo, "doctor": doctor.doctor, "bench": bench.app},
+    "For volunteers": {"join": _exporting(peer.join), "pause": pause.pause, "resume": pause.resume},
     "For founders": {
         "found": found.found,
-        "bootstrap": bootstrap.bootstrap,
+        "bootstrap": _exporting(bootstrap.bootstrap),
         "invite": invite.invite,
         "run": run.app,
         "page": page.page,
@@ -54,7 +52,7 @@ _GROUPS: dict[str, dict[str, typer.Typer | Callable[..., None]]] = {
     },
     "For members": {"admit": admit.admit, "keys": keys.app, "charter": charter.app, "passport": passport.app},
     "For operators": {
-        "peer": peer.peer,
+        "peer": _exporting(peer.peer),
         "watch": watch.watch,
         "dashboard": watch.dashboard,
         "data": data.app,

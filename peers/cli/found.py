@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
 import msgspec
 import typer
 
-from peers.cli import arguments, charter_options
+from peers.cli import arguments
+from peers.cli.charter import options
 from peers.cli.output import JsonFlag, show
 from peers.founding.recipe import Chosen
 from swarm.charter import rules
@@ -44,9 +45,9 @@ def found(
             metavar="MODEL", help="Continue open weights: a Hugging Face id (owner/name[@revision]) or a folder."
         ),
     ] = None,
-    lora: charter_options.Lora = None,
-    lora_targets: charter_options.LoraTargets = None,
-    chat_template: charter_options.ChatTemplate = None,
+    lora: options.Lora = None,
+    lora_targets: options.LoraTargets = None,
+    chat_template: options.ChatTemplate = None,
     corpus: Annotated[
         list[Path] | None,
         typer.Option(
@@ -91,7 +92,7 @@ def found(
 
     `tapestry charter new` is for runs with several founders, or borders between regions.
     """
-    from peers.cli.found_papers import Plan, write_papers
+    from peers.cli.found_folder import Plan, write_papers
     from peers.cli.long_work import Doing, ended_by_signals
     from peers.data.shards.conversations import too_long
     from peers.founding import corpora, machines, summary
@@ -206,7 +207,7 @@ def _frozen_line(charter: "Charter", adopt: Path | None) -> list[str]:
 
 
 def _size(charter: "Charter", chosen: Chosen, *, is_chosen: bool) -> str:
-    from peers.cli.charter_text import size_in_words
+    from peers.cli.charter.text import size_in_words
     from peers.founding.first_model import among_peers
     from peers.machine.fit import traffic
     from peers.machine.needs import needs_of

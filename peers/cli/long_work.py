@@ -3,9 +3,15 @@
 import signal
 import sys
 import threading
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import NoReturn
+
+from swarm.events import RunEnded
+
+FinalModel = Callable[[Path, RunEnded], tuple[Path, str]]
+"""Exports the model of an ended run from a state folder, and returns its folder and a message. `app.py` supplies it."""
 
 QUIET_S = 2.0
 """A command that ends earlier reports nothing."""

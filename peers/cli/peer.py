@@ -4,41 +4,43 @@ import inspect
 from contextlib import nullcontext
 from typing import Any, cast
 
+from peers.cli.long_work import FinalModel
 from peers.cli.output import show
 from peers.running.options import Options
 from swarm.node.lifecycle.signals import outlasting_output
 
 
-def join(**typed: Any) -> None:
+def join(final_model: FinalModel, **typed: Any) -> None:
     """Train in a run with this machine: an invite is enough.
 
     Says what the run takes of this machine, and asks once. Ctrl+C stops it cleanly, and the same line goes on.
     """
-    _take_part(Options(**typed), is_detailed=False)
+    _take_part(Options(**typed), final_model, is_detailed=False)
 
 
-def peer(**typed: Any) -> None:
+def peer(final_model: FinalModel, **typed: Any) -> None:
     """Take part in a run with a detailed log. Options and behaviour are those of `tapestry join`."""
-    _take_part(Options(**typed), is_detailed=True)
+    _take_part(Options(**typed), final_model, is_detailed=True)
 
 
 # Typer reads a command's options from its signature.
-cast(Any, join).__signature__ = cast(Any, peer).__signature__ = inspect.signature(Options)
+cast(Any, join).__signature__ = cast(Any, peer).__signature__ = inspect.Signature(
+    [inspect.signature(join).parameters["final_model"], *inspect.signature(Options).parameters.values()]
+)
 
 
 @outlasting_output()
-def _take_part(options: Options, *, is_detailed: bool) -> None:
+def _take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) -> None:
     from peers.running.checks import check_ready
 
     warnings = check_ready(options)  # before anything slow is imported
 
     from rich.console import Console
 
-    from peers.cli.final_model import final_model
+    from peers.running.metrics import Metrics, parse_endpoint
     from peers.running.run import run
     from peers.running.screen import Screen
     from peers.running.totals import Totals, what_is_left
-    from peers.tools.watch.metrics import Metrics, parse_endpoint
 
     totals = Totals(options.folder)
     console = Console(stderr=options.as_json)

@@ -17,7 +17,7 @@ from peers.data.shards.chat_files import MOST_TOKENS, has_conversations
 from peers.data.shards.layout import Shard
 from peers.data.shards.text import shard_path
 from swarm.errors import DataError
-from swarm.sovereignty.formats import TOKENS_SUFFIX
+from swarm.sovereignty.files.formats import TOKENS_SUFFIX
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ import msgspec
 
 from swarm.errors import DataError, StateError
 from swarm.sovereignty.artefacts import DataUsed
-from swarm.sovereignty.labelling import LabelledFile
+from swarm.sovereignty.files.labelling import LabelledFile
 from swarm.sovereignty.policy import Dataset
 from swarm.storage.disk import replace_file
 

@@ -21,8 +21,8 @@ from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import documents
 from peers.data.text import Piece, Text, open_piece
 from swarm.errors import DataError
-from swarm.sovereignty.formats import Format, Kind, format_of
-from swarm.sovereignty.labelling import LabelledFile
+from swarm.sovereignty.files.formats import Format, Kind, format_of
+from swarm.sovereignty.files.labelling import LabelledFile
 from swarm.sovereignty.policy import Quoting
 from swarm.written import mark_of
 

@@ -17,7 +17,7 @@ from peers.demo.text.corpus import default_cache, prepare
 from peers.demo.text.folder import FolderText, read_folder
 from peers.demo.text.regions import COMMONS, REGIONS, PilotRegion, write_region_folder
 from peers.demo.text.store import Corpus
-from swarm.sovereignty.labelling import files_for, label_folder
+from swarm.sovereignty.files.labelling import files_for, label_folder
 from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
 from swarm.sovereignty.policy import DpRules, find_policy, read_policy
 from swarm.sovereignty.uses import Privacy, Use

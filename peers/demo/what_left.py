@@ -14,7 +14,7 @@ from peers.demo.sovereign_result import LedgerDuring, Left
 from swarm.errors import StateError
 from swarm.identity.peer_id import parse_peer_id
 from swarm.net.audited import DIRECTORY
-from swarm.sovereignty.audit import audit
+from swarm.sovereignty.auditing.audit import audit
 from swarm.sovereignty.ledger import DECIDED_BY, LEDGER_NAME, whole
 
 

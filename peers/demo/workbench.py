@@ -27,7 +27,7 @@ from swarm.net.lifeline import die_with_parent
 if TYPE_CHECKING:
     from transformers import PreTrainedModel
 
-    from swarm.sovereignty.labelling import LabelledFile
+    from swarm.sovereignty.files.labelling import LabelledFile
 
 _SAMPLE_BYTES = 65_536
 """Bytes read from each file to estimate the bytes per token."""

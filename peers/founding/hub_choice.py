@@ -9,9 +9,9 @@ from typing import Any
 import msgspec
 
 from swarm.errors import UsageError
-from swarm.sovereignty.formats import Kind, format_of
-from swarm.sovereignty.left_out import ABOUT_DATA, HIDDEN, LeftOut, card_word, unknown_format
-from swarm.sovereignty.patterns import Patterns
+from swarm.sovereignty.files.formats import Kind, format_of
+from swarm.sovereignty.files.left_out import ABOUT_DATA, HIDDEN, LeftOut, card_word, unknown_format
+from swarm.sovereignty.files.patterns import Patterns
 
 _SPLIT = re.compile(r"(?<![a-z])(train|training|test|testing|validation|valid|val|dev|eval)(?![a-z])")
 _TRAIN = {"train", "training"}

@@ -24,7 +24,7 @@ from peers.founding import hub_choice
 from peers.models.hub import MAIN, is_commit
 from peers.models.hub_download import ANSWER_S, HTTP_ERROR, quietly
 from swarm.errors import DataError, TapestryError, UsageError
-from swarm.sovereignty.left_out import causes
+from swarm.sovereignty.files.left_out import causes
 from swarm.sovereignty.policy import Dataset
 
 _FORM = "hf://datasets/OWNER/NAME[@REVISION][/PATH]"

@@ -15,7 +15,7 @@ from peers.data.tokens import read_tokenizer
 from peers.founding.chat_template import given_template
 from peers.models import locate
 from peers.models.lora.options import Lora
-from peers.tools.lineage.verify import require_shareable
+from peers.provenance.mark import require_shareable
 from swarm.charter.manifest import Charter, Outer
 from swarm.charter.model_config import text_config
 from swarm.corpora.model_files import digest_over

@@ -45,7 +45,7 @@ _SMALL_FRAME_BYTES = 700
 """On the wire, with its stream's opening and its packets' headers."""
 _ANNOUNCEMENT_BYTES = 1400
 _MEASURED_BYTES = 4_000_000
-"""Rounds with fewer bytes each way measure no links (`swarm.net.rates`), so their owners get equal shares."""
+"""Rounds with fewer bytes each way measure no links (`swarm.net.tcp.rates`), so their owners get equal shares."""
 _INNER_BYTES_PER_S = 10e6
 """A fiftieth of an SSD's rate: the most that the inner optimizer's saves take."""
 

@@ -11,7 +11,7 @@ from peers.data.shards.layout import Shard
 from peers.data.shards.manifest import TOKENIZER_FOLDER, read_manifest
 from peers.data.shards.text import shard_path
 from peers.models.loss import Loss
-from swarm.sovereignty.formats import Format, Kind, format_of
+from swarm.sovereignty.files.formats import Format, Kind, format_of
 
 if TYPE_CHECKING:
     from torch import Tensor

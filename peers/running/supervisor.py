@@ -21,11 +21,11 @@ from peers.data.handover import Given, ReadSoFar, clear, hand_over, remarks_for_
 from peers.data.tokenizer import keep_tokenizer
 from peers.machine.accelerator import Choice, Frozen, Rung, Split
 from peers.machine.sandbox_level import HIGHEST, Chosen
+from peers.provenance.subjects import STATEMENT_NAME
 from peers.running.frozen_search import Search
 from peers.terminal.figures import in_bytes
-from peers.tools.lineage.subjects import STATEMENT_NAME
 from peers.training.launcher import NODE_GONE, Launch
-from peers.training.state_files import forget
+from peers.training.state.files import forget
 from peers.training.trainer import TrainerConfig
 from peers.training.watchdog import LastWords, Movement
 from swarm import events

@@ -20,9 +20,9 @@ from peers.training.feed import Feed
 from peers.training.held_out import HeldOutText
 from peers.training.inner_loop import Kept, train_plainly
 from peers.training.inner_optimizer import States
-from peers.training.inner_state import InnerState, made_with
 from peers.training.parallel import RankedFeed, offered
 from peers.training.run import Run
+from peers.training.state.inner_state import InnerState, made_with
 from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.ranks import Ranks
 from swarm.node.training.messages import Busy, HeldOut
@@ -136,6 +136,6 @@ def _kept(run: Run, step: InnerStep) -> Kept:
     pause_s = write_budget.pause_s(run.charter, size_bytes * run.charter.model.parameters)
     if not run.is_cut:
         return InnerState(run.scratch, run.model, step.inner, mark, run.ranks, pause_s, alike=alike)
-    from peers.training.sharded_state import InnerParts  # torch's distributed checkpoints take a second to import
+    from peers.training.state.sharded import InnerParts  # torch's distributed checkpoints take a second to import
 
     return InnerParts(run.scratch, run.model, step.inner, mark, run.ranks, pause_s, alike=alike)

@@ -11,7 +11,7 @@ from peers.training.attempts import require
 from peers.training.inner_optimizer import States, inner_optimizer
 from peers.training.private_loop import PrivateSteps, private_recipe, train_privately
 from peers.training.run import Run
-from peers.training.state_files import forget
+from peers.training.state.files import forget
 from peers.training.updating import Updater
 from peers.training.waiting import Waiting
 from swarm.node.training.messages import Busy

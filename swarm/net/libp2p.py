@@ -18,15 +18,15 @@ from swarm.errors import NetworkError, ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import peer_of, port_of, tcp_address, without_peer
-from swarm.net.circuit import Circuit
 from swarm.net.control_calls import close_failed_calls
-from swarm.net.dialback import DIAL_LIMIT_S, MAX_PORTS, MAX_QUESTION_BYTES, AskDialBack, DialledBack, answers_libp2p
 from swarm.net.interfaces import all_own_hosts
-from swarm.net.lanes import MAX_TICKET_BYTES, Lanes, Ticket
 from swarm.net.lean_hivemind import without_torch
-from swarm.net.pipe import take_over
-from swarm.net.port import Port
-from swarm.net.punch import give_lane, open_lane
+from swarm.net.nat.circuit import Circuit
+from swarm.net.nat.dialback import DIAL_LIMIT_S, MAX_PORTS, MAX_QUESTION_BYTES, AskDialBack, DialledBack, answers_libp2p
+from swarm.net.nat.punch import give_lane, open_lane
+from swarm.net.tcp.lanes import MAX_TICKET_BYTES, Lanes, Ticket
+from swarm.net.tcp.pipe import take_over
+from swarm.net.tcp.port import Port
 from swarm.net.transport import Stream, StreamHandler, StreamLostError
 from swarm.net.tunnels import Tunnels
 

@@ -15,9 +15,9 @@ from multiaddr import Multiaddr
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import Reaches, host_of, peer_of, port_of, reach_of
-from swarm.net.lane import GONE
-from swarm.net.port import LIBP2P_GREETING, copy_stream
 from swarm.net.proxy import HTTPS_PORT, ForbiddenError, Proxy, ProxyError, Target, is_exempt
+from swarm.net.tcp.lane import GONE
+from swarm.net.tcp.port import LIBP2P_GREETING, copy_stream
 from swarm.net.transport import StreamLostError
 
 DIRECT_FIRST_S = 2.5

@@ -20,9 +20,10 @@ from swarm.corpora.uploading import Hosted
 from swarm.errors import UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
-from swarm.net import relay, wire
+from swarm.net import wire
 from swarm.net.audited import AuditedDHT, AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
+from swarm.net.nat import relay
 from swarm.net.server import Server
 from swarm.net.tasks import first_of
 from swarm.net.throttle import Throttle

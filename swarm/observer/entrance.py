@@ -16,7 +16,7 @@ from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.calls import Caller
 from swarm.net.invite import Invite
 from swarm.net.libp2p import LibP2PTransport
-from swarm.net.relayed import Relayed
+from swarm.net.nat.relayed import Relayed
 from swarm.net.transport import DHT
 from swarm.node.discovery.address_book import addresses_of
 from swarm.node.discovery.announcements import read_announcement

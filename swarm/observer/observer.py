@@ -21,7 +21,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.calls import Caller
-from swarm.net.relayed import Relayed
+from swarm.net.nat.relayed import Relayed
 from swarm.node.discovery.charters import ask_charter
 from swarm.node.discovery.client_network import fresh_identity, from_outside, strangers_door
 from swarm.node.discovery.entry import by_peer, no_way_in, reach

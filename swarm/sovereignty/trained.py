@@ -18,8 +18,8 @@ import msgspec
 
 from swarm import growing
 from swarm.errors import StateError
-from swarm.sovereignty.artefacts import Artefact, DataUsed, record_of
-from swarm.sovereignty.entry import SALT_BYTES
+from swarm.sovereignty.artefacts import Artefact, DataUsed, record_of, view
+from swarm.sovereignty.entry import SALT_BYTES, Tier
 from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.ledger import Ledger
 
@@ -114,3 +114,21 @@ def _append(path: Path, line: bytes) -> None:
 
 
 _DECODER = msgspec.json.Decoder(Session)
+
+
+def write_artefacts(state: Path, out: Path, tier: Tier) -> int:
+    """Writes the sessions of a state folder as a tier may see them; returns how many. Raises StateError or OSError.
+
+    Each JSON line names the session's entry in the ledger, so that a reader can match it with the ledger's own export.
+    """
+    lines = read_lines(state)
+    with out.open("xb") as file:
+        for session, digest in lines:
+            shown: dict[str, object] = {"entry": session.entry, "at": session.at, "tier": tier}
+            if tier is not Tier.PUBLIC:
+                shown["policy"] = session.policy
+            if tier is Tier.PRIVATE:
+                shown["digest"] = digest
+            shown["artefacts"] = [view(artefact, tier) for artefact in session.data]
+            file.write(msgspec.json.encode(shown) + b"\n")
+    return len(lines)

@@ -1,7 +1,7 @@
 /* The loops of the codecs int2 and int3, each in one pass over a block: what few_bits.py promises, as a CPython extension
  * module.
  *
- * Optional, like _kernels.c: plain_few_bits.py does the same, with the same bits. Sums go by lanes, whose order does not
+ * Optional, like _kernels.c: fallback/few_bits.py does the same, with the same bits. Sums go by lanes, whose order does not
  * depend on the width of the CPU's registers. Built with contraction off.
  */
 #include "_shared.h"

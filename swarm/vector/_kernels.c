@@ -1,6 +1,6 @@
 /* The inner loops of blockwise quantisation, each in one pass: what kernels.py promises, as a CPython extension module.
  *
- * Optional. Where no compiler was at hand when the package was installed, plain_kernels.py does the same. No function
+ * Optional. Where no compiler was at hand when the package was installed, fallback/kernels.py does the same. No function
  * here knows a codec's layout, or fails for any content.
  *
  * Built with contraction off (see _shared.h), so a product is rounded before it is added, on every CPU.

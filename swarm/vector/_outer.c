@@ -1,6 +1,6 @@
-/* The loops of the outer step: what plain_outer.py does with numpy, in one pass that also decodes the mean.
+/* The loops of the outer step: what fallback/outer.py does with numpy, in one pass that also decodes the mean.
  *
- * Optional, as _kernels.c is. The operations are those of plain_outer.py in the same order, and _shared.h has each of
+ * Optional, as _kernels.c is. The operations are those of fallback/outer.py in the same order, and _shared.h has each of
  * them rounded by itself. So both give the same bits.
  *
  * An output may be the very memory of an input, since an element is read before it is written. No other overlap is

@@ -9,12 +9,12 @@ Codecs without blocks own scratch memory: use one instance per thread.
 from typing import Protocol
 
 from swarm.vector.bounds import MAX_MAGNITUDE, Buffer
+from swarm.vector.floats import Bfloat16Codec, Float32Codec
 from swarm.vector.grid import Vector
 from swarm.vector.int2 import Int2Block
 from swarm.vector.int3 import Int3Block
 from swarm.vector.int4 import Int4Block
 from swarm.vector.int8 import Int8Block
-from swarm.vector.plain import Bfloat16Codec, Float32Codec
 
 __all__ = [
     "MAX_MAGNITUDE",

@@ -66,6 +66,6 @@ class FewBits(Protocol):
 try:
     from swarm.vector import _few_bits as _found  # pyright: ignore[reportAttributeAccessIssue]
 except ImportError:
-    from swarm.vector import plain_few_bits as _found
+    from swarm.vector.fallback import few_bits as _found
 
 few_bits = cast(FewBits, _found)

@@ -1,7 +1,7 @@
 """The loops over all values for blockwise quantisation: compiled C if the build had a compiler, torch and numpy if not.
 
-The extension module `_kernels` (`_kernels.c`) goes through memory once per call. `plain_kernels` does the same work in
-several passes. Both give the same bits, except for the codes of values half-way between two codes.
+The extension module `_kernels` (`_kernels.c`) goes through memory once per call. `fallback/kernels.py` does the same
+work in several passes. Both give the same bits, except for the codes of values half-way between two codes.
 
 Shapes: N values or codes, K blocks of `block` values each; the last block may be short. Every array is contiguous. A
 scale is the bits of a bfloat16: zero, or a positive normal number.
@@ -50,7 +50,7 @@ try:
 
     _ = _found.encode  # a module from before the last `git pull` may lack it
 except (ImportError, AttributeError):
-    from swarm.vector import plain_kernels as _found
+    from swarm.vector.fallback import kernels as _found
 
 kernels = cast(Kernels, _found)
 ARE_COMPILED = cast(str, _found.__name__).endswith("._kernels")

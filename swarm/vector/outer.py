@@ -7,7 +7,7 @@ rounds each of them correctly, so lane width and alignment make no difference. N
 Constants are computed in Python floats with the same operations and rounded to float32 once. They never use `pow`,
 which differs between C libraries.
 
-The loops are compiled C if the build had a compiler (`_outer.c`), and numpy if not (`plain_outer`).
+The loops are compiled C if the build had a compiler (`_outer.c`), and numpy if not (`fallback/outer.py`).
 """
 
 import math
@@ -16,14 +16,14 @@ from typing import Protocol, cast
 import numpy as np
 
 from swarm.errors import TapestryError
+from swarm.vector.fallback.outer import Mean, Vectors
 from swarm.vector.grid import Vector
-from swarm.vector.plain_outer import Mean, Vectors
 
 _SUBNORMAL = 1e-310
 
 
 class Loops(Protocol):
-    """The functions of both modules; `plain_outer` documents them."""
+    """The functions of both modules; `fallback/outer.py` documents them."""
 
     def descend(self, mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -> None: ...
 
@@ -35,7 +35,7 @@ class Loops(Protocol):
 try:
     from swarm.vector import _outer as _found  # pyright: ignore[reportAttributeAccessIssue]
 except ImportError:
-    from swarm.vector import plain_outer as _found
+    from swarm.vector.fallback import outer as _found
 
 loops = cast(Loops, _found)
 

@@ -19,8 +19,8 @@ import numpy as np
 import numpy.typing as npt
 
 from swarm.errors import ProtocolError
+from swarm.vector.floats import Bfloat16Codec
 from swarm.vector.grid import Vector
-from swarm.vector.plain import Bfloat16Codec
 
 Words = npt.NDArray[np.uint16]
 """Codes, noise, masks and sums: integers modulo 2**16."""

@@ -13,9 +13,9 @@ import numpy.typing as npt
 
 from swarm.errors import ProtocolError
 from swarm.vector.bounds import MAX_MAGNITUDE, MIN_SCALE_BITS, Buffer, ScaleBits, check_size, squares, unfit
+from swarm.vector.fallback.few_bits import SIZES, unpacked
 from swarm.vector.few_bits import few_bits
 from swarm.vector.grid import Vector
-from swarm.vector.plain_few_bits import SIZES, unpacked
 
 _BFLOAT16 = np.dtype("<u2")
 _HEAD_BYTES = 5

@@ -11,9 +11,9 @@ from benchmarks.wan import lab, namespace
 from benchmarks.wan.lab import Lab
 from benchmarks.wan.topology import Host, Topology, host_outer
 from swarm.identity.peer_id import PeerId
-from swarm.net import punch
-from swarm.net.lanes import Lanes
-from swarm.net.punch import Punch, give_lane, open_lane
+from swarm.net.nat import punch
+from swarm.net.nat.punch import Punch, give_lane, open_lane
+from swarm.net.tcp.lanes import Lanes
 from swarm.net.transport import Stream, StreamLostError
 from tests.processes.test_wan import refusal_expected_where_impossible
 

@@ -4,7 +4,7 @@ import signal
 from contextlib import ExitStack
 from pathlib import Path
 
-from peers.training.state_files import NAME
+from peers.training.state.files import NAME
 from swarm import events
 from swarm.identity.key import Identity
 from tests.processes.processes import digests_of, done, in_process

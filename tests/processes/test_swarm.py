@@ -13,9 +13,9 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from swarm import events
 from swarm.sandbox.levels import LADDER
-from swarm.sovereignty.audit import audit
+from swarm.sovereignty.auditing.audit import audit
+from swarm.sovereignty.auditing.reconcile import reconcile
 from swarm.sovereignty.ledger import read_totals
-from swarm.sovereignty.reconcile import reconcile
 from tests.processes.conftest import Crew, free_port
 from tests.processes.processes import PARTS, STAND_IN, digests_of, is_alive, wait_for
 

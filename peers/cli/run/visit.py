@@ -49,7 +49,7 @@ def visit(
 ) -> T:
     """Runs `work` in the run of the invite. Before that, `check` raises if the key may not do this work."""
     from peers.cli.long_work import Doing, ended_by_signals
-    from peers.tools.export.source import new_passport, run_until_signal
+    from peers.running.visiting import new_passport, run_until_signal
     from swarm.charter.passport import SignedPassport
     from swarm.net.invite import decode, encode
     from swarm.node.discovery.client_network import fresh_identity, from_outside

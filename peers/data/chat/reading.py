@@ -14,7 +14,7 @@ from peers.data.formats.fields import FieldError, Row, value_at
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import TEXT_FIELD, rows
 from swarm.errors import DataError
-from swarm.sovereignty.formats import Kind, format_of
+from swarm.sovereignty.files.formats import Kind, format_of
 from swarm.sovereignty.policy import Quoting
 
 

@@ -6,7 +6,7 @@ from typing import Any, BinaryIO
 from peers.data.formats.compressed import PackedError, chunks, unpacked
 from peers.data.formats.fields import Row
 from swarm.errors import DataError
-from swarm.sovereignty.formats import Kind, Packed
+from swarm.sovereignty.files.formats import Kind, Packed
 from swarm.written import other_than_text
 
 _ROWS_AT_ONCE = 64

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, BinaryIO
 
-from swarm.sovereignty.formats import Packed
+from swarm.sovereignty.files.formats import Packed
 from swarm.written import other_than_text
 
 _CHUNK_BYTES = 2**20

@@ -7,7 +7,7 @@ from typing import BinaryIO
 
 from peers.data.formats.compressed import PackedError, chunks
 from swarm.errors import DataError
-from swarm.sovereignty.formats import Packed
+from swarm.sovereignty.files.formats import Packed
 from swarm.written import NotTextError, decoded, is_encoding
 
 MAX_CHARACTERS = 2**26

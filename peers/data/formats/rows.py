@@ -1,4 +1,4 @@
-"""Reads data files of any format in `swarm.sovereignty.formats`, as documents of text or as rows.
+"""Reads data files of any format in `swarm.sovereignty.files.formats`, as documents of text or as rows.
 
 An unreadable row is an error that names its place, never its content. Only rows without text are skipped.
 
@@ -25,7 +25,7 @@ from peers.data.formats.remarks import Remarks
 from peers.data.formats.tables import csv_rows
 from peers.data.formats.wiki import wiki_rows
 from swarm.errors import DataError
-from swarm.sovereignty.formats import DATA_SUFFIXES, Format, Kind, format_of
+from swarm.sovereignty.files.formats import DATA_SUFFIXES, Format, Kind, format_of
 from swarm.sovereignty.policy import Quoting
 from swarm.written import LFS_POINTER, mark_of, pointed_bytes
 
@@ -49,7 +49,7 @@ def documents(
 
     Args:
         file: at its beginning. It is read piece by piece, and stays open.
-        name: for messages, and for the file's format (`swarm.sovereignty.formats`).
+        name: for messages, and for the file's format (`swarm.sovereignty.files.formats`).
         field: the field or column that holds the text; ignored for plain text. "a.b" is the field b within a.
         encoding: the code page of a file without a byte-order mark; empty for UTF-8.
         quoting: the meaning of quotation marks in a table.

@@ -17,7 +17,7 @@ from peers.data.formats.lines import MAX_CHARACTERS
 from peers.data.formats.quoting import Layout, Splitter
 from peers.data.formats.remarks import Remarks
 from swarm.errors import DataError
-from swarm.sovereignty.formats import Kind, format_of
+from swarm.sovereignty.files.formats import Kind, format_of
 from swarm.sovereignty.policy import Quoting
 
 Row = Mapping[str, Any]

@@ -19,7 +19,7 @@ from peers.data.masks import masked
 from peers.data.shards.layout import CONVERSATIONS
 from peers.data.shards.pieces import Piece, TextFile, Told, pieces_of
 from swarm.errors import UsageError
-from swarm.sovereignty.formats import format_of
+from swarm.sovereignty.files.formats import format_of
 
 MOST_TOKENS = 2**20
 """Of one packed conversation. A run cuts it again, at its own context."""

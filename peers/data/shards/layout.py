@@ -28,7 +28,7 @@ from numpy.typing import NDArray
 
 from peers.data.masks import is_target
 from swarm.errors import DataError
-from swarm.sovereignty.formats import TOKENS_SUFFIX
+from swarm.sovereignty.files.formats import TOKENS_SUFFIX
 
 TokenType = Literal["uint8", "uint16", "int32", "uint32"]
 CONVERSATIONS: Final = "uint32"

@@ -22,7 +22,7 @@ from peers.data.shards.writing import Packing, by_dataset, write_papers, write_s
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.terminal.figures import counted, in_bytes
 from swarm.errors import DataError, StateError, UsageError
-from swarm.sovereignty.formats import Format, Kind, format_of
+from swarm.sovereignty.files.formats import Format, Kind, format_of
 from swarm.sovereignty.policy import Policy
 from swarm.storage.disk import sync_folder
 

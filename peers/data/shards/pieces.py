@@ -13,7 +13,7 @@ from typing import NamedTuple
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, parts_of
 from swarm.errors import DataError
-from swarm.sovereignty.formats import Kind, format_of
+from swarm.sovereignty.files.formats import Kind, format_of
 
 END = "<|endoftext|>"
 """The usual separator of documents in plain text, and the boundary of a new tokenizer."""

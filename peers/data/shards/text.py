@@ -9,7 +9,7 @@ from peers.data.shards.layout import Shard
 from peers.data.shards.manifest import TOKENIZER_FOLDER, read_manifest
 from peers.data.tokens import read_tokenizer
 from swarm.errors import DataError
-from swarm.sovereignty.formats import TOKENS_SUFFIX
+from swarm.sovereignty.files.formats import TOKENS_SUFFIX
 
 
 def shard_path(tokens: Path) -> Path:

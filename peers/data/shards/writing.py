@@ -32,7 +32,7 @@ from peers.data.shards.mark import Mark, Tally
 from peers.data.shards.pieces import Piece, TextFile, Told
 from swarm import growing
 from swarm.errors import DataError
-from swarm.sovereignty.formats import TOKENS_SUFFIX
+from swarm.sovereignty.files.formats import TOKENS_SUFFIX
 from swarm.sovereignty.policy import POLICY_NAME, Dataset, Policy
 from swarm.storage.disk import sync_folder
 

@@ -22,7 +22,7 @@ from peers.demo.text.regions import REGIONS, PilotRegion
 from peers.demo.text.store import Corpus, RawText
 from peers.demo.text.text import in_held_out_tenth
 from swarm.errors import DataError, UsageError
-from swarm.sovereignty.labelling import LabelledFile, Survey, survey
+from swarm.sovereignty.files.labelling import LabelledFile, Survey, survey
 from swarm.sovereignty.policy import find_policy, read_policy
 
 _LANGUAGE = re.compile(r"[a-z]{2,3}")

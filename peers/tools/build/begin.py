@@ -7,13 +7,13 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from peers.provenance.mark import BASE_FOLDER
 from peers.tools.build.folder import make_folder
 from peers.tools.build.limits import missing
 from peers.tools.build.record import Base, BuildRecord, write_record
 from peers.tools.build.sandboxed import BuildError
 from peers.tools.build.sources import Ground, decide, held_out_files, own_languages, read_ground
 from peers.tools.lineage.base import Verified, verify_base, write_base
-from peers.tools.lineage.mark import BASE_FOLDER
 from swarm.clock import unix_s
 from swarm.errors import StateError
 from swarm.storage.policies import keep_policy

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from peers.data.digests import files_digest
-from peers.tools.lineage.mark import mark_weights
+from peers.provenance.mark import mark_weights
 from swarm.storage.disk import read_file, replace_file, sync_folder, told
 
 _WHOLE = "whole.json"

@@ -11,6 +11,18 @@ from pathlib import Path
 import msgspec
 
 from peers.data.digests import require_digest
+from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
+from peers.provenance.statement import (
+    STATE_DIGEST,
+    WEIGHTS_DIGEST,
+    Lineage,
+    Measure,
+    Parent,
+    Relation,
+    Stage,
+    check_rules,
+    source_of,
+)
 from peers.tools.build.folder import alone
 from peers.tools.build.record import Base as BaseRecord
 from peers.tools.build.record import BuildRecord, read_record, trained
@@ -29,20 +41,8 @@ from peers.tools.lineage.history import (
     spans_of,
     walk,
 )
-from peers.tools.lineage.mark import BASE_FOLDER, MODEL_FOLDER
 from peers.tools.lineage.replay import replay
 from peers.tools.lineage.sign import Signed, write_statement
-from peers.tools.lineage.statement import (
-    STATE_DIGEST,
-    WEIGHTS_DIGEST,
-    Lineage,
-    Measure,
-    Parent,
-    Relation,
-    Stage,
-    check_rules,
-    source_of,
-)
 from peers.tools.lineage.weights import frozen_relation, holds_base
 from swarm import growing
 from swarm.chain.position import ChainPosition

@@ -11,11 +11,11 @@ from pathlib import Path
 import msgspec
 
 from peers.data.digests import is_whole, weights_digest
+from peers.provenance.mark import MODEL_FOLDER
 from peers.tools.build.card import model_card
 from peers.tools.build.jobs import ADAPTER_FOLDER, WEIGHTS_FOLDER
 from peers.tools.build.record import BuildRecord, Method, Result, Stage, read_record, write_record
 from peers.tools.build.sandboxed import remove
-from peers.tools.lineage.mark import MODEL_FOLDER
 from swarm.storage.disk import replace_file, told
 
 _NEW, _BEFORE = "model.new", "model.before"

@@ -15,6 +15,7 @@ import msgspec
 from peers.data.digests import require_digest
 from peers.machine.accelerator import Device, cpu
 from peers.machine.sandbox_level import HIGHEST, Chosen
+from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
 from peers.tools.build.begin import DISTRIBUTION, put_base
 from peers.tools.build.folder import alone, make_folder
 from peers.tools.build.jobs import WEIGHTS_FOLDER, FromWorker, Rebase, Score
@@ -36,7 +37,6 @@ from peers.tools.build.scored_on import readable, scoring_of
 from peers.tools.build.sources import read_ground, require_allowed
 from peers.tools.lineage.base import Verified, verify_base
 from peers.tools.lineage.history import last_record, round_with, walk
-from peers.tools.lineage.mark import BASE_FOLDER, MODEL_FOLDER
 from swarm.clock import unix_s
 from swarm.storage.disk import read_file, replace_file
 from swarm.storage.policies import POLICIES_NAME

@@ -18,7 +18,7 @@ from typing import Literal
 
 import msgspec
 
-from peers.tools.lineage.mark import RECORD_NAME
+from peers.provenance.mark import RECORD_NAME
 from swarm import growing
 from swarm.errors import StateError, UsageError
 from swarm.sovereignty.artefacts import DataUsed

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from peers.privacy.extraction import Canary, read_canaries
+from peers.provenance.mark import BASE_FOLDER
 from peers.tools.build.jobs import GateTask, Scoring
 from peers.tools.build.limits import missing
 from peers.tools.build.record import BuildRecord, TaskLimits
@@ -11,7 +12,6 @@ from peers.tools.build.sandboxed import BuildError
 from peers.tools.build.sources import Ground, held_out_files, not_held_out, own_languages
 from peers.tools.eval_tasks.task_files import require_harness, tasks_at
 from peers.tools.lineage.base import longest_of
-from peers.tools.lineage.mark import BASE_FOLDER
 from swarm.errors import DataError, PolicyError, StateError, UnlabelledDataError
 from swarm.sovereignty.labels import Label
 

@@ -16,6 +16,7 @@ from peers.data.fingerprint import data_used
 from peers.machine.accelerator import Device, cpu, devices_for
 from peers.machine.sandbox_level import HIGHEST, Chosen
 from peers.privacy.extraction import write_canaries
+from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
 from peers.tools.build.folder import alone
 from peers.tools.build.jobs import KNOWN_TO_TRAINER, WEIGHTS_FOLDER, FromWorker, Scoring, TrainStage
 from peers.tools.build.limits import judge
@@ -27,11 +28,10 @@ from peers.tools.build.sandboxed import BuildError, Ended, remove, run_sandboxed
 from peers.tools.build.scored_on import CANARIES_NAME, readable, scoring_of
 from peers.tools.build.sources import Ground, data_file, read_ground, require_allowed, training_files
 from peers.tools.lineage.base import longest_of
-from peers.tools.lineage.mark import BASE_FOLDER, MODEL_FOLDER
 from swarm.clock import unix_s
 from swarm.errors import DataError
 from swarm.sovereignty.artefacts import DataUsed
-from swarm.sovereignty.labelling import LabelledFile
+from swarm.sovereignty.files.labelling import LabelledFile
 from swarm.storage.disk import told
 
 _OWNER_ONLY = 0o600

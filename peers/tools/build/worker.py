@@ -22,6 +22,7 @@ from peers.data.digests import is_whole, weights_digest
 from peers.data.formats.rows import as_text
 from peers.models.files import put_licences
 from peers.models.reading import reading_of
+from peers.provenance.mark import DOMAIN_KEY, SOVEREIGN, mark_weights
 from peers.tools.build.evaluate import evaluate
 from peers.tools.build.jobs import (
     ADAPTER_FOLDER,
@@ -36,7 +37,6 @@ from peers.tools.build.jobs import (
     Stopped,
     TrainStage,
 )
-from peers.tools.lineage.mark import DOMAIN_KEY, SOVEREIGN, mark_weights
 from swarm.errors import ModelError, TapestryError
 from swarm.net.lifeline import ignore_stop_signals
 from swarm.node.lifecycle.heap import importing

@@ -6,7 +6,7 @@ from multiaddr import Multiaddr
 
 from peers.tools.doctor.finding import Finding, good, wrong
 from swarm.errors import NetworkError
-from swarm.net.port import check_free
+from swarm.net.tcp.port import check_free
 
 
 def ports(listen: Sequence[Multiaddr]) -> Finding:

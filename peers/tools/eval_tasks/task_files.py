@@ -12,7 +12,7 @@ from typing import Any
 import yaml
 
 from swarm.errors import DataError, UsageError
-from swarm.sovereignty.formats import format_of
+from swarm.sovereignty.files.formats import format_of
 from swarm.storage.disk import read_file
 
 MAX_YAML_BYTES = 1 << 20

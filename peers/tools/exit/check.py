@@ -22,16 +22,16 @@ from pathlib import Path
 import msgspec
 
 from peers.data.tokenizer import TOKENIZER_FOLDER, has_tokenizer
+from peers.provenance.dsse import MAX_ENVELOPE_BYTES, unseal
+from peers.provenance.mark import RECORD_NAME
+from peers.provenance.subjects import STATEMENT_NAME, Subject, digests
 from peers.tools.build.decisions import policies_named
 from peers.tools.exit import manifest as manifests
 from peers.tools.exit import tarball
 from peers.tools.exit.manifest import Key, Manifest
 from peers.tools.lineage import verify
-from peers.tools.lineage.dsse import MAX_ENVELOPE_BYTES, unseal
 from peers.tools.lineage.history import Step, base_at, last_record, read_run, walk
-from peers.tools.lineage.mark import RECORD_NAME
 from peers.tools.lineage.replay import replay
-from peers.tools.lineage.subjects import STATEMENT_NAME, Subject, digests
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
@@ -41,7 +41,7 @@ from swarm.errors import LineageError, PassportError, PolicyError, ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.printable import printable
 from swarm.sovereignty import statements
-from swarm.sovereignty.audit import audit, read_heads
+from swarm.sovereignty.auditing.audit import audit, read_heads
 from swarm.sovereignty.ledger import LEDGER_NAME, whole
 from swarm.sovereignty.receipts import RECEIPTS_NAME
 from swarm.sovereignty.signed import Receipt

@@ -23,10 +23,10 @@ from pathlib import Path
 from peers.data.tokenizer import TOKENIZER_FOLDER, tokenizer_files, tokenizer_of
 from peers.models.files import files_of as model_files_of
 from peers.privacy.account import ACCOUNT
+from peers.provenance.mark import MODEL_FOLDER
+from peers.provenance.subjects import STATEMENT_NAME, digests, files_of
 from peers.tools.build.record import WORK_FOLDER
 from peers.tools.exit.manifest import BUILDS_FOLDER, STATE_FOLDER
-from peers.tools.lineage.mark import MODEL_FOLDER
-from peers.tools.lineage.subjects import STATEMENT_NAME, digests, files_of
 from swarm.charter.manifest import Model
 from swarm.errors import LineageError
 from swarm.node.training.spending import MARK

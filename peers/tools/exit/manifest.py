@@ -9,7 +9,7 @@ from typing import Literal
 
 import msgspec
 
-from peers.tools.lineage.statement import Base, Code, InToto
+from peers.provenance.statement import Base, Code, InToto
 from swarm import growing
 from swarm.errors import LineageError
 from swarm.identity.peer_id import PeerId

@@ -13,6 +13,9 @@ import msgspec
 
 from peers.data.tokenizer import has_tokenizer
 from peers.machine.scratch import empty, hidden_beside
+from peers.provenance.dsse import read_statement, seal
+from peers.provenance.statement import Base
+from peers.provenance.subjects import STATEMENT_NAME, Subject
 from peers.tools.exit import manifest as manifests
 from peers.tools.exit import tarball
 from peers.tools.exit.check import Findings, check_bundle, keys_of
@@ -28,12 +31,9 @@ from peers.tools.exit.contents import (
 from peers.tools.exit.guide import guide
 from peers.tools.exit.manifest import Leaving, Manifest
 from peers.tools.lineage.code import code
-from peers.tools.lineage.dsse import seal
 from peers.tools.lineage.history import Step, base_at, last_record, read_run, require_state, walk
 from peers.tools.lineage.sign import sign_state
-from peers.tools.lineage.statement import Base
-from peers.tools.lineage.subjects import STATEMENT_NAME, Subject
-from peers.tools.lineage.verify import read_statement, verify
+from peers.tools.lineage.verify import verify
 from swarm import growing
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run

@@ -8,17 +8,16 @@ A visit by invite needs a passport. The first of these gives one:
    its state folder is read instead.
 """
 
-import asyncio
 import os
-import signal
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING
 
-from peers.running import jurisdiction, state_folders
+from peers.running import state_folders
+from peers.running.visiting import new_passport, run_until_signal
 from peers.tools.export.frozen_source import provide
 from peers.tools.lineage.base import Verified, verify_base
 from peers.tools.lineage.history import read_run, require_state
@@ -39,11 +38,8 @@ from swarm.sovereignty.ledger import LEDGER_NAME
 if TYPE_CHECKING:
     from swarm.observer.entrance import Visitor
 
-_PASSPORT_S = 86_400
 _SHORTEST_INVITE = 40
 """Letters. A shorter word counts as a name, a longer one as an invite, which may be cut."""
-
-T = TypeVar("T")
 
 
 def read_source(text: str) -> Path | Invite | None:
@@ -149,29 +145,6 @@ class Fetcher:
         return Verified(run, taken.mark, taken.base_N, folder)
 
 
-def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
-    """Runs `work` on uvloop. A signal that would end the command cancels it, and then raises KeyboardInterrupt."""
-    import uvloop
-
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        loop = runner.get_loop()
-        task = loop.create_task(work)
-
-        def cancel(*_: object) -> None:
-            # It must not raise: inside a transport's callback, uvloop logs the exception and goes on.
-            loop.call_soon_threadsafe(task.cancel)
-
-        heard = [each for each in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP) if callable(signal.getsignal(each))]
-        before = {each: signal.signal(each, cancel) for each in heard}
-        try:
-            return loop.run_until_complete(task)
-        except asyncio.CancelledError:
-            raise KeyboardInterrupt from None
-        finally:
-            for each, handler in before.items():
-                signal.signal(each, handler)
-
-
 def _joined(run_id: str) -> Path | None:
     """The state folder in which `tapestry join` keeps a passport for this run; None if there is none."""
     try:
@@ -182,19 +155,3 @@ def _joined(run_id: str) -> Path | None:
         return None
     read_run(state, run_id)  # the folder's name has only the beginning of the id
     return state
-
-
-def new_passport(run: Run, visitor: Identity, member: Identity | None) -> SignedPassport:
-    charter, now_s = run.charter, unix_s()
-    # Any jurisdiction will do: a visitor has no data, and asks for nothing that a border stops.
-    guess = jurisdiction.guess(charter, ())
-    code = charter.regions[0].jurisdictions[0] if guess is None else guess.code
-    if member is not None and any(each.key == member.peer_id for each in charter.members):
-        return passports.issue(member, charter, visitor.peer_id, code, now_s + _PASSPORT_S, now_s, run=run.id)
-    if charter.admits_volunteers:
-        return passports.volunteer(visitor, charter, code, now_s + _PASSPORT_S, now_s, run=run.id)
-    other = "" if member is None else f", and {member.peer_id} is none"
-    raise PassportError(
-        f"run {charter.run.name} gives its model to members only{other}: give --identity with a member's key file, "
-        "such as the founder's, or get admitted with `tapestry join`"
-    )

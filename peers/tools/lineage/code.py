@@ -6,7 +6,7 @@ from pathlib import Path
 from blake3 import blake3
 
 import swarm
-from peers.tools.lineage.statement import Code
+from peers.provenance.statement import Code
 
 _PACKAGES = ("swarm", "peers")
 DISTRIBUTION = "tapestry-swarm"

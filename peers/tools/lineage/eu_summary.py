@@ -8,8 +8,8 @@ provider has to answer them. The summary judges no obligations.
 import json
 from collections import Counter
 
+from peers.provenance.statement import DataSource, Lineage, Statement
 from peers.tools.lineage import words
-from peers.tools.lineage.statement import DataSource, Lineage, Statement
 from peers.tools.lineage.words import NOT_KNOWN
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.entry import Tier

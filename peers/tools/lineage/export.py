@@ -10,10 +10,11 @@ A document adds no facts to the statement. Missing facts are left out, or stated
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from peers.provenance.dsse import read_statement
+from peers.provenance.statement import Statement
+from peers.provenance.subjects import check_folder
 from peers.tools.lineage import cyclonedx, eu_summary, spdx
-from peers.tools.lineage.statement import Statement
-from peers.tools.lineage.subjects import check_folder
-from peers.tools.lineage.verify import find_statement, read_statement
+from peers.tools.lineage.verify import find_statement
 from swarm.identity.peer_id import PeerId
 from swarm.storage.disk import replace_file
 

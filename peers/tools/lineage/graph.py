@@ -3,8 +3,8 @@
 import json
 from collections.abc import Iterator, Sequence
 
+from peers.provenance.statement import DataSource, Lineage, Measure, Parent, Span, Stage, Statement
 from peers.tools.lineage import words
-from peers.tools.lineage.statement import DataSource, Lineage, Measure, Parent, Span, Stage, Statement
 from swarm.identity.peer_id import PeerId
 
 _SHOWN_DIGITS = 16

@@ -12,7 +12,7 @@ from hashlib import sha256
 from pathlib import Path
 from weakref import WeakValueDictionary
 
-from peers.tools.lineage.statement import STATE_DIGEST, Base, Counted, Parent, Span
+from peers.provenance.statement import STATE_DIGEST, Base, Counted, Parent, Span
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import Decided
 from swarm.chain.run import Run

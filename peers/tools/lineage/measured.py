@@ -13,14 +13,14 @@ from tempfile import TemporaryDirectory
 
 from peers.data.accounting import Accounting, accounting_of
 from peers.data.formats.remarks import Remarks
+from peers.provenance.statement import Measure
 from peers.tools.lineage.history import Step
-from peers.tools.lineage.statement import Measure
 from swarm.chain.quality import tally_of
 from swarm.chain.run import Run
 from swarm.charter.manifest import NoFloor
 from swarm.errors import DataError, LineageError, UsageError
 from swarm.net import wire
-from swarm.sovereignty.labelling import LabelledFile, survey
+from swarm.sovereignty.files.labelling import LabelledFile, survey
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.policy import Dataset, Quoting, find_policy, read_policy
 from swarm.sovereignty.uses import Privacy, Use

@@ -11,15 +11,15 @@ from pathlib import Path
 
 from peers.data.tokenizer import has_tokenizer
 from peers.models.card import Place
-from peers.tools.lineage import dsse, statement
+from peers.provenance import dsse, statement
+from peers.provenance.statement import STATE_DIGEST, Lineage, Measure, Parent, Statement
+from peers.provenance.subjects import STATEMENT_NAME, subjects_of
 from peers.tools.lineage.base import proven_base
 from peers.tools.lineage.code import code
 from peers.tools.lineage.history import Step, base_at, last_record, read_run, require_state, spans_of, walk
 from peers.tools.lineage.measured import voted
 from peers.tools.lineage.replay import replay
 from peers.tools.lineage.sources import data_of, privacy_of
-from peers.tools.lineage.statement import STATE_DIGEST, Lineage, Measure, Parent, Statement
-from peers.tools.lineage.subjects import STATEMENT_NAME, subjects_of
 from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base, write_model
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run

@@ -12,7 +12,7 @@ import msgspec
 
 from peers.privacy.account import ACCOUNT, read_charges
 from peers.privacy.accounting import accountant_name, epsilon_of
-from peers.tools.lineage.statement import DataSource, PrivacySpent, source_of
+from peers.provenance.statement import DataSource, PrivacySpent, source_of
 from swarm.chain.run import Run
 from swarm.errors import LineageError, StateError, UsageError
 from swarm.node.training.spending import MARK, SpentMark

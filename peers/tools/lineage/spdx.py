@@ -14,10 +14,10 @@ from collections.abc import Mapping
 from io import BytesIO
 from typing import Any
 
+from peers.provenance.statement import FROZEN_DIGEST, DataSource, Statement
 from peers.tools.lineage import words
 from peers.tools.lineage.code import DISTRIBUTION
 from peers.tools.lineage.licences import spdx_expression
-from peers.tools.lineage.statement import FROZEN_DIGEST, DataSource, Statement
 from swarm.errors import LineageError
 from swarm.identity.peer_id import PeerId
 

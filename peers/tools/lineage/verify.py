@@ -17,8 +17,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from peers.data.digests import require_digest
-from peers.tools.lineage import statement, words
-from peers.tools.lineage.dsse import read_envelope
+from peers.provenance import statement
+from peers.provenance.dsse import read_statement
+from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
+from peers.provenance.statement import Lineage, Statement
+from peers.provenance.subjects import STATEMENT_NAME, check_folder
+from peers.tools.lineage import words
 from peers.tools.lineage.history import (
     Step,
     base_at,
@@ -29,11 +33,8 @@ from peers.tools.lineage.history import (
     spans_of,
     walk,
 )
-from peers.tools.lineage.mark import BASE_FOLDER, MODEL_FOLDER, is_sovereign
 from peers.tools.lineage.measured import check_voted
 from peers.tools.lineage.replay import Replayed, replay
-from peers.tools.lineage.statement import Lineage, Statement
-from peers.tools.lineage.subjects import STATEMENT_NAME, check_folder
 from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
@@ -107,28 +108,6 @@ def find_statement(path: Path) -> tuple[Path, Path | None]:
         if (folder / STATEMENT_NAME).is_file():
             return folder / STATEMENT_NAME, folder
     raise UsageError(f"{path} holds no {STATEMENT_NAME}: make one with `tapestry lineage sign`")
-
-
-def read_statement(file: Path) -> tuple[PeerId, Statement]:
-    """Signer and statement, after a check of signature and rules. Raises UsageError or LineageError."""
-    signer, payload = read_envelope(file)
-    found = statement.decode(payload, str(file))
-    statement.check_rules(found.predicate)
-    return signer, found
-
-
-def require_shareable(weights: Path) -> None:
-    """Refuses a member's own model as the beginning of a shared one, signed or not.
-
-    `weights` is a model folder or one of its files.
-
-    Raises:
-        LineageError: the model is a Sovereign Build, or its statement does not hold.
-    """
-    file = (weights if weights.is_dir() else weights.parent) / STATEMENT_NAME
-    is_signed_as_own = file.is_file() and read_statement(file)[1].predicate.domain != "shared"
-    if is_signed_as_own or is_sovereign(weights):
-        raise LineageError(f"a private parent inside a shared model: {weights} is a Sovereign Build, which stays home")
 
 
 def verify(path: Path, state: Path | None, expected_run_id: str | None, zero: Path | None = None) -> Verdict:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from peers.models.files import ADAPTER_CONFIG_NAME, files_of, frozen_of, put_files
-from peers.tools.lineage.statement import FrozenRelation
+from peers.provenance.statement import FrozenRelation
 from swarm.chain.run import Run
 from swarm.charter.manifest import Dtype
 from swarm.errors import LineageError, ModelError

@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime
 
-from peers.tools.lineage.statement import DataSource, Lineage, Statement
+from peers.provenance.statement import DataSource, Lineage, Statement
 from swarm.errors import UsageError
 from swarm.printable import printable
 

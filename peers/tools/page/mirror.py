@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NoReturn
 
-from peers.tools.export.source import new_passport
+from peers.running.visiting import new_passport
 from peers.tools.page.page import Heard, rest_s
 from swarm.chain.electorate import few_of
 from swarm.chain.run import Run

@@ -12,7 +12,7 @@ from peers.training.lean.muon import LeanMuon
 from peers.training.lean.optimizer import LeanOptimizer
 from peers.training.lean.rounding import Noise
 from peers.training.lean.weights import is_matrix, make_lean
-from peers.training.state_forms import fill, is_lean_state, moments_of, sources_of
+from peers.training.state.forms import fill, is_lean_state, moments_of, sources_of
 
 
 def step_down(

@@ -17,10 +17,10 @@ from swarm.net.daemon import Daemon
 from swarm.net.dht.kademlia import KademliaDHT
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.offered import parse_announced, with_ports
-from swarm.net.port import Port
 from swarm.net.proxy import HTTPS_PORT
 from swarm.net.router.forwarding import Forwarding
 from swarm.net.router.gateway import default_gateway
+from swarm.net.tcp.port import Port
 from swarm.node.discovery.announcements import kept_until_s
 from swarm.node.discovery.charters import quiet
 from swarm.node.lifecycle.config import NodeConfig

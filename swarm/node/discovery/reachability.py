@@ -23,8 +23,8 @@ from swarm.chain.electorate import few_of
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import Reaches, host_of, port_of, reach_of, tcp_address, widest_first
-from swarm.net.dialback import DialledBack, Verdict, verdict
 from swarm.net.interfaces import bridged_hosts
+from swarm.net.nat.dialback import DialledBack, Verdict, verdict
 from swarm.net.offered import announced
 from swarm.net.transport import StreamLostError
 

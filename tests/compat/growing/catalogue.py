@@ -23,6 +23,7 @@ PACKAGES = (
     "peers.data.fingerprint",
     "peers.tools.exit.manifest",
     "peers.tools.lineage",
+    "peers.provenance",
     "peers.privacy.account",
     "peers.data.shards.manifest",
 )

@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from peers.tools.lineage.subjects import Subject
+from peers.provenance.subjects import Subject
 from swarm import growing
 from swarm.chain.records import Record, Value, with_roster, without_roster
 from swarm.chain.run import Run

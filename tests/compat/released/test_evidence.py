@@ -10,8 +10,8 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.data.digests import require_digest
+from peers.provenance.mark import BASE_FOLDER, RECORD_NAME
 from peers.tools.build.record import read_record
-from peers.tools.lineage.mark import BASE_FOLDER, RECORD_NAME
 from tests.compat.released.stored import Stored
 
 STAYS = {

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from swarm import events
-from swarm.sovereignty.audit import audit
+from swarm.sovereignty.auditing.audit import audit
 from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, Stored, unpack
 from tests.long import LONG, lab_after
 from tests.processes.conftest import Bootstrap, Crew

@@ -9,7 +9,7 @@ from swarm.charter import files, passport
 from swarm.charter.admission import Admitted, Reason, Refused
 from swarm.charter.epochs import Rules, digest_of, plus
 from swarm.charter.signing import verify_charter
-from swarm.sovereignty.labelling import label_folder
+from swarm.sovereignty.files.labelling import label_folder
 from swarm.sovereignty.policy import read_policy
 from tests.compat.released.stored import PEERS, Stored
 

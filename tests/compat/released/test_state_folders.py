@@ -26,11 +26,11 @@ from swarm.node.lifecycle.credentials import run_before
 from swarm.round.acceptor import Acceptor
 from swarm.sovereignty import statements
 from swarm.sovereignty.artefacts import DataUsed
+from swarm.sovereignty.auditing.reconcile import reconcile
+from swarm.sovereignty.files.labelling import files_for, label_folder
 from swarm.sovereignty.heads import HEADS_NAME, OwnHeads
-from swarm.sovereignty.labelling import files_for, label_folder
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger, read_totals
 from swarm.sovereignty.policy import read_policy
-from swarm.sovereignty.reconcile import reconcile
 from swarm.sovereignty.signed import TreeHead
 from swarm.sovereignty.uses import Use
 from swarm.sovereignty.witness import Witnesses

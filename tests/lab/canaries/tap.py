@@ -19,8 +19,8 @@ def _install(state: str) -> None:
     import zlib
     from typing import Any
 
-    from swarm.net.lane import Connection
-    from swarm.net.pipe import Pipe
+    from swarm.net.tcp.lane import Connection
+    from swarm.net.tcp.pipe import Pipe
 
     tap = open(os.path.join(state, "tap.bin"), "ab", buffering=0)  # noqa: SIM115 - as long as the process lives
     write, write_soon, seal, say = Pipe.write, Pipe.write_soon, Connection._seal, asyncio.StreamWriter.write

@@ -15,7 +15,7 @@ from typing import Any
 from benchmarks.harness import commit, fingerprint, to_json
 from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from peers.machine.daily import Daily
-from peers.training.state_files import NAME
+from peers.training.state.files import NAME
 from swarm import events
 from swarm.charter import files
 from swarm.storage.store import snapshot_rounds

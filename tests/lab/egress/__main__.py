@@ -7,8 +7,8 @@ stand still: the interface's bytes above the ledger's, per second. Then come rou
     difference = (interface - idle/s x seconds - ledger) / ledger        of bytes sent
 
 The interface is read at the router's end of the host's link. The ledger's figure is its payload with the headers that
-each frame needs (swarm.sovereignty.on_wire), as `tapestry audit verify` gives it; the difference from the bare payload
-is shown, too. The rest is acknowledgements, retransmissions and libp2p's framing.
+each frame needs (`on_wire_bytes`), as `tapestry audit verify` gives it; the difference from the bare
+payload is shown, too. The rest is acknowledgements, retransmissions and libp2p's framing.
 """
 
 import json
@@ -29,7 +29,7 @@ from benchmarks.wan.topology import Host, Topology, host_outer
 from swarm import events
 from swarm.charter.manifest import Training
 from swarm.identity.key import Identity
-from swarm.sovereignty.on_wire import on_wire_bytes
+from swarm.sovereignty.auditing.audit import on_wire_bytes
 from tests.processes.papers import MODEL, Papers
 from tests.processes.processes import Peer, Running, command_line, descendants, wait_for
 

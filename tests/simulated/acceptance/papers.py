@@ -12,8 +12,8 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.sovereignty import trained
 from swarm.sovereignty.decisions import Decision, basis_of, read_decision
+from swarm.sovereignty.files.labelling import label_folder
 from swarm.sovereignty.gate import Denied, Gate, InForce
-from swarm.sovereignty.labelling import label_folder
 from swarm.sovereignty.lattice import join_all, restrictions_of
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger, whole
 from swarm.sovereignty.permit import Permit

@@ -13,12 +13,12 @@ from peers.demo.text.regions import REGIONS, write_region_folder
 from peers.demo.text.store import Corpus
 from swarm.charter.manifest import Training
 from swarm.errors import PolicyError
+from swarm.sovereignty.auditing.export import check_export
 from swarm.sovereignty.dispatch import Request, check_dispatch
 from swarm.sovereignty.entry import Tier
-from swarm.sovereignty.export import check_export
+from swarm.sovereignty.files.labelling import files_for, label_folder
 from swarm.sovereignty.gate import Denied
 from swarm.sovereignty.heads import OwnHeads
-from swarm.sovereignty.labelling import files_for, label_folder
 from swarm.sovereignty.lattice import join_all, restrictions_of
 from swarm.sovereignty.permit import Permit
 from swarm.sovereignty.policy import read_policy

@@ -6,8 +6,8 @@ import socket
 import pytest
 
 from benchmarks.memory_network import run_virtual
-from swarm.net import congestion
-from swarm.net.congestion import Restarts
+from swarm.net.tcp import congestion
+from swarm.net.tcp.congestion import Restarts
 
 
 class FakeSocket:

@@ -15,7 +15,7 @@ from swarm.identity.key import Identity
 from swarm.net import daemon
 from swarm.net.daemon import Daemon
 from swarm.net.libp2p import LibP2PTransport, _line
-from swarm.net.port import Port
+from swarm.net.tcp.port import Port
 from swarm.node.discovery.network import open_network
 
 _RESERVE_A_RELAY = "/libp2p/circuit/relay/0.2.0/hop"

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import tcp_address
-from swarm.net.dialback import MAX_PORTS, AskDialBack, DialledBack, Verdict, answers_libp2p, verdict
-from swarm.net.lanes import Lanes, Ticket
-from swarm.net.port import LIBP2P_GREETING, Port
+from swarm.net.nat.dialback import MAX_PORTS, AskDialBack, DialledBack, Verdict, answers_libp2p, verdict
+from swarm.net.tcp.lanes import Lanes, Ticket
+from swarm.net.tcp.port import LIBP2P_GREETING, Port
 
 HOST = "127.0.0.1"
 ASKER, ASKED = PeerId("asker"), PeerId("asked")

@@ -8,9 +8,10 @@ import msgspec
 import pytest
 
 from swarm.errors import ProtocolError
-from swarm.net import circuit, relay, wire
+from swarm.net import wire
 from swarm.net.audited import SEND_LIMIT_S, AuditedStream
-from swarm.net.relay import Relay
+from swarm.net.nat import circuit, relay
+from swarm.net.nat.relay import Relay
 from swarm.net.transport import StreamLostError
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label

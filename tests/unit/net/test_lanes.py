@@ -11,10 +11,10 @@ import pytest
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
-from swarm.net import lanes as lane_module
 from swarm.net.addresses import tcp_address
-from swarm.net.lanes import ID_BYTES, KEY_BYTES, MAX_TICKET_BYTES, TICKET_LIFETIME_S, Lanes, Ticket
-from swarm.net.port import Port
+from swarm.net.tcp import lanes as lane_module
+from swarm.net.tcp.lanes import ID_BYTES, KEY_BYTES, MAX_TICKET_BYTES, TICKET_LIFETIME_S, Lanes, Ticket
+from swarm.net.tcp.port import Port
 from swarm.net.transport import Stream, StreamLostError
 
 HOST = "127.0.0.1"

@@ -10,7 +10,7 @@ import pytest
 import uvloop
 
 from benchmarks.memory_network import run_virtual
-from swarm.net.pipe import Pipe, take_over
+from swarm.net.tcp.pipe import Pipe, take_over
 
 Scenario = Callable[[Pipe, socket.socket], Awaitable[None]]
 _OPENING = b"hello\n"

@@ -10,11 +10,11 @@ import pytest
 
 from swarm.errors import NetworkError
 from swarm.identity.key import Identity
-from swarm.net import port as ports
 from swarm.net.addresses import tcp_address
-from swarm.net.dialback import DialledBack
-from swarm.net.lane import Lane
-from swarm.net.port import Port
+from swarm.net.nat.dialback import DialledBack
+from swarm.net.tcp import port as ports
+from swarm.net.tcp.lane import Lane
+from swarm.net.tcp.port import Port
 from swarm.net.transport import Stream, StreamLostError
 from swarm.node.discovery.network import open_network
 

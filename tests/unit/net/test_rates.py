@@ -7,7 +7,7 @@ import struct
 import pytest
 
 from benchmarks.memory_network import run_virtual
-from swarm.net.rates import Meter
+from swarm.net.tcp.rates import Meter
 
 
 class FakeSocket:

@@ -19,9 +19,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
-from swarm.net.circuit import Circuit
-from swarm.net.relay import MAX_JOINED_OBSERVERS, MAX_JOINED_PER_PEER, MAX_PARKED, Relay, Request
-from swarm.net.relayed import Relayed
+from swarm.net.nat.circuit import Circuit
+from swarm.net.nat.relay import MAX_JOINED_OBSERVERS, MAX_JOINED_PER_PEER, MAX_PARKED, Relay, Request
+from swarm.net.nat.relayed import Relayed
 from swarm.net.server import Server
 from swarm.net.transport import Stream, StreamLostError
 from swarm.sovereignty.gate import Gate

@@ -11,9 +11,9 @@ from multiaddr import Multiaddr
 
 from swarm.net import tunnels
 from swarm.net.addresses import tcp_address
-from swarm.net.lane import Lane
 from swarm.net.libp2p import LibP2PTransport
-from swarm.net.port import copy_stream
+from swarm.net.tcp.lane import Lane
+from swarm.net.tcp.port import copy_stream
 from swarm.net.transport import Stream, StreamLostError
 from swarm.node.discovery import network
 from swarm.node.discovery.network import open_network

@@ -20,12 +20,12 @@ from swarm.net.calls import Caller
 from swarm.net.server import Server
 from swarm.node.reporting.evidence import Evidence
 from swarm.sovereignty import statements
-from swarm.sovereignty.audit import audit
+from swarm.sovereignty.auditing.audit import audit
+from swarm.sovereignty.auditing.reconcile import reconcile
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
-from swarm.sovereignty.reconcile import reconcile
 from swarm.sovereignty.signed import Receipt, TreeHead
 from swarm.sovereignty.witness import KEPT_HEADS, MAX_FORK_LINES, Witnesses
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity

@@ -10,7 +10,7 @@ from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
-from swarm.net.dialback import DialledBack
+from swarm.net.nat.dialback import DialledBack
 from swarm.net.offered import parse_announced
 from swarm.net.transport import StreamLostError
 from swarm.net.wire import MAX_RELAYS

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from swarm.errors import StateError
 from swarm.sovereignty import statements
-from swarm.sovereignty.audit import audit
+from swarm.sovereignty.auditing.audit import audit
 from swarm.sovereignty.entry import Event, ForConsortium, commitment, decode_line, event_of, to_the_millisecond
 from swarm.sovereignty.heads import OwnHeads
 from swarm.sovereignty.ledger import Ledger

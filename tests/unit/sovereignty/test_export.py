@@ -8,9 +8,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from swarm.errors import StateError
-from swarm.sovereignty.audit import audit
+from swarm.sovereignty.auditing.audit import audit
+from swarm.sovereignty.auditing.export import check_export, is_export, write_export
 from swarm.sovereignty.entry import Tier
-from swarm.sovereignty.export import check_export, is_export, write_export
 from swarm.sovereignty.permit import Kind
 from tests.long import example_count
 from tests.unit.sovereignty.ledgers import ADA, BO, CY, Machine, forge

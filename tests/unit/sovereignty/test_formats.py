@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarm.sovereignty.formats import DATA_SUFFIXES, PACKED_SUFFIXES, Format, Kind, format_of
+from swarm.sovereignty.files.formats import DATA_SUFFIXES, PACKED_SUFFIXES, Format, Kind, format_of
 
 
 @pytest.mark.parametrize(

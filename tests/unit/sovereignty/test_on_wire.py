@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarm.sovereignty.on_wire import on_wire_bytes
+from swarm.sovereignty.auditing.audit import on_wire_bytes
 
 
 @pytest.mark.parametrize(

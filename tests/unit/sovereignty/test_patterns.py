@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarm.sovereignty.patterns import Patterns
+from swarm.sovereignty.files.patterns import Patterns
 
 COMPOSED, DECOMPOSED = "r\u00e9union", "re\u0301union"
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from swarm.errors import DataError, PolicyError, UnlabelledDataError, UsageError
 from swarm.sandbox.levels import LADDER
-from swarm.sovereignty.labelling import is_held_out, is_silent, label_folder
+from swarm.sovereignty.files.labelling import is_held_out, is_silent, label_folder
 from swarm.sovereignty.labels import Label, strictest
 from swarm.sovereignty.policy import POLICY_VERSION, Dataset, _decode, find_policy, read_policy
 from swarm.sovereignty.reasons import Reason

@@ -11,8 +11,8 @@ from hypothesis.extra import numpy as hnp
 
 from swarm.chain.run import quantised
 from swarm.errors import ProtocolError
-from swarm.vector import plain_few_bits
 from swarm.vector.codec import MAX_MAGNITUDE, Int2Block, Int3Block
+from swarm.vector.fallback import few_bits as plain_few_bits
 from swarm.vector.few_bits import FewBits, few_bits
 from swarm.vector.grid import Vector
 from swarm.vector.topped import ToppedCodec

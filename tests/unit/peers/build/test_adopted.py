@@ -7,12 +7,12 @@ from pathlib import Path
 import pytest
 
 from peers.data.tokenizer import tokenizer_digest_of, tokenizer_files
+from peers.provenance.mark import BASE_FOLDER
+from peers.provenance.subjects import STATEMENT_NAME
 from peers.tools.exit.check import check_bundle
 from peers.tools.exit.contents import Piece
 from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.history import read_run
-from peers.tools.lineage.mark import BASE_FOLDER
-from peers.tools.lineage.subjects import STATEMENT_NAME
 from swarm.errors import LineageError
 from tests.unit.peers.build.ground import ROUNDS, Member, make_state
 from tests.unit.peers.leaving.test_bundle import tapestry

@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from peers.provenance.mark import is_sovereign
 from peers.tools.build import checkpoints
 from peers.tools.build.checkpoints import newest_whole
-from peers.tools.lineage.mark import is_sovereign
 from tests.unit.peers.build.records import weights
 
 

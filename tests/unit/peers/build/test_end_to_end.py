@@ -8,9 +8,9 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from peers.data.digests import refuse_pickles, weights_digest
+from peers.provenance.dsse import read_envelope
+from peers.provenance.mark import DOMAIN_KEY, SOVEREIGN, is_sovereign
 from peers.tools.build.record import read_record
-from peers.tools.lineage.dsse import read_envelope
-from peers.tools.lineage.mark import DOMAIN_KEY, SOVEREIGN, is_sovereign
 from swarm.sandbox.levels import NONE
 from tests.long import LONG
 from tests.unit.peers.build.ground import OWN, Member, text

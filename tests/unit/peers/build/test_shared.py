@@ -11,10 +11,10 @@ from safetensors.torch import save_file
 from typer.testing import CliRunner
 
 from peers.cli.app import app
+from peers.provenance.mark import DOMAIN_KEY, RECORD_NAME, SOVEREIGN, is_sovereign, mark_weights
 from peers.tools.build.record import write_record
-from peers.tools.lineage.mark import DOMAIN_KEY, RECORD_NAME, SOVEREIGN, is_sovereign, mark_weights
 from swarm.errors import ModelError, UnlabelledDataError
-from swarm.sovereignty.labelling import label_folder
+from swarm.sovereignty.files.labelling import label_folder
 from swarm.sovereignty.policy import read_policy
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.peers.build.records import record, stage, weights

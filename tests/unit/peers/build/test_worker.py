@@ -15,6 +15,7 @@ from transformers import AutoTokenizer, TrainingArguments
 
 from peers.data.digests import refuse_pickles, weights_digest
 from peers.privacy.extraction import Canary
+from peers.provenance.mark import is_sovereign
 from peers.tools.build import checkpoints
 from peers.tools.build.jobs import (
     ADAPTER_FOLDER,
@@ -34,7 +35,6 @@ from peers.tools.build.sandboxed import run_sandboxed, work_folder
 from peers.tools.build.training import on_one_device
 from peers.tools.build.worker import load, run
 from peers.tools.lineage.base import verify_base, write_base
-from peers.tools.lineage.mark import is_sovereign
 from swarm.errors import DataError, ModelError
 from swarm.sandbox.levels import NONE
 from tests.long import LAB, LONG, long_after

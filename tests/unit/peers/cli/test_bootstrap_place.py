@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from peers.cli.bootstrap_place import place_of
+from peers.cli.bootstrap.state_folder import place_of
 from swarm.charter.manifest import Charter
 from tests.unit.charter import samples
 

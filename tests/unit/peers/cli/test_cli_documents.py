@@ -11,8 +11,9 @@ import pytest
 from typer.main import get_command
 from typer.testing import CliRunner
 
-from peers.cli import arguments, charter_options
+from peers.cli import arguments
 from peers.cli.app import app
+from peers.cli.charter.draft import OPTIONS
 from swarm.charter import files
 from swarm.charter.manifest import RateDecay, Recipe
 from swarm.charter.signing import SignedCharter, run_id
@@ -303,11 +304,11 @@ def test_every_key_that_an_option_sets_is_one_of_the_charter_and_the_other_way_r
     more |= {"model.adapter": "rank targets"}
     known = {f"{table}.{key}" for table, keys in more.items() for key in ("kind", *keys.split())} | {*charter}
     known |= {f"{table}.{key}" for table, values in charter.items() if isinstance(values, dict) for key in values}
-    assert {*charter_options.OPTIONS} <= known
+    assert {*OPTIONS} <= known
     typed = {each.opts[0] for each in get_command(app).commands["charter"].commands["new"].params}  # pyright: ignore
     no_single_key = {"out", "--adopt", "--corpus", "--open", "--mixed", "--seed", "--json"}
     no_single_key |= {"--link-mbit", "--phase-seconds", "--chat-template"}
-    assert {*charter_options.OPTIONS.values()} == typed - no_single_key
+    assert {*OPTIONS.values()} == typed - no_single_key
 
 
 def test_the_help_of_a_new_charter_begins_with_what_everybody_needs(tmp_path: Path) -> None:

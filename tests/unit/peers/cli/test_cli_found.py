@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from peers.cli import charter_new
 from peers.cli.app import app
+from peers.cli.charter import new as charter_new
 from peers.cli.governing import governed
 from peers.models.model import initial_state
 from swarm.charter import files, passport

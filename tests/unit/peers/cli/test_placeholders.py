@@ -12,7 +12,9 @@ from pathlib import Path
 import pytest
 
 import peers
-from peers.cli import arguments, charter_draft, corpus_labels
+from peers.cli import arguments
+from peers.cli.charter import draft
+from peers.cli.corpus import labels
 from peers.data.policy_help import faults, policy_text
 from peers.running.hours import parse_hours
 from peers.running.options import sandbox_level
@@ -26,8 +28,8 @@ from tests.unit.peers.cli.test_recommended_options import COMMANDS
 ROOT = Path(peers.__file__).parents[1]
 READERS: dict[str, Callable[[str], object]] = {
     "--jurisdiction": lambda text: code_of(text, ""),
-    "--region": charter_draft._region,
-    "--licence": corpus_labels.open_licence,
+    "--region": draft._region,
+    "--licence": labels.open_licence,
     "--hours": parse_hours,
     "--sandbox": sandbox_level,
     "--invite": decode,

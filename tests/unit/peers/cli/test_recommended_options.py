@@ -6,6 +6,7 @@ An option after `tapestry x y` belongs to that command instead, and one in anoth
 import inspect
 import re
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -18,9 +19,9 @@ _READERS = ("export", "sample", "eval")
 _AMENDING = ("run set", "run ban", "run finish", "run sign")
 _PEERS = ("join", "peer", "bootstrap")
 NEVER_PRINTED: dict[str, tuple[str, ...]] = {
-    "peers.cli.charter_draft._model": ("found",),  # `found` shares exactly the corpora that it is given
-    "peers.cli.charter_draft._shared": ("found",),
-    "peers.cli.charter_draft.draft": ("found",),  # `found` names its founders
+    "peers.cli.charter.draft._model": ("found",),  # `found` shares exactly the corpora that it is given
+    "peers.cli.charter.draft._shared": ("found",),
+    "peers.cli.charter.draft.draft": ("found",),  # `found` names its founders
     "peers.data.shards.chat_files.ConversationsError": ("join", "peer"),  # they only catch it
     "peers.founding.secure.refuse_contradictions": ("found",),  # it has no secure sums
     "peers.machine.accelerator.devices_to_use": ("build evaluate", "build rebase"),  # they ask for one rank
@@ -43,7 +44,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "bench scaling",
     ),
     # They listen on no address.
-    "swarm.net.port._remedy": (
+    "swarm.net.tcp.port._remedy": (
         "admit",
         "page",
         "watch",
@@ -69,7 +70,12 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "run rollback",
         *_AMENDING,
     ),  # they replace the message
-    "swarm.sovereignty.audit.audit": ("demo", "exit write", "exit verify", "exit restore"),  # they name the peer
+    "swarm.sovereignty.auditing.audit.audit": (
+        "demo",
+        "exit write",
+        "exit verify",
+        "exit restore",
+    ),  # they name the peer
     # A bootstrap node runs a peer's code, with its papers at hand and without a trainer.
     "peers.running.messages._skipped": ("bootstrap",),
     "peers.running.messages.sentences": ("bootstrap",),
@@ -114,11 +120,12 @@ def missing(text: str, own: set[str]) -> set[str]:
 
 def messages(name: str) -> list[tuple[str, str]]:
     command = COMMANDS[name]
-    function = inspect.unwrap(command.callback)
-    start = f"{function.__module__}.{function.__qualname__.partition('.')[0]}"
+    bound = inspect.unwrap(command.callback, stop=lambda each: isinstance(each, partial))  # to a tool, by app.py
+    functions = (inspect.unwrap(command.callback), *getattr(bound, "args", ()))
+    starts = [f"{each.__module__}.{each.__qualname__.partition('.')[0]}" for each in functions]
     helps = [("help", each.help or "") for each in (command, *command.params)]
     # A string of one word is an argument for some program, and one with `var(--` is CSS.
-    found = (*helps, *(each for each in strings_from(start) if each[0] != _OF_PIP))
+    found = (*helps, *(each for start in starts for each in strings_from(start) if each[0] != _OF_PIP))
     return [(place, text) for place, text in found if "--" in text and " " in text and "var(--" not in text]
 
 

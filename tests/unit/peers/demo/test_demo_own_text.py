@@ -18,7 +18,7 @@ from peers.tools.build.recipe import read_recipe
 from peers.tools.build.record import Base, BuildRecord
 from peers.tools.build.sources import decide, held_out_files, own_languages, read_ground
 from swarm.errors import PolicyError
-from swarm.sovereignty.labelling import files_for, label_folder
+from swarm.sovereignty.files.labelling import files_for, label_folder
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.reasons import Reason

@@ -18,8 +18,8 @@ from peers.cli.app import app
 from peers.models.dry_run import logits_of
 from peers.models.lora.options import Lora
 from peers.models.weights import load_model
+from peers.provenance.statement import FROZEN_DIGEST
 from peers.tools.export.write import export_final
-from peers.tools.lineage.statement import FROZEN_DIGEST
 from tests.long import LAB, LONG
 from tests.unit.peers.build.ground import OWN, Member
 from tests.unit.peers.export.ground import ORIGIN, make_adopted, told

@@ -23,9 +23,9 @@ from peers.cli.long_work import ended_by_signals
 from peers.machine import temporary
 from peers.models.card import model_card
 from peers.models.weights import flat, load_model
+from peers.running.visiting import run_until_signal
 from peers.tools.build.begin import put_base
 from peers.tools.build.card import model_card as build_card
-from peers.tools.export.source import run_until_signal
 from peers.tools.lineage import base, replay
 from peers.tools.lineage.base import verify_base
 from swarm.chain.position import ChainPosition

@@ -21,15 +21,14 @@ from msgspec.structs import replace
 from typer.testing import CliRunner
 
 from peers.cli.app import app
+from peers.provenance.dsse import MAX_ENVELOPE_BYTES, read_statement, seal, unseal
+from peers.provenance.statement import Lineage
 from peers.tools.exit import manifest as manifests
 from peers.tools.exit import tarball
 from peers.tools.exit.check import check_bundle
 from peers.tools.exit.contents import state_pieces
 from peers.tools.exit.write import Extras, write_bundle
-from peers.tools.lineage.dsse import MAX_ENVELOPE_BYTES, seal, unseal
 from peers.tools.lineage.sign import sign_state
-from peers.tools.lineage.statement import Lineage
-from peers.tools.lineage.verify import read_statement
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter import passport as passports

@@ -10,6 +10,9 @@ import numpy as np
 import pytest
 
 from peers.data.digests import weights_digest
+from peers.provenance import dsse
+from peers.provenance import statement as statements
+from peers.provenance.statement import STATE_DIGEST
 from peers.tools.build.decisions import note
 from peers.tools.build.record import (
     Base,
@@ -28,9 +31,6 @@ from peers.tools.build.record import (
     write_record,
 )
 from peers.tools.exit.write import Extras, write_bundle
-from peers.tools.lineage import dsse
-from peers.tools.lineage import statement as statements
-from peers.tools.lineage.statement import STATE_DIGEST
 from peers.tools.lineage.verify import verify
 from swarm.errors import LineageError
 from swarm.sovereignty.artefacts import Artefact, DataUsed, is_what_it_says

@@ -6,9 +6,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from peers.provenance.dsse import read_statement
+from peers.provenance.statement import Measure
 from peers.tools.lineage import cyclonedx, spdx
-from peers.tools.lineage.statement import Measure
-from peers.tools.lineage.verify import read_statement
 from swarm.errors import LineageError
 from tests.unit.peers.lineage.folders import ROUNDS, SECRET_NAME
 from tests.unit.peers.lineage.test_verify import flip, rewritten, signed, tapestry, with_lineage

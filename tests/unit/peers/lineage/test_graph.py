@@ -5,8 +5,8 @@ import re
 import msgspec
 import pytest
 
+from peers.provenance.statement import Base, Code, Counted, Lineage, Parent, Span, Stage, Statement
 from peers.tools.lineage.graph import as_dot, as_text
-from peers.tools.lineage.statement import Base, Code, Counted, Lineage, Parent, Span, Stage, Statement
 from swarm.sovereignty.entry import Tier
 from tests.unit.peers.lineage.folders import ME
 

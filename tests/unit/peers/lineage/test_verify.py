@@ -16,12 +16,12 @@ import swarm
 from peers.cli.app import app
 from peers.privacy.account import ACCOUNT, Account
 from peers.privacy.accounting import accountant_name, epsilon_of
-from peers.tools.lineage import dsse
-from peers.tools.lineage import statement as statements
+from peers.provenance import dsse
+from peers.provenance import statement as statements
+from peers.provenance.statement import Parent, Stage, Statement
 from peers.tools.lineage.code import DISTRIBUTION
 from peers.tools.lineage.code import code as code_of_this_program
 from peers.tools.lineage.sources import MARK_ONLY
-from peers.tools.lineage.statement import Parent, Stage, Statement
 from swarm.errors import LineageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import pre_authentication

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from peers.cli.bootstrap_place import place_of
+from peers.cli.bootstrap.state_folder import place_of
 from swarm.charter import files
 from swarm.charter.signing import SignedCharter, run_id, sign_charter
 from swarm.net.invite import Invite, encode

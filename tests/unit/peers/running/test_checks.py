@@ -18,7 +18,7 @@ from swarm.charter import passport as passports
 from swarm.charter.documents import write_document
 from swarm.clock import unix_s
 from swarm.errors import PassportError, TapestryError
-from swarm.sovereignty.labelling import label_folder
+from swarm.sovereignty.files.labelling import label_folder
 from swarm.sovereignty.policy import read_policy
 from tests.unit.charter import samples
 from tests.unit.peers.lineage.folders import save_checkpoint

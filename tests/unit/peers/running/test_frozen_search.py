@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
-from peers.cli.bootstrap_frozen import point_to_frozen
+from peers.cli.bootstrap.frozen import point_to_frozen
 from peers.models import frozen_hub, resolver
 from peers.models.files import frozen_of
 from peers.running.frozen_search import Search

@@ -11,12 +11,12 @@ from rich.console import Console
 
 from peers.data.handover import Given
 from peers.data.tokenizer import tokenizer_digest_of
+from peers.provenance.subjects import STATEMENT_NAME
 from peers.running.options import Options
 from peers.running.run import run
 from peers.running.screen import Screen
 from peers.running.supervisor import Peer, Training, take_export
 from peers.running.totals import Totals
-from peers.tools.lineage.subjects import STATEMENT_NAME
 from swarm import events
 from swarm.charter import files
 from swarm.charter.signing import SignedCharter

@@ -11,10 +11,10 @@ from torch import Tensor, nn
 
 from peers.machine.accelerator import Device
 from peers.models.model import build
-from peers.training import inner_state
 from peers.training.inner_optimizer import States, inner_optimizer
-from peers.training.inner_state import InnerState, made_with
-from peers.training.state_files import NAME, forget
+from peers.training.state import inner_state
+from peers.training.state.files import NAME, forget
+from peers.training.state.inner_state import InnerState, made_with
 from swarm.charter.manifest import Recipe, Training
 from swarm.errors import DeviceError, StateError
 from tests.unit.charter.samples import charter

@@ -18,8 +18,8 @@ from peers.models.model import build
 from peers.running.messages import sentences
 from peers.training.feed import Feed
 from peers.training.inner_loop import train_plainly
-from peers.training.inner_state import InnerState
 from peers.training.skipped_steps import SkippedSteps
+from peers.training.state.inner_state import InnerState
 from peers.training.step import InnerStep
 from swarm import events
 from swarm.charter.manifest import RateDecay, Recipe, Training

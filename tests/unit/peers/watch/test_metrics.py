@@ -6,7 +6,7 @@ import urllib.request
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from peers.tools.watch.metrics import Metrics, parse_endpoint
+from peers.running.metrics import Metrics, parse_endpoint
 from swarm import events
 from swarm.errors import NetworkError, UsageError
 from tests.unit.telemetry.story import ROUNDS, story

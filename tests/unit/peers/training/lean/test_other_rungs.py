@@ -9,11 +9,11 @@ import torch
 from safetensors import safe_open
 
 from peers.machine.accelerator import cpu
-from peers.training import state_forms
 from peers.training.inner_optimizer import inner_optimizer
-from peers.training.inner_state import InnerState
 from peers.training.lean.convert import step_down
-from peers.training.state_files import NAME
+from peers.training.state import forms
+from peers.training.state.files import NAME
+from peers.training.state.inner_state import InnerState
 from tests.unit.peers.training.lean.common import distance, made, step_randomly, training_with, weights_of
 
 FORMS = ("full", "8bit", "lean")
@@ -21,7 +21,7 @@ FORMS = ("full", "8bit", "lean")
 
 @pytest.fixture(autouse=True)
 def several_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(state_forms, "_ELEMENTS_AT_ONCE", 3000)
+    monkeypatch.setattr(forms, "_ELEMENTS_AT_ONCE", 3000)
 
 
 def next_move(model: torch.nn.Module, inner: torch.optim.Optimizer) -> torch.Tensor:

@@ -10,8 +10,8 @@ import pytest
 
 from peers.machine.device import NoMemoryError
 from peers.models.model import build
-from peers.training.inner_state import InnerState
-from peers.training.sharded_state import InnerParts
+from peers.training.state.inner_state import InnerState
+from peers.training.state.sharded import InnerParts
 from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.node.training.messages import Base

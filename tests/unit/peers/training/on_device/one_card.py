@@ -29,9 +29,9 @@ from peers.privacy.account import ACCOUNT, Account
 from peers.privacy.records import find_records
 from peers.training.held_out import HeldOutText, for_votes
 from peers.training.inner_loop import train_plainly
-from peers.training.inner_state import InnerState
 from peers.training.parallel import start_devices
 from peers.training.private_loop import PrivateSteps
+from peers.training.state.inner_state import InnerState
 from peers.training.step import InnerStep, StepOptions
 from peers.training.waiting import Waiting
 from swarm.charter.manifest import Recipe, Training
@@ -325,4 +325,4 @@ def test_frozen_weights_go_to_nf4_if_16_bits_do_not_fit(when: str, monkeypatch: 
 def test_one_card_needs_no_distributed_checkpoints() -> None:
     for name in ("trainer", "plain_run", "private_run"):
         import_module(f"peers.training.{name}")
-    assert "peers.training.sharded_state" not in sys.modules
+    assert "peers.training.state.sharded" not in sys.modules

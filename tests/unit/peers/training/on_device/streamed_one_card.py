@@ -24,8 +24,8 @@ from peers.models.model import build
 from peers.models.reading import Reading
 from peers.training.copies import Copies
 from peers.training.held_out import HeldOutText, for_votes
-from peers.training.inner_state import InnerState
 from peers.training.rungs import Rungs
+from peers.training.state.inner_state import InnerState
 from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import ALONE

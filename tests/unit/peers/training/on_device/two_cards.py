@@ -20,7 +20,7 @@ from peers.models.reading import Reading
 from peers.training.held_out import HeldOutText, for_votes
 from peers.training.muon import Muon
 from peers.training.parallel import come_together, offered, start_devices
-from peers.training.sharded_state import InnerParts
+from peers.training.state.sharded import InnerParts
 from peers.training.step import InnerStep, StepOptions
 from peers.training.waiting import Waiting
 from swarm.charter.manifest import Recipe

@@ -1,0 +1,1 @@
+"""`tapestry bootstrap`: starts a run's bootstrap node. Begin with `commands.py`."""

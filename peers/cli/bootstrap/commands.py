@@ -1,0 +1,274 @@
+"""`tapestry bootstrap`: the well-known address of a run."""
+
+import shlex
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from peers.cli.long_work import FinalModel
+from peers.cli.output import JsonFlag, show
+from peers.running.options import (
+    ANNOUNCE_HELP,
+    CHECKPOINT_DISK_HELP,
+    FORWARD_HELP,
+    MEMORY_HELP,
+    checkpoint_bytes,
+    memory_limit_bytes,
+)
+from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, IDENTITY_NAME, INVITE_NAME
+
+if TYPE_CHECKING:
+    from swarm import events
+    from swarm.charter.manifest import Corpus
+    from swarm.corpora.folder import CorpusFolder
+    from swarm.net.offered import Offered
+
+_EVERYWHERE = "/ip4/0.0.0.0/tcp/31337"
+
+
+def bootstrap(
+    final_model: FinalModel,
+    charter: Annotated[Path, typer.Option(help="The signed charter; its state 0 file is looked for beside it.")],
+    listen: Annotated[str, typer.Option(help="Multiaddr to listen on; port 0 is any free one.")] = _EVERYWHERE,
+    announce: Annotated[list[str] | None, typer.Option(metavar="HOST[:PORT]", help=ANNOUNCE_HELP)] = None,
+    forward_port: Annotated[bool, typer.Option("--forward-port", help=FORWARD_HELP)] = False,
+    identity: Annotated[
+        Path | None,
+        typer.Option(
+            help="Key file; keep it, and the address stays the same. If left out, the one that `tapestry found` put "
+            "beside the charter, or one made in --state."
+        ),
+    ] = None,
+    state: Annotated[
+        Path | None,
+        typer.Option(
+            help="Folder for the key, the model, votes and the ledger; one per run in ~/.local/state/tapestry if "
+            "left out."
+        ),
+    ] = None,
+    corpus: Annotated[
+        list[Path] | None,
+        typer.Option(
+            metavar="DIR",
+            help="A corpus of the charter to give to peers, unless it is where `found` saw it. Repeat for more.",
+        ),
+    ] = None,
+    adopt: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="MODEL", help="The frozen weights to give to peers, unless they are where `found` saw them."
+        ),
+    ] = None,
+    join: Annotated[
+        list[str] | None,
+        typer.Option(metavar="INVITE", help="Invite or multiaddr of a peer with the model, if the state was lost."),
+    ] = None,
+    checkpoint_disk: Annotated[float | None, typer.Option(metavar="GB", help=CHECKPOINT_DISK_HELP)] = None,
+    memory_gb: Annotated[float | None, typer.Option(metavar="GB", help=MEMORY_HELP)] = None,
+    plain: Annotated[bool, typer.Option("--plain", help="Only let peers in: keep no model, and do not vote.")] = False,
+    anyway: Annotated[
+        bool, typer.Option("--anyway", help="Be an auxiliary peer even on a small machine, or with a new state folder.")
+    ] = False,
+    as_json: JsonFlag = False,
+) -> None:
+    """Run a bootstrap node: the way into a run's DHT. It serves the charter, the corpora and the model.
+
+    In a run of `tapestry found` it is an auxiliary peer: it averages, votes, and keeps the model while all others rest.
+    Prints its multiaddr, and the line with which others join. Then serves until Ctrl+C.
+    """
+    import asyncio
+
+    import uvloop
+
+    from bootstrap.node import BootstrapNode, Entrance
+    from peers.cli.bootstrap.frozen import point_to_frozen
+    from peers.cli.bootstrap.role import Start, has_lost_state, is_auxiliary
+    from peers.cli.bootstrap.state_folder import place_of
+    from peers.cli.invite import invite_to
+    from swarm import events
+    from swarm.chain.run import Run
+    from swarm.charter import files
+    from swarm.charter.signing import verify_charter
+    from swarm.corpora.uploading import HOSTED_NAME
+    from swarm.errors import StateError, UsageError
+    from swarm.identity.key import Identity
+    from swarm.net.addresses import parse_listen_address
+    from swarm.net.invite import ways_in
+    from swarm.net.offered import parse_announced
+    from swarm.node.discovery.charters import governed
+    from swarm.node.lifecycle.config import NodeConfig
+    from swarm.node.lifecycle.heap import keep_freed_chunks, leave_imports_out_of_collections
+    from swarm.node.lifecycle.signals import outlasting_output
+    from swarm.node.lifecycle.state_lock import StateLock
+    from swarm.storage.disk import replace_file
+    from swarm.storage.store import DiskStore
+
+    keep_freed_chunks()
+    leave_imports_out_of_collections()
+    address = parse_listen_address(listen)
+    chosen = parse_announced(announce or ())
+    budget_bytes, granted_bytes = checkpoint_bytes(checkpoint_disk), memory_limit_bytes(memory_gb)
+    signed = files.read(charter)
+    folder = state or place_of(signed.charter)
+    folder.mkdir(parents=True, exist_ok=True)
+    founded = charter.with_name(BOOTSTRAP_KEY_NAME)
+    key = identity or (founded if founded.exists() else folder / IDENTITY_NAME)
+    me = (Identity.load_or_make(key) if identity is None else Identity.load(key)).peer_id
+    run, ended = Run(verify_charter(signed)), list[events.RunEnded]()
+
+    def log(event: events.AnyEvent) -> None:
+        if isinstance(event, events.RunEnded):
+            ended.append(event)
+        _log(me, event)
+
+    joins = ways_in(join or (), run.id).addresses
+    start = Start(
+        path=charter,
+        charter=run.charter,
+        me=me,
+        state=folder,
+        plain=plain,
+        anyway=anyway,
+        joins=bool(join),
+        granted_bytes=granted_bytes,
+    )
+    is_peer = is_auxiliary(start, _say)
+    if (join or budget_bytes is not None) and not is_peer:
+        option = "--join" if join else "--checkpoint-disk"
+        raise UsageError(f"{option} is for an auxiliary peer, and this node only lets peers in: leave it out")
+    # A second start must not touch the files that a running peer is writing.
+    lock_fd = StateLock(folder).descriptor if is_peer else -1
+    named = asyncio.run(governed(run, (), DiskStore(folder))).charter.data.corpora
+    served = _read_corpora(named, charter, corpus or [], folder / HOSTED_NAME)
+    has_frozen = point_to_frozen(charter, run.charter.model, adopt, folder, _say)
+
+    def open_door(entrance: Entrance) -> None:
+        offered = entrance.offered
+        join, invite = offered.addresses[0], invite_to(entrance.run_id, offered)
+        with suppress(StateError):  # only `tapestry page` reads it, and the run must start on a full disk too
+            replace_file(folder / INVITE_NAME, [invite.encode()])
+        document = {"join": join, "run_id": entrance.run_id, "serves_state_0": entrance.serves_state_0}
+        notes = [
+            "serves the charter" + (" and state 0" if entrance.serves_state_0 else "; no state 0 file lies beside it")
+        ]
+        notes += [f"gives the shards of {each.name}" for each in served]
+        if has_frozen:
+            notes.append("gives the frozen weights")
+        if is_peer:
+            notes.append("keeps the model as an auxiliary peer")
+        document["auxiliary"] = is_peer
+        if entrance.is_witness:
+            notes.append("votes as a witness")
+        if offered.limits:
+            print(f"{offered.limits}: {_remedy(offered)}", file=sys.stderr, flush=True)
+        shown = folder if is_peer else invite  # a plain node may have no records
+        show(
+            document | {"witness": entrance.is_witness, "invite": invite, "corpora": [str(each) for each in served]},
+            f"{join}\nrun {entrance.run_id}: {', '.join(notes)}. Ctrl+C to stop.\n"
+            f"the run's public page: tapestry page {shlex.quote(str(shown))} --serve 8471\n"
+            f"others take part with this line:\ntapestry join {invite}",
+            as_json=as_json,
+        )
+
+    if is_peer:
+        from bootstrap.auxiliary import serve
+        from swarm.node import lost_votes
+
+        if join and has_lost_state(start):
+            asyncio.run(lost_votes.suspend(DiskStore(folder)))
+
+        config = NodeConfig(
+            join=joins,
+            state=str(folder),
+            listen=(listen,),
+            announce=tuple(announce or ()),
+            forward_port=forward_port,
+            identity=str(key),
+            passport=str(charter.with_name(BOOTSTRAP_PASSPORT_NAME)),
+            charter=str(charter),
+            run_id=run.id,
+            has_trainer=False,
+            checkpoint_bytes=budget_bytes,
+            placement=start.needs.placement,
+            lock_fd=lock_fd,
+        )
+        with outlasting_output():
+            serve(config, list(served.values()), open_door, log)
+            if ended:
+                _say(final_model(folder, ended[0])[1])
+                _say("the same command starts this node again: it then gives the model to `export` and to late peers")
+    else:
+        node = BootstrapNode(
+            charter=charter,
+            identity=key,
+            state=folder,
+            listen=address,
+            chosen=chosen,
+            forward_port=forward_port,
+            sink=log,
+        )
+        for each in served.values():
+            node.serve(each)
+        with outlasting_output():
+            uvloop.run(node.run(open_door))
+
+
+def _say(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+def _log(me: str, event: "events.AnyEvent") -> None:
+    from peers.running.messages import as_seen_by, sentences
+    from swarm import events
+
+    match event:
+        case events.NodeStarted() | events.CharterReady():
+            pass  # the invite follows
+        case events.FrameRefused():  # with the whole id, which a ban needs
+            _say(f"refused a frame of {event.peer}: {event.reason}")
+        case events.LedgerForked():
+            _say(f"the ledger of {event.peer} is not the one it had signed: {event.reason}")
+        case _:
+            for text, _ in sentences(event):
+                _say(as_seen_by(me, text))
+
+
+def _read_corpora(
+    named: "Sequence[Corpus]", charter: Path, typed: list[Path], hosted: Path
+) -> "dict[Path, CorpusFolder]":
+    """The typed corpora, and the others that `found` has noted, by their folders. The node gives `hosted` itself."""
+    from peers.data.places import noted_place
+    from peers.data.progress import shown_reading
+    from peers.data.shards.sharing import as_served
+
+    served: dict[str, tuple[Path, CorpusFolder]] = {}
+
+    def serve(folder: Path) -> None:
+        with shown_reading(folder) as progress:
+            corpus = as_served(folder, named, progress)
+        served[corpus.digest] = folder, corpus
+
+    for folder in typed:
+        serve(folder)
+    for corpus in named:
+        if corpus.digest not in served and (folder := noted_place(charter, corpus.digest)) is not None:
+            serve(folder)
+        if corpus.digest not in served and not (hosted / corpus.digest).is_dir():
+            print(f"corpus {corpus.name} is not here, and peers may wait for it: give --corpus DIR", file=sys.stderr)
+    return dict(served.values())
+
+
+def _remedy(offered: "Offered") -> str:
+    """A remedy for a node whose own addresses do not reach other peers."""
+    from multiaddr import Multiaddr
+
+    from swarm.net.addresses import Reaches
+
+    if offered.reaches in (Reaches.CONTAINERS, Reaches.MACHINE):
+        return f"--listen {_EVERYWHERE} lets in others"
+    port = Multiaddr(offered.addresses[0]).value_for_protocol("tcp")
+    return f"try --forward-port, or forward the router's TCP port {port} here and give its address with --announce"

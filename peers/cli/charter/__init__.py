@@ -1,0 +1,1 @@
+"""`tapestry charter`: makes, signs, amends and prints a run's charter. Begin with `commands.py`."""

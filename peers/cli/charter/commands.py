@@ -1,0 +1,123 @@
+"""`tapestry charter`: makes, signs, checks and prints the document that fixes a run."""
+
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+import typer
+
+from peers.cli.charter import amend, new, restart, text
+from peers.cli.governing import DocumentsOption, Governed, governed
+from peers.cli.output import JsonFlag, show
+from swarm.charter import files
+from swarm.charter.revocation import revocation_digest, scope
+from swarm.charter.signing import (
+    SignedCharter,
+    check_charter,
+    check_not_expired,
+    run_id,
+    sign_charter,
+    valid_signers,
+    verify_charter,
+)
+from swarm.clock import unix_s
+from swarm.errors import CharterError
+from swarm.identity.key import Identity
+
+app = typer.Typer(help="Make, sign, check and print the charter of a run.")
+app.command("new")(new.new)
+app.add_typer(amend.app, name="amend")
+app.add_typer(restart.app, name="restart")
+
+File = Annotated[Path, typer.Argument(help="A charter file.")]
+
+
+@app.command("sign")
+def sign(
+    file: File,
+    identity: Annotated[Path, typer.Option(help="Key file of a founder.")],
+    json: JsonFlag = False,
+) -> None:
+    """Add a founder's signature to a charter file."""
+    signed = sign_charter(files.read(file), Identity.load(identity))
+    files.write_signatures(file, signed)
+    valid, needed = len(valid_signers(signed)), signed.charter.founders.threshold
+    show(
+        {"run_id": run_id(signed.charter), "signatures": valid, "threshold": needed},
+        f"signed: {valid} valid signatures, {needed} needed",
+        as_json=json,
+    )
+
+
+@app.command("verify")
+def verify(file: File, json: JsonFlag = False) -> None:
+    """Print the run id of a valid charter; exit 1 with the cause of an invalid one."""
+    signed = files.read(file)
+    charter = verify_charter(signed)
+    check_not_expired(charter, unix_s())
+    show(
+        {
+            "valid": True,
+            "run_id": run_id(charter),
+            "name": charter.run.name,
+            "signatures": len(valid_signers(signed)),
+            "threshold": charter.founders.threshold,
+            "expires": charter.run.expires,
+        },
+        run_id(charter),
+        as_json=json,
+    )
+
+
+@app.command("show")
+def show_charter(file: File, documents: DocumentsOption = None, json: JsonFlag = False) -> None:
+    """Print a charter as a table: what it fixes, who takes part, and what to be aware of.
+
+    With --documents it is the charter that these amendments and revocations leave.
+    """
+    if documents:
+        _show_governed(governed(file, documents, unix_s()), as_json=json)
+        return
+    signed = files.read(file)
+    check_charter(signed.charter)
+    cause = _cause_of_invalidity(signed)
+    if json:
+        charter: dict[str, Any] = msgspec.to_builtins(signed.charter)
+        document = {
+            "run_id": run_id(signed.charter),
+            "valid": cause is None,
+            "cause": cause,
+            "charter": charter,
+        }
+        show(document | {"warnings": text.warnings(signed.charter)}, "", as_json=True)
+    else:
+        text.print_charter(signed, cause)
+
+
+def _show_governed(found: Governed, *, as_json: bool) -> None:
+    rules = found.rules
+    revocations = [msgspec.to_builtins(entry) for entry in sorted(rules.revoked.entries, key=revocation_digest)]
+    if as_json:
+        document = {
+            "run_id": rules.run_id,
+            "epoch": rules.epoch,
+            "epoch_digest": rules.digest,
+            "revocation_list": rules.in_force.revocations.hex(),
+            "revocations": revocations,
+            "charter": msgspec.to_builtins(rules.charter),
+        }
+        show(document | {"warnings": text.warnings(rules.charter)}, "", as_json=True)
+        return
+    print(f"epoch {rules.epoch} ({rules.digest}) of run {rules.run_id}")
+    print(f"{len(revocations)} revocations, list {rules.in_force.revocations.hex() or 'empty'}")
+    for entry in rules.revoked.entries:
+        print(f"  {scope(entry)} withdrawn: {entry.reason}")
+    text.print_charter(SignedCharter(charter=rules.charter), None, rules.run_id)
+
+
+def _cause_of_invalidity(signed: SignedCharter) -> str | None:
+    try:
+        check_not_expired(verify_charter(signed), unix_s())
+    except CharterError as error:
+        return str(error)
+    return None

@@ -1,0 +1,1 @@
+"""`tapestry corpus`: packs text into token shards. Begin with `commands.py`."""

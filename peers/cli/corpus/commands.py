@@ -1,0 +1,171 @@
+"""`tapestry corpus`: packs text into token shards, checks them and shows them."""
+
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from peers.cli import arguments
+from peers.cli.output import JsonFlag, show
+from peers.terminal.figures import counted
+from swarm.charter.rules import MAX_RUN_TOKENS
+from swarm.errors import UsageError
+from swarm.printable import printable
+
+if TYPE_CHECKING:
+    from peers.data.shards.manifest import Corpus
+
+app = typer.Typer(help="Pack text into token shards, and check and show them.")
+
+_Folder = Annotated[Path, typer.Argument(metavar="DIR", help="A corpus, as `corpus pack` writes it.")]
+
+
+@app.command("pack")
+def pack_corpus(
+    folder: Annotated[
+        Path,
+        typer.Argument(
+            help="Data folder, as for `tapestry peer --data`; or a Hugging Face data set, as "
+            "hf://datasets/OWNER/NAME, with an optional @REVISION and /CONFIG, /FOLDER or /PATTERN."
+        ),
+    ],
+    out: Annotated[Path, typer.Option(metavar="DIR", help="Where to write the corpus; must not exist yet.")],
+    tokenizer: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="MODEL",
+            help="Folder or Hugging Face id with a tokenizer; without it a new one is trained on the text.",
+        ),
+    ] = None,
+    vocabulary: Annotated[
+        int | None,
+        typer.Option(metavar="N", help="Tokens of a new tokenizer, 257 to 32,768; the most if left out."),
+    ] = None,
+    tokens: Annotated[
+        str | None, typer.Option(metavar="N", help="Stop after so many tokens, such as 2B; all text if left out.")
+    ] = None,
+    field: Annotated[
+        str | None, typer.Option(metavar="NAME", help="The field with the text in rows, instead of the policy's.")
+    ] = None,
+    policy: Annotated[
+        Path | None, typer.Option(metavar="FILE", help="Policy file that labels the data, instead of the folder's.")
+    ] = None,
+    licence: Annotated[
+        str | None,
+        typer.Option(
+            "--licence",
+            "--license",
+            metavar="ID",
+            help="Label text without a policy as open under this licence, such as CC0-1.0.",
+        ),
+    ] = None,
+    name: Annotated[
+        str | None, typer.Option(metavar="TEXT", help="Name of the corpus; its folder's if left out.")
+    ] = None,
+    json: JsonFlag = False,
+) -> None:
+    """Turn a data folder's text into token shards, which trainers read at full speed.
+
+    Takes what `tapestry data show` lists as trained on. Every shard keeps the label of its text.
+
+    Conversations need --tokenizer, whose chat template they are written in.
+
+    If the folder has no policy, a few questions in the terminal make one.
+
+    After an interruption, the same command goes on.
+    """
+    from peers.cli.corpus.progress import shown
+    from peers.cli.corpus.source import source_of
+    from peers.cli.long_work import ended_by_signals
+    from peers.data.shards.manifest import MANIFEST_NAME
+    from peers.data.shards.pack import Order, pack
+    from peers.data.shards.vocabulary import require_size
+    from peers.models.locate import resolve
+
+    if (out / MANIFEST_NAME).exists():
+        raise UsageError(f"{out} exists already and is not overwritten: remove it to pack again, or give another --out")
+    arguments.new_file(out)
+    require_size(vocabulary, tokenizer)  # options fail before any question is asked
+    most_tokens = None if tokens is None else arguments.count(tokens, "--tokens", MAX_RUN_TOKENS)
+    given = None if tokenizer is None else resolve(tokenizer, weights=False).folder
+    source = source_of(folder, policy, licence, field, _say)
+    order = Order(name=name or source.name, tokenizer=given, vocabulary=vocabulary, most_tokens=most_tokens)
+    with ended_by_signals(), shown() as watcher:
+        packed = pack(source.files, source.rules, out, order, watcher)
+    for line in (*packed.remarks.lines, *packed.notes):
+        _say(line)
+    more = replace(source.accounting, remarks=packed.remarks).document
+    more["warnings"] += packed.notes
+    more |= {
+        "origin": source.origin,
+        "resumed_tokens": packed.resumed_tokens,
+        "separators": packed.tally.separators,
+        "skipped_or_cut": packed.tally.conversations,
+        "lost_share": packed.tally.lost_share,
+        "unknown_tokens": packed.tally.unknown_tokens,
+    }
+    _show(out, packed.corpus, as_json=json, more=more)
+
+
+@app.command("verify")
+def verify(folder: _Folder, json: JsonFlag = False) -> None:
+    """Check every shard against the manifest's digests. Exit 1 with the first one that differs."""
+    from peers.data.shards.verify import verify_corpus
+
+    _show(folder, verify_corpus(folder), as_json=json)
+
+
+@app.command("show")
+def show_corpus(folder: _Folder, json: JsonFlag = False) -> None:
+    """Show what a corpus holds, by its manifest."""
+    from peers.data.shards.manifest import read_manifest
+
+    _show(folder, read_manifest(folder), as_json=json)
+
+
+def _say(text: str) -> None:
+    typer.echo(printable(text), err=True)
+
+
+def _show(folder: Path, corpus: "Corpus", *, as_json: bool, more: dict[str, Any] | None = None) -> None:
+    by_source = [
+        {
+            "name": source.name,
+            "label": source.label.value,
+            "licence": source.licence,
+            "language": source.language,
+            "residency": source.residency,
+            "tokens": sum(shard.tokens for shard in corpus.shards if shard.source == place),
+            "documents": sum(shard.documents for shard in corpus.shards if shard.source == place),
+        }
+        for place, source in enumerate(corpus.sources)
+    ]
+    targets = sum(shard.targets for shard in corpus.shards)
+    chat = f"{counted(corpus.conversations, 'conversation')} among them, with {counted(targets, 'token')} of answers"
+    document: dict[str, Any] = {
+        "folder": str(folder),
+        "name": corpus.name,
+        "digest": corpus.digest,
+        "tokenizer": corpus.tokenizer,
+        "vocabulary": corpus.vocabulary,
+        "tokens": corpus.tokens,
+        "documents": corpus.documents,
+        "conversations": corpus.conversations,
+        "targets": targets,
+        "shards": len(corpus.shards),
+        "sources": by_source,
+        **(more or {}),
+    }
+    lines = [
+        f"corpus {corpus.name} in {folder}",
+        f"{corpus.tokens:,} tokens of {corpus.vocabulary:,} kinds",
+        f"{counted(corpus.documents, 'document')} in {counted(len(corpus.shards), 'shard')}",
+        *([chat] if targets else []),
+        *(
+            f"  {each['name']}: {each['label']}, {each['licence']}, {each['language']}, {each['tokens']:,} tokens"
+            for each in by_source
+        ),
+        f"digest {corpus.digest}",
+    ]
+    show(document, "\n".join(map(printable, lines)), as_json=as_json)

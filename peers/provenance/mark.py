@@ -1,0 +1,114 @@
+"""Marks a member's own weights: in a model's config, and in the header of every safetensors file of a build.
+
+`transformers` keeps the config's mark when a model is trained further. A copied file keeps the mark in its header. The
+marks do not stop a person who removes both by hand.
+"""
+
+import struct
+from collections.abc import Iterator, Mapping
+from itertools import chain
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import msgspec
+
+from peers.provenance.dsse import read_statement
+from peers.provenance.subjects import STATEMENT_NAME
+from swarm.errors import LineageError, ModelError
+from swarm.storage.disk import replace_file, told
+
+RECORD_NAME, MODEL_FOLDER, BASE_FOLDER = "build.json", "model", "base"
+"""Names in the folder of a build."""
+DOMAIN_KEY, SOVEREIGN = "tapestry_domain", "sovereign"
+"""Key and value in config.json and in the header's metadata."""
+_METADATA = "__metadata__"
+_MAX_HEADER_BYTES = 100_000_000
+"""The format's own limit."""
+_ALIGNMENT = 8
+_PIECE_BYTES = 4 * 1024 * 1024
+
+
+def mark_weights(folder: Path) -> None:
+    """Puts the mark into the safetensors files of a folder; the tensors' bytes do not change.
+
+    Raises:
+        ModelError: a file with that suffix is no safetensors file.
+        StateError: the disk refuses; the file is unchanged.
+    """
+    for path in sorted(folder.glob("*.safetensors")):
+        with told(path), path.open("rb") as file:
+            header = _read_header(file)
+            if header is None:
+                raise ModelError(f"{path} is not a safetensors file")
+            marked = {**header, _METADATA: {**_metadata_of(header), DOMAIN_KEY: SOVEREIGN}}
+            text = msgspec.json.encode(marked, order="deterministic")
+            text += b" " * (-len(text) % _ALIGNMENT)
+            replace_file(path, chain([struct.pack("<Q", len(text)) + text], _pieces(file)))
+
+
+def is_sovereign(path: Path) -> bool:
+    """Whether a folder or file of weights belongs to a build: by its mark, or because it lies in a build.
+
+    A build's base does not count: it is the Shared Base.
+    """
+    place = (path if path.is_dir() else path.parent).absolute()
+    if place.name != BASE_FOLDER and (place.parent / RECORD_NAME).is_file():
+        return True
+    files = path.glob("*.safetensors") if path.is_dir() else [path]
+    return _is_marked_config(place / "config.json") or any(map(_is_marked, files))
+
+
+def _is_marked_config(path: Path) -> bool:
+    try:
+        config = msgspec.json.decode(path.read_bytes(), type=dict[str, object])
+    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+        return False
+    return config.get(DOMAIN_KEY) == SOVEREIGN
+
+
+def _is_marked(path: Path) -> bool:
+    """Whether a file has the mark. A file that is not safetensors has none, and loaders refuse it."""
+    try:
+        with path.open("rb") as file:
+            header = _read_header(file)
+    except OSError:
+        return False
+    return header is not None and _metadata_of(header).get(DOMAIN_KEY) == SOVEREIGN
+
+
+def _read_header(file: BinaryIO) -> dict[str, Any] | None:
+    """The header of a safetensors file, read up to its tensors; None for another file."""
+    length = file.read(8)
+    if len(length) < 8:
+        return None
+    (size,) = struct.unpack("<Q", length)
+    if size > _MAX_HEADER_BYTES:
+        return None
+    try:
+        return msgspec.json.decode(file.read(size), type=dict[str, Any])
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
+
+
+def _metadata_of(header: Mapping[str, Any]) -> Mapping[str, Any]:
+    found = header.get(_METADATA)
+    return found if isinstance(found, dict) else {}  # pyright: ignore[reportUnknownVariableType]
+
+
+def _pieces(file: BinaryIO) -> Iterator[bytes]:
+    while piece := file.read(_PIECE_BYTES):
+        yield piece
+
+
+def require_shareable(weights: Path) -> None:
+    """Refuses a member's own model as the beginning of a shared one, signed or not.
+
+    `weights` is a model folder or one of its files.
+
+    Raises:
+        LineageError: the model is a Sovereign Build, or its statement does not hold.
+    """
+    file = (weights if weights.is_dir() else weights.parent) / STATEMENT_NAME
+    is_signed_as_own = file.is_file() and read_statement(file)[1].predicate.domain != "shared"
+    if is_signed_as_own or is_sovereign(weights):
+        raise LineageError(f"a private parent inside a shared model: {weights} is a Sovereign Build, which stays home")

@@ -1,0 +1,1 @@
+"""The commands of the tools. `peers/cli/app.py` registers them."""

@@ -1,0 +1,159 @@
+"""`tapestry page`: a run's public page, as static files or served."""
+
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from peers.cli.long_work import Doing, ended_by_signals
+from peers.cli.output import JsonFlag, show
+from peers.tools.cli.export import MemberKey, Warnings
+from swarm.errors import StateError, UsageError
+from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME, OPENING_KEY_NAME, default_state
+
+if TYPE_CHECKING:
+    from peers.tools.page.figures import Figures
+    from peers.tools.page.publishing import Folder
+    from swarm.net.invite import Invite
+
+
+def page(
+    source: Annotated[str, typer.Argument(help="The folder of `tapestry found`, a state folder, or an invite.")],
+    out: Annotated[Path | None, typer.Option(metavar="DIR", help="Write static files into this folder.")] = None,
+    serve: Annotated[
+        str | None,
+        typer.Option(metavar="[HOST:]PORT", help="Serve the page, on 127.0.0.1 unless HOST says 0.0.0.0 or another."),
+    ] = None,
+    follow: Annotated[bool, typer.Option("--follow", help="Write the files again after each round.")] = False,
+    invite: Annotated[
+        str | None,
+        typer.Option("--invite", metavar="INVITE", help="For the line to join, instead of the source's own."),
+    ] = None,
+    identity: MemberKey = None,
+    state: Annotated[
+        Path | None,
+        typer.Option(metavar="DIR", help="For the page's sums and records; in ~/.local/state/tapestry if left out."),
+    ] = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Make the run's public page: loss, progress, peers by country, credit, and the line to join.
+
+    The page has no script and loads nothing from elsewhere. Its figures come from the commit records.
+    """
+    if out is None and serve is None:
+        raise UsageError("say where the page goes: --out DIR for static files, or --serve 8471")
+
+    from peers.running.visiting import run_until_signal
+    from peers.tools.export.source import read_source
+    from peers.tools.page.mirror import Mirror
+    from peers.tools.page.publishing import Folder, Publishing, prepare
+    from peers.tools.page.server import open_port, url_of
+    from swarm.identity.key import Identity
+    from swarm.node.lifecycle.state_lock import StateLock
+
+    named, warn, is_ready = read_source(source), Warnings(), False
+    if named is None:
+        raise UsageError(
+            f"{source} is neither a folder with a charter.toml nor an invite: give the folder that `tapestry found` "
+            "made, or the word that `tapestry bootstrap` printed"
+        )
+    found = _folder(named) if isinstance(named, Path) else named
+    run_id = found.run.id if isinstance(found, Folder) else found.run_id
+    line = _invite(found, run_id, invite, warn)
+    place = state or default_state().with_name(f"page-{run_id[:16]}")
+    if place.is_file():
+        raise UsageError(f"--state: {place} is a file: give the page an empty folder of its own")
+    if (place / "charter.toml").exists():
+        raise UsageError(f"--state: {place} is the folder of a peer or a run: give the page an empty folder of its own")
+    follows = follow or serve is not None
+
+    with ExitStack() as stack:
+        listening = None if serve is None else stack.enter_context(open_port(serve))
+        url = None if listening is None else url_of(listening)
+        if out is not None:
+            prepare(out)
+        place.mkdir(parents=True, exist_ok=True)
+        stack.enter_context(ended_by_signals())
+        doing = stack.enter_context(Doing())
+
+        def say(text: str) -> None:
+            if not is_ready:
+                doing.say(text)
+
+        def ready(figures: "Figures") -> None:
+            nonlocal is_ready
+            is_ready = True
+            doing.say("")
+            document = {"folder": out and str(out), "url": url, "run_id": run_id, "state": figures.state}
+            document |= {"round": figures.round, "tokens": figures.tokens, "peers": figures.peers}
+            places = " and at ".join(filter(None, (url, out and str(out / "index.html"))))
+            text = f"the page of round {figures.round:,} is at {places}" + "; it follows the run until Ctrl+C" * follows
+            show({**document, "warnings": warn.given}, text, as_json=as_json)
+
+        if isinstance(found, Folder):
+            origin = found
+        else:
+            try:
+                stack.enter_context(StateLock(place))
+            except StateError as error:
+                if not isinstance(error.__context__, BlockingIOError):
+                    raise
+                raise StateError(f"another `tapestry page` is using {place}: give this one its own --state") from None
+            origin = Mirror(found, place, None if identity is None else Identity.load(identity), say)
+        publishing = Publishing(
+            source=origin,
+            place=place,
+            invite=line,
+            out=out,
+            listening=listening,
+            follows=follows,
+            say=say,
+            warn=warn,
+            ready=ready,
+        )
+        try:
+            run_until_signal(publishing.run())
+        except KeyboardInterrupt:
+            if not is_ready:
+                raise
+
+
+def _folder(path: Path) -> "Folder":
+    """A state folder; for the folder of a charter, that of its bootstrap node."""
+    from peers.cli.bootstrap.state_folder import place_of
+    from peers.tools.lineage.history import read_run
+    from peers.tools.page.publishing import Folder
+
+    run = read_run(path, None)
+    if (path / "records").is_dir() or (path / "lock").exists():
+        return Folder(run, path)
+    state = place_of(run.charter)
+    if not state.is_dir() and (path / BOOTSTRAP_KEY_NAME).exists() and not (path / OPENING_KEY_NAME).exists():
+        raise StateError(
+            f"this run has begun, and {state} holds nothing of it: give the bootstrap node's folder, or the invite"
+        )
+    return Folder(run, state)
+
+
+def _invite(source: "Folder | Invite", run_id: str, typed: str | None, warn: Warnings) -> str | None:
+    """The invite for the line to join."""
+    from swarm.net.invite import Invite, decode, encode
+    from swarm.storage.disk import read_file
+
+    if typed is not None:
+        if (given := decode(typed)).run_id != run_id:
+            raise UsageError(
+                "--invite leads to another run: give the word that this run's `tapestry bootstrap` printed"
+            )
+        return encode(given)
+    if isinstance(source, Invite):
+        return encode(source)
+    try:
+        kept = decode((read_file(source.path / INVITE_NAME) or b"").decode(errors="replace"))
+    except UsageError:
+        kept = None
+    if kept is None or kept.run_id != run_id:
+        warn("the page has no line to join: start `tapestry bootstrap` first, or give --invite")
+        return None
+    return encode(kept)

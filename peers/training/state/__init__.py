@@ -1,0 +1,1 @@
+"""Keeps the inner optimizer's state over restarts. Begin with `inner_state.py`."""

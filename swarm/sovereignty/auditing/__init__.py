@@ -1,0 +1,1 @@
+"""Reads ledgers offline, for `tapestry audit`: checks, comparisons and exports. Begin with `audit.py`."""

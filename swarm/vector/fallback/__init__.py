@@ -1,0 +1,1 @@
+"""The compiled loops in numpy and torch: for machines without a compiler, and as a reference in tests."""
