@@ -14,8 +14,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
-from swarm.sync.pieces import Pieces
-from swarm.sync.sources import STALL_LIMIT_S, Sources
+from swarm.sync.sources import STALL_LIMIT_S, Pieces, Sources
 
 _CONTENTS_LIMIT_S = 120.0
 """Enough for 32 MiB at 3 Mbit/s."""

@@ -15,8 +15,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.sovereignty.gate import Denied, Gate
 from swarm.sovereignty.permit import Permit
-from swarm.sync.download_queue import BUSY, IDLE_LIMIT_S, Guests, check_asked
-from swarm.sync.upload import Upload
+from swarm.sync.upload import BUSY, IDLE_LIMIT_S, Guests, Upload, check_asked
 
 MAX_GUESTS = 8
 """Peers that get pieces at the same time."""

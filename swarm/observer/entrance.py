@@ -1,14 +1,20 @@
 """Enters a run by its invite, for a program that only sends requests: it announces nothing and joins no round."""
 
 import asyncio
-from collections.abc import Callable, Collection
+import os
+import tempfile
+from collections.abc import Callable, Collection, Generator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+
+from platformdirs.unix import Unix
 
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.passport import SignedPassport
 from swarm.clock import unix_s
+from swarm.errors import StateError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -24,10 +30,13 @@ from swarm.node.discovery.charters import ask_charter, ask_documents, governed
 from swarm.node.discovery.client_network import strangers_door
 from swarm.node.discovery.entry import by_peer, connects, no_way_in, reach
 from swarm.node.discovery.network import Network
-from swarm.observer.record_cache import cached_records
+from swarm.node.lifecycle.state_lock import StateLock
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.memory_store import MemoryStore
-from swarm.storage.store import Store
+from swarm.storage.store import DiskStore, Store
+
+PLACE_VARIABLE = "TAPESTRY_RECORD_CACHE"
+_FOLDERS = 3
 
 
 @dataclass(frozen=True)
@@ -97,3 +106,24 @@ async def enter(network: Network, invite: Invite, visitor: Visitor) -> Entrance:
     caller = Caller(strangers_door(relayed, ledger, charter.needs), hello)
     records = network.stack.enter_context(cached_records(run.id))
     return Entrance(run, data, seeds, caller, known, records, transport, dht)
+
+
+@contextmanager
+def cached_records(run_id: str) -> Generator[DiskStore]:
+    """A store for the records that visitors have verified, so that the next command fetches only the new ones.
+
+    It lies in ~/.cache/tapestry/records/RUN_ID/N, which may be deleted between commands. One command at a time uses
+    such a folder, and others take the next. The store is temporary if all are in use, or none can be written.
+    """
+    with ExitStack() as stack:
+        yield _kept(run_id, stack) or DiskStore(Path(stack.enter_context(tempfile.TemporaryDirectory())))
+
+
+def _kept(run_id: str, stack: ExitStack) -> DiskStore | None:
+    for number in range(_FOLDERS):
+        with suppress(StateError, OSError, RuntimeError):  # the last: a user without a home folder
+            place = Path(os.environ.get(PLACE_VARIABLE) or Unix("tapestry").user_cache_path / "records") / run_id
+            place.mkdir(mode=0o700, parents=True, exist_ok=True)  # only members may read a closed run's records
+            stack.enter_context(StateLock(place / str(number)))
+            return DiskStore(place / str(number))
+    return None

@@ -28,13 +28,12 @@ from swarm.storage.head import Head, replay_round
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.store import Store
 from swarm.sync.download import Download
-from swarm.sync.download_file import Target
-from swarm.sync.fetching import take_records
 from swarm.sync.forks import find_fork
-from swarm.sync.holders import fetch_results
 from swarm.sync.old_records import OldRecords
-from swarm.sync.partial import Partials
+from swarm.sync.partial import Partials, Target
+from swarm.sync.records import take_records
 from swarm.sync.records_ahead import RecordsAhead
+from swarm.sync.results import fetch_results
 from swarm.vector.stored import StoredVector, pin_all
 
 _ASK_LIMIT_S = 5.0
@@ -66,7 +65,7 @@ class ModelDownload:
         """
         Args:
             say: gets the current work, for a display of progress.
-            store: keeps the records (`record_cache.py`).
+            store: keeps the records (`cached_records`).
             scratch: takes the vectors, and the results of rounds that are replayed. By default they lie in memory.
         """
         self._run = run

@@ -24,7 +24,7 @@ from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.observer.model_download import BOOTSTRAP, ModelDownload
 from swarm.storage.store import Store
-from swarm.sync.download_queue import BUSY
+from swarm.sync.upload import BUSY
 from swarm.vector.digest import root_of_state
 
 _LOOKS, _PAUSE_S = 3, 2.0

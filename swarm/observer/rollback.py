@@ -29,7 +29,7 @@ from swarm.observer.model_download import BOOTSTRAP, ModelDownload
 from swarm.observer.restorable import ASK_LIMIT_S, Figures, Past, figures, past_states, restore_limit_s
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.store import Store
-from swarm.sync.fetching import fetch_records
+from swarm.sync.records import fetch_records
 
 _MOST_ASKED, _MOST_HOLDERS = 32, 8
 _PAUSE_S = 1.0

@@ -32,7 +32,7 @@ from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.store import Store
 from swarm.storage.tokens import TokensOnRecord
-from swarm.sync.fetching import fetch_records
+from swarm.sync.records import fetch_records
 
 RECENT_RECORDS = 300
 """Peers of so many records can be named, even if they are off now: a day of a large run."""

@@ -11,7 +11,7 @@ from swarm.net.calls import Caller
 from swarm.net.transport import Buffer, StreamLostError
 from swarm.reduce.reduction import Reduction
 from swarm.storage.archive import Archive
-from swarm.sync.holders import fetch_results
+from swarm.sync.results import fetch_results
 from swarm.vector.turns import Turns
 
 _AUXILIARY, _OTHERS = 2, 5

@@ -2,7 +2,7 @@
 
     old records in batches from all donors at once, checked by their certificates    old_records.py
     new records verified one by one, and saved at once                               records_ahead.py
-    replay      the results of missed rounds, unless the state has fewer bytes       holders.py
+    replay      the results of missed rounds, unless the state has fewer bytes       results.py
     download    pieces of the newest state, from all donors at once                  download.py
 
 Rounds go on during a download. The outer step works chunk by chunk, so the pieces that are here take the same steps
@@ -29,13 +29,12 @@ from swarm.storage.archive import Archive
 from swarm.storage.head import Head, replay_round
 from swarm.storage.store import Store
 from swarm.sync.download import Download
-from swarm.sync.download_file import Target
-from swarm.sync.fetching import take_records
 from swarm.sync.forks import find_fork
-from swarm.sync.holders import fetch_results
 from swarm.sync.old_records import OldRecords
-from swarm.sync.partial import Partials
+from swarm.sync.partial import Partials, Target
+from swarm.sync.records import take_records
 from swarm.sync.records_ahead import RecordsAhead
+from swarm.sync.results import fetch_results
 from swarm.sync.survey import Survey, survey
 from swarm.vector.bounds import Buffer
 

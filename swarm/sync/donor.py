@@ -22,8 +22,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.storage.head import Head
 from swarm.storage.store import Store
-from swarm.sync.download_queue import BUSY, IDLE_LIMIT_S, Guests, check_asked
-from swarm.sync.upload import Upload
+from swarm.sync.upload import BUSY, IDLE_LIMIT_S, Guests, Upload, check_asked
 from swarm.vector.digest import chunk_bytes, root_of_state, state_leaf
 from swarm.vector.grid import Readable
 from swarm.vector.stored import StoredVector, pin_all, release_all

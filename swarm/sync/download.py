@@ -14,10 +14,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
-from swarm.sync.download_file import Target
-from swarm.sync.partial import Partial, Partials
-from swarm.sync.pieces import Pieces
-from swarm.sync.sources import STALL_LIMIT_S, Sources
+from swarm.sync.partial import Partial, Partials, Target
+from swarm.sync.sources import STALL_LIMIT_S, Pieces, Sources
 from swarm.vector.digest import LEAF_BYTES, chunk_bytes, root_of_state, state_leaf
 from swarm.vector.stored import StoredVector
 

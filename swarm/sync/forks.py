@@ -23,7 +23,7 @@ from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.net.calls import Caller
 from swarm.storage.store import Store
-from swarm.sync.fetching import fetch_records
+from swarm.sync.records import fetch_records
 
 _BEYOND = 256
 """Rounds beyond this peer's chain after which a better chain is not read on: more records only make it better."""

@@ -21,7 +21,7 @@ from swarm.net.calls import Caller
 from swarm.net.tasks import Signal
 from swarm.net.transport import StreamLostError
 from swarm.storage.store import RECORDS_AT_ONCE
-from swarm.sync.fetching import RECORD_S, STALL_LIMIT_S
+from swarm.sync.records import RECORD_S, STALL_LIMIT_S
 from swarm.sync.records_ahead import RecordsAhead
 
 RECENT = 32

@@ -1,4 +1,4 @@
-"""Shares a donor's uplink between rounds and downloads.
+"""Shares a donor's uplink between rounds and downloads, and limits how many peers download at once.
 
 Between the data phases of rounds, downloads get the whole uplink. During one, training comes first. On a home link the
 round needs everything, so downloads get a tenth: that is far below the fifth that a round may lose, and newcomers make
@@ -7,11 +7,16 @@ progress even if rounds never pause. A server waits for slower peers most of the
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable, Collection
+from contextlib import asynccontextmanager
 
 from swarm import events
 from swarm.chain.run import Run
 from swarm.clock import monotonic_s
+from swarm.errors import ProtocolError
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.audited import AuditedStream
 from swarm.net.tasks import Signal
 
 SHARE = 0.1
@@ -26,6 +31,12 @@ _KEPT_WINDOWS = 30
 _LINKS_A_PLACE = 5
 """A download has a place for so many times the charter's slowest link: half of a home PC's downlink."""
 _MOST_PLACES = 32
+BUSY = "busy"
+"""Code of the refusal that asks a peer to come again a little later."""
+TELL_EVERY_S = 10.0
+"""How often a guest is told that its piece waits for its turn: a slow uplink may take minutes for one."""
+IDLE_LIMIT_S = 60.0
+"""How long a guest may be silent before it loses its place."""
 
 
 class Upload:
@@ -112,3 +123,51 @@ class Upload:
 def free_upload() -> Upload:
     """An unlimited upload, for a donor that takes part in no rounds."""
     return Upload(lambda: 0)
+
+
+class Guests:
+    """A limited number of places, one for each peer. A fast uplink has more than `most`."""
+
+    def __init__(self, most: int, upload: Upload) -> None:
+        self._most = most
+        self._upload = upload
+        self._served: dict[PeerId, asyncio.Task[None]] = {}
+
+    @asynccontextmanager
+    async def place(self, guest: PeerId) -> AsyncGenerator[bool]:
+        """Takes a place for this peer while the block runs; yields whether there was one."""
+        # A peer that asks again has given up its earlier stream, and gets the place of that stream.
+        earlier = self._served.pop(guest, None)
+        if earlier is not None:
+            earlier.cancel()
+        if len(self._served) >= max(self._most, self._upload.places):
+            yield False
+            return
+        task = asyncio.current_task()
+        assert task is not None
+        self._served[guest] = task
+        try:
+            yield True
+        finally:
+            if self._served.get(guest) is task:
+                del self._served[guest]
+
+    async def turn(self, stream: AuditedStream, size_bytes: int) -> None:
+        """Waits until so many bytes may go; meanwhile the guest hears that this donor has not stalled."""
+        turn = asyncio.create_task(self._upload.turn(size_bytes))
+        try:
+            while not (await asyncio.wait([turn], timeout=TELL_EVERY_S))[0]:
+                await stream.send(wire.Waiting(0, 0))
+            turn.result()
+        finally:
+            turn.cancel()
+
+
+def check_asked(wanted: Collection[int], asked: set[int], pieces: int, *, of: str) -> None:
+    """Adds `wanted` pieces to `asked`. Raises ProtocolError for pieces that do not exist or were asked for before."""
+    for index in wanted:
+        if not 0 <= index < pieces:
+            raise ProtocolError(f"{of} has {pieces} pieces, there is no piece {index}")
+        if index in asked:
+            raise ProtocolError(f"a request for the same piece of {of} twice")
+        asked.add(index)

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from peers.running import public_name
-from peers.tools.page.names import Names
+from peers.tools.page.page import Names
 from swarm import names
 from swarm.errors import ProtocolError, UsageError
 from swarm.net import wire

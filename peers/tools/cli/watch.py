@@ -43,7 +43,7 @@ def watch(
 
     source = Source(address, log, run_id=run_id, passport=passport, identity=identity)
     if once or not (sys.stdin.isatty() and sys.stdout.isatty()):
-        from peers.tools.watch.plain import as_text
+        from peers.tools.watch.app import as_text
 
         asyncio.run(source.look())
         print(as_text(source.scene.view, source.name), flush=True)

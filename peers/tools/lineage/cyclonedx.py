@@ -12,7 +12,7 @@ from uuid import NAMESPACE_URL, uuid5
 from peers.provenance.statement import FROZEN_DIGEST, DataSource, Lineage, Measure, Statement
 from peers.tools.lineage import words
 from peers.tools.lineage.code import DISTRIBUTION
-from peers.tools.lineage.licences import spdx_expression
+from peers.tools.lineage.words import spdx_expression
 from swarm.errors import LineageError
 from swarm.identity.peer_id import PeerId
 

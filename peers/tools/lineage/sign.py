@@ -6,32 +6,50 @@ checkpoints are replayed as far as they are here. The model's weights are compar
 
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
+
 from peers.data.tokenizer import has_tokenizer
 from peers.models.card import Place
+from peers.privacy.account import ACCOUNT, read_charges
+from peers.privacy.accounting import accountant_name, epsilon_of
 from peers.provenance import dsse, statement
-from peers.provenance.statement import STATE_DIGEST, Lineage, Measure, Parent, Statement
+from peers.provenance.statement import (
+    STATE_DIGEST,
+    DataSource,
+    Lineage,
+    Measure,
+    Parent,
+    PrivacySpent,
+    Statement,
+    source_of,
+)
 from peers.provenance.subjects import STATEMENT_NAME, subjects_of
 from peers.tools.lineage.base import proven_base
 from peers.tools.lineage.code import code
 from peers.tools.lineage.history import Step, base_at, last_record, read_run, require_state, spans_of, walk
 from peers.tools.lineage.measured import voted
 from peers.tools.lineage.replay import replay
-from peers.tools.lineage.sources import data_of, privacy_of
+from peers.tools.lineage.sign import data_of, privacy_of
 from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base, write_model
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
-from swarm.errors import LineageError
+from swarm.errors import LineageError, StateError, UsageError
 from swarm.identity.key import Identity
+from swarm.node.training.spending import MARK, SpentMark
 from swarm.sovereignty.entry import Tier
-from swarm.storage.disk import replace_file
+from swarm.sovereignty.ledger import LEDGER_NAME
+from swarm.storage.disk import read_file, replace_file
+from swarm.storage.past_rounds import read_trail
 from swarm.storage.shared_base import EXPORT, set_aside
 from swarm.vector.grid import Readable
 
 Measuring = Callable[[Run, Readable, Path], tuple[Measure, ...]]
 """Scores a base, float32 [N], with its model folder."""
+MARK_ONLY = "the node's own mark"
 
 
 @dataclass(frozen=True)
@@ -151,3 +169,50 @@ def _write(run: Run, base_N: Readable, state: Path, folder: Path) -> None:
     write_model(run, base_N, state, beside)
     set_aside(folder)
     beside.rename(folder)
+
+
+def data_of(state: Path, tier: Tier) -> tuple[DataSource, ...]:
+    """Every data set of the sessions in a state folder's records, once.
+
+    Raises:
+        LineageError: the records of training differ from the ledger.
+        StateError: a file cannot be read.
+    """
+    if not (state / LEDGER_NAME).exists():
+        return ()
+    trail = read_trail(state)
+    if trail.faults:
+        raise LineageError(trail.faults[0])
+    found = {artefact.artifact_id: artefact for session in trail.sessions for artefact in session.data}
+    return tuple(source_of(artefact, tier) for _, artefact in sorted(found.items()))
+
+
+def privacy_of(run: Run, state: Path) -> PrivacySpent | None:
+    """The cost of differential privacy for this peer's records; None if nothing was charged. Raises StateError.
+
+    Epsilon comes from the account, over everything that the peer has trained, and is never below the node's own mark.
+    """
+    charges = read_charges(state / "trainer" / ACCOUNT)
+    mark = _mark(state)
+    if not charges and mark is None:
+        return None
+    delta = run.charter.privacy.delta
+    epsilon, accountant = 0.0, MARK_ONLY
+    if charges:
+        with suppress(UsageError, ModuleNotFoundError):  # without Opacus only the mark can be stated
+            epsilon, accountant = epsilon_of(charges, delta), accountant_name()
+    return PrivacySpent(
+        epsilon=max(epsilon, 0.0 if mark is None else mark.epsilon),
+        delta=delta,
+        steps=max(sum(charge.steps for charge in charges), 0 if mark is None else mark.steps),
+        noise_multipliers=tuple(sorted({charge.noise_multiplier for charge in charges})),
+        accountant=accountant,
+    )
+
+
+def _mark(state: Path) -> SpentMark | None:
+    data = read_file(state / MARK)
+    try:
+        return None if data is None else msgspec.json.decode(data, type=SpentMark)
+    except msgspec.DecodeError:
+        raise StateError(f"{state / MARK} is damaged: what privacy was spent is unknown") from None

@@ -17,7 +17,7 @@ from typing import Any
 from peers.provenance.statement import FROZEN_DIGEST, DataSource, Statement
 from peers.tools.lineage import words
 from peers.tools.lineage.code import DISTRIBUTION
-from peers.tools.lineage.licences import spdx_expression
+from peers.tools.lineage.words import spdx_expression
 from swarm.errors import LineageError
 from swarm.identity.peer_id import PeerId
 

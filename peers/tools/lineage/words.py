@@ -2,6 +2,8 @@
 
 from datetime import UTC, datetime
 
+from packaging.licenses import InvalidLicenseExpression, canonicalize_license_expression
+
 from peers.provenance.statement import DataSource, Lineage, Statement
 from swarm.errors import UsageError
 from swarm.printable import printable
@@ -75,3 +77,11 @@ def source_name(source: DataSource) -> str:
 def needs(package: str) -> UsageError:
     """The error for a library that is not installed."""
     return UsageError(f'this needs {package}: pip install "tapestry-swarm[provenance]"')
+
+
+def spdx_expression(text: str) -> str | None:
+    """The expression in its canonical spelling, such as "CC0-1.0" for "cc0-1.0"; None if the text is no expression."""
+    try:
+        return str(canonicalize_license_expression(text))
+    except InvalidLicenseExpression:
+        return None

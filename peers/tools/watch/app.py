@@ -1,7 +1,10 @@
-"""The terminal view of a swarm: figures, peers, regions, links and rounds. Draws again when the scene changes."""
+"""The terminal view of a swarm: figures, peers, regions, links and rounds. Draws again when the scene changes.
+
+`as_text` is the same view for logs and pipes, without its links and older rounds.
+"""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import ClassVar
 
 from rich.text import Text
@@ -11,9 +14,9 @@ from textual.containers import Horizontal, VerticalScroll
 from textual.widgets import DataTable, Footer, Sparkline, Static
 
 from peers.tools.watch.source import Source
-from peers.tools.watch.words import UNKNOWN, ago, bytes_of, figure, seconds
 from swarm.charter import countries
 from swarm.errors import TapestryError
+from swarm.printable import printable
 from swarm.telemetry.view import UNPLACED, Links, PeerRow, RegionRow, RoundRow, View
 from swarm.telemetry.warnings import ALARM
 
@@ -49,6 +52,9 @@ PEER_COLUMNS = (
 )
 REGION_COLUMNS = ("region", "peers", "tok/s", "loss", "inside", "across")
 ROUND_COLUMNS = ("round", "record", "votes", "counted", "form", "average", "all", "inside", "across", "base")
+SHOWN_ROUNDS = 10
+_UNITS = ("B", "kB", "MB", "GB", "TB")
+UNKNOWN = "-"
 
 
 class WatchApp(App[None]):
@@ -223,3 +229,56 @@ def round_cells(row: RoundRow) -> list[Text]:
 
 def _right(text: str) -> Text:
     return Text(text, justify="right")
+
+
+def as_text(view: View, name: str) -> str:
+    """The view in lines without control characters. `name` stands in for the run's, if that is unknown."""
+    lines = [headline(view, name).plain, *view.remarks]
+    for columns, rows in (
+        (PEER_COLUMNS, [peer_cells(row) for row in view.peers]),
+        (REGION_COLUMNS, [region_cells(row) for row in view.regions]),
+        (ROUND_COLUMNS, [round_cells(row) for row in reversed(view.rounds[-SHOWN_ROUNDS:])]),
+    ):
+        if rows:
+            lines += ["", *_table(columns, rows)]
+    return "\n".join(map(printable, lines))
+
+
+def _table(columns: Sequence[str], rows: Sequence[Sequence[Text]]) -> Iterator[str]:
+    """The rows below their heads, which are aligned like the cells."""
+    heads = [Text(name, justify=cell.justify) for name, cell in zip(columns, rows[0], strict=True)]
+    widths = [max(cell.cell_len for cell in column) for column in zip(heads, *rows, strict=True)]
+    for row in (heads, *rows):
+        for cell, width in zip(row, widths, strict=True):
+            cell.align("right" if cell.justify == "right" else "left", width)
+        yield Text("  ").join(row).plain.rstrip()
+
+
+def bytes_of(count: int | None) -> str:
+    """Bytes with a decimal unit, three significant digits."""
+    if count is None:
+        return UNKNOWN
+    size, unit = float(count), 0
+    while size >= 999.5 and unit < len(_UNITS) - 1:
+        size, unit = size / 1000, unit + 1
+    digits = 0 if unit == 0 or size >= 99.95 else 1 if size >= 9.995 else 2
+    return f"{size:.{digits}f} {_UNITS[unit]}"
+
+
+def figure(value: float | None, digits: int = 3) -> str:
+    return UNKNOWN if value is None else f"{value:.{digits}f}"
+
+
+def seconds(value: float | None) -> str:
+    return UNKNOWN if value is None else f"{value:.2f} s" if value < 10 else f"{value:.0f} s"
+
+
+def ago(value: float | None) -> str:
+    """Rough time since an event."""
+    if value is None:
+        return UNKNOWN
+    if value < 8:
+        return "now"
+    if value < 90:
+        return f"{value:.0f} s"
+    return f"{value / 60:.0f} min" if value < 5400 else f"{value / 3600:.0f} h"

@@ -24,7 +24,7 @@ from benchmarks.home import charters
 from swarm import events
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import BOOTSTRAP_PASSPORT_NAME
-from swarm.observer.record_cache import PLACE_VARIABLE
+from swarm.observer.entrance import PLACE_VARIABLE
 from swarm.sovereignty import statements
 from swarm.sovereignty.heads import HEADS_NAME
 from swarm.sovereignty.inbox import Inbox

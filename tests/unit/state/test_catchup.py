@@ -16,9 +16,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.storage.memory_store import MemoryStore
-from swarm.sync.download_file import Target
-from swarm.sync.fetching import DONOR_LIMIT_S, fetch_records
-from swarm.sync.partial import Partials
+from swarm.sync.partial import Partials, Target
+from swarm.sync.records import DONOR_LIMIT_S, fetch_records
 from swarm.vector.digest import chunk_bytes, state_leaves
 from tests.simulation import peer_identity
 from tests.unit.state.crowd import ME, Answer, Crowd, assert_is

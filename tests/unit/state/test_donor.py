@@ -20,8 +20,7 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
 from swarm.sync.donor import HELD_S, HELD_STATES, MAX_NEWCOMERS, Donor
-from swarm.sync.download_queue import BUSY, IDLE_LIMIT_S
-from swarm.sync.upload import SHARE, Upload, free_upload
+from swarm.sync.upload import BUSY, IDLE_LIMIT_S, SHARE, Upload, free_upload
 from swarm.vector.digest import root_of_state, state_leaf
 from swarm.vector.stored import StoredVector
 from tests.simulation import peer_identity

@@ -18,10 +18,8 @@ from swarm.net.audited import AuditedStream
 from swarm.net.tasks import Signal
 from swarm.sync.donor import MAX_NEWCOMERS
 from swarm.sync.download import Download
-from swarm.sync.download_file import Target
-from swarm.sync.download_queue import BUSY, TELL_EVERY_S
-from swarm.sync.partial import Partials
-from swarm.sync.upload import SHARE, Upload
+from swarm.sync.partial import Partials, Target
+from swarm.sync.upload import BUSY, SHARE, TELL_EVERY_S, Upload
 from swarm.vector.digest import chunk_bytes, state_leaves
 from tests.long import long_after
 from tests.simulation import make_charter, peer_identity

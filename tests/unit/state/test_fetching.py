@@ -14,9 +14,7 @@ from swarm.storage.archive import Archive
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.placement import IN_FILES
-from swarm.sync import fetching
-from swarm.sync.fetching import MOST_ASKED
-from swarm.sync.holders import fetch_results
+from swarm.sync.results import MOST_ASKED, fetch_results
 from tests.simulation import make_charter
 from tests.unit.state.crowd import Crowd, assert_is
 from tests.unit.state.samples import make_chain, small_charter
@@ -66,7 +64,7 @@ def test_what_a_holder_lacks_comes_from_the_next() -> None:
 def test_a_holder_that_stalls_is_not_waited_for_again_and_the_next_completes_a_vote(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(fetching, "MOST_ASKED", 1)
+    monkeypatch.setattr("swarm.sync.results.MOST_ASKED", 1)
     crowd = Crowd(RUN, CHAIN)
 
     async def stall(stream: AuditedStream, request: wire.Request) -> bool:
@@ -115,7 +113,7 @@ def test_a_holder_that_gets_the_results_later_relieves_a_slow_one() -> None:
 def test_a_large_model_is_asked_for_in_several_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     largest = wire.GetResults(wire.MAX_ROUND, bytes(32), tuple(range(2**20 - MOST_ASKED, 2**20)))
     assert len(wire.encode(largest)) <= wire.MAX_REQUEST_BYTES
-    monkeypatch.setattr(fetching, "MOST_ASKED", 2)
+    monkeypatch.setattr("swarm.sync.results.MOST_ASKED", 2)
     crowd = Crowd(RUN, CHAIN)
 
     async def main() -> None:

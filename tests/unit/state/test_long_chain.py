@@ -23,8 +23,8 @@ from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
+from swarm.observer.entrance import PLACE_VARIABLE, cached_records
 from swarm.observer.model_download import ModelDownload
-from swarm.observer.record_cache import PLACE_VARIABLE, cached_records
 from swarm.storage import tokens
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.store import DiskStore, Store

@@ -14,8 +14,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.storage.store import DiskStore
-from swarm.sync.download_file import Target
-from swarm.sync.partial import MOST_LIARS, Partial, Partials
+from swarm.sync.partial import MOST_LIARS, Partial, Partials, Target
 from swarm.vector.digest import chunk_bytes, state_digest
 from swarm.vector.grid import Readable
 from swarm.vector.stored import release_all

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarm.identity.peer_id import PeerId
-from swarm.sync.pieces import MAX_WINDOW, MIN_WINDOW, Pieces
+from swarm.sync.sources import MAX_WINDOW, MIN_WINDOW, Pieces
 
 FAST, SLOW, SILENT = PeerId("fast"), PeerId("slow"), PeerId("silent")
 

@@ -10,7 +10,7 @@ from rich.console import Console
 from peers.running.messages import sentences
 from peers.running.screen import Screen
 from peers.running.totals import Totals
-from peers.tools.watch.plain import as_text
+from peers.tools.watch.app import as_text
 from swarm import events
 from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Logged

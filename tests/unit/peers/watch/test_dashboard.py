@@ -6,8 +6,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from peers.tools.dashboard.guard import HEADERS, hosts_of, refusal
-from peers.tools.dashboard.server import dashboard, open_port
+from peers.tools.dashboard.server import HEADERS, dashboard, hosts_of, open_port, refusal
 from peers.tools.watch.scene import Scene
 from swarm.errors import NetworkError
 from swarm.telemetry.view import View

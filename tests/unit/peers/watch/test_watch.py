@@ -9,10 +9,9 @@ from textual.widgets import DataTable, Static
 from typer.testing import CliRunner
 
 from peers.cli.app import app
-from peers.tools.watch.app import WatchApp
+from peers.tools.watch.app import WatchApp, ago, bytes_of
 from peers.tools.watch.logs import Logs
 from peers.tools.watch.source import OWN_KEY, Source
-from peers.tools.watch.words import ago, bytes_of
 from swarm import events
 from swarm.errors import NetworkError, UsageError
 from swarm.events.tail import LOG_NAME

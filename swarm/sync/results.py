@@ -4,24 +4,31 @@ The first holder is asked for all chunks, from the front. Small results need no 
 second, other holders help with batches from the back. A holder that fails makes way for the next one.
 """
 
+import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing
 
 from swarm.chain.records import Value
+from swarm.chain.roster import result_digest
 from swarm.chain.run import Run
+from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
+from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.tasks import Signal, all_of, first_of
-from swarm.sync.fetching import results_from
+from swarm.net.transport import StreamLostError
 from swarm.vector.bounds import Buffer
 
+_STALL_LIMIT_S = 10.0
 _ALONE_S = 1.0
 _HELPERS = 5
 """A home link receives about five times as fast as it sends."""
 _BATCHES = 24
 _MOST_OWING = 3
 """Holders that one chunk is asked from at a time."""
+MOST_ASKED = 8_192
+"""Chunks in one request: their numbers take 40 KiB of the 64 that a request may have."""
 
 
 async def fetch_results(
@@ -121,3 +128,43 @@ class _Fetch:
             if not answered.issuperset(wanted):
                 return
         self._lacking.append(holder)
+
+
+async def results_from(
+    run: Run,
+    caller: Caller,
+    donor: PeerId,
+    value: Value,
+    digest: bytes,
+    chunks: Sequence[int],
+    check: Callable[[Buffer, int], None] | None,
+) -> AsyncGenerator[tuple[int, bytes | None]]:
+    """Yields chunks of a value with their encoded results, or with None if the donor lacks them. Ends if it fails.
+
+    Each result has the digest that the value names, can be decoded, and has passed `check`.
+    """
+    run = run.of_round(value.round)
+    limit_bytes = run.encoded_bytes(0) + wire.MAX_CHUNK_OVERHEAD_BYTES
+    for start in range(0, len(chunks), MOST_ASKED):
+        batch = tuple(chunks[start : start + MOST_ASKED])
+        try:
+            stream = await caller.open_bulk(donor, wire.GetResults(value.round, digest, batch), _STALL_LIMIT_S)
+        except StreamLostError:
+            return
+        try:
+            for chunk in batch:
+                async with asyncio.timeout(_STALL_LIMIT_S + run.chunk_s):
+                    answer = await stream.receive(wire.ChunkResult | wire.Missing, limit_bytes)
+                if isinstance(answer, wire.Missing):
+                    yield chunk, None
+                    continue
+                if result_digest(answer.contributors, answer.data) != value.chunk_digests[chunk]:
+                    return
+                run.result_codec.check(answer.data, run.grid.length(chunk))
+                if check is not None:
+                    check(answer.data, run.grid.length(chunk))
+                yield chunk, bytes(answer.data)
+        except (StreamLostError, ProtocolError, TimeoutError):
+            return
+        finally:
+            stream.close()
