@@ -13,7 +13,6 @@ from pathlib import Path
 
 from multiaddr import Multiaddr
 
-from bootstrap import records
 from bootstrap.opening import LOOK_EVERY_S, Opening, tell
 from swarm import events
 from swarm.chain.records import carried_documents
@@ -56,10 +55,12 @@ from swarm.storage.documents import DocumentStore
 from swarm.storage.resume import leaves_of_zero, outer_zeros, read_state_zero
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import StoredChain
+from swarm.sync.client import ChainClient
 from swarm.sync.donor import Donor
 from swarm.sync.upload import free_upload
 
 _PASSPORT_S = 600.0
+_ASK_LIMIT_S = 5.0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -78,6 +79,13 @@ Announce = Callable[[Entrance], None]
 def offered_by(me: PeerId, own: Sequence[Multiaddr], chosen: Sequence[Multiaddr]) -> Offered:
     """The addresses for a node's invite: the chosen ones, or else its own."""
     return offered(announced(chosen, port_of(own), me) or map(str, own), bridged_hosts())
+
+
+async def follow(chain: StoredChain, caller: Caller, peer: PeerId) -> None:
+    """Takes a peer's records if they lead further or are the better chain, to tell the newest round while all rest."""
+    status = await caller.try_ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, _ASK_LIMIT_S)
+    if status is not None and status.head_digest != chain.mark.digest:
+        await ChainClient(chain, caller).switch(peer, status)
 
 
 class BootstrapNode:
@@ -209,7 +217,7 @@ class BootstrapNode:
             # Without the clock a young run may begin anew, which would void its records.
             if peers and not self._is_witness and (opening.is_over or self._run.charter.is_clocked):
                 try:
-                    await records.follow(self._run, chain, self._store, self._caller(door), peers[turn % len(peers)])
+                    await follow(chain, self._caller(door), peers[turn % len(peers)])
                 except StateError as error:
                     self._say(f"{error}: this node keeps no further records until it is started again")
                     return

@@ -20,12 +20,10 @@ from swarm.charter import passport as passports
 from swarm.charter import restart as restarts
 from swarm.charter.restart import Restart, SignedRestart
 from swarm.clock import monotonic_s, unix_s
-from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
-from swarm.net.transport import StreamLostError
 from swarm.node.lifecycle.paths import OPENING_KEY_NAME
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import encode_restarts, load_restarts
@@ -128,9 +126,8 @@ class Opening:
 
 
 async def tell(caller: Caller, peer: PeerId, documents: tuple[bytes, ...]) -> None:
-    """Hands a restart to a peer."""
-    with suppress(StreamLostError, ProtocolError):  # a peer that misses the restart gets it again soon
-        await caller.ask(peer, wire.PushRestarts(documents), wire.Missing, wire.MAX_REQUEST_BYTES, _TELL_LIMIT_S)
+    """Hands a restart to a peer. A peer that misses it gets it again soon."""
+    await caller.try_ask(peer, wire.PushRestarts(documents), wire.Missing, wire.MAX_REQUEST_BYTES, _TELL_LIMIT_S)
 
 
 def _is_young(present: Present) -> bool:

@@ -87,6 +87,15 @@ class Caller:
             raise ProtocolError(f"{peer} refused: {answer.reason}")
         return answer
 
+    async def try_ask(
+        self, peer: PeerId, request: wire.Frame, expected: type[F], max_bytes: int, limit_s: float
+    ) -> F | None:
+        """As `ask`, for a caller that goes on without the answer: None if there is none, or a refusal."""
+        try:
+            return await self.ask(peer, request, expected, max_bytes, limit_s)
+        except (StreamLostError, ProtocolError):
+            return None
+
     async def _begin(self, stream: AuditedStream, request: wire.Frame, permit: Permit | None) -> None:
         """Sends hello and request; closes the stream if that fails."""
         try:

@@ -32,9 +32,9 @@ from swarm.storage.restorer import Restorer
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import encode_restarts, load_restarts
 from swarm.sync.catchup import CatchUp, Choose
+from swarm.sync.client import survey
 from swarm.sync.forks import Fork, find_fork
 from swarm.sync.partial import Partials
-from swarm.sync.survey import survey
 from swarm.vector.grid import Readable
 
 COMPARE_EVERY_S = 2.0

@@ -128,7 +128,7 @@ class ChainSync:
                 if on_disk is not None:
                     caught = CaughtUp(on_disk, True, catching.received_bytes)
                     break
-                last, answers = catching.records.last, catching.answers
+                last, answers = catching.records.mark, catching.answers
                 is_refused = bool(answers.refusals) and not answers.statuses
                 is_waiting = catching.is_in_line or (last.round > 0 and not is_refused)
                 fruitless = 0 if is_waiting or catching.received_bytes > received else fruitless + 1
@@ -139,7 +139,7 @@ class ChainSync:
             met += [peer for peer in answered if peer not in met]
         else:
             raise AssertionError("the tries have no end")
-        self.is_stale = caught.head.round < catching.records.last.round
+        self.is_stale = caught.head.round < catching.records.mark.round
         head, source = caught.head, "disk"
         if on_disk is None or head.round > on_disk.round:
             source = "replay" if caught.replayed else "download"
@@ -175,7 +175,7 @@ class ChainSync:
 
         is_leaving, catching = _must_leave_chain(ctx), self._catching(sorted(ctx.electorate.peers))
         pausing = asyncio.create_task(
-            stop_training_when(lambda: is_leaving or catching.records.last.round > ctx.head.round)
+            stop_training_when(lambda: is_leaving or catching.records.mark.round > ctx.head.round)
         )
         try:
             if is_leaving:
@@ -207,7 +207,7 @@ class ChainSync:
                     self.sink(events.CaughtUp(from_round=before, to_round=ctx.head.round, replayed=caught.replayed))
                 else:
                     caught.head.release()
-            if ctx.head.round == catching.records.last.round:
+            if ctx.head.round == catching.records.mark.round:
                 break
             for peer, status in catching.answers.statuses.items():
                 if status.term > ctx.electorate.term:
@@ -216,7 +216,7 @@ class ChainSync:
                 catching.records.cut(ctx.head.mark)
                 break
             stop_training()
-            await self._wait_for(catching.records.last)
+            await self._wait_for(catching.records.mark)
         return ctx.head.round > first
 
     async def _wait_for(self, last: ChainPosition) -> None:

@@ -21,7 +21,7 @@ from swarm.net.audited import AuditedStream
 from swarm.round.context import Context
 from swarm.storage.restorer import Restorer
 from swarm.storage.stored_chain import load_restarts
-from swarm.sync.survey import survey
+from swarm.sync.client import survey
 
 _NAMED, _OTHERS = 3, 6
 

@@ -3,10 +3,11 @@
 import asyncio
 import os
 import tempfile
-from collections.abc import Callable, Collection, Generator
+from collections.abc import Callable, Collection, Generator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
 
 from platformdirs.unix import Unix
 
@@ -31,12 +32,15 @@ from swarm.node.discovery.client_network import strangers_door
 from swarm.node.discovery.entry import by_peer, connects, no_way_in, reach
 from swarm.node.discovery.network import Network
 from swarm.node.lifecycle.state_lock import StateLock
+from swarm.observer.visitor_chain import VisitorChain
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.store import DiskStore, Store
 
 PLACE_VARIABLE = "TAPESTRY_RECORD_CACHE"
 _FOLDERS = 3
+ASK_LIMIT_S = 10.0
+F = TypeVar("F")
 
 
 @dataclass(frozen=True)
@@ -62,7 +66,7 @@ class Entrance:
     caller: Caller
     known: dict[PeerId, wire.Announcement]
     records: Store
-    """For `ModelDownload`: the records that earlier visits from this machine have verified."""
+    """For `VisitorChain`: the records that earlier visits from this machine have verified."""
     _transport: LibP2PTransport
     _dht: DHT
 
@@ -70,6 +74,25 @@ class Entrance:
         """Adds the DHT's announcements to `known`."""
         found = (read_announcement(entry, self.run, unix_s()) for entry in await self._dht.announcements())
         self.known.update({entry.peer: entry for entry in found if entry is not None})
+
+    def member(self, peer: PeerId) -> str:
+        """The member that admitted a known peer; empty for another peer."""
+        return passports.decode(self.known[peer].passport).payload.member if peer in self.known else ""
+
+    async def ask(self, peer: PeerId, request: wire.Frame, expected: type[F], limit_s: float = ASK_LIMIT_S) -> F | None:
+        """A peer's answer; None if it gives none of that type."""
+        return await self.caller.try_ask(peer, request, expected, wire.MAX_CONTROL_BYTES, limit_s)
+
+    async def documents_of(self, peer: PeerId) -> tuple[bytes, ...]:
+        """The amendments and revocations that a peer holds, not verified yet."""
+        answer = await self.ask(peer, wire.GetDocuments(), wire.DocumentsAre)
+        return () if answer is None else answer.documents
+
+    async def follow(self, chain: VisitorChain, peers: Sequence[PeerId]) -> None:
+        """Brings a chain up to date from those of the peers that answer."""
+        await self.dial(peers)
+        await chain.look(peers)
+        await chain.follow()
 
     async def dial(self, peers: Collection[PeerId]) -> None:
         """Connects to those of the peers that are known, or to their relays."""

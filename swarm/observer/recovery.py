@@ -1,36 +1,32 @@
 """Plans and delivers the restart of a run that has lost its quorum, for a founder who runs no peer.
 
-The records are verified from the charter on (`taking_home.py`). No weights are downloaded: a holder only shows the
+The records are verified from the charter on (`visitor_chain.py`). No weights are downloaded: a holder only shows the
 Merkle leaves of its state.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Collection
+from contextlib import closing, suppress
 from dataclasses import dataclass
 
 from swarm.chain.electorate import Electorate, few_of
 from swarm.chain.position import ChainPosition
-from swarm.chain.restarts import ballot_term, named_by, next_term, read_restart
-from swarm.chain.run import Run
-from swarm.charter import passport as passports
+from swarm.chain.restarts import ballot_term, next_term, read_restart
 from swarm.charter.restart import Restart, new_restart
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import monotonic_s
 from swarm.errors import NetworkError, ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
-from swarm.observer.model_download import BOOTSTRAP, ModelDownload
-from swarm.storage.store import Store
+from swarm.observer.entrance import ASK_LIMIT_S, Entrance
+from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
 from swarm.sync.upload import BUSY
 from swarm.vector.digest import root_of_state
 
 _LOOKS, _PAUSE_S = 3, 2.0
 """A voter counts as lost if it is silent in so many looks."""
 _MOST_ASKED = 64
-_ASK_LIMIT_S = 10.0
 _DELIVERY_S = 60.0
 
 
@@ -47,31 +43,23 @@ class Plan:
 class Recovery:
     """Call `plan`, sign its restart, and `deliver` that."""
 
-    def __init__(
-        self,
-        run: Run,
-        caller: Caller,
-        announced: Mapping[PeerId, wire.Announcement],
-        dial: Callable[[Collection[PeerId]], Awaitable[None]],
-        say: Callable[[str], None],
-        records: Store | None = None,
-    ) -> None:
-        """`run` is under the newest rules. `dial` connects to peers, `say` gets the work, `records` keeps the chain."""
-        self._run = run
-        self._caller = caller
-        self._announced = announced
-        self._dial = dial
+    def __init__(self, entrance: Entrance, say: Callable[[str], None], without: Collection[PeerId] = ()) -> None:
+        """`say` gets the current work. The peers `without` count as absent, even if they are online."""
+        self._entrance = entrance
+        self._run = entrance.run
+        self._seeds = [peer for peer in entrance.seeds if peer not in without]
+        self._announced = {peer: entry for peer, entry in entrance.known.items() if peer not in without}
         self._say = say
-        self._chain = ModelDownload(run.genesis, caller, say, records)
+        self._chain = VisitorChain(entrance.run.genesis, entrance.caller, say, entrance.records)
 
-    async def plan(self, seeds: Collection[PeerId], *, anyway: bool = False) -> Plan:
+    async def plan(self, *, anyway: bool = False) -> Plan:
         """The restart from the newest record whose state a reachable peer holds.
 
         Raises:
             StateError: rounds are still committed; or voters with a quorum answer, and `anyway` is not set.
             NetworkError: no dialable peer with a state answers.
         """
-        voters = await self._without_quorum(seeds, anyway)
+        voters = await self._without_quorum(anyway)
         donors = self._chain.donors
         staying = [peer for peer, status in donors.items() if self._may_stay(peer, status)]
         mark = await self._restorable(staying)
@@ -89,7 +77,7 @@ class Recovery:
             term=next_term(self._run, voters.term),
             round_number=mark.round,
             record=mark.digest.hex(),
-            electors=[(self._member(peer), peer) for peer in named],
+            electors=[(self._entrance.member(peer), peer) for peer in named],
             witnesses=sorted(voters.witnesses.intersection(donors).difference(named)),
         )
         claimed = [status.head for status in donors.values()] + [entry.round - 1 for entry in self._announced.values()]
@@ -105,13 +93,14 @@ class Recovery:
         self._say("handing the restart to the peers")
         restart, following = read_restart(document, self._run), set[PeerId]()
         until_s = monotonic_s() + _DELIVERY_S + self._run.vector_s  # a voter may have to catch up first
-        await self._dial(restart.peers)  # the last of several founders has made no plan
+        limit_s = ASK_LIMIT_S + self._run.pass_s
+        await self._entrance.dial(restart.peers)  # the last of several founders has made no plan
 
         async def tell(peer: PeerId) -> None:
-            await self._ask(peer, wire.PushRestarts((document,)))
+            await self._entrance.ask(peer, wire.PushRestarts((document,)), wire.Missing, limit_s)
             await asyncio.sleep(_PAUSE_S / 2)
-            status = await self._ask(peer, wire.GetStatus())
-            if isinstance(status, wire.Status) and status.term >= ballot_term(self._run, restart):
+            status = await self._entrance.ask(peer, wire.GetStatus(), wire.Status, limit_s)
+            if status is not None and status.term >= ballot_term(self._run, restart):
                 following.add(peer)
 
         while silent := sorted(set(restart.peers) - following):
@@ -120,25 +109,21 @@ class Recovery:
             await asyncio.gather(*map(tell, sorted({*restart.peers, *self._chain.donors} - following)))
         return sorted(following)
 
-    async def _without_quorum(self, seeds: Collection[PeerId], anyway: bool) -> Electorate:
+    async def _without_quorum(self, anyway: bool) -> Electorate:
         """The voters of the open round. Raises StateError if those that answer can commit it."""
         chain, voters = self._chain, Electorate.genesis(self._run.genesis)
         present = sorted(peer for peer, entry in self._announced.items() if entry.phase != "leaving")
         furthest = sorted(present, key=lambda peer: self._announced[peer].round)[-1:]
-        asked = {*seeds, *furthest, *few_of(present, _MOST_ASKED, self._caller.peer_id)}
+        asked = {*self._seeds, *furthest, *few_of(present, _MOST_ASKED, self._entrance.caller.peer_id)}
         for look in range(_LOOKS):
             self._say(f"asking the run's peers and voters, try {look + 1} of {_LOOKS}")
             await asyncio.sleep(_PAUSE_S if look else 0.0)
-            peers = sorted((asked | voters.voters) - voters.withdrawn(self._run.rules))
-            await self._dial(peers)
-            await chain.look(peers, 0)
             before = chain.end.digest
-            await chain.follow()
+            await self._entrance.follow(chain, sorted((asked | voters.voters) - voters.withdrawn(self._run.rules)))
             if look == _LOOKS - 1 and chain.end.digest != before:
                 raise StateError(f"the run still has its quorum: round {chain.end.round} is new. Nothing was changed")
-            voters, record = chain.end.electorate, chain.end.digest.hex()
-            if chain.restart is not None and ballot_term(self._run, chain.restart) > voters.term:
-                voters, record = named_by(self._run, chain.restart), chain.restart.record
+            voters, restart = chain.voters, chain.pending_restart
+            record = chain.end.digest.hex() if restart is None else restart.record
             there = {peer for peer, status in chain.donors.items() if status.phase != BOOTSTRAP}
             there = (there | voters.witnesses.intersection(chain.donors)) - voters.withdrawn(self._run.rules)
             # Voters that know of a record, and can get its state nowhere, wait for ever.
@@ -162,30 +147,28 @@ class Recovery:
         self._say("looking for the newest state")
         donors = self._chain.donors
         for peer in sorted(peers, key=lambda peer: -donors[peer].head):
-            mark = self._chain.mark(donors[peer].head)
-            answer = await self._ask(peer, wire.GetState(mark.round, ()))
-            if isinstance(answer, wire.StateIs) and answer.leaves and root_of_state(answer.leaves) == mark.state_digest:
+            if await self._offers(peer, mark := self._chain.position(donors[peer].head)):
                 return mark
-            if isinstance(answer, wire.Refusal) and answer.code == BUSY:
-                return mark  # it is giving its state to others
         return None
 
     def _rank(self, peer: PeerId, mark: ChainPosition) -> tuple[bool, bool, int, PeerId]:
         """Admitted peers come first, then holders, then those with the longer service."""
         is_behind = self._chain.donors[peer].head != mark.round
-        return self._member(peer) in ("", OPEN_MEMBER), is_behind, -dict(mark.electorate.service).get(peer, 0), peer
+        return (
+            self._entrance.member(peer) in ("", OPEN_MEMBER),
+            is_behind,
+            -dict(mark.electorate.service).get(peer, 0),
+            peer,
+        )
 
-    def _member(self, peer: PeerId) -> str:
-        entry = self._announced.get(peer)
-        return "" if entry is None else passports.decode(entry.passport).payload.member
-
-    async def _ask(self, peer: PeerId, request: wire.Frame) -> wire.Frame | None:
-        """The first answer, which may be a refusal; None if there is none."""
+    async def _offers(self, peer: PeerId, mark: ChainPosition) -> bool:
+        """Whether a peer shows the leaves of a state, or is busy giving its state to others."""
         with suppress(StreamLostError, ProtocolError, TimeoutError):
-            stream = await self._caller.open(peer, request, _ASK_LIMIT_S)
-            try:
-                async with asyncio.timeout(_ASK_LIMIT_S + self._run.pass_s):
-                    return await stream.receive(wire.Status | wire.StateIs | wire.Refusal, wire.MAX_CONTROL_BYTES)
-            finally:
-                stream.close()
-        return None
+            stream = await self._entrance.caller.open(peer, wire.GetState(mark.round, ()), ASK_LIMIT_S)
+            with closing(stream):
+                async with asyncio.timeout(ASK_LIMIT_S + self._run.pass_s):
+                    answer = await stream.receive(wire.StateIs | wire.Refusal, wire.MAX_CONTROL_BYTES)
+            if isinstance(answer, wire.Refusal):
+                return answer.code == BUSY
+            return bool(answer.leaves) and root_of_state(answer.leaves) == mark.state_digest
+        return False

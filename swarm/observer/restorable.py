@@ -15,11 +15,11 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
-from swarm.observer.model_download import BOOTSTRAP, ModelDownload
+from swarm.observer.entrance import ASK_LIMIT_S
+from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
 from swarm.storage.tokens import TokensOnRecord
 from swarm.vector.digest import root_of_state
 
-ASK_LIMIT_S = 10.0
 _MOST_OFFERS = 100_000
 _PASSES = 4
 """A peer reads and hashes a checkpoint and the results after it, and may meet a damaged one first."""
@@ -53,7 +53,7 @@ def restore_limit_s(run: Run) -> float:
 async def past_states(
     run: Run,
     caller: Caller,
-    chain: ModelDownload,
+    chain: VisitorChain,
     holders: Sequence[PeerId],
     say: Callable[[str], None],
     *,
@@ -95,25 +95,24 @@ async def past_states(
     return [by_round[number] for number in sorted(by_round)]
 
 
-async def _has_state_zero(run: Run, caller: Caller, chain: ModelDownload) -> bool:
+async def _has_state_zero(run: Run, caller: Caller, chain: VisitorChain) -> bool:
     """Whether a bootstrap node that does not vote shows state 0. Any voter can fetch it there."""
+    limit_s = restore_limit_s(run)
     for node in (peer for peer, status in chain.donors.items() if status.phase == BOOTSTRAP):
-        with suppress(StreamLostError, ProtocolError):
-            limit_s = restore_limit_s(run)
-            shown = await caller.ask(node, wire.GetState(0, ()), wire.StateIs, wire.MAX_CONTROL_BYTES, limit_s)
-            if shown.leaves and root_of_state(shown.leaves).hex() == run.charter.model.state_digest:
-                return True
+        shown = await caller.try_ask(node, wire.GetState(0, ()), wire.StateIs, wire.MAX_CONTROL_BYTES, limit_s)
+        if shown is not None and shown.leaves and root_of_state(shown.leaves).hex() == run.charter.model.state_digest:
+            return True
     return False
 
 
-def figures(run: Run, chain: ModelDownload, rounds: Sequence[int]) -> dict[int, Figures]:
+def figures(run: Run, chain: VisitorChain, rounds: Sequence[int]) -> dict[int, Figures]:
     tokens, found = TokensOnRecord(run.genesis.charter, chain.record), dict[int, Figures]()
 
     def roster_of(number: int) -> Roster | None:
         if (record := chain.record(number)) is None:
             return None
         value = wire.decode(wire.decode(record, Record).value, Value)
-        return read_roster(value.roster, run.under(chain.mark(number).rules), value.base_digest)
+        return read_roster(value.roster, run.under(chain.position(number).rules), value.base_digest)
 
     for number in sorted(rounds):  # upwards, so that each record is counted once
         measured, loss = loss_near(roster_of, number) or (None, None)

@@ -5,15 +5,15 @@ names the next voters. `swarm.node.rollbacks` has the peers' side.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NoReturn
 
 from msgspec.structs import replace
 
 from swarm.chain.electorate import few_of
+from swarm.chain.records import Decided
 from swarm.chain.restarts import ballot_term, next_term, read_restart, read_restarts
-from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.restart import Restart, new_restart
@@ -22,13 +22,12 @@ from swarm.clock import monotonic_s
 from swarm.errors import NetworkError, ProtocolError, StateError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.node.discovery.charters import governed
-from swarm.observer.model_download import BOOTSTRAP, ModelDownload
-from swarm.observer.restorable import ASK_LIMIT_S, Figures, Past, figures, past_states, restore_limit_s
+from swarm.observer.entrance import Entrance
+from swarm.observer.restorable import Figures, Past, figures, past_states, restore_limit_s
+from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
 from swarm.storage.memory_store import MemoryStore
-from swarm.storage.store import Store
 from swarm.sync.records import fetch_records
 
 _MOST_ASKED, _MOST_HOLDERS = 32, 8
@@ -43,27 +42,19 @@ class GoneError(StateError):
 class Rollback:
     """Call `look` first. Then list `states`, or sign the restart of `plan` and `deliver` it."""
 
-    def __init__(
-        self,
-        run: Run,
-        caller: Caller,
-        announced: Mapping[PeerId, wire.Announcement],
-        dial: Callable[[Collection[PeerId]], Awaitable[None]],
-        say: Callable[[str], None],
-        records: Store | None = None,
-    ) -> None:
-        """The arguments are those of `Recovery`. Raises UsageError for a run without a clock."""
+    def __init__(self, entrance: Entrance, say: Callable[[str], None]) -> None:
+        """`say` gets the current work. Raises UsageError for a run without a clock."""
+        run = entrance.run
         if not run.charter.is_clocked:
             raise UsageError(
                 f"the rounds of run {run.charter.run.name} do not go by the clock, so its peers offer no checkpoints: "
                 "go back with `tapestry charter restart new --state FOLDER --round N`"
             )
         self._run = run
-        self._caller = caller
-        self._announced = announced
-        self._dial = dial
+        self._entrance = entrance
+        self._announced = entrance.known
         self._say = say
-        self._chain = ModelDownload(run.genesis, caller, say, records)
+        self._chain = VisitorChain(run.genesis, entrance.caller, say, entrance.records)
         self._asked: list[PeerId] = []
         self._documents: tuple[bytes, ...] = ()
         self._first_term: int | None = None
@@ -82,21 +73,20 @@ class Rollback:
     def witnesses(self) -> frozenset[PeerId]:
         return self._chain.end.electorate.witnesses
 
-    async def look(self, seeds: Collection[PeerId]) -> None:
+    async def look(self) -> None:
         """Verifies the chain, and collects the bans and amendments. Raises NetworkError if no peer answers."""
         chain, dialable = self._chain, [peer for peer, entry in self._announced.items() if entry.dialable]
         furthest = sorted(self._announced, key=lambda peer: self._announced[peer].round)[-1:]
-        self._asked = [*seeds, *furthest, *sorted(dialable, key=self._rank)[:_MOST_ASKED]]
+        self._asked = [*self._entrance.seeds, *furthest, *sorted(dialable, key=self._rank)[:_MOST_ASKED]]
         self._say("asking the run's peers")
         await self._follow()
         if not self.witnesses.issubset(self._asked):
             self._asked += self.witnesses
             await self._follow()
         if self._first_term is None:
-            self._first_term = self._term
-        few = [*few_of(sorted(chain.donors), _MOST_HOLDERS, self._caller.peer_id), *seeds]
-        answers = await asyncio.gather(*(self._ask(peer, wire.GetDocuments()) for peer in few))
-        held = (data for answer in answers if isinstance(answer, wire.DocumentsAre) for data in answer.documents)
+            self._first_term = self._chain.voters.term
+        few = [*few_of(sorted(chain.donors), _MOST_HOLDERS, self._entrance.caller.peer_id), *self._entrance.seeds]
+        held = (data for answer in await asyncio.gather(*map(self._entrance.documents_of, few)) for data in answer)
         valid = MemoryStore()
         found = await governed(self._run.genesis, tuple(dict.fromkeys(held)), valid)
         self._run, self._documents = found if valid.load_documents() else self._run, tuple(valid.load_documents())
@@ -110,7 +100,8 @@ class Rollback:
                 "no peer that others can dial answers with the model: start the run's auxiliary peer, or another one "
                 "with an open port"
             )
-        return await past_states(self._run, self._caller, self._chain, holders, self._say, newest_until=newest_until)
+        caller = self._entrance.caller
+        return await past_states(self._run, caller, self._chain, holders, self._say, newest_until=newest_until)
 
     def figures(self, rounds: Sequence[int]) -> dict[int, Figures]:
         self._say("counting the tokens on record")
@@ -128,10 +119,10 @@ class Rollback:
         past, end = found[-1], chain.end
         restart = new_restart(
             self._run.genesis.charter,
-            term=next_term(self._run, self._term),
+            term=next_term(self._run, self._chain.voters.term),
             round_number=past.round,
-            record=chain.mark(past.round).digest.hex(),
-            electors=[(self._member(past.holder), past.holder)],
+            record=chain.position(past.round).digest.hex(),
+            electors=[(self._entrance.member(past.holder), past.holder)],
             witnesses=sorted(self.witnesses.intersection(chain.donors) - {past.holder}),
         )
         epoch = max(end.rules.epoch, 0 if chain.restart is None else chain.restart.epoch)
@@ -144,7 +135,7 @@ class Rollback:
             StateError: another restart has won, an amendment is newer, or the state is gone (`GoneError`).
             NetworkError: the voter does not answer, or commits nothing.
         """
-        restart = read_restart(document, self._run)
+        entrance, restart = self._entrance, read_restart(document, self._run)
         voter, kept = restart.peers[0], "Nothing was changed"
         if not self._may_vote(voter):
             await self._refuse_if_overtaken()
@@ -152,8 +143,11 @@ class Rollback:
         if (epoch := self._chain.end.rules.epoch) > restart.epoch:  # it would wait for its `from_round` again
             raise StateError(f"epoch {epoch} has begun since this rollback was planned. {kept}: begin it again")
         self._say(f"the voter restores round {restart.round}")
-        await self._ask(voter, wire.PushDocuments(self._documents))
-        answer = await self._ask(voter, wire.OfferRestart(document), restore_limit_s(self._run))
+        await entrance.ask(voter, wire.PushDocuments(self._documents), wire.Missing)
+        offer, expected, answer = wire.OfferRestart(document), wire.RestartsAre | wire.Missing, None
+        with suppress(StreamLostError, ProtocolError):
+            limit_s = restore_limit_s(self._run)
+            answer = await entrance.caller.ask(voter, offer, expected, wire.MAX_CONTROL_BYTES, limit_s)
         if isinstance(answer, wire.Missing):
             raise GoneError(f"round {restart.round} can no longer be restored. {kept}: choose another round")
         if not isinstance(answer, wire.RestartsAre):
@@ -163,23 +157,23 @@ class Rollback:
             )
         if (taken := self._read(answer)) != restart:
             raise StateError(_lost(taken))
-        await asyncio.gather(*(self._ask(peer, wire.PushRestarts((document,))) for peer in self._chain.donors))
+        push = wire.PushRestarts((document,))
+        await asyncio.gather(*(entrance.ask(peer, push, wire.Missing) for peer in self._chain.donors))
         return await self._committed(restart, document)
 
     async def _committed(self, restart: Restart, document: bytes) -> int:
         self._say(f"waiting for the first record after round {restart.round}; the rollback stays if you press Ctrl+C")
-        run, voter = self._run, restart.peers[0]
+        entrance, run, voter = self._entrance, self._run, restart.peers[0]
         until_s = monotonic_s() + _COMMIT_S + run.charter.training.round_seconds + restore_limit_s(run)
-        start = self._chain.mark(restart.round).restarted(run.genesis, (document,))
+        start = self._chain.position(restart.round).restarted(run.genesis, (document,))
         while monotonic_s() < until_s:
             await asyncio.sleep(_PAUSE_S)
-            status = await self._ask(voter, wire.GetStatus())
-            is_on_top = isinstance(status, wire.Status) and status.term == start.electorate.term
-            records, _ = (
-                await fetch_records(run.genesis, self._caller, voter, start, start.round + 1) if is_on_top else ([], "")
-            )
+            status, records = await entrance.ask(voter, wire.GetStatus(), wire.Status), list[Decided]()
+            if status is not None and status.term == start.electorate.term:
+                records = await fetch_records(run.genesis, entrance.caller, voter, start, start.round + 1)
             others = few_of(sorted(self._chain.donors), _MOST_HOLDERS, f"{monotonic_s()}")
-            for answer in await asyncio.gather(*(self._ask(peer, wire.GetRestarts()) for peer in {voter, *others})):
+            asking = (entrance.ask(peer, wire.GetRestarts(), wire.RestartsAre) for peer in {voter, *others})
+            for answer in await asyncio.gather(*asking):
                 if (other := self._read(answer)) is not None and ballot_term(run, other) > start.electorate.term:
                     raise StateError(_lost(other))
             if records:
@@ -190,19 +184,11 @@ class Rollback:
         )
 
     async def _follow(self) -> None:
-        peers = sorted(set(self._asked))
-        await self._dial(peers)
-        await self._chain.look(peers, 0)
-        await self._chain.follow()
-
-    @property
-    def _term(self) -> int:
-        told = self._chain.restart
-        return max(self._chain.end.electorate.term, 0 if told is None else ballot_term(self._run, told))
+        await self._entrance.follow(self._chain, sorted(set(self._asked)))
 
     async def _refuse_if_overtaken(self) -> None:
         await self._follow()
-        if self._term != self._first_term:
+        if self._chain.voters.term != self._first_term:
             raise StateError(_lost(self._chain.restart))
 
     async def _refuse(self, wanted: int, or_earlier: bool) -> NoReturn:
@@ -230,21 +216,11 @@ class Rollback:
     def _rank(self, peer: PeerId) -> tuple[bool, bool, int, PeerId]:
         """Admitted peers come first, then auxiliary ones, then those with the longer service."""
         served = dict(self._chain.end.electorate.service).get(peer, 0)
-        return self._member(peer) == OPEN_MEMBER, self._announced[peer].phase != "auxiliary", -served, peer
-
-    def _member(self, peer: PeerId) -> str:
-        return passports.decode(self._announced[peer].passport).payload.member
+        return self._entrance.member(peer) == OPEN_MEMBER, self._announced[peer].phase != "auxiliary", -served, peer
 
     def _read(self, answer: wire.Frame | None) -> Restart | None:
         with suppress(ProtocolError):
             return read_restarts(answer.documents, self._run) if isinstance(answer, wire.RestartsAre) else None
-        return None
-
-    async def _ask(self, peer: PeerId, request: wire.Frame, limit_s: float = ASK_LIMIT_S) -> wire.Frame | None:
-        """The answer; None if there is none."""
-        expected = wire.Status | wire.RestartsAre | wire.DocumentsAre | wire.Missing
-        with suppress(StreamLostError, ProtocolError):
-            return await self._caller.ask(peer, request, expected, wire.MAX_CONTROL_BYTES, limit_s)
         return None
 
 

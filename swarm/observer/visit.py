@@ -1,4 +1,4 @@
-"""Visits a run on the real network for its Shared Base and the model's files (`taking_home.py`).
+"""Visits a run on the real network for its Shared Base and the model's files (`model_download.py`).
 
 A visitor shows a passport and sends only requests. It reads the DHT, announces nothing and joins no round, so no
 peer waits for it.
@@ -80,7 +80,7 @@ class Visit:
                     raise
                 await asyncio.sleep(_PAUSE_S)
                 continue
-            await self._files(caller, list(taking.donors), now)
+            await self._files(caller, list(taking.chain.donors), now)
             return run, taken
         raise AssertionError("the last try returns or raises")
 

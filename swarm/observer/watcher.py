@@ -150,14 +150,9 @@ class Watcher:
         doors = self._doors
         if not doors:
             return
-        peer = doors[turn % len(doors)]
-        try:
-            answer = await self._caller.ask(
-                peer, wire.GetDocuments(), wire.DocumentsAre, wire.MAX_CONTROL_BYTES, _ASK_LIMIT_S
-            )
-        except (StreamLostError, ProtocolError):
-            return
-        self._shelf.take(self._run.rules, answer.documents)
+        peer, most_bytes = doors[turn % len(doors)], wire.MAX_CONTROL_BYTES
+        if answer := await self._caller.try_ask(peer, wire.GetDocuments(), wire.DocumentsAre, most_bytes, _ASK_LIMIT_S):
+            self._shelf.take(self._run.rules, answer.documents)
 
     def _follow_rules(self, run: Run, now_s: float) -> None:
         """Drops peers that the rules in force no longer admit, and reports another charter."""

@@ -1,17 +1,20 @@
-"""Saves verified records and restarts, and follows the chain on disk for a witness, which has no state."""
+"""Keeps a verified chain of records in a store, with the founders' restarts.
+
+Records are saved as soon as they are verified. So a long chain takes no memory, and the next process goes on after the
+last record. `swarm.sync.client` fetches them.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
 
+from swarm.chain.certificates import check_batch
 from swarm.chain.position import ChainPosition, is_named, kept_end, kept_mark, news_of
-from swarm.chain.records import (
-    Decided,
-    round_of,
-)
+from swarm.chain.records import Decided, Record, Value, round_of, value_digest
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError, StateError
+from swarm.net import wire
 from swarm.storage.store import Store
 
 
@@ -38,17 +41,29 @@ def load_restarts(store: Store) -> tuple[bytes, ...]:
 
 
 class StoredChain:
-    """One peer's verified chain. It grows, and goes back only if founders restart it."""
+    """A verified chain from `start`, which its owner trusts, to `mark`. Methods raise StateError if the disk fails."""
 
-    def __init__(self, run: Run, store: Store) -> None:
-        """Goes on from the records on disk. Raises StateError if the disk fails."""
-        self._run = run
-        self._store = store
+    def __init__(self, run: Run, store: Store, start: ChainPosition | None = None) -> None:
+        """Without `start`, goes on after the last record on disk, and under the restarts that name it."""
+        self.run = run
+        self.store = store
         self._lock = asyncio.Lock()
-        self.mark = kept_end(run, store.load_record)
-        documents = load_restarts(store)
+        self.start = start or ChainPosition.genesis(run)
+        self.mark = start or kept_end(run, store.load_record)
+        documents = () if start else load_restarts(store)
         if documents and is_named(run, documents, self.mark):
             self.mark = self.mark.restarted(run, documents)
+
+    async def load(self, start: ChainPosition) -> None:
+        """Begins at a trusted point, and takes up the saved records after it, as far as each names the one before."""
+        self.start = self.mark = start
+        number, digest = self.start.round, self.start.digest
+        while (found := self._read(number + 1)) is not None and found[0].previous == digest:
+            number, digest = number + 1, found[1]
+            await asyncio.sleep(0)
+        # The first record is verified again, since founders may have restarted the run at `start`.
+        if number > self.start.round and self.after(self.start) is not None:
+            self.mark = self.at(number) or self.start
 
     async def advance(self, record: bytes) -> None:
         """Verifies and saves the next record. A record of another round is ignored.
@@ -59,9 +74,39 @@ class StoredChain:
         async with self._lock:
             if round_of(record) != self.mark.round + 1:
                 return
-            decided = self.mark.verify(self._run, record)
-            await keep(self._store, decided)
-            self.mark = ChainPosition.after(self._run, decided)
+            await self.add(self.mark.verify(self.run, record))
+
+    async def add(self, decided: Decided) -> None:
+        """Saves a record that was verified from `mark`."""
+        await keep(self.store, decided)
+        self.mark = ChainPosition.after(self.run, decided)
+
+    async def add_batch(self, records: Sequence[bytes]) -> None:
+        """Checks old records by their certificates, and saves them. Raises ProtocolError, and then saves none."""
+        last, restarts = check_batch(self.run, self.mark, records)
+        if restarts:
+            await self.store.save_restarts(encode_restarts(restarts))
+        await self.store.save_records(self.mark.round + 1, records)
+        self.mark = last
+
+    def cut(self, mark: ChainPosition) -> None:
+        """Sets the records after a point aside."""
+        for round_number in range(self.mark.round, mark.round, -1):
+            self.store.set_aside_record(round_number)
+        self.mark = mark
+
+    async def exchange(self, since: ChainPosition, until: ChainPosition, records: Sequence[Decided]) -> bool:
+        """Replaces the stretch between two points with records that were verified from the first.
+
+        Returns False if the chain no longer ends at `until`: a witness's chain may move while a fork is read.
+        """
+        async with self._lock:
+            if self.mark is not until:
+                return False
+            self.cut(since)
+            for decided in records:
+                await self.add(decided)
+            return True
 
     async def restart(
         self, documents: tuple[bytes, ...], going_back: Callable[[ChainPosition], Awaitable[None]]
@@ -72,29 +117,50 @@ class StoredChain:
             ProtocolError: a restart is not valid, names an unknown record, or has no term above the one in force.
         """
         async with self._lock:
-            newest = news_of(self._run, documents, self.mark.electorate.term, load_restarts(self._store))
+            newest = news_of(self.run, documents, self.mark.electorate.term, load_restarts(self.store))
             if newest is None or newest.round > self.mark.round:
                 return  # nothing new, or records are missing: after them, the restart is told again
-            named = self.mark if newest.round >= self.mark.round else self._kept(newest.round)
-            mark = named.restarted(self._run, documents)
-            await self._store.save_restarts(encode_restarts(mark.electorate.restarts))
-            if mark.round < self.mark.round or self._run.charter.is_clocked:
+            if (named := self.at(newest.round)) is None:
+                raise ProtocolError(f"the record of round {newest.round}, which a restart names, is not here")
+            mark = named.restarted(self.run, documents)
+            await self.store.save_restarts(encode_restarts(mark.electorate.restarts))
+            if mark.round < self.mark.round or self.run.charter.is_clocked:
                 await going_back(mark)
-            for round_number in range(self.mark.round, mark.round, -1):
-                self._store.set_aside_record(round_number)
-            self.mark = mark
+            self.cut(mark)
 
     @property
     def restarts(self) -> tuple[bytes, ...]:
         """The restarts that were taken last, by term; empty if there are none."""
-        return load_restarts(self._store)
+        return load_restarts(self.store)
 
-    def _kept(self, round_number: int) -> ChainPosition:
-        mark = kept_mark(self._run, self._store.load_record, round_number)
-        if mark is None:
-            raise ProtocolError(f"the record of round {round_number}, which a restart names, is not here")
-        return mark
+    def at(self, round_number: int) -> ChainPosition | None:
+        """The point after a round; None if its record is not here."""
+        for known in (self.mark, self.start):
+            if known.round == round_number:
+                return known
+        return kept_mark(self.run, self.store.load_record, round_number)
+
+    def after(self, mark: ChainPosition) -> Decided | None:
+        """The record that follows a point, verified again; None if it is damaged."""
+        try:
+            return mark.verify(self.run, self.store.load_record(mark.round + 1) or b"")
+        except ProtocolError:
+            return None
 
     def record(self, round_number: int) -> bytes | None:
         """The record of a round; None if this chain has none."""
-        return self._store.load_record(round_number) if 1 <= round_number <= self.mark.round else None
+        return self.store.load_record(round_number) if 1 <= round_number <= self.mark.round else None
+
+    def value(self, number: int) -> tuple[Value, bytes]:
+        """The value of a round after `start`, and its digest. Raises StateError."""
+        found = self._read(number)
+        if found is None:
+            raise StateError(f"the record of round {number} was damaged just now: check the disk, and start again")
+        return found
+
+    def _read(self, number: int) -> tuple[Value, bytes] | None:
+        try:
+            encoded = wire.decode(self.store.load_record(number) or b"", Record).value
+            return wire.decode(encoded, Value), value_digest(encoded)
+        except ProtocolError:
+            return None

@@ -1,7 +1,6 @@
 """Brings a peer to the swarm's head, from nothing or from an older head.
 
-    old records in batches from all donors at once, checked by their certificates    old_records.py
-    new records verified one by one, and saved at once                               records_ahead.py
+    records     verified from the head on, and saved at once                         client.py
     replay      the results of missed rounds, unless the state has fewer bytes       results.py
     download    pieces of the newest state, from all donors at once                  download.py
 
@@ -18,7 +17,6 @@ from itertools import cycle
 
 from swarm import events
 from swarm.chain.position import ChainPosition
-from swarm.chain.records import Decided
 from swarm.chain.run import Run
 from swarm.clock import monotonic_s
 from swarm.errors import NetworkError
@@ -28,14 +26,11 @@ from swarm.net.tasks import first_of
 from swarm.storage.archive import Archive
 from swarm.storage.head import Head, replay_round
 from swarm.storage.store import Store
+from swarm.storage.stored_chain import StoredChain
+from swarm.sync.client import ChainClient, Survey, survey
 from swarm.sync.download import Download
-from swarm.sync.forks import find_fork
-from swarm.sync.old_records import OldRecords
 from swarm.sync.partial import Partials, Target
-from swarm.sync.records import take_records
-from swarm.sync.records_ahead import RecordsAhead
 from swarm.sync.results import fetch_results
-from swarm.sync.survey import Survey, survey
 from swarm.vector.bounds import Buffer
 
 _MOST_LOOKS = 6
@@ -84,9 +79,11 @@ class CatchUp:
         self._donors = donors
         self._partials = partials
         self._sink = sink
-        self.records = RecordsAhead(run, store, ChainPosition.genesis(run))
+        self.records = StoredChain(run, store, ChainPosition.genesis(run))
+        """The verified records, which may reach beyond the head."""
+        self._client = ChainClient(self.records, caller, self._tell, self._say)
         self.answers = Survey()
-        self.received_bytes = 0
+        self._state_bytes = 0
         self.is_in_line = False
         """Whether a donor of the last download had no place for this peer yet."""
         self._head: Head | None = None
@@ -94,6 +91,10 @@ class CatchUp:
         self._collected: dict[bytes, dict[int, Buffer]] = {}
         """Results that no outer step has used yet, by the digest of their value and by chunk."""
         self._told_s = monotonic_s()
+
+    @property
+    def received_bytes(self) -> int:
+        return self._client.received_bytes + self._state_bytes
 
     async def run(self, head: Head | None, *, start: ChainPosition | None = None) -> CaughtUp:
         """The highest state that a quorum signed and that the donors give. `records` may reach further.
@@ -115,14 +116,13 @@ class CatchUp:
     async def _catch_up(self, start: ChainPosition | None) -> CaughtUp:
         head = self._head
         if not self._has_begun:
-            self.records = RecordsAhead(self._run, self._store, head.mark if head else start or self.records.start)
-            await self.records.load()
+            await self.records.load(head.mark if head else start or self.records.start)
             self._has_begun = True
         looks, is_close = 0, False
         while looks < _MOST_LOOKS:
-            before, known = self._reached, self.records.last
+            before, known = self._reached, self.records.mark
             await self._look(is_close=is_close)
-            if self._reached == self.records.last.round:
+            if self._reached == self.records.mark.round:
                 break
             is_cheap = self._is_replay_cheap()
             is_close = is_cheap and await self._replay()
@@ -130,10 +130,10 @@ class CatchUp:
                 continue  # new pieces came: such looks are not counted
             if not is_cheap:
                 await self._replay()
-            if looks and (before, known) == (self._reached, self.records.last):
+            if looks and (before, known) == (self._reached, self.records.mark):
                 break
             looks += 1
-        if self._head is None or (self._head is head and self._reached < self.records.last.round):
+        if self._head is None or (self._head is head and self._reached < self.records.mark.round):
             raise NetworkError(
                 f"none of {len(self.answers.donors)} peers gave a state that its quorum signed{self.answers.reasons}"
             )
@@ -152,55 +152,21 @@ class CatchUp:
 
     async def _look(self, *, is_close: bool) -> None:
         """Takes new records. A peer that `is_close` asks only the best donor, since silent ones cost time."""
-        if not is_close:
-            await self._survey()
-            await OldRecords(self._run, self._caller, self.records, self._took, self._say).take(self.answers.statuses)
-        for donor in self.answers.donors[: 1 if is_close else None]:
-            if not is_close and 0 <= self.answers.furthest <= self.records.last.round:
-                break
-            await self._take_records(donor)
-        if not is_close:
-            await self._leave_lost_records()
+        if is_close:
+            for donor in self.answers.donors[:1]:
+                await self._client.fetch(donor)
+            return
+        await self._survey()
+        answers = self.answers
+        # Only a change of chains (swarm.node.chain_switch) may take back records that the head stands on.
+        await self._client.sync(answers.statuses, floor=max(self._reached, self.records.start.round))
+        for donor in answers.donors[len(answers.statuses) :]:  # a slow link may be all that kept them silent
+            if not 0 <= answers.furthest <= self.records.mark.round:
+                await self._client.fetch(donor)
 
     async def _survey(self) -> None:
-        donors = self._donors if isinstance(self._donors, Sequence) else await self._donors(self.records.last)
+        donors = self._donors if isinstance(self._donors, Sequence) else await self._donors(self.records.mark)
         self.answers = await survey(self._caller, donors)
-
-    async def _take_records(self, donor: PeerId) -> None:
-        async def take(decided: Decided) -> None:
-            await self.records.add(decided)
-            self._took(len(decided.record))
-
-        if fault := await take_records(self._run, self._caller, donor, self.records.last, take):
-            self._say(f"{donor} gave records up to round {self.records.last.round}: {fault}")
-
-    def _took(self, size_bytes: int) -> None:
-        self.received_bytes += size_bytes
-        if self.records.last.round < self.answers.furthest:
-            self._tell(f"verifying the run's records: round {self.records.last.round} of {self.answers.furthest}")
-
-    async def _leave_lost_records(self) -> None:
-        """Exchanges the records ahead for those of a better chain, if a donor proves one."""
-        floor = max(self._reached, self.records.start.round)
-        for donor, status in self.answers.statuses.items():
-            last = self.records.last.round
-            if last == floor or status.head <= floor or self._on_chain(donor) is not None:
-                continue
-            if status.term < self.records.last.electorate.term:
-                continue  # its chain has lost, and may have parted months ago
-            fork = await find_fork(
-                self._run, self._store, self._caller, donor, our_round=last, their_round=status.head, first_look=1
-            )
-            if fork is not None and fork.ours and fork.is_theirs_better and fork.at.round >= floor:
-                self.records.cut(fork.at)
-                for decided in fork.theirs:
-                    await self.records.add(decided)
-
-    def _on_chain(self, donor: PeerId) -> ChainPosition | None:
-        """The point of the verified chain at which a donor says it stands; None if it names none."""
-        status = self.answers.statuses[donor]
-        mark = self.records.mark(status.head) if 0 <= status.head <= self.records.last.round else None
-        return mark if mark is not None and mark.digest == status.head_digest else None
 
     # --- results ------------------------------------------------------------------------------------------------------
 
@@ -220,7 +186,7 @@ class CatchUp:
             more = await fetch_results(self._run, self._caller, donors, value, digest, missing, hold=archive.hold)
             if not more:
                 return False
-            self.received_bytes += sum(map(len, more.values()))
+            self._state_bytes += sum(map(len, more.values()))
             found |= more
         return True
 
@@ -233,7 +199,7 @@ class CatchUp:
 
     def _is_replay_cheap(self) -> bool:
         run = self._run
-        rounds = self.records.last.round - self._reached - len(self._collected)
+        rounds = self.records.mark.round - self._reached - len(self._collected)
         state_bytes = 4 * run.grid.elements * (1 + run.rule.vectors)
         most = max(run.kept_rounds, state_bytes // run.of_round(1).encoded_bytes_total)
         return self._head is not None and rounds <= most
@@ -243,7 +209,7 @@ class CatchUp:
 
         No checkpoint is written: a restart replays the saved results, as it does those of other rounds.
         """
-        run, last, fetched = self._run, self.records.last.round, 0
+        run, last, fetched = self._run, self.records.mark.round, 0
         at_once = min(_ROUNDS_AT_ONCE, _BYTES_AT_ONCE // run.of_round(1).encoded_bytes_total)
         while (head := self._head) is not None and (number := head.round + 1) <= last:
             decided = self.records.after(head.mark)
@@ -274,11 +240,11 @@ class CatchUp:
     async def _download(self) -> bool:
         """Downloads until the state is complete, rounds have gone on, or donors fail. Returns whether pieces came."""
         await self._roll_forward()
-        last = self.records.last
+        last = self.records.mark
         download = await self._download_at(last)
         if download.is_refused and not download.leaves:
             await self._look(is_close=False)
-            for mark in self._older_states() if self.records.last == last else ():
+            for mark in self._older_states() if self.records.mark == last else ():
                 download = await self._download_at(mark)
                 if download.leaves:
                     break
@@ -286,26 +252,26 @@ class CatchUp:
 
     def _older_states(self) -> list[ChainPosition]:
         """States to ask for if no donor has the newest: the one before it, and the donors' own heads."""
-        last, begun = self.records.last, self._partials.target()
-        marks = [self.records.mark(last.round - 1)] if last.round and self.answers.furthest >= last.round else []
-        for donor, status in self.answers.statuses.items():
+        last, begun = self.records.mark, self._partials.target()
+        marks = [self.records.at(last.round - 1)] if last.round and self.answers.furthest >= last.round else []
+        for status in self.answers.statuses.values():
             # Pieces of a later state are given up only if founders have taken that state back.
             if begun is None or status.head >= begun.round or status.term > last.electorate.term:
-                marks.append(self._on_chain(donor))
+                marks.append(self.records.at(status.head) if self._client.has(status) else None)
         first = max(self._reached + 1, self.records.start.round)
         found = {mark.round: mark for mark in marks if mark is not None and first <= mark.round < last.round}
         return [found[number] for number in sorted(found, reverse=True)]
 
     async def _roll_forward(self) -> None:
         """Takes the pieces of an older state through the rounds since, as far as donors give their results."""
-        begun, last = self._partials.target(), self.records.last.round
+        begun, last = self._partials.target(), self.records.mark.round
         if begun is None or not self.records.start.round <= begun.round < last:
             return
         partial = await self._partials.open(begun)
         for number in range(begun.round + 1, last + 1):
             if not partial.held and not partial.unchecked:
                 break
-            before = self.records.mark(number - 1)
+            before = self.records.at(number - 1)
             decided = None if before is None else self.records.after(before)
             if decided is None or not await self._insist(number, self._partials.steppable(partial)):
                 break  # the pieces stay until a donor shows a newer state, so an outage costs none of them
@@ -316,7 +282,7 @@ class CatchUp:
 
     async def _download_at(self, mark: ChainPosition) -> Download:
         """Asks for the pieces of one state. If they are complete, that state becomes the head."""
-        follows = self.records.last.rules.charter.training.round_seconds >= _LONG_ROUND_S and mark == self.records.last
+        follows = self.records.mark.rules.charter.training.round_seconds >= _LONG_ROUND_S and mark == self.records.mark
         target, liars = Target(mark.round, mark.state_digest), set(self._partials.liars)
         download = Download(self._run, self._caller, self._partials, target, liars, self._sink, follows=follows)
 
@@ -324,7 +290,7 @@ class CatchUp:
             await download.run(self.answers.donors)
 
         await first_of(fetch(), self._until_outdated(download))
-        self.received_bytes += download.received_bytes
+        self._state_bytes += download.received_bytes
         self.is_in_line = download.is_in_line
         if download.vectors is not None:
             self._move_to(Head.at(mark, await self._partials.finish(self._store), download.leaves))
@@ -333,14 +299,14 @@ class CatchUp:
 
     async def _until_outdated(self, download: Download) -> None:
         """Follows the rounds beside a download, and returns when the download should move on to a newer state."""
-        began_s, first = monotonic_s(), self.records.last.round
-        round_s = self.records.last.rules.charter.training.round_seconds or self._run.of_round(1).vector_s
+        began_s, first = monotonic_s(), self.records.mark.round
+        round_s = self.records.mark.rules.charter.training.round_seconds or self._run.of_round(1).vector_s
         answers, collected = self.answers, first
         current = [donor for donor, status in answers.statuses.items() if status.head >= first - 1]
         for donor in cycle(current or answers.donors):
             await asyncio.sleep(max(_SHORTEST_LOOK_S, round_s / _LOOKS_A_ROUND))
-            await self._take_records(donor)
-            while collected < self.records.last.round:
+            await self._client.fetch(donor)
+            while collected < self.records.mark.round:
                 size_bytes = (collected - first) * self._run.of_round(1).encoded_bytes_total
                 if download.follows or size_bytes > _COLLECTED_BYTES or monotonic_s() - began_s > _HELD_FOR_S:
                     return

@@ -80,12 +80,12 @@ async def find_fork(
         start = max(0, min(our_round, their_round) - back)
         mark = kept_mark(run, store.load_record, start)
         if mark is not None:
-            theirs, _ = await fetch_records(run, caller, donor, mark, our_round + _BEYOND)
+            theirs = await fetch_records(run, caller, donor, mark, our_round + _BEYOND)
             if theirs:
                 fork = _parted(run, store, mark, theirs, our_round)
                 if fork.is_theirs_better or theirs[-1].value.round < our_round + _BEYOND:
                     return fork
-                more, _ = await fetch_records(run, caller, donor, ChainPosition.after(run, theirs[-1]))
+                more = await fetch_records(run, caller, donor, ChainPosition.after(run, theirs[-1]))
                 return replace(fork, theirs=(*fork.theirs, *more))
         if start == 0:
             return None

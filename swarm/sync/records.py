@@ -1,10 +1,13 @@
-"""Fetches the records after a verified point, or the results of a round, from one donor.
+"""Fetches records from donors: new ones from one donor, each verified in full, and old ones in batches from many.
 
-If the donor fails, everything verified so far is kept, and the caller goes on with another donor.
+If a donor fails, everything verified so far is kept, and the caller (`client.py`) goes on with another donor.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from itertools import takewhile
 
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import Decided
@@ -14,26 +17,39 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
+from swarm.net.tasks import Signal
 from swarm.net.transport import StreamLostError
+from swarm.storage.store import RECORDS_AT_ONCE
+from swarm.storage.stored_chain import StoredChain
 from swarm.sync.donor import MAX_RECORDS_PER_REQUEST
 
 _ASK_LIMIT_S = 5.0
-STALL_LIMIT_S = 10.0
+_STALL_LIMIT_S = 10.0
 DONOR_LIMIT_S = 60.0
-RECORD_S = 2.0
+_RECORD_S = 2.0
 """A donor has `DONOR_LIMIT_S` for its records, and this much more for each. So only one that trickles them is left."""
+RECENT = 32
+"""A record is old if its donor has so many later ones."""
+_BATCH_BYTES = 2 * 1024 * 1024
+_BATCH_S = 5.0
+"""A slow donor hands in what it has sent by then."""
+_FIRST_BATCH = 16
+"""Records in a batch while their size is unknown."""
+_BATCHES_AHEAD = 16
+_AHEAD_BYTES = _BATCHES_AHEAD * _BATCH_BYTES
 
 
 async def fetch_records(
     run: Run, caller: Caller, donor: PeerId, mark: ChainPosition, until: int = wire.MAX_ROUND
-) -> tuple[list[Decided], str]:
-    """The donor's records after `mark` up to round `until`, and the fault that ended the fetch early, if any."""
+) -> list[Decided]:
+    """The donor's records after `mark` up to round `until`, as far as they verify."""
     found: list[Decided] = []
 
     async def take(decided: Decided) -> None:
         found.append(decided)
 
-    return found, await take_records(run, caller, donor, mark, take, until)
+    await take_records(run, caller, donor, mark, take, until)
+    return found
 
 
 async def take_records(
@@ -44,7 +60,7 @@ async def take_records(
     take: Callable[[Decided], Awaitable[None]],
     until: int = wire.MAX_ROUND,
 ) -> str:
-    """As `fetch_records`, but hands each verified record to `take`, and returns only the fault."""
+    """As `fetch_records`, but hands each verified record to `take`, and returns the fault that ended it, if any."""
     until_s = monotonic_s() + DONOR_LIMIT_S
     while True:
         before = mark.round
@@ -54,7 +70,7 @@ async def take_records(
             return ""  # a lost donor is no fault of its records
         try:
             while True:
-                async with asyncio.timeout(max(0.0, min(STALL_LIMIT_S, until_s - monotonic_s()))):
+                async with asyncio.timeout(max(0.0, min(_STALL_LIMIT_S, until_s - monotonic_s()))):
                     answer = await stream.receive(wire.RecordIs | wire.Missing | wire.Refusal, wire.MAX_CONTROL_BYTES)
                 if isinstance(answer, wire.Refusal):
                     return answer.reason
@@ -62,7 +78,7 @@ async def take_records(
                     break
                 decided = mark.verify(run, answer.record)
                 await take(decided)
-                mark, until_s = ChainPosition.after(run, decided), until_s + RECORD_S
+                mark, until_s = ChainPosition.after(run, decided), until_s + _RECORD_S
                 if mark.round >= until:
                     return ""
         except TimeoutError:
@@ -73,3 +89,117 @@ async def take_records(
             stream.close()
         if mark.round - before < MAX_RECORDS_PER_REQUEST:
             return ""
+
+
+class OldRecords:
+    """One fetch of a long stretch of old records: in batches, from several donors at once, in a fixed amount of memory.
+
+    Each donor is asked for the first records that nobody has been asked for. Batches are checked in order and saved. A
+    donor that stalls or gives a wrong record is left, and others get its rounds. The newest records are not fetched.
+    """
+
+    def __init__(
+        self, chain: StoredChain, caller: Caller, progress: Callable[[int], None], blame: Callable[[PeerId, str], None]
+    ) -> None:
+        """`progress` gets the bytes of each saved batch, and `blame` a donor of wrong records with their fault."""
+        self._chain = chain
+        self._caller = caller
+        self._progress = progress
+        self._blame = blame
+        self._until: dict[PeerId, int] = {}
+        """The donors that have not been left, each with its last old round."""
+        self._arrived: dict[int, tuple[PeerId, bytes]] = {}
+        self._asked: Counter[int] = Counter()
+        """How many donors are being asked for a round."""
+        self._batch = _FIRST_BATCH
+        self._changed = Signal()
+
+    async def take(self, statuses: Mapping[PeerId, wire.Status]) -> None:
+        """Goes as far as these donors give old records. Raises StateError if the disk refuses."""
+        least = self._next + 2 * RECENT
+        self._until = {donor: status.head - RECENT for donor, status in statuses.items() if status.head >= least}
+        asking = [asyncio.create_task(self._keep_asking(donor)) for donor in self._until]
+        for task in asking:
+            task.add_done_callback(lambda _: self._changed.fire())
+        try:
+            await self._keep_checking(asking)
+        finally:
+            for task in asking:
+                task.cancel()
+            await asyncio.gather(*asking, return_exceptions=True)
+
+    @property
+    def _next(self) -> int:
+        return self._chain.mark.round + 1
+
+    async def _keep_checking(self, asking: list[asyncio.Task[None]]) -> None:
+        while self._next in self._arrived or self._next <= max(self._until.values(), default=0):
+            for task in filter(asyncio.Task[None].done, asking):
+                task.result()  # the ledger's disk may be full
+            if self._next in self._arrived:
+                await self._check_next()
+                self._changed.fire()
+            else:
+                await self._changed.wait()
+
+    async def _check_next(self) -> None:
+        """Checks and saves the next records, as far as they come from one donor."""
+        first, arrived = self._next, self._arrived
+        donor = arrived[first][0]
+        rounds = takewhile(lambda n: n in arrived and arrived[n][0] == donor, range(first, first + self._batch))
+        batch = [arrived[number][1] for number in rounds]
+        try:
+            await self._chain.add_batch(batch)
+        except ProtocolError as error:
+            self._arrived = {number: each for number, each in arrived.items() if each[0] != donor}
+            self._until.pop(donor, None)
+            self._blame(donor, str(error))
+            return
+        for number in range(first, self._next):
+            del arrived[number]
+        size_bytes = sum(map(len, batch))
+        self._batch = max(1, min(RECORDS_AT_ONCE, _BATCH_BYTES * len(batch) // size_bytes))
+        self._progress(size_bytes)
+
+    async def _keep_asking(self, donor: PeerId) -> None:
+        while self._next <= self._until.get(donor, 0):
+            rounds = self._rounds_for(donor)
+            if not rounds:
+                await self._changed.wait()
+                continue
+            self._asked.update(rounds)
+            began_s, found = monotonic_s(), await self._ask(donor, rounds)
+            self._asked -= Counter(rounds)
+            for number, record in zip(rounds, found, strict=False):
+                if number >= self._next and donor in self._until:
+                    self._arrived.setdefault(number, (donor, record))
+            if not found or monotonic_s() - began_s > _BATCH_S + _RECORD_S * len(found):
+                self._until.pop(donor, None)
+            self._changed.fire()
+
+    def _rounds_for(self, donor: PeerId) -> list[int]:
+        """The rounds to ask a donor for now."""
+        ahead = range(self._next, min(self._until[donor] + 1, self._next + _BATCHES_AHEAD * self._batch))
+        first = next((n for n in ahead if n not in self._arrived and not self._asked[n]), None)
+        if first is None or sum(len(record) for _, record in self._arrived.values()) > _AHEAD_BYTES:
+            # All wait for the next record, so a second donor is asked for it. The first may be slow.
+            first, asked = self._next, 1
+        else:
+            asked = 0
+        rounds = range(first, min(ahead.stop, first + self._batch))
+        return list(takewhile(lambda n: n not in self._arrived and self._asked[n] <= asked, rounds))
+
+    async def _ask(self, donor: PeerId, rounds: list[int]) -> list[bytes]:
+        """The first of these records, unchecked; none if the donor fails."""
+        found: list[bytes] = []
+        left_bytes, until_s = 2 * _BATCH_BYTES, monotonic_s() + _BATCH_S
+        with suppress(StreamLostError, ProtocolError, TimeoutError):
+            stream = await self._caller.open_bulk(donor, wire.GetRecords(rounds[0], len(rounds)), _STALL_LIMIT_S)
+            try:
+                while not found or (len(found) < len(rounds) and left_bytes > 0 and monotonic_s() < until_s):
+                    async with asyncio.timeout(_STALL_LIMIT_S):
+                        found.append((await stream.receive(wire.RecordIs, wire.MAX_CONTROL_BYTES)).record)
+                    left_bytes -= len(found[-1])
+            finally:
+                stream.close()
+        return found

@@ -24,6 +24,12 @@ class _InMemory(Entrance):
         """The in-memory network needs no connections."""
 
 
+def entrance_of(sim: Simulation, caller: Caller, through: int = 0) -> Entrance:
+    """A visit with an invite to one peer."""
+    ctx, nothing = context(sim, through), cast(Any, None)
+    return _InMemory(ctx.run.whole, b"", [ctx.me], caller, dict(ctx.announced()), MemoryStore(), nothing, nothing)
+
+
 def visitor_id(member: int = 0, visitor: int = 0) -> PeerId:
     return peer_identity(200 + 16 * visitor + member).peer_id
 
@@ -32,11 +38,10 @@ async def command(
     sim: Simulation, work: Callable[[Visit], Awaitable[Outcome]], *, through: int = 0, member: int = 0, visitor: int = 0
 ) -> Outcome:
     """Runs a command with a member's key and an invite to one peer. Commands at the same time need other visitors."""
-    me, key, ctx = visitor_id(member, visitor), MEMBER_KEYS[member], context(sim, through)
+    me, key = visitor_id(member, visitor), MEMBER_KEYS[member]
     passport = passports.issue(key, sim.charter, me, "DE", CREATED_S + 10**7, CREATED_S)
     door = strangers_door(sim.network.transport(me), Ledger(None, lambda: 0.0), sim.charter.needs)
-    caller, nothing = Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport))), cast(Any, None)
-    entrance = _InMemory(ctx.run.whole, b"", [ctx.me], caller, dict(ctx.announced()), MemoryStore(), nothing, nothing)
+    entrance = entrance_of(sim, Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport))), through)
     try:
         return await work(Visit(entrance, key, "INVITE", lambda text: None))
     finally:

@@ -45,10 +45,7 @@ async def steering_of(at: Visit) -> "Steering":
     """The run's newest record and rules. Raises StateError if the run has finished."""
     from swarm.observer.steering import Steering
 
-    entrance = at.entrance
-    steering = Steering(
-        entrance.run, entrance.caller, entrance.seeds, entrance.known, entrance.dial, at.say, entrance.records
-    )
+    steering = Steering(at.entrance, at.say)
     await steering.look()
     if 0 < steering.end.rules.last_round <= steering.end.round:
         raise StateError(

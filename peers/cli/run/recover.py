@@ -56,8 +56,7 @@ async def _recover(at: Visit, *, anyway: bool) -> "tuple[Plan, list[PeerId] | Un
     """Returns the plan, and the peers that follow it."""
     from swarm.observer.recovery import Recovery
 
-    entrance = at.entrance
-    recovery = Recovery(entrance.run, entrance.caller, entrance.known, entrance.dial, at.say, entrance.records)
-    plan = await recovery.plan(entrance.seeds, anyway=anyway)
-    signed = sign_here(at, [SignedRestart(restart=plan.restart)], entrance.run.rules)
+    recovery = Recovery(at.entrance, at.say)
+    plan = await recovery.plan(anyway=anyway)
+    signed = sign_here(at, [SignedRestart(restart=plan.restart)], at.entrance.run.rules)
     return plan, signed if isinstance(signed, Unsigned) else await recovery.deliver(*signed)

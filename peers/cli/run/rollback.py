@@ -54,9 +54,8 @@ async def deliver_signed(at: Visit, document: bytes) -> Said:
 async def _looked(at: Visit) -> "Rollback":
     from swarm.observer.rollback import Rollback
 
-    entrance = at.entrance
-    found = Rollback(entrance.run, entrance.caller, entrance.known, entrance.dial, at.say, entrance.records)
-    await found.look(entrance.seeds)
+    found = Rollback(at.entrance, at.say)
+    await found.look()
     return found
 
 

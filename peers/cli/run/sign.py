@@ -72,6 +72,6 @@ async def sign_restart(documents: list[proposal.Document], file: Path, at: Visit
         fields, text = await deliver_signed(at, *signed)
         outcome.add(text, in_force=True, **fields)
         return outcome
-    following = await Recovery(entrance.run, entrance.caller, entrance.known, entrance.dial, at.say).deliver(*signed)
+    following = await Recovery(entrance, at.say).deliver(*signed)
     outcome.add(f"peers that have taken the restart: {len(following)}; they pass it on", in_force=True)
     return outcome

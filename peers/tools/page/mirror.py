@@ -14,18 +14,17 @@ from peers.tools.page.page import Heard, rest_s
 from swarm.chain.electorate import few_of
 from swarm.chain.run import Run
 from swarm.clock import monotonic_s
-from swarm.errors import NetworkError, ProtocolError, StateError
+from swarm.errors import NetworkError, StateError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.invite import Invite
-from swarm.net.transport import StreamLostError
 from swarm.node.discovery.charters import governed
 from swarm.node.discovery.client_network import fresh_identity, from_outside
 from swarm.node.discovery.naming import keepers_of
 from swarm.node.discovery.network import Network
 from swarm.observer.entrance import Entrance, Visitor, enter
-from swarm.observer.model_download import ModelDownload
+from swarm.observer.visitor_chain import VisitorChain
 from swarm.storage.name_book import MAX_BOOK_BYTES, MOST_NAMES
 from swarm.storage.store import DiskStore
 
@@ -66,7 +65,7 @@ class Mirror:
         """Outlasts peers that go away and a full disk, and warns once each time. Raises other errors as `fetch`."""
         is_away = False
 
-        async def stay(entrance: Entrance, chain: ModelDownload) -> None:
+        async def stay(entrance: Entrance, chain: VisitorChain) -> None:
             nonlocal is_away
             until_s = monotonic_s() + _VISIT_S
             while monotonic_s() < until_s:
@@ -83,19 +82,19 @@ class Mirror:
                 is_away, self._has_trainers = True, False
                 await asyncio.sleep(_AGAIN_S)
 
-    async def _visit(self, work: Callable[[Entrance, ModelDownload], Awaitable[None]]) -> Run:
+    async def _visit(self, work: Callable[[Entrance, VisitorChain], Awaitable[None]]) -> Run:
         with fresh_identity() as key:
             visitor = Visitor(key, lambda run: new_passport(run, Identity.load(key), self._member))
 
             async def inside(network: Network) -> Run:
                 entrance = await enter(network, self._invite, visitor)
                 run, self._look_at_s = entrance.run.genesis, 0.0
-                await work(entrance, ModelDownload(run, entrance.caller, self._say, self._store))
+                await work(entrance, VisitorChain(run, entrance.caller, self._say, self._store))
                 return run
 
             return await from_outside(key, inside)
 
-    async def _update(self, entrance: Entrance, chain: ModelDownload) -> None:
+    async def _update(self, entrance: Entrance, chain: VisitorChain) -> None:
         """Raises NetworkError if nobody answers."""
         run, known = entrance.run.genesis, entrance.known
         if monotonic_s() >= self._look_at_s:
@@ -105,19 +104,15 @@ class Mirror:
                 await entrance.look()
                 self._has_trainers = any(entry.phase in ("training", "ready") for entry in known.values())
         others = few_of([peer for peer, entry in known.items() if entry.dialable], _OTHER_DONORS, f"{self._look_at_s}")
-        await entrance.dial(others)
-        await chain.look(list(dict.fromkeys([*entrance.seeds, *others])), 0)
+        await entrance.follow(chain, list(dict.fromkeys([*entrance.seeds, *others])))
         if not chain.donors:
             raise NetworkError("no peer of the run answers")
-        await chain.follow()
         self._last_round = chain.end.round
         for donor in chain.donors.keys() & entrance.seeds:  # a ban counts before a record has it
-            with suppress(StreamLostError, ProtocolError):
-                request, most_bytes = wire.GetDocuments(), wire.MAX_CONTROL_BYTES
-                held = await entrance.caller.ask(donor, request, wire.DocumentsAre, most_bytes, _ASK_LIMIT_S)
-                if held.documents != self._documents:
-                    await governed(run, held.documents, self._store)
-                    self._documents = held.documents
+            held = await entrance.ask(donor, wire.GetDocuments(), wire.DocumentsAre, _ASK_LIMIT_S)
+            if held is not None and held.documents != self._documents:
+                await governed(run, held.documents, self._store)
+                self._documents = held.documents
         if run.charter.is_clocked:
             roster = chain.decided(chain.end.round).roster if chain.end.round else None
             keepers = list(dict.fromkeys([*entrance.seeds, *keepers_of(run, roster)]))
@@ -127,9 +122,6 @@ class Mirror:
 
     async def _ask_names(self, entrance: Entrance, keeper: PeerId) -> None:
         request = wire.GetNames(self._names[keeper].digest if keeper in self._names else b"")
-        with suppress(StreamLostError, ProtocolError):
-            answer = await entrance.caller.ask(
-                keeper, request, wire.NamesAre | wire.Missing, MAX_BOOK_BYTES, _ASK_LIMIT_S
-            )
-            if isinstance(answer, wire.NamesAre) and len(answer.names) <= MOST_NAMES:
-                self._names[keeper] = answer
+        answer = await entrance.caller.try_ask(keeper, request, wire.NamesAre, MAX_BOOK_BYTES, _ASK_LIMIT_S)
+        if answer is not None and len(answer.names) <= MOST_NAMES:
+            self._names[keeper] = answer

@@ -14,7 +14,6 @@ from swarm.charter import passport as passports
 from swarm.charter import restart as restarts
 from swarm.charter.restart import Restart, SignedRestart
 from swarm.errors import NetworkError, StateError
-from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.node import lost_votes
@@ -25,6 +24,7 @@ from tests.long import LAB
 from tests.simulated.chaos import checks
 from tests.simulated.chaos.disk import Disk
 from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until, voters
+from tests.simulated.steering import entrance_of
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter, peer_identity
 
 VISITOR = peer_identity(99)
@@ -48,15 +48,12 @@ def naming(sim: Simulation, number: int, term: int = 1) -> Restart:
 
 
 async def recover(sim: Simulation, through: int, *, anyway: bool = False) -> Plan:
-    async def dial(peers: Collection[PeerId]) -> None:
-        """The in-memory network needs no connections."""
-
     passport = passports.volunteer(VISITOR, sim.charter, "DE", CREATED_S + 10**7, CREATED_S)
     door = strangers_door(sim.network.transport(VISITOR.peer_id), Ledger(None, lambda: 0.0), sim.charter.needs)
     caller = Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport)))
-    recovery = Recovery(sim.run_info, caller, dict(context(sim, through).announced()), dial, lambda text: None)
+    recovery = Recovery(entrance_of(sim, caller, through), lambda text: None)
     try:
-        plan = await recovery.plan([sim.peers[through].id], anyway=anyway)
+        plan = await recovery.plan(anyway=anyway)
         assert set(plan.restart.peers) <= set(await recovery.deliver(signed(sim, plan.restart)))
         return plan
     finally:

@@ -1,7 +1,8 @@
 """A founder takes a run by the clock back to an earlier round, and every peer ends on one chain."""
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -15,7 +16,6 @@ from swarm.charter import passport as passports
 from swarm.charter.restart import Restart
 from swarm.charter.revocation import Revocation, SignedRevocation
 from swarm.errors import NetworkError, StateError, UsageError
-from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.node.discovery.client_network import strangers_door
@@ -29,6 +29,7 @@ from tests.long import LAB, LONG
 from tests.simulated.chaos import checks
 from tests.simulated.features.test_recovery import signed
 from tests.simulated.home import ROUND_S, context, counted, more_rounds, voters
+from tests.simulated.steering import entrance_of
 from tests.simulation import CREATED_S, MEMBER_KEYS, FakeTrainer, Simulation, clocked, make_charter, peer_identity
 
 FOUNDER, OTHER_FOUNDER = 99, 98
@@ -62,13 +63,10 @@ def caller_of(sim: Simulation, number: int) -> Caller:
 
 
 async def visit(sim: Simulation, number: int = FOUNDER, through: int = 0) -> Rollback:
-    async def dial(peers: Collection[PeerId]) -> None:
-        """The in-memory network needs no connections."""
-
     if sim.network.is_alive(peer_identity(number).peer_id):
         sim.network.kill(peer_identity(number).peer_id)
-    found = Rollback(sim.run_info, caller_of(sim, number), dict(context(sim, through).announced()), dial, print)
-    await found.look([sim.peers[through].id])
+    found = Rollback(entrance_of(sim, caller_of(sim, number), through), print)
+    await found.look()
     return found
 
 
@@ -258,7 +256,7 @@ def test_a_banned_peer_is_no_voter_even_if_only_it_has_the_state() -> None:
         revocation = Revocation(run_id=sim.run_info.id, key=restart.peers[0], peer=restart.peers[0], reason="broken")
         document = proposal.signed(SignedRevocation(revocation=revocation), sim.run_info.rules, MEMBER_KEYS[0])
         context(sim, 1).rulebook.shelf.hold([epochs.encode(document)])
-        await founder.look([sim.peers[1].id])
+        await founder.look()
         with pytest.raises(NetworkError, match="away or banned"):
             await founder.deliver(signed(sim, restart))
         assert sim.peers[3].id not in (await founder.plan(4)).peers
@@ -388,4 +386,4 @@ def test_members_with_a_witness_go_back() -> None:
 
 def test_a_run_without_a_clock_is_sent_to_charter_restart() -> None:
     with pytest.raises(UsageError, match="charter restart new"):
-        Rollback(Simulation(make_charter(1)).run_info, None, {}, None, print)
+        Rollback(SimpleNamespace(run=Simulation(make_charter(1)).run_info), print)

@@ -16,8 +16,10 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.storage.memory_store import MemoryStore
+from swarm.storage.stored_chain import StoredChain
+from swarm.sync.client import ChainClient
 from swarm.sync.partial import Partials, Target
-from swarm.sync.records import DONOR_LIMIT_S, fetch_records
+from swarm.sync.records import DONOR_LIMIT_S
 from swarm.vector.digest import chunk_bytes, state_leaves
 from tests.simulation import peer_identity
 from tests.unit.state.crowd import ME, Answer, Crowd, assert_is
@@ -535,8 +537,9 @@ def test_a_donor_that_keeps_giving_records_has_as_long_as_it_needs() -> None:
 
     async def main() -> None:
         crowd = Crowd(RUN, chain)
-        found, fault = await fetch_records(RUN, crowd.caller(), await crowd.add(50, slowly), chain[0].before.mark)
-        assert (len(found), fault) == (len(chain), "")
+        kept, faults = StoredChain(RUN, MemoryStore()), list[str]()
+        await ChainClient(kept, crowd.caller(), say=faults.append).fetch(await crowd.add(50, slowly))
+        assert (kept.mark.round, faults) == (len(chain), [])
 
     run_virtual(main())
 

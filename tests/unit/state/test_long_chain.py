@@ -24,13 +24,13 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.observer.entrance import PLACE_VARIABLE, cached_records
-from swarm.observer.model_download import ModelDownload
+from swarm.observer.visitor_chain import VisitorChain
 from swarm.storage import tokens
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.store import DiskStore, Store
 from swarm.storage.stored_chain import StoredChain, load_restarts
 from swarm.storage.tokens import TokensOnRecord
-from swarm.sync.old_records import RECENT
+from swarm.sync.records import RECENT
 from tests.governing import amendment, revocation
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.state.crowd import Answer, Crowd, assert_is
@@ -275,9 +275,9 @@ def test_a_newcomer_reads_nothing_of_a_chain_that_founders_gave_up() -> None:
 # --- visitors ---------------------------------------------------------------------------------------------------------
 
 
-async def visit(crowd: Crowd, store: Store, *donors: PeerId) -> ModelDownload:
-    taking = ModelDownload(RUN, crowd.caller(), lambda text: None, store)
-    await taking.look(donors, 0)
+async def visit(crowd: Crowd, store: Store, *donors: PeerId) -> VisitorChain:
+    taking = VisitorChain(RUN, crowd.caller(), lambda text: None, store)
+    await taking.look(donors)
     await taking.follow()
     return taking
 
@@ -291,16 +291,16 @@ def test_a_second_visit_fetches_only_new_records_and_follows_a_rollback() -> Non
         crowd.network.on_send = lambda source, target: frames.update([source])
         taking = await visit(crowd, store, ahead)
         assert taking.end == chain()[-1].after.mark and frames[ahead] < 10 and store.reads < 40
-        assert taking.load_record(7) == chain()[6].record and taking.decided(7).digest == chain()[6].digest
+        assert taking.record(7) == chain()[6].record and taking.decided(7).digest == chain()[6].digest
         taking = await visit(crowd, store, behind)
-        assert taking.end.round == ROUNDS - 3 and taking.load_record(ROUNDS) is None, "no donor stands on later ones"
+        assert taking.end.round == ROUNDS - 3 and taking.record(ROUNDS) is None, "no donor stands on later ones"
         restarted = await crowd.add(52, chain=other)
         for donors in ((ahead, restarted), (ahead,)):
             assert (await visit(crowd, store, *donors)).end == other[-1].after.mark
         await store.save_record(5, b"damaged")
         with pytest.raises(StateError, match="round 5 was damaged"):
-            (await visit(crowd, store, restarted)).mark(5)
-        assert (await visit(crowd, store, restarted)).mark(5) == other[4].after.mark
+            (await visit(crowd, store, restarted)).position(5)
+        assert (await visit(crowd, store, restarted)).position(5) == other[4].after.mark
 
     run_virtual(main())
 

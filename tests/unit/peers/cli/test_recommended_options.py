@@ -54,7 +54,6 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         *_AMENDING,
         *_READERS,
     ),
-    "swarm.observer.model_download.ModelDownload": ("page", "run recover", *_AMENDING),  # they take no model
     "swarm.observer.recovery.Recovery": ("run set", "run finish", "run sign"),  # they replace voters that answer
     "swarm.observer.rollback.Rollback": ("run sign",),  # it only delivers
     # At a run's end they print these errors as those of a `tapestry export` line, and write no GGUF.
