@@ -33,7 +33,6 @@ from peers.tools.lineage.code import code
 from peers.tools.lineage.history import Step, base_at, last_record, read_run, require_state, spans_of, walk
 from peers.tools.lineage.measured import voted
 from peers.tools.lineage.replay import replay
-from peers.tools.lineage.sign import data_of, privacy_of
 from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base, write_model
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
