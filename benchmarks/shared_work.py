@@ -21,7 +21,7 @@ from swarm.chain.run import Run
 from swarm.charter import admission, passport
 from swarm.net import wire
 from swarm.net.wire import codec
-from swarm.reduce.plan import Plan
+from swarm.reduce.plan import ReducePlan
 from swarm.round import deadlines
 from swarm.vector.bounds import Buffer
 from swarm.vector.topped import ToppedCodec
@@ -58,7 +58,7 @@ def memoised() -> Iterator[None]:
 @contextmanager
 def shared_work(run: Run) -> Iterator[None]:
     """While this lasts, machines share the results of pure functions."""
-    plain_plan = lru_cache(8)(Plan)
+    plain_plan = lru_cache(8)(ReducePlan)
     with (
         patch("swarm.net.wire.encode", _shared_encode(wire.encode)),
         patch("swarm.net.wire.decode", _shared_decode(wire.decode)),

@@ -29,7 +29,7 @@ from peers.models.lora import adapter
 from peers.running.frozen_search import Search
 from swarm.charter.manifest import Model
 from swarm.corpora import mailbox
-from swarm.diloco.library import log_note
+from swarm.diloco.handle import log_note
 from swarm.errors import UsageError
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.sandbox.start import SCRATCH_NAME

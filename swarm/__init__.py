@@ -1,7 +1,8 @@
 """Tapestry: many parties train one shared model and keep their data at home. This file exports the public names."""
 
 from swarm import no_windows as _no_windows  # noqa: F401 # pyright: ignore[reportUnusedImport] - must come first
-from swarm.diloco.library import Swarm, join
+from swarm.diloco.handle import Swarm
+from swarm.diloco.library import join
 from swarm.errors import (
     CharterError,
     DataError,

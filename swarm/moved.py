@@ -20,7 +20,7 @@ def went(old: str, new: str, modules: str) -> dict[str, str]:
 MOVED = {
     **went("swarm", "swarm", "isolation:sandbox node.walls:node.lifecycle.sandbox"),
     **went("swarm.net", "swarm.net.dht", "kademlia keeper:node nearest room:capacity"),
-    **went("swarm.node", "swarm.diloco", "given inner_steps interrupts library optimizer ranked_end ranks"),
+    **went("swarm.node", "swarm.diloco", "given inner_steps interrupts:handle library optimizer ranked_end ranks"),
     **went("swarm.node", "swarm.observer", "observed_chain observer watcher"),
     **went("swarm.node", "swarm.node.discovery", "address_book"),
     **went("swarm.node", "swarm.node.lifecycle", "heap process"),

@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 import numpy as np
 
-from swarm.reduce.open_sums import Taken
+from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.owner import Owner
 from swarm.vector.codec import Codec, Encoded
 
@@ -61,7 +61,7 @@ def faulty_owners(fault: Fault | None = None) -> Generator[Fault]:
     """While this lasts, owners multiply their means by their factors before they encode them."""
     fault, encode = fault or Fault(), Owner._encode
 
-    def wrong(self: Owner, chunk: int, taken: Taken, codec: Codec) -> Encoded:
+    def wrong(self: Owner, chunk: int, taken: ClosedSum, codec: Codec) -> Encoded:
         attempt = self._attempt
         factor = fault.factor_of(peer := attempt.roster.peers[attempt.seat])
         if factor != 1 and ("results" if self._scope(chunk)[1] is attempt.plan.root else "sums") in fault.spoils:

@@ -50,16 +50,14 @@ from swarm.round.witness import Witness
 from swarm.sovereignty.gate import Gate, InForce
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
-from swarm.storage.archive import Archive
 from swarm.storage.head import Head
 from swarm.storage.history import History
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.placement import IN_MEMORY
 from swarm.storage.resume import leaves_of_zero, outer_zeros
-from swarm.storage.stored_chain import StoredChain
+from swarm.storage.stored_chain import Archive, StoredChain
 from swarm.vector.digest import state_digest
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid, Readable
+from swarm.vector.grid import Fragments, Grid, Readable
 from tests.simulated.chaos.checks import check_all
 from tests.simulated.chaos.chunks import StrictStores
 from tests.simulated.chaos.disk import Disk, Mount

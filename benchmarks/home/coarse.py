@@ -8,7 +8,7 @@ from benchmarks.home.network import HomeNetwork, kind_of
 from swarm.identity.peer_id import PeerId
 from swarm.net import audited
 from swarm.reduce import cohorts
-from swarm.reduce.silence import Silence
+from swarm.reduce.flow import Silence
 from swarm.round import spreading
 from swarm.storage import write_budget
 from swarm.sync import catchup, download, upload

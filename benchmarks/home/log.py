@@ -8,7 +8,7 @@ from benchmarks.home.links import HostLink
 from swarm.chain.records import Decided
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
-from swarm.reduce.plan import Plan
+from swarm.reduce.plan import ReducePlan
 
 
 @dataclass
@@ -76,7 +76,7 @@ class Log:
         self.sessions.append(session)
         return session
 
-    def saw(self, decided: Decided, plan: Plan | None, roster_s: float | None = None) -> None:
+    def saw(self, decided: Decided, plan: ReducePlan | None, roster_s: float | None = None) -> None:
         """Notes a record that a peer has saved, with the plan and the time of the roster that this peer had."""
         if decided.digest in self._previous:
             return

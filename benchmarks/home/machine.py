@@ -22,9 +22,9 @@ from swarm.node.engine import Engine
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
-from swarm.storage.archive import Archive
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.resume import outer_zeros
+from swarm.storage.stored_chain import Archive
 
 _NODE_START_S, _TRAINER_START_S = 10.0, 45.0
 """Assumed: the network's start-up, and the trainer's imports and model."""

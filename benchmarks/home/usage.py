@@ -24,7 +24,7 @@ from peers.machine.daily import (
     UPKEEP_BYTES_PER_S,
     Company,
     Daily,
-    Place,
+    PeerInRun,
 )
 from swarm.chain.roster import Roster
 from swarm.charter.manifest import Charter
@@ -140,7 +140,7 @@ class Usage:
                 return None
             peers = [peer for peer in peers if peer not in stretch.leaders] or peers
             days = [stretch.totals[peer] * DAY_S / stretch.seconds[peer] for peer in peers]
-            place = Place(
+            place = PeerInRun(
                 charter=charter, company=company, is_dialable=is_dialable, choices=PC, link_bps=hosts[peers[0]].up_bps
             )
             round_s = charter.training.round_seconds or max(stretch.seconds.values()) / stretch.rounds

@@ -32,7 +32,7 @@ from benchmarks.scaling.pool import STEP_SOURCES, SWARM_SOURCES
 from benchmarks.scaling.trainers import Batch
 from benchmarks.scaling.training import Swarm, train_data_parallel, train_swarm
 from peers.data.batches import own_seed
-from peers.data.tokens import Words
+from peers.data.tokens import TextTokenizer
 from peers.demo.text.corpus import default_cache, prepare
 from peers.founding.corpora import REPLAY_SHARE
 from peers.models.weights import load_model
@@ -165,7 +165,9 @@ def documents_of(language: str, cache: Path, say: Say) -> tuple[dict[str, list[s
     }, corpus.source
 
 
-def write_tokens(documents: Mapping[str, Sequence[str]], words: Words, boundary: int, work: Work, cache: Path) -> Path:
+def write_tokens(
+    documents: Mapping[str, Sequence[str]], words: TextTokenizer, boundary: int, work: Work, cache: Path
+) -> Path:
     """Returns a file that is named by its content. With a cut vocabulary, a token's number is its place in `order`.
 
     Raises:

@@ -53,8 +53,8 @@ SWARM_SOURCES = (
     "swarm/vector/*.py",
     "swarm/reduce/guarded_sum.py",
     "swarm/reduce/judge.py",
-    "swarm/reduce/patterns.py",
-    "swarm/reduce/peaks.py",
+    "swarm/reduce/judge.py",
+    "swarm/reduce/judge.py",
 )
 
 

@@ -19,7 +19,7 @@ import numpy as np
 
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import documents
-from peers.data.text import Piece, Text, open_piece
+from peers.data.text import OpenFile, Text, open_piece
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import Format, Kind, format_of
 from swarm.sovereignty.files.labelling import LabelledFile
@@ -73,7 +73,7 @@ def gather(
     Raises:
         DataError: a file or a row cannot be read (the message names it), or the copy cannot be written.
     """
-    pieces: list[Piece] = []
+    pieces: list[OpenFile] = []
     copied: list[DataFile] = []
     for file in files:
         piece = _in_place(file) if len(pieces) < _MOST_IN_PLACE else None
@@ -98,7 +98,7 @@ def gather(
             file_ends.append(end)
         with keeping_copy(scratch):
             copy.flush()
-            pieces.append(Piece(os.dup(copy.fileno()), "the trainer's copy of its data"))
+            pieces.append(OpenFile(os.dup(copy.fileno()), "the trainer's copy of its data"))
     return Text(pieces, np.frombuffer(document_ends, np.int64), np.frombuffer(file_ends, np.int64))
 
 
@@ -202,7 +202,7 @@ def _beginning(file: DataFile, size: int) -> bytes:
     return found[:size]
 
 
-def _in_place(file: DataFile) -> Piece | None:
+def _in_place(file: DataFile) -> OpenFile | None:
     """A file that can be read in place, since it is large and all of it is plain UTF-8 text; None otherwise."""
     path = Path(file.name)
     try:

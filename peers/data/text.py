@@ -18,7 +18,7 @@ _SAMPLE_BYTES = 4096
 """Bytes compared at both ends of a file, to tell a rewritten file from one that grew."""
 
 
-class Piece:
+class OpenFile:
     """An open file, as long as it was when it was opened."""
 
     def __init__(self, descriptor: int, name: str) -> None:
@@ -62,7 +62,7 @@ class Text:
     """Documents one after another; D documents in F files."""
 
     def __init__(
-        self, pieces: Sequence[Piece], document_ends_D: NDArray[np.int64], file_ends_F: NDArray[np.int64]
+        self, pieces: Sequence[OpenFile], document_ends_D: NDArray[np.int64], file_ends_F: NDArray[np.int64]
     ) -> None:
         """
         Args:
@@ -112,9 +112,9 @@ class Text:
             at += 1
 
 
-def open_piece(path: Path, name: str) -> Piece:
+def open_piece(path: Path, name: str) -> OpenFile:
     """A file as a piece of text. Raises DataError."""
     try:
-        return Piece(os.open(path, os.O_RDONLY | os.O_CLOEXEC), name)
+        return OpenFile(os.open(path, os.O_RDONLY | os.O_CLOEXEC), name)
     except OSError as error:
         raise DataError(f"{name} cannot be read: {error.strerror or error}") from None

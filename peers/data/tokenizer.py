@@ -12,7 +12,7 @@ from peers.data.digests import files_digest
 from swarm.corpora.model_files import FOLDER_NAME
 from swarm.errors import ModelError
 from swarm.node.lifecycle.paths import CORPORA_NAME
-from swarm.storage.disk import told
+from swarm.storage.disk import disk_errors
 from swarm.storage.shared_base import exports
 
 TOKENIZER_NAME = "tokenizer.json"
@@ -60,7 +60,7 @@ def keep_tokenizer(state: Path, source: Path, digest: str) -> None:
     kept = state / TOKENIZER_FOLDER
     if has_tokenizer(kept, digest) or not has_tokenizer(source, digest):
         return
-    with told(kept):
+    with disk_errors(kept):
         shutil.rmtree(kept, ignore_errors=True)  # leftovers of a crash
         kept.mkdir()
         put_tokenizer(source, kept)

@@ -37,7 +37,7 @@ _LEADS = "a0(|"
 
 
 @dataclass(frozen=True)
-class Words:
+class TextTokenizer:
     """A tokenizer without its special tokens: their strings are text like any other."""
 
     tokenizer: "Tokenizer"
@@ -63,9 +63,9 @@ class Words:
             return json.loads(self.tokenizer.to_str())["model"].get("unk_id")
         return model.unk_token and self.tokenizer.token_to_id(model.unk_token)
 
-    def reserving(self, *tokens: int | None) -> "Words":
+    def reserving(self, *tokens: int | None) -> "TextTokenizer":
         """The same tokenizer, in which no text becomes one of these tokens, special or not."""
-        return Words(self.tokenizer, self.reserved | {token for token in tokens if token is not None})
+        return TextTokenizer(self.tokenizer, self.reserved | {token for token in tokens if token is not None})
 
     def encode(self, text: str) -> list[int]:
         """The tokens of a text, without special tokens around them."""
@@ -126,7 +126,7 @@ class Words:
         return list(chain.from_iterable(self.encode_all(parts, [goes_on, *[True] * len(cuts)])))
 
 
-def read_tokenizer(folder: Path) -> Words:
+def read_tokenizer(folder: Path) -> TextTokenizer:
     """The tokenizer of a checkpoint folder. Raises ModelError."""
     from tokenizers import Tokenizer
 
@@ -139,7 +139,7 @@ def read_tokenizer(folder: Path) -> Words:
     tokenizer.no_truncation()
     tokenizer.no_padding()
     tokenizer.encode_special_tokens = True  # as text: "<|endoftext|>" inside a document must not end it
-    return Words(tokenizer)
+    return TextTokenizer(tokenizer)
 
 
 def config_of_tokens(vocabulary: int, boundary: int, bos: int | None = None) -> dict[str, int]:
@@ -163,7 +163,7 @@ class TokenSampler:
     def __init__(
         self,
         texts: Text | Sequence[Path],
-        words: Words,
+        words: TextTokenizer,
         boundary: int,
         batch_size: int,
         sequence_length: int,
@@ -220,7 +220,7 @@ class TokenSampler:
 
 
 def bits_per_byte_of_tokens(
-    model: Any, words: Words, boundary: int, text: bytes, window: int, at_once: int = _MAX_LOGITS
+    model: Any, words: TextTokenizer, boundary: int, text: bytes, window: int, at_once: int = _MAX_LOGITS
 ) -> float:
     """The bits that a model needs per byte of UTF-8 text. The figure is comparable between models with different
     tokens.

@@ -89,7 +89,7 @@ class Daily(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Place:
+class PeerInRun:
     """One peer in a run. The other trainers' links are taken to be as fast as its own."""
 
     charter: Charter

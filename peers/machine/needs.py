@@ -135,7 +135,7 @@ def rung_of(charter: Charter, choices: Choices) -> Rung:
 def rungs_below(charter: Charter, choices: Choices) -> tuple[Rung, ...]:
     """The rungs that a running trainer may step down to: the node's vectors stay where they are."""
     rungs, needs = rungs_for(charter, choices), needs_of(charter, choices)
-    if choices.rung != "auto" or needs.rung is None or is_cut(charter, choices):
+    if choices.rung != "auto" or needs.rung is None or is_sharded(charter, choices):
         return ()
     has_memory = not choices.memory_bytes or spare_memory_bytes(charter, choices, "streamed") >= 0
     may_stream = has_memory and ranks_of(charter, choices) == 1
@@ -167,7 +167,7 @@ def holding_of(charter: Charter, choices: Choices) -> Holding:
     return next(filter(fits, ways), ways[-1])
 
 
-def is_cut(charter: Charter, choices: Choices) -> bool:
+def is_sharded(charter: Charter, choices: Choices) -> bool:
     """Whether each rank gets a part of the model (FSDP). By default it does if the whole does not fit one device."""
     return rung_of(charter, choices) == "float32" and _shards_float32(charter, choices)
 

@@ -41,7 +41,7 @@ class Allowed:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Chosen:
+class SandboxChoice:
     """A trainer's sandbox. The default is the highest level that the host gives."""
 
     level: str = CONFINED
@@ -64,12 +64,12 @@ class Chosen:
         return f'the trainer has no network (sandbox level "{self.level}"){self.because and ": "}{self.because}'
 
 
-HIGHEST = Chosen()
+HIGHEST = SandboxChoice()
 
 
 def choose_level(
     device: Device, ranks: int, allowed: Allowed, shown: Sequence[Path], *, needs_all: bool = False
-) -> Chosen:
+) -> SandboxChoice:
     """The sandbox for so many ranks on a device that `discovery.find` has returned.
 
     Args:
@@ -105,7 +105,7 @@ def can_meet(highest: str, shown: Sequence[Path], *, has_driver: bool) -> bool:
     return run_inside(command, _LIMIT_S, data=shown, highest=highest, has_driver=has_driver).code == 0
 
 
-def _for_host(allowed: Allowed, shown: Sequence[Path]) -> Chosen:
+def _for_host(allowed: Allowed, shown: Sequence[Path]) -> SandboxChoice:
     highest = allowed.typed or CONFINED
     try:
         came = trial(highest, shown)
@@ -116,10 +116,12 @@ def _for_host(allowed: Allowed, shown: Sequence[Path]) -> Chosen:
         cause = because = str(error)
     if not is_enough(level, allowed.lowest):
         raise _refusal(allowed, cause, level)
-    return Chosen(level=level, lowest=allowed.lowest, highest=highest, because="" if level == CONFINED else because)
+    return SandboxChoice(
+        level=level, lowest=allowed.lowest, highest=highest, because="" if level == CONFINED else because
+    )
 
 
-def _for_driver(chosen: Chosen, device: Device, allowed: Allowed, shown: Sequence[Path]) -> Chosen:
+def _for_driver(chosen: SandboxChoice, device: Device, allowed: Allowed, shown: Sequence[Path]) -> SandboxChoice:
     start = discovery.start(device.kind, tuple(shown))
     level = start.came.isolation
     if start.refused is None or (level != NONE and is_enough(level, chosen.level)):
@@ -130,7 +132,9 @@ def _for_driver(chosen: Chosen, device: Device, allowed: Allowed, shown: Sequenc
     return replace(chosen, level=level, highest=level, because=cause)
 
 
-def _for_ranks(chosen: Chosen, ranks: int, allowed: Allowed, shown: Sequence[Path], *, needs_all: bool) -> Chosen:
+def _for_ranks(
+    chosen: SandboxChoice, ranks: int, allowed: Allowed, shown: Sequence[Path], *, needs_all: bool
+) -> SandboxChoice:
     """Only `none` is tried besides the chosen level: no level between them gives more sockets."""
     if can_meet(chosen.highest, shown, has_driver=chosen.has_driver):
         return replace(chosen, ranks=ranks)

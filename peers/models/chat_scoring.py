@@ -16,7 +16,7 @@ from peers.data.gather import DataFile, thinned
 from peers.data.masks import count_targets, ids_of, is_target, masked, sequence_of
 from peers.data.shards.chat_files import rows_of
 from peers.data.shards.conversations import fill
-from peers.data.tokens import Words
+from peers.data.tokens import TextTokenizer
 from peers.machine.compute_device import compute_device
 from peers.models.loss import causal_loss
 from peers.models.packing import within_documents
@@ -32,7 +32,7 @@ class Answers(NamedTuple):
     """Of their answers."""
 
 
-def answer_bytes(tokens_T: NDArray[Any], words: Words | None) -> int:
+def answer_bytes(tokens_T: NDArray[Any], words: TextTokenizer | None) -> int:
     """The UTF-8 bytes of the targets. Without `words`, tokens are bytes."""
     targets: list[int] = ids_of(tokens_T[is_target(tokens_T)]).tolist()
     return len(targets) if words is None else len(words.tokenizer.decode(targets).encode())

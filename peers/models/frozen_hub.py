@@ -15,7 +15,7 @@ from swarm.clock import process_s
 from swarm.corpora import frozen
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError
-from swarm.storage.disk import told, write_at
+from swarm.storage.disk import disk_errors, write_at
 
 QUICK_S, PATIENT_S = 15.0, 600.0
 """Times over which the hub must keep up `LEAST_BPS`: while peers may be faster, and when they have given nothing."""
@@ -119,7 +119,7 @@ class _Download:
                     if offset + len(data) > self._file.bytes:
                         raise OtherWeightsError(f"its {self._file.name} is larger than the charter's")
                     self._tell(self._before_bytes + offset + len(data))
-                    with told(self._part):
+                    with disk_errors(self._part):
                         write_at(self._part, data, offset)
                     offset += len(data)
                     self._pace.require(len(data))

@@ -20,7 +20,7 @@ from peers.data.byte_tokens import CHAT_TEMPLATE, END, PAD, byte_tokenizer, byte
 from peers.data.shards.encoding import Encoding, InBytes, InWords
 from peers.data.text import Text
 from peers.data.tokenizer import tokenizer_digest_of
-from peers.data.tokens import TokenSampler, Words, bits_per_byte_of_tokens, boundary_of, read_tokenizer
+from peers.data.tokens import TextTokenizer, TokenSampler, bits_per_byte_of_tokens, boundary_of, read_tokenizer
 from peers.models.scoring import MAX_SCORED_BYTES, WINDOWS_AT_ONCE, bits_per_byte, pieces_of
 from swarm.charter.manifest import Model, Training
 from swarm.errors import ModelError
@@ -40,7 +40,7 @@ class Reading:
 
     folder: Path | None
     """The tokenizer's folder; None where tokens are bytes."""
-    words: Words | None
+    words: TextTokenizer | None
     boundary: int
     bos: int | None = None
     """The token before every document, if the charter asks for it."""

@@ -15,7 +15,7 @@ from swarm.corpora.contents import CONTENTS_NAME, File, digest_of, file_digest, 
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, StateError
 from swarm.printable import printable
-from swarm.storage.disk import told
+from swarm.storage.disk import disk_errors
 
 MISSING = "is missing"
 _FICLONE = 0x40049409
@@ -95,7 +95,7 @@ def check(folder: CorpusFolder, count: Count) -> list[str]:
     CorpusFolder.begin(folder.path, folder.encoded)
     files = {file.name: file for file in folder.files}
     known = {CONTENTS_NAME, *(folder.part(number).name for number in range(len(files)))}
-    with told(folder.path):
+    with disk_errors(folder.path):
         for path in sorted(folder.path.iterdir()):
             if path.name in known or path.is_dir():
                 continue
@@ -110,7 +110,7 @@ def check(folder: CorpusFolder, count: Count) -> list[str]:
 
 def _require_own(folder: CorpusFolder) -> None:
     """A user may link, mount or move a model's folder to this place. `check` would delete its other files."""
-    with told(folder.path):
+    with disk_errors(folder.path):
         names = {path.name for path in folder.path.glob("[!.]*") if not path.is_dir()}
     other = {name for name in names if not name.startswith(CONTENTS_NAME)} - {file.name for file in folder.files}
     if other and CONTENTS_NAME not in names:
@@ -156,7 +156,7 @@ def _each(
         if fault := fault_of(source / file.name, file, count):
             faults.append(fault)
             continue
-        with told(folder.path):
+        with disk_errors(folder.path):
             folder.path.mkdir(exist_ok=True)
             put(source / file.name, folder, number, count)
     return faults

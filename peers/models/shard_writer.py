@@ -19,9 +19,9 @@ from transformers.core_model_loading import revert_weight_conversion
 from peers.models.hub import INDEX_NAME, WEIGHTS_NAME
 from peers.models.model import Say, progress
 from swarm.node.lifecycle.heap import return_freed
+from swarm.vector.chunk_store import write_all
 from swarm.vector.flatten import check_length, named_parameters, places, put
 from swarm.vector.grid import Readable
-from swarm.vector.slots import write_all
 
 SHARD_BYTES = 5 * 10**9
 """As is usual on the hub."""

@@ -25,8 +25,8 @@ from swarm.errors import StateError, TapestryError
 from swarm.node.lifecycle.heap import importing
 from swarm.node.lifecycle.paths import BROUGHT_NAME
 from swarm.storage.store import snapshot_rounds
+from swarm.vector.chunk_store import write_all
 from swarm.vector.grid import Vector
-from swarm.vector.slots import write_all
 
 _LENGTH_BYTES = 8
 _BASE_AT = 2**15

@@ -17,7 +17,7 @@ from peers.privacy.accounting import Charge
 from swarm import growing
 from swarm.errors import PolicyError, StateError
 from swarm.sovereignty.policy import Unit
-from swarm.storage.disk import read_file, remove_half_written, replace_file, told
+from swarm.storage.disk import disk_errors, read_file, remove_half_written, replace_file
 
 ACCOUNT = "privacy-account.json"
 """File in the trainer's scratch folder, the only folder that the trainer can write."""
@@ -64,7 +64,7 @@ class Account:
             StateError: the file cannot be read, or is damaged.
         """
         self._path = path
-        with told(path):
+        with disk_errors(path):
             remove_half_written(path.parent)
         kept = _read(path)
         self.charges, self._unit_of_text = kept.charges, kept.unit_of_text

@@ -19,7 +19,7 @@ from peers.data.gather import DataFile, gather, keeping_copy
 from peers.data.masks import masked
 from peers.data.shards.chat_files import has_conversations, rows_of
 from peers.data.shards.encoding import InWords
-from peers.data.text import Piece
+from peers.data.text import OpenFile
 from peers.privacy.records import Both, Records, Tokens, find_records
 from swarm.errors import DataError, PolicyError
 from swarm.sovereignty.policy import Unit
@@ -29,7 +29,7 @@ _TOKEN = np.dtype(np.uint32)
 
 @dataclass(frozen=True)
 class _Conversations:
-    copy: Piece
+    copy: OpenFile
     bounds: Sequence[int]
     """The first byte of each conversation, and the end of the last."""
 
@@ -89,7 +89,7 @@ class RecordReader:
             if not bounds[-1]:
                 raise DataError("; ".join(["no conversation to train on", *self.tally.lines]))
             copy.flush()
-            return _Conversations(Piece(os.dup(copy.fileno()), "the trainer's copy of its conversations"), bounds)
+            return _Conversations(OpenFile(os.dup(copy.fileno()), "the trainer's copy of its conversations"), bounds)
 
 
 def _misfit(unit: Unit, file: DataFile, holds: str, remedy: Unit) -> PolicyError:

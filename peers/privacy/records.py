@@ -26,7 +26,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from peers.data.shards.encoding import InWords
-from peers.data.shards.pieces import Piece
+from peers.data.shards.pieces import DocumentPart
 from peers.data.text import Text
 from peers.privacy.keystream import Keystream
 
@@ -69,7 +69,7 @@ class TextRecords:
             return np.frombuffer(piece, np.uint8).astype(np.int64)
         ends = skipped + size == length != most_bytes  # a full sequence is seldom the last of its document
         whole = (piece.removesuffix(b"\n") if ends else piece).decode("utf-8", "ignore").encode()
-        ids = self.words.encode([Piece(whole, begins=not skipped, ends=ends)]).tokens_T.tolist()
+        ids = self.words.encode([DocumentPart(whole, begins=not skipped, ends=ends)]).tokens_T.tolist()
         ids += [self.words.boundary] if ends else []
         first = [] if self.words.bos is None else [self.words.bos]
         room = self.most_tokens - len(first)

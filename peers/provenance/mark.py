@@ -15,7 +15,7 @@ import msgspec
 from peers.provenance.dsse import read_statement
 from peers.provenance.subjects import STATEMENT_NAME
 from swarm.errors import LineageError, ModelError
-from swarm.storage.disk import replace_file, told
+from swarm.storage.disk import disk_errors, replace_file
 
 RECORD_NAME, MODEL_FOLDER, BASE_FOLDER = "build.json", "model", "base"
 """Names in the folder of a build."""
@@ -36,7 +36,7 @@ def mark_weights(folder: Path) -> None:
         StateError: the disk refuses; the file is unchanged.
     """
     for path in sorted(folder.glob("*.safetensors")):
-        with told(path), path.open("rb") as file:
+        with disk_errors(path), path.open("rb") as file:
             header = _read_header(file)
             if header is None:
                 raise ModelError(f"{path} is not a safetensors file")

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from peers.machine.accelerator import Device
-from peers.machine.daily import Company, Place
+from peers.machine.daily import Company, PeerInRun
 from peers.machine.fit import Planned, frozen_in_words
 from peers.machine.wear import HOME_BPS
 from peers.models.frozen_hub import asked_for
@@ -88,7 +88,9 @@ def _use(charter: Charter, found: Found, planned: Planned) -> list[str]:
     others = Company(trainers=found.peers, auxiliary=found.auxiliary, dialable=found.dialable)
     company = others.joined(trains=planned.choices.has_trainer, is_dialable=is_dialable)
     link_bps = max(planned.room.link_bps or HOME_BPS, _LEAST_BPS)
-    place = Place(charter=charter, company=company, is_dialable=is_dialable, choices=planned.choices, link_bps=link_bps)
+    place = PeerInRun(
+        charter=charter, company=company, is_dialable=is_dialable, choices=planned.choices, link_bps=link_bps
+    )
     sent, received = place.round_bytes
     said = [f"{place.among}, it sends {in_bytes(sent)} and receives {in_bytes(received)} a round"]
     transfer_s = 8 * max(sent, received) / link_bps if planned.room.link_bps else 0.0

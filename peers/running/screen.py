@@ -14,7 +14,7 @@ from rich.console import Console, Group
 from rich.text import Text
 
 from peers.data.choice import Choice
-from peers.machine.sandbox_level import Chosen
+from peers.machine.sandbox_level import SandboxChoice
 from peers.running import reachability
 from peers.running.messages import activity, as_seen_by, how_to_stop, sentences
 from peers.running.totals import Totals
@@ -66,7 +66,7 @@ class Screen(InPlace):
         self.say(choice.sentence)
         self._totals.fields.update(choice.for_peer().about_files)
 
-    def say_sandbox(self, chosen: Chosen) -> None:
+    def say_sandbox(self, chosen: SandboxChoice) -> None:
         self.say(chosen.sentence, "yellow" if chosen.level == NONE else "")
         self.warn(filter(None, [chosen.fewer]))
 

@@ -20,7 +20,7 @@ import msgspec
 from peers.data.handover import Given, ReadSoFar, clear, hand_over, remarks_for_owner
 from peers.data.tokenizer import keep_tokenizer
 from peers.machine.accelerator import Choice, Frozen, Rung, Split
-from peers.machine.sandbox_level import HIGHEST, Chosen
+from peers.machine.sandbox_level import HIGHEST, SandboxChoice
 from peers.provenance.subjects import STATEMENT_NAME
 from peers.running.frozen_search import Search
 from peers.terminal.figures import in_bytes
@@ -45,7 +45,7 @@ from swarm.sandbox.levels import LADDER, NONE
 from swarm.sandbox.places import program
 from swarm.sandbox.start import Scratch, start_sandboxed
 from swarm.sovereignty.policy import DpRules
-from swarm.storage.disk import told
+from swarm.storage.disk import disk_errors
 from swarm.storage.shared_base import EXPORT, set_aside
 
 NODE_STOP_LIMIT_S = 4.0
@@ -95,7 +95,7 @@ class Training:
     """The checkpoint folder that the run began from. The trainer and the state folder need its tokenizer."""
     required: str = NONE
     """The policy forbids training below this isolation level."""
-    sandbox: Chosen = HIGHEST
+    sandbox: SandboxChoice = HIGHEST
     dp: DpRules | None = None
     """The rules of differential privacy for the built-in trainer, if the policy demands it."""
     command: Sequence[str] = ()
@@ -379,7 +379,7 @@ def take_export(scratch: Path, state: Path) -> Path | None:
     written, folder = scratch / EXPORT, state / EXPORT
     if not written.is_dir() or written.is_symlink():
         return None
-    with told(folder):
+    with disk_errors(folder):
         if (folder / STATEMENT_NAME).exists():
             set_aside(folder)
         else:

@@ -65,7 +65,7 @@ class Compiling:
             outcome = f"steps are not compiled, for {why} ({timed.cause})"
         elif timed is None:
             return "steps are compiled"
-        elif accumulator.ranks.agree(timed < 1):
+        elif accumulator.ranks.broadcast(timed < 1):
             return f"steps are compiled, and take {timed:.0%} of the time"
         else:
             outcome = "steps are not compiled: that would not make them faster"
@@ -79,7 +79,7 @@ class Compiling:
         """
         plain: list[float] = []
         quick: list[float] = []
-        agree = self._accumulator.ranks.agree
+        agree = self._accumulator.ranks.broadcast
         while len(plain) < _LEAST_TIMED or agree(len(plain) < _MOST_TIMED and sum(plain) < _TIMED_S):
             plain_s, compiled_s = self._gradient_s(tokens_BL, None), self._gradient_s(tokens_BL, compiled)
             if isinstance(compiled_s, Failed):

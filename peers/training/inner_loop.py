@@ -32,7 +32,7 @@ class Tokens(Protocol):
         ...
 
 
-class Kept(Protocol):
+class StateKeeper(Protocol):
     """Keeps the inner optimizer's state over restarts."""
 
     begins: str
@@ -45,7 +45,7 @@ def train_plainly(
     step: InnerStep,
     feed: Tokens,
     end: TrainerEnd,
-    kept: Kept,
+    kept: StateKeeper,
     at_base: Callable[[], None] = lambda: None,
 ) -> None:
     """Makes inner steps until the node has stopped. Calls `at_base` for each new base, before its first step.

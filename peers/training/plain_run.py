@@ -11,14 +11,14 @@ import numpy as np
 
 from peers.data.handover import ReadSoFar
 from peers.data.shards.own import packed_text
-from peers.data.shards.place import Place
+from peers.data.shards.place import CorpusPosition
 from peers.data.shards.sampler import PackedSampler
 from peers.machine.device import NoMemoryError
 from peers.machine.needs import Choices, inner_state_bytes
 from peers.models.packing import PackedText
 from peers.training.feed import Feed
 from peers.training.held_out import HeldOutText
-from peers.training.inner_loop import Kept, train_plainly
+from peers.training.inner_loop import StateKeeper, train_plainly
 from peers.training.inner_optimizer import States
 from peers.training.parallel import RankedFeed, offered
 from peers.training.run import Run
@@ -35,15 +35,15 @@ def train_on_tokens(run: Run, packed_folder: Path, seed: int, inner_state: State
     device, training, ranks = run.device, run.charter.training, run.ranks
     packed = run.packed or _pack(run, packed_folder)
     if run.provided is None:
-        place = Place(run.scratch, training, seed, packed.digest)
+        place = CorpusPosition(run.scratch, training, seed, packed.digest)
         sampler = PackedSampler(packed.shards, training.batch_size, training.sequence_length, seed, place.before())
     else:
         place = sampler = run.provided
     warn_once = cache(run.warn)
     step = _step(run, packed, inner_state)
     kept = _kept(run, step)
-    shared = ranks.tell(lambda: b"" if run.provided is None else run.provided.shared_held_out().tobytes())
-    scored = np.frombuffer(shared or ranks.tell(lambda: sampler.held_out().tobytes()), np.int64).copy()
+    shared = ranks.broadcast_bytes(lambda: b"" if run.provided is None else run.provided.shared_held_out().tobytes())
+    scored = np.frombuffer(shared or ranks.broadcast_bytes(lambda: sampler.held_out().tobytes()), np.int64).copy()
     held_out = HeldOutText(scored.reshape(-1, training.sequence_length + 1), step, run.warn)
     if device.kind != "cpu" and step.may_compile:
         step.tell(run.when_it_fits(lambda: _compile(run, step)))  # while the node fetches the state
@@ -59,7 +59,7 @@ def train_on_tokens(run: Run, packed_folder: Path, seed: int, inner_state: State
                 place.keep(feed.taken)
             for sentence in sampler.sentences:  # the run's shards are opened one by one, in the feed's thread
                 warn_once(sentence)
-            if step.may_compile and ranks.agree(step.compiling.is_due):
+            if step.may_compile and ranks.broadcast(step.compiling.is_due):
                 with suppress(NoMemoryError):  # the next step waits for memory
                     step.tell(_compile(run, step))
             if (nats := optimizer.of_base(held_out.loss_of)) is not None:
@@ -75,7 +75,7 @@ def train_on_tokens(run: Run, packed_folder: Path, seed: int, inner_state: State
 
 def told_path(ranks: Ranks, find: Callable[[], Path]) -> Path:
     """The path that the first rank finds, for all ranks."""
-    return Path(os.fsdecode(ranks.tell(lambda: os.fsencode(find()))))
+    return Path(os.fsdecode(ranks.broadcast_bytes(lambda: os.fsencode(find()))))
 
 
 def _compile(run: Run, step: InnerStep) -> str:
@@ -100,14 +100,14 @@ def _pack(run: Run, folder: Path) -> PackedText:
 
 def _step(run: Run, packed: PackedText, inner_state: States) -> InnerStep:
     training, count = run.charter.training, run.ranks.count
-    shares = "" if count == 1 else f", each of {count} ranks with {'a part' if run.is_cut else 'all'} of the model"
+    shares = "" if count == 1 else f", each of {count} ranks with {'a part' if run.is_sharded else 'all'} of the model"
     if resting := offered()[1] - count:
         uneven = f"a batch of {training.batch_size} cannot be shared evenly with them"
         why = "mode `gradient` uses one" if training.mode == "gradient" else uneven
         shares += f"; {resting} more devices rest: {why}"
     options = StepOptions(
         ranks=run.ranks,
-        is_cut=run.is_cut,
+        is_sharded=run.is_sharded,
         inner_state=inner_state,
         boundary=packed.boundary,
         bos=run.reading.bos,
@@ -126,7 +126,7 @@ def _step(run: Run, packed: PackedText, inner_state: States) -> InnerStep:
     return run.when_it_fits(lambda: InnerStep(run.model, training, run.device, options, on_change))
 
 
-def _kept(run: Run, step: InnerStep) -> Kept:
+def _kept(run: Run, step: InnerStep) -> StateKeeper:
     """Loads the inner optimizer's state of an earlier trainer, into memory that is allocated first."""
     run.when_it_fits(step.make_states)
     files, states = [file.path for file in run.given.trained], step.options.inner_state
@@ -134,7 +134,7 @@ def _kept(run: Run, step: InnerStep) -> Kept:
     alike = [made_with(run.charter, files, "8bit" if states == "full" else "full")]
     size_bytes = inner_state_bytes(run.charter, Choices(inner_state=states), step.rung)
     pause_s = write_budget.pause_s(run.charter, size_bytes * run.charter.model.parameters)
-    if not run.is_cut:
+    if not run.is_sharded:
         return InnerState(run.scratch, run.model, step.inner, mark, run.ranks, pause_s, alike=alike)
     from peers.training.state.sharded import InnerParts  # torch's distributed checkpoints take a second to import
 

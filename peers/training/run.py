@@ -47,7 +47,7 @@ class Run:
     score: Callable[[Any], Sequence[float]] | None
     scratch: Path
     ranks: Ranks
-    is_cut: bool
+    is_sharded: bool
     """Whether every rank has only a part of the model."""
 
     def warn(self, text: str) -> None:

@@ -51,9 +51,9 @@ _PROBES_BYTES = 2**17
 T = TypeVar("T")
 
 
-def model_for(config_json: str, *, is_cut: bool = False, rung: Rung = "float32") -> Any:
+def model_for(config_json: str, *, is_sharded: bool = False, rung: Rung = "float32") -> Any:
     """A model to give to `InnerStep`; without weights unless all of it is to be float32. Raises ModelError."""
-    with weightless() if is_cut or rung != "float32" else nullcontext():
+    with weightless() if is_sharded or rung != "float32" else nullcontext():
         return build(config_json)
 
 
@@ -62,7 +62,7 @@ class StepOptions:
     """All that decides a step, besides the charter and the device."""
 
     ranks: Ranks = ALONE
-    is_cut: bool = False
+    is_sharded: bool = False
     """Whether each rank gets a part of the model (FSDP) instead of all of it."""
     rung: Rung = "float32"
     rungs: Rungs | None = None
@@ -119,7 +119,7 @@ class InnerStep:
 
     @property
     def may_compile(self) -> bool:
-        return not self.options.is_cut and self.rung != "streamed"
+        return not self.options.is_sharded and self.rung != "streamed"
 
     def __call__(self, tokens_BL: Tensor) -> Tensor:
         """Makes one step on this rank's sequences, and returns the loss [] of all ranks. The device may still compute.
@@ -141,7 +141,7 @@ class InnerStep:
 
         def compile_if_possible() -> str:
             if not self.may_compile:
-                why = "each rank has a part of the model" if self.options.is_cut else "the layers are streamed"
+                why = "each rank has a part of the model" if self.options.is_sharded else "the layers are streamed"
                 return f"steps are not compiled, since {why}"
             self._make_states()
             return self.compiling.attempt()
@@ -228,7 +228,7 @@ class InnerStep:
         model, options = self.model, self.options
 
         def move() -> None:
-            if options.is_cut:
+            if options.is_sharded:
                 shard(model, self.device.kind, self._precision, options.ranks)
             elif self.rung == "float32":
                 model.to(self.device.kind)
@@ -272,7 +272,7 @@ class InnerStep:
         is_short = options.frozen is not None and options.frozen.computes_twice and is_on_cpu
         is_widened = is_lean and self._precision == "fp32"  # autograd would keep a float32 copy of the model
         # Under FSDP each micro-batch gathers the model, so few large ones are faster.
-        if options.is_cut or is_short or is_widened:
+        if options.is_sharded or is_short or is_widened:
             computes_activations_twice(self.model)
         on_cpu = 1 if is_short or is_lean else cpu_micro_batch(self.training, is_adapter=options.frozen is not None)
         most = min(self.rows, on_cpu) if is_on_cpu else self.rows
@@ -286,7 +286,7 @@ class InnerStep:
         options, tokens = self.options, self.rows * self.training.sequence_length
         # A model is cut because memory is short, so none of it is spent on whole logits.
         # Beside frozen or lean weights it is short too.
-        is_short = options.is_cut or options.frozen is not None or self.rung != "float32"
+        is_short = options.is_sharded or options.frozen is not None or self.rung != "float32"
         loss = loss_for(self.model, tokens, 0 if is_short else self.device.memory_bytes, router=router)
         if options.boundary is not None:
             loss = within_documents(self.model, loss, options.boundary, options.bos)

@@ -109,7 +109,7 @@ def train(config: TrainerConfig) -> None:
     from swarm.diloco.ranked_end import RankedEnd
     from swarm.node.training.messages import Busy, Warned
     from swarm.node.training.shared_vectors import SharedVectors
-    from swarm.storage.disk import told
+    from swarm.storage.disk import disk_errors
 
     torch.set_num_threads(config.threads)
     node, begun, ranks = _begin(config)
@@ -134,8 +134,8 @@ def train(config: TrainerConfig) -> None:
         has_bf16="bf16" in device.precisions,
         memory_bytes=config.memory_bytes or device.memory_bytes,
     )
-    is_cut = needs.is_cut(charter, choices)
-    if is_cut and config.inner_state == "8bit":
+    is_sharded = needs.is_sharded(charter, choices)
+    if is_sharded and config.inner_state == "8bit":
         raise DeviceError("--inner-state 8bit is for devices that have the whole model: leave it out, or --split whole")
     rungs = None if charter.model.is_adapter else Rungs(charter, choices, device, ranks)
     if rungs is None:
@@ -148,7 +148,7 @@ def train(config: TrainerConfig) -> None:
         )
     else:
         end.send(Busy("the trainer builds the model"))
-        model, weights = model_for(charter.model.config_json, is_cut=is_cut, rung=rungs.rung), None
+        model, weights = model_for(charter.model.config_json, is_sharded=is_sharded, rung=rungs.rung), None
     gc.freeze()
     gc.enable()
     packed = packed_among(given.trained)
@@ -160,7 +160,7 @@ def train(config: TrainerConfig) -> None:
         provided = text = Mixture(scratch, charter.training, config.seed)
 
         def await_first() -> Path:
-            assert node is not None, "it is the first rank's"
+            assert node is not None, "only rank 0 has a link to the node"
             return text.await_first(node)
 
         end.send(Busy("the trainer waits for the run's text: its first shard comes from other peers"))
@@ -199,7 +199,7 @@ def train(config: TrainerConfig) -> None:
         score=score if held_out or answers else None,
         scratch=scratch,
         ranks=ranks,
-        is_cut=is_cut,
+        is_sharded=is_sharded,
     )
     if config.dp is None:
         base_N = train_on_tokens(run, Path(config.packed), config.seed, config.inner_state)
@@ -211,7 +211,7 @@ def train(config: TrainerConfig) -> None:
         del model, weights, run  # the export needs their memory
         gc.unfreeze()
         gc.collect()
-        with told(Path(config.export)):
+        with disk_errors(Path(config.export)):
             save = save_adapter if charter.model.is_adapter else save_model
             save(charter.model, base_N, model_files, Path(config.export))
 
@@ -234,7 +234,7 @@ def _begin(config: TrainerConfig) -> "tuple[TrainerEnd | None, Begun, Ranks]":
         node.send(Imported(process_s() - process_began_s()))
 
     def hear() -> Begun:
-        assert node is not None, "it is the first rank's"
+        assert node is not None, "only rank 0 has a link to the node"
         return Begun(given=take_over(Path(config.data)), charter=node.await_charter())
 
     def batch_size(begun: Begun) -> int:

@@ -137,4 +137,4 @@ class Updater:
             state = self._inner.state.get(parameter, {})
             held = (parameter.detach(), correction_of(parameter), *state.values())
             self._ranks.copy([each for each in held if isinstance(each, Tensor)])
-            state.update({key: self._ranks.agree(each) for key, each in state.items() if isinstance(each, int)})
+            state.update({key: self._ranks.broadcast(each) for key, each in state.items() if isinstance(each, int)})

@@ -95,7 +95,7 @@ class Limits:
     def most_update_rms(self, seat: int) -> float:
         """The length above which no inner steps can have made a seat's update; infinite if the trainer is not known.
 
-        An owner's update also carries the loss from quantising a whole mean, times W / w (`swarm.vector.feedback`).
+        An owner's update also carries the loss from quantising a whole mean, times W / w (`swarm.reduce.delivery`).
         """
         usual, _ = self._effort(self._everybody)
         carried = usual * self._weight / max(1, self._roster.weights[seat])

@@ -17,8 +17,7 @@ from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Refused
 from swarm.charter.epochs import RulesId
 from swarm.errors import PassportError, ProtocolError, RulesApartError
-from swarm.identity.peer_id import PeerId
-from swarm.identity.remembered import Remembered
+from swarm.identity.peer_id import AuthorCache, PeerId
 from swarm.net import wire
 from swarm.net.transport import Buffer
 from swarm.sovereignty.privacy import fault_of
@@ -260,7 +259,7 @@ def is_still_admitted(sealed: wire.Sealed, run: Run) -> bool:
     return isinstance(run.rules.admit(signed, sealed.author, signed.payload.not_before), Admitted)
 
 
-_remembered_join = Remembered(_read_join, authors=wire.MAX_PEERS, each=_REMEMBERED_JOINS)
+_remembered_join = AuthorCache(_read_join, authors=wire.MAX_PEERS, each=_REMEMBERED_JOINS)
 
 
 def read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:

@@ -16,8 +16,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.gate import Border
 from swarm.vector.bounds import Buffer
 from swarm.vector.codec import Codec, make_codec
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid
+from swarm.vector.grid import Fragments, Grid
 from swarm.vector.outer import AdamWRule, NesterovRule, OuterRule
 from swarm.vector.secure_codes import WORD, SecureCodes
 from swarm.vector.weights import capped_members, capped_weights

@@ -25,7 +25,7 @@ from swarm.corpora.contents import (
     pieces_of,
 )
 from swarm.errors import DataError, StateError
-from swarm.storage.disk import read_file, replace_file, told, write_at
+from swarm.storage.disk import disk_errors, read_file, replace_file, write_at
 
 _PART = ".part"
 
@@ -63,7 +63,7 @@ class CorpusFolder:
     def begin(cls, path: Path, encoded: bytes) -> "CorpusFolder":
         """Makes a folder for a corpus with these contents. Raises DataError for bad ones, StateError from the disk."""
         made = cls(path, encoded, decode(encoded))
-        with told(path):
+        with disk_errors(path):
             for file in made.files:
                 (path / file.name).parent.mkdir(parents=True, exist_ok=True)
         replace_file(path / CONTENTS_NAME, [encoded])
@@ -132,7 +132,7 @@ class CorpusFolder:
     def put(self, number: int, index: int, data: bytes) -> None:
         """Writes a checked piece of an unfinished file. Raises StateError."""
         path = self._part(self.files[number])
-        with told(path):
+        with disk_errors(path):
             write_at(path, data, index * PIECE_BYTES)
 
     def finish(self, number: int) -> None:
@@ -148,7 +148,7 @@ class CorpusFolder:
         """The same for unchecked bytes: removes wrong ones, and returns False. Raises StateError from the disk."""
         file = self.files[number]
         part = self._part(file)
-        with told(part):
+        with disk_errors(part):
             descriptor = os.open(part, os.O_RDWR | os.O_CREAT, 0o644)  # an empty file has no pieces
             try:
                 os.ftruncate(descriptor, file.bytes)

@@ -23,7 +23,7 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.errors import DataError, ModelError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.calls import Caller
-from swarm.storage.disk import read_file, told
+from swarm.storage.disk import disk_errors, read_file
 
 FOLDER_NAME = "frozen"
 CONTENTS_NAME = "frozen.pieces"
@@ -93,7 +93,7 @@ def missing_bytes(folder: CorpusFolder) -> int:
 def require_room(folder: CorpusFolder) -> None:
     """Raises StateError unless the disk can take the rest of the weights."""
     needed_bytes = missing_bytes(folder)
-    with told(folder.path):
+    with disk_errors(folder.path):
         disk = shutil.disk_usage(folder.path)
     if disk.total and disk.free < needed_bytes:
         raise StateError(

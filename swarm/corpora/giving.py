@@ -13,8 +13,8 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from swarm.sovereignty.gate import Denied, Gate
-from swarm.sovereignty.permit import Permit
+from swarm.sovereignty.gate import Gate
+from swarm.sovereignty.permit import Denied, Permit
 from swarm.sync.upload import BUSY, IDLE_LIMIT_S, Guests, Upload, check_asked
 
 MAX_GUESTS = 8

@@ -20,7 +20,7 @@ import msgspec
 
 from swarm.charter.manifest import Corpus
 from swarm.errors import StateError
-from swarm.storage.disk import read_file, replace_file, told
+from swarm.storage.disk import disk_errors, read_file, replace_file
 
 _OFFERED, _TRAINED = "shards-offered.json", "shards-trained.json"
 _MIXTURE, _MODEL_FILES, _FROZEN = "mixture.json", "model-files.json", "frozen.json"
@@ -120,7 +120,7 @@ def trained(scratch: Path) -> Trained:
 
 
 def _write(path: Path, news: msgspec.Struct | bool) -> None:
-    with told(path.parent):
+    with disk_errors(path.parent):
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     replace_file(path, [msgspec.json.encode(news)], mode=_OWNER_ONLY)
 

@@ -22,7 +22,7 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.calls import Caller
-from swarm.storage.disk import replace_file, told
+from swarm.storage.disk import disk_errors, replace_file
 
 FOLDER_NAME = "model-files"
 MAX_BYTES = 512 * 10**6
@@ -102,7 +102,7 @@ async def fetch(
 
 def _is_intact(folder: CorpusFolder, number: int) -> bool:
     file = folder.files[number]
-    with told(folder.path):
+    with disk_errors(folder.path):
         return folder.has(number) and file_digest(piece_digests(pieces_of(folder.path / file.name))) == file.digest
 
 

@@ -27,7 +27,7 @@ from swarm.corpora.shares import ShardAssignment, owner
 from swarm.errors import DataError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.calls import Caller
-from swarm.storage.disk import told
+from swarm.storage.disk import disk_errors
 
 _AT_ONCE = 4
 """Shards that a trainer draws from at the same time, so that its batches mix several texts."""
@@ -209,7 +209,7 @@ class Supply:
     def _forget(self, named: Set[str]) -> None:
         """Deletes corpora that the charter does not name, since the members that withdrew them want all copies gone."""
         self._folders = {digest: folder for digest, folder in self._folders.items() if digest in named}
-        with told(self._folder):
+        with disk_errors(self._folder):
             self._folder.mkdir(parents=True, exist_ok=True)
             for path in self._folder.iterdir():
                 if path.is_dir() and path.name not in named:

@@ -24,9 +24,10 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
-from swarm.sovereignty.gate import Denied, Gate
+from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
-from swarm.storage.disk import told
+from swarm.sovereignty.permit import Denied
+from swarm.storage.disk import disk_errors
 
 HOSTED_NAME = "hosted"
 _STALL_S = 120.0
@@ -157,7 +158,7 @@ class Hosted:
         wanted = tuple(number for number in range(len(folder.files)) if not folder.has(number))
         needed_bytes = sum(folder.files[number].bytes for number in wanted)
         spare_bytes = _SPARE_STATES * 8 * self._rules().charter.model.parameters  # base and momentum in float32
-        with told(folder.path):
+        with disk_errors(folder.path):
             disk = shutil.disk_usage(folder.path)
         if wanted and disk.total and disk.free < needed_bytes + spare_bytes:
             raise StateError(

@@ -25,11 +25,11 @@ import torch
 from swarm.chain.run import Run
 from swarm.charter.manifest import Training
 from swarm.identity.peer_id import PeerId
+from swarm.reduce.delivery import share_in
 from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.judge import Judge
 from swarm.vector.bounds import Buffer
 from swarm.vector.codec import Codec
-from swarm.vector.feedback import share_in
 from swarm.vector.grid import Grid, Vector
 from swarm.vector.weights import effective_peers
 

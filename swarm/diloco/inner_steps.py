@@ -20,10 +20,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from swarm.diloco.ranks import Ranks
 from swarm.errors import ModelError
-from swarm.vector.flatten import Piece, Place, put, read_pieces, write_pieces
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid, Readable, Vector, Writable
+from swarm.vector.flatten import TensorPiece, TensorSpan, put, read_pieces, write_pieces
+from swarm.vector.grid import Fragments, Grid, Readable, Vector, Writable
 from swarm.vector.halved import Halves, halved, widened
 
 
@@ -41,7 +41,7 @@ _Begun = Vector | _Moved | None
 class InnerSteps:
     """The weights of one model, or of a part of it, between two updates."""
 
-    def __init__(self, weights: Sequence[Place], base_N: Readable, fragments: Fragments | None = None) -> None:
+    def __init__(self, weights: Sequence[TensorSpan], base_N: Readable, fragments: Fragments | None = None) -> None:
         """Each base stays as it is until the call that takes the next one has returned.
 
         Raises:
@@ -82,7 +82,9 @@ class InnerSteps:
                 self._spare = begun
         self._base_N, self._at_rest = base_N, None
 
-    def _on_top(self, base_N: Readable, fragment: int, y: _Begun, next_y: _Begun) -> Iterator[tuple[Piece, Vector]]:
+    def _on_top(
+        self, base_N: Readable, fragment: int, y: _Begun, next_y: _Begun
+    ) -> Iterator[tuple[TensorPiece, Vector]]:
         """The next z of each piece."""
         for piece, z_n in read_pieces(self._pieces(fragment)):
             made_n = self._y(y, piece) - z_n
@@ -123,7 +125,7 @@ class InnerSteps:
 
     # --- y ------------------------------------------------------------------------------------------------------------
 
-    def _y(self, y: _Begun, piece: Piece) -> Vector:
+    def _y(self, y: _Begun, piece: TensorPiece) -> Vector:
         """y of a piece. It may be a view."""
         if isinstance(y, np.ndarray):
             y_n = y[self._here(piece)]
@@ -132,7 +134,7 @@ class InnerSteps:
         base_n = piece.place.as_held(self._base_N[piece.there])
         return base_n if y is None else base_n - widened(y.by_F[self._here(piece)])
 
-    def _set_y(self, y: _Begun, piece: Piece, z_n: Vector) -> Vector:
+    def _set_y(self, y: _Begun, piece: TensorPiece, z_n: Vector) -> Vector:
         """Makes y of a piece z, as nearly as its form allows. Returns the new y."""
         if isinstance(y, _Moved):
             base_n = self._y(None, piece)
@@ -152,15 +154,25 @@ class InnerSteps:
 
     # --- places -------------------------------------------------------------------------------------------------------
 
-    def _pieces(self, fragment: int) -> Iterator[Piece]:
+    def _pieces(self, fragment: int) -> Iterator[TensorPiece]:
         """Cuts a fragment into pieces of one tensor and one chunk each."""
         length, count = self._fragments.whole.chunk_elements, self._fragments.count
         for place in self._weights:
             yield from (piece for piece in place.pieces(length) if piece.there.start // length % count == fragment)
 
-    def _here(self, piece: Piece) -> slice:
+    def _here(self, piece: TensorPiece) -> slice:
         """A piece's elements in its fragment's vector."""
         length, there = self._fragments.whole.chunk_elements, piece.there
         chunk, within = divmod(there.start, length)
         start = chunk // self._fragments.count * length + within
         return slice(start, start + there.stop - there.start)
+
+
+def copy_from_first(weights: Sequence[TensorSpan], ranks: Ranks) -> None:
+    """Every rank has these weights whole."""
+    if len(set(ranks.gather(bytes(place.is_corrected for place in weights)))) == 1:
+        ranks.copy(tensor for place in weights for tensor in place.tensors)
+        return
+    # A step down that waits for memory has converted more tensors on one rank than on another.
+    own = read_pieces(piece for place in weights for piece in place.pieces())
+    write_pieces((piece, np.frombuffer(ranks.broadcast_bytes(values_n.tobytes), np.float32)) for piece, values_n in own)

@@ -10,10 +10,8 @@ Both modes then wait for the new Shared Base and go on from it. Where the charte
 on at once, and takes the new base under its steps later. Only floating-point parameters are shared; buffers are not.
 """
 
-import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from statistics import mean
 from typing import Any, SupportsFloat, TypeVar
 
 import numpy as np
@@ -21,13 +19,11 @@ import torch
 from torch import nn
 
 from swarm.charter.manifest import RateDecay, Reduce, Training
-from swarm.clock import process_s
-from swarm.diloco.inner_steps import InnerSteps
-from swarm.diloco.looking import holding
-from swarm.diloco.parameters import forget_gathered, shared_parameters
+from swarm.diloco.inner_steps import InnerSteps, copy_from_first
+from swarm.diloco.pace import StepPace, TokenCount
+from swarm.diloco.parameters import add_gradients, forget_gathered, shared_parameters
 from swarm.diloco.ranks import ALONE, Ranks
-from swarm.diloco.replicas import copy_from_first
-from swarm.diloco.token_count import TokenCount
+from swarm.diloco.scoring import holding, scored
 from swarm.errors import ModelError, NetworkError
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.messages import (
@@ -35,27 +31,19 @@ from swarm.node.training.messages import (
     Finish,
     FromNode,
     GoOn,
-    Progress,
     Release,
     Released,
     Score,
-    Scored,
     Stop,
     TrainerHello,
-    UpdateMade,
 )
-from swarm.node.training.round_length import another_fits
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.sovereignty.privacy import Receipt
-from swarm.vector.flatten import check_length, gather, places, put, schema, schema_digest
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid, Readable, Vector
+from swarm.vector.flatten import check_length, places, put, schema, schema_digest
+from swarm.vector.grid import Fragments, Grid, Readable, Vector
 from swarm.vector.stored import StoredVector
 
-_REPORT_EVERY_S = 0.5
 T = TypeVar("T")
-_LATEST = 0.3
-"""Weight of the latest step in the average pace."""
 
 
 class SwarmOptimizer(torch.optim.Optimizer):
@@ -108,16 +96,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         """Whether the node waits for this round's update."""
         self._is_called = False
         """Whether the node wants the update after the current step."""
-        self._steps = 0
-        self._tokens = 0
-        self._loss: SupportsFloat | None = None
-        self._began_s = self._based_s = self._reported_s = self._stepped_s = process_s()
-        self._seconds: float | None = None
-        """Seconds from the base until this round's update is due; None if the round is counted in steps."""
-        self._counted = 0
-        self._full_step_tokens = 0
-        self._token_s: float | None = None
-        """Seconds per token, lately."""
+        self._pace = StepPace(training, ranks)
         self.least_tokens: int | None = None
         """Tokens of the smallest step the loop can make, if it fits its last one into `tokens_left`."""
         self.receipt: Callable[[int], Receipt] | None = None
@@ -165,7 +144,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
     @property
     def steps(self) -> int:
         """Inner steps since the last update."""
-        return self._steps
+        return self._pace.steps
 
     @property
     def tokens_on_record(self) -> int:
@@ -175,14 +154,12 @@ class SwarmOptimizer(torch.optim.Optimizer):
     @property
     def tokens_of_run(self) -> int:
         """The tokens on record, and an estimate of those that all peers have trained on since."""
-        return self._count.estimate(self._counted)
+        return self._count.estimate(self._pace.counted)
 
     @property
     def tokens_left(self) -> int | None:
         """Tokens that fit into the rest of this round at the latest pace; None if nothing limits the next step."""
-        if self._seconds is None or not self._token_s or not self._is_awaited or self._training.round_seconds:
-            return None
-        return self._ranks.agree(max(0, int((self._seconds - (process_s() - self._based_s)) / self._token_s)))
+        return self._pace.tokens_left() if self._is_awaited else None
 
     @property
     def sums_gradients(self) -> bool:
@@ -195,14 +172,15 @@ class SwarmOptimizer(torch.optim.Optimizer):
         Returns None once the base's update is handed over. In a run with fragments, it also does so until all of them
         have changed.
         """
-        if self._steps == 0 and self._fragments.count == 1:
+        if self.steps == 0 and self._fragments.count == 1:
             try:
                 return look(self._model)
             finally:
                 forget_gathered(self._model)
         if not self._is_awaited or self._fragments.of_round(self._round):
             return None  # a newer base is on its way, or this one has changed in part
-        return self._with_base(self._base_N, look)
+        with holding(self._model, self._weights, self._base_N):
+            return look(self._model)
 
     def report(self, *, tokens: int, loss: float | SupportsFloat) -> None:
         """Counts the tokens of the coming step and shows its loss; without this call a step counts as one token.
@@ -212,8 +190,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         Args:
             loss: a number, or a tensor with one: a device is waited for only when the loss is shown.
         """
-        self._tokens += tokens
-        self._loss = loss
+        self._pace.report(tokens, loss)
 
     def step(self, closure: Callable[[], float] | None = None) -> Any:
         """Makes one inner step, and takes part in a round if one is due; once `is_finished`, makes inner steps only.
@@ -244,10 +221,11 @@ class SwarmOptimizer(torch.optim.Optimizer):
         """
         self._is_unstepped = False
         if self._gradient_N is not None:
-            self._accumulate(self._gradient_N)
-        self._count_tokens()
+            add_gradients(self._weights, self._gradient_N)
+        self._pace.count_step()
         with suppress(NetworkError):  # a node may have said `Stop` and ended during a long step; else `poll` raises
-            self._show_progress()
+            if (progress := self._pace.progress(self._round)) is not None:
+                self._end.send(progress)
         while not self.is_finished and (message := self._end.poll()) is not None:
             self._hear(message)
         self._hand_over_if_due()
@@ -262,13 +240,13 @@ class SwarmOptimizer(torch.optim.Optimizer):
         """
         if (message := self._end.wait(seconds)) is not None:
             self._hear(message)
-        if self._steps:
+        if self.steps:
             self._hand_over_if_due()
-        self._stepped_s = process_s()  # or the pace would count the wait as a step
+        self._pace.skip_wait()
         return not self.is_finished
 
     def _hand_over_if_due(self) -> None:
-        if not self.is_finished and self._is_awaited and (self._is_called or self._is_due()):
+        if not self.is_finished and self._is_awaited and (self._is_called or self._pace.is_due(self.least_tokens)):
             self._hand_over()
 
     def sit_out(self) -> None:
@@ -279,10 +257,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             NetworkError: the node process has ended.
         """
         self._require_the_base()
-        usual_s = self._training.round_steps * self._full_step_tokens * (self._token_s or 0.0)
-        planned_s = usual_s if self._seconds is None else self._seconds
-        left_s = max(0.0, planned_s - (process_s() - self._based_s)) if self._is_awaited else None
-        message = self._end.wait(left_s)
+        message = self._end.wait(self._pace.left_s() if self._is_awaited else None)
         if message is not None:
             self._hear(message)
         if not self.is_finished and self._is_awaited and (message is None or self._is_called):
@@ -317,60 +292,17 @@ class SwarmOptimizer(torch.optim.Optimizer):
             )
         self._is_unstepped = False
 
-    def _count_tokens(self) -> None:
-        """Counts a step and updates the pace; a step without `report` counts as one token."""
-        self._steps += 1
-        if self._tokens == self._counted:
-            self._tokens += 1
-        self._tokens = self._counted + self._ranks.total(self._tokens - self._counted)
-        tokens, self._counted = self._tokens - self._counted, self._tokens
-        self._full_step_tokens = max(self._full_step_tokens, tokens)
-        now_s = process_s()
-        token_s, self._stepped_s = (now_s - self._stepped_s) / tokens, now_s
-        before_s = token_s if self._token_s is None else self._token_s
-        self._token_s = (1 - _LATEST) * before_s + _LATEST * token_s
-
-    def _is_due(self) -> bool:
-        if self._seconds is None:
-            return self._steps >= self._training.round_steps
-        elapsed_s = process_s() - self._based_s
-        fits = another_fits(elapsed_s=elapsed_s, step_s=self._shortest_step_s, planned_s=self._seconds)
-        return not self._ranks.agree(fits)
-
-    @property
-    def _shortest_step_s(self) -> float:
-        # By the clock no batch is cut: a step that does not fit counts in the next round.
-        least = None if self._training.round_seconds else self.least_tokens
-        return (least or self._full_step_tokens) * (self._token_s or 0.0)
-
-    def _accumulate(self, gradient_N: np.ndarray) -> None:
-        gradients = {
-            place.name: torch.zeros(place.whole.shape) if place.whole.grad is None else place.whole.grad
-            for place in self._weights
-        }
-        now_N = np.empty_like(gradient_N)
-        gather(gradients, now_N)
-        gradient_N += now_N
-
     def _hand_over(self) -> None:
         """Hands the update over; then waits for the next base, if the charter says so."""
         update_F, goes_on = self._shared.update_F, not self._training.waits
         if self._gradient_N is None:
             self._inner_steps.take_update(self._fragments.of_round(self._round), update_F, goes_on=goes_on)
         else:
-            self._gradient_N /= np.float32(max(1, self._steps))
+            self._gradient_N /= np.float32(max(1, self.steps))
             update_F[:] = self._gradient_N
-        per_s = self._tokens / max(process_s() - self._began_s, 1e-6)
-        made = UpdateMade(
-            self._round,
-            self._tokens,
-            self._shown_loss(),
-            self._steps,
-            per_s,
-            step_s=self._shortest_step_s,
-            receipt=None if self.receipt is None else self.receipt(self._steps),
-        )
-        self._is_awaited, self._count.handed_over = False, self._counted
+        receipt = None if self.receipt is None else self.receipt(self.steps)
+        made = self._pace.update_made(self._round, self.least_tokens, receipt)
+        self._is_awaited, self._count.handed_over = False, self._pace.counted
         self._ranks.wait()  # until every rank has written its part
         self._end.send(made)
         if self.handed_over is not None:
@@ -407,7 +339,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
             case Finish(round_number):
                 self._is_called = round_number == self._round
             case Score(number, table):
-                self._end.send(self._scored(number, self._shared.base(table)))
+                candidate = holding(self._model, self._weights, self._shared.base(table))
+                self._end.send(scored(number, candidate, self.score_pieces_with, self.score_with))
             case Stop():
                 self._base_N = self._shared.base(message.table)
                 forget_gathered(self._model)
@@ -417,25 +350,6 @@ class SwarmOptimizer(torch.optim.Optimizer):
             case _:
                 pass  # the message crossed one of ours on its way
 
-    def _scored(self, number: int, base_N: Readable) -> Scored:
-        """The loss of a base."""
-        pieces: tuple[float, ...] = ()
-        if self.score_pieces_with is not None:
-            if not (pieces := tuple(self._with_base(base_N, self.score_pieces_with))):
-                return Scored(number, None)
-            loss = mean(pieces)
-        elif self.score_with is not None:
-            loss = float(self._with_base(base_N, self.score_with))
-        else:
-            return Scored(number, None)
-        if not math.isfinite(loss):
-            return Scored(number, None, has_diverged=True)
-        return Scored(number, loss, pieces=pieces)
-
-    def _with_base(self, base_N: Readable, look: Callable[[nn.Module], T]) -> T:
-        with holding(self._model, self._weights, base_N):
-            return look(self._model)
-
     def _follow(self, base: Base) -> None:
         """Takes a new base. Hands the update over at once if the steps that stay on top of it are enough."""
         if base.is_fresh:
@@ -443,7 +357,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._base_N = self._shared.base(base.table)
         check_length(self._named, self._base_N)
         forget_gathered(self._model)
-        has_begun = self._steps > 0 or (self._round > 0 and self._fragments.count > 1)
+        has_begun = self.steps > 0 or (self._round > 0 and self._fragments.count > 1)
         if base.keeps and has_begun and self._gradient_N is None:
             changed = self._fragments.changed(self._round, base.round - 1)
             self._inner_steps.follow(self._base_N, changed)
@@ -452,30 +366,17 @@ class SwarmOptimizer(torch.optim.Optimizer):
             self._inner_steps.begin(self._base_N)
             put(self._base_N, () if self._ranks.is_first else self._copied)
         self._ranks.wait()  # the first rank's next message lets the node drop the older base
-        if not (base.keeps and self._steps):
+        if not (base.keeps and self.steps):
             self._start_counting()
-        self._round, self._seconds, self.lr_decay = base.round, base.seconds, base.lr_decay
+        self._round, self.lr_decay = base.round, base.lr_decay
         self.inner_lr = base.inner_lr or self._training.inner_lr
         self._count.follow(base.round, base.tokens)
-        self._based_s = process_s() if base.since_s is None else min(base.since_s, process_s())
+        self._pace.begin_round(base.seconds, base.since_s)
         self._is_awaited, self._is_called = True, False
-        if base.seconds == 0.0 or (self._steps and self._is_due()):
+        if base.seconds == 0.0 or (self.steps and self._pace.is_due(self.least_tokens)):
             self._hand_over()
 
     def _start_counting(self) -> None:
-        self._began_s = self._stepped_s = process_s()
-        self._steps = self._tokens = self._counted = 0
+        self._pace.restart()
         if self._gradient_N is not None:
             self._gradient_N[:] = 0
-
-    def _show_progress(self) -> None:
-        now_s = process_s()
-        if self._ranks.is_first and now_s - self._reported_s >= _REPORT_EVERY_S:
-            self._reported_s = now_s
-            per_s = self._tokens / max(now_s - self._began_s, 1e-6)
-            self._end.send(Progress(self._round, self._steps, self._shown_loss(), self._tokens, per_s))
-
-    def _shown_loss(self) -> float | None:
-        """The last loss that was reported; None if there is none, or it is no finite number."""
-        loss = None if self._loss is None else float(self._loss)
-        return None if loss is None or not math.isfinite(loss) else loss

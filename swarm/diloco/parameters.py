@@ -4,16 +4,19 @@ Wrappers change names: DistributedDataParallel, `torch.compile`, peft. None of t
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from types import MethodType
 from typing import cast
 
+import numpy as np
+import torch
 from torch import Tensor, nn
 
 from swarm.charter.manifest import Model
 from swarm.diloco.lora_layers import adapter_parameters
 from swarm.errors import ModelError
-from swarm.vector.flatten import named_parameters, schema, schema_digest
+from swarm.vector.flatten import TensorSpan, gather, named_parameters, schema, schema_digest
+from swarm.vector.grid import Vector
 
 _COMPILED = "_orig_mod"
 """Where `torch.compile` keeps the module that it was given."""
@@ -24,8 +27,8 @@ def is_kept_together(model: nn.Module) -> bool:
     """Whether several ranks that step this model keep the same weights, or each a part of them."""
     while isinstance(compiled := getattr(model, _COMPILED, None), nn.Module):
         model = compiled
-    is_cut = any(hasattr(parameter, "to_local") for parameter in model.parameters())
-    return is_cut or isinstance(model, nn.parallel.DistributedDataParallel)
+    is_sharded = any(hasattr(parameter, "to_local") for parameter in model.parameters())
+    return is_sharded or isinstance(model, nn.parallel.DistributedDataParallel)
 
 
 def forget_gathered(model: nn.Module) -> None:
@@ -33,6 +36,16 @@ def forget_gathered(model: nn.Module) -> None:
     for module in model.modules():
         if isinstance(reshard := getattr(module, "reshard", None), MethodType):
             reshard()
+
+
+def add_gradients(weights: Sequence[TensorSpan], sum_N: Vector) -> None:
+    """Adds the parameters' gradients to a flat vector. A parameter without one adds zeros."""
+    gradients = {
+        span.name: torch.zeros(span.whole.shape) if span.whole.grad is None else span.whole.grad for span in weights
+    }
+    gradient_N = np.empty_like(sum_N)
+    gather(gradients, gradient_N)
+    sum_N += gradient_N
 
 
 def unwrapped(model: nn.Module) -> nn.Module:

@@ -33,14 +33,14 @@ class RankedEnd(TrainerEnd):
         return self._heard(lambda end: end.wait(limit_s))
 
     def has_word(self, limit_s: float) -> bool:
-        return self._ranks.agree(self._end is not None and self._end.has_word(limit_s))
+        return self._ranks.broadcast(self._end is not None and self._end.has_word(limit_s))
 
     def _heard(self, hear: Callable[[TrainerEnd], FromNode | None]) -> FromNode | None:
         gone: NetworkError | None = None
 
         def look() -> bytes:
             nonlocal gone
-            assert self._end is not None, "it is the first rank's"
+            assert self._end is not None, "only rank 0 has a link to the node"
             try:
                 message = hear(self._end)
             except NetworkError as error:
@@ -48,7 +48,7 @@ class RankedEnd(TrainerEnd):
                 return _GONE
             return b"" if message is None else msgspec.json.encode(message)
 
-        word = self._ranks.tell(look)
+        word = self._ranks.broadcast_bytes(look)
         if word == _GONE:
             raise gone or NetworkError("the node process has ended; the first rank says why")
         return read_order(word) if word else None

@@ -57,7 +57,7 @@ class Ranks:
     def is_first(self) -> bool:
         return self.number == 0
 
-    def agree(self, value: Number) -> Number:
+    def broadcast(self, value: Number) -> Number:
         """Returns the first rank's value on all ranks."""
         if self._control is None:
             return value
@@ -82,14 +82,14 @@ class Ranks:
         return int(word.item())
 
     def any(self, *, is_so: bool) -> bool:
-        """Whether it is so on at least one rank."""
+        """Whether `is_so` holds on at least one rank."""
         return self.total(int(is_so)) > 0
 
     def wait(self) -> None:
         """Waits until all ranks have come here."""
         self.total(0)
 
-    def tell(self, make: Callable[[], bytes]) -> bytes:
+    def broadcast_bytes(self, make: Callable[[], bytes]) -> bytes:
         """Returns on all ranks what `make` returns on the first one; the others do not call it."""
         if self._control is None:
             return make()
@@ -98,7 +98,7 @@ class Ranks:
 
         with shown_waiting(self.number):  # `make` may wait for the node
             data = make() if self.is_first else b""
-        size = self.agree(len(data))
+        size = self.broadcast(len(data))
         word = torch.frombuffer(bytearray(data), dtype=torch.uint8) if data else torch.empty(size, dtype=torch.uint8)
         if size:
             dist.broadcast(word, 0, group=self._control)

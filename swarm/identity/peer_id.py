@@ -1,7 +1,10 @@
 """Makes and reads peer ids, and verifies signatures from an id alone: it is libp2p's identity multihash of the key."""
 
+from collections import OrderedDict
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import NewType
+from typing import Generic, NewType, TypeVar
 
 import base58
 from cryptography.exceptions import InvalidSignature
@@ -16,6 +19,12 @@ _PUBLIC_KEY_BYTES = 32
 _MAX_TEXT = 64
 _REMEMBERED = 8192
 """Peer ids whose public key is cached. Every signature needs its author's key, and base58 is a quarter of its cost."""
+R = TypeVar("R")
+
+_PATIENCE = 8
+"""An author is forgotten after so many calls for each remembered author, none of them about it."""
+_LEAST_PATIENCE = 1024
+"""The least number of such calls, however few the authors."""
 
 
 def peer_id_of(public_key: bytes) -> PeerId:
@@ -85,3 +94,61 @@ def _holds(author: PeerId, signature: bytes, message: bytes) -> bool:
 def signed_bytes(domain: str, message: bytes) -> bytes:
     """The bytes that are signed. The domain keeps a signature for one kind of document from passing as another."""
     return b"tapestry/" + domain.encode() + b"\x00" + message
+
+
+@dataclass
+class _Author(Generic[R]):
+    found: OrderedDict[Hashable, R] = field(default_factory=OrderedDict[Hashable, R])
+    asked_at: int = 0
+    """The number of the last call about this author."""
+
+
+class AuthorCache(Generic[R]):
+    """Caches a pure function of hashable arguments. Call it with the author first: `remembered(author, *arguments)`.
+
+    A cache that counted documents alone would keep thousands that no peer shows again. Here an author's new document
+    replaces its old one, and an author is forgotten if calls are about others only. So memory grows with the present
+    peers, not with rounds or with all peers that ever came.
+    """
+
+    def __init__(self, judge: Callable[..., R], *, authors: int, each: int) -> None:
+        """
+        Args:
+            judge: the function; its errors are not cached.
+            authors: the most authors; the one with the oldest call is forgotten first.
+            each: results kept for one author, the latest ones.
+        """
+        self._judge = judge
+        self._most = authors
+        self._each = each
+        self._authors: OrderedDict[str, _Author[R]] = OrderedDict()
+        """In the order of their last calls, the newest last."""
+        self._asked = 0
+
+    def __call__(self, author: str, *args: Hashable) -> R:
+        self._asked += 1
+        mine = self._authors.get(author)
+        if mine is None:
+            mine = self._authors[author] = _Author[R]()
+        mine.asked_at = self._asked
+        self._authors.move_to_end(author)
+        self._forget()
+        if args in mine.found:
+            mine.found.move_to_end(args)
+            return mine.found[args]
+        found = mine.found[args] = self._judge(*args)
+        if len(mine.found) > self._each:
+            mine.found.popitem(last=False)
+        return found
+
+    def __len__(self) -> int:
+        return len(self._authors)
+
+    def _forget(self) -> None:
+        patience = max(_LEAST_PATIENCE, _PATIENCE * len(self._authors))
+        while True:
+            oldest = next(iter(self._authors))
+            is_gone = self._asked - self._authors[oldest].asked_at > patience
+            if not is_gone and len(self._authors) <= self._most:
+                return
+            del self._authors[oldest]

@@ -256,3 +256,8 @@ class AuditedDHT:
 
     async def some(self, named: Collection[PeerId] = ()) -> Some:
         return await self._dht.some(named)
+
+
+def is_service(recipient: str) -> bool:
+    """Whether a recipient in the ledger is a service outside the run, and no peer."""
+    return "://" in recipient

@@ -100,11 +100,6 @@ def _is_loopback(host: str) -> bool:
         return False
 
 
-def is_service(recipient: str) -> bool:
-    """Whether a recipient in the ledger is a service outside the run, and no peer."""
-    return "://" in recipient
-
-
 class AuditedWeb:
     """The only way to post: each request is on record before it goes."""
 

@@ -32,14 +32,12 @@ from swarm.node import lost_votes
 from swarm.node.chain_switch import ChainSwitch
 from swarm.node.chain_sync import ChainSync, EnterAnew, let_others_follow
 from swarm.node.discovery.naming import Naming
-from swarm.node.discovery.peer_lookup import LookupTransport
-from swarm.node.discovery.presence import Presence
+from swarm.node.discovery.presence import LookupTransport, Presence
 from swarm.node.discovery.reachability import Reach
 from swarm.node.membership import Membership
-from swarm.node.reporting.bytes_out import BytesOut
 from swarm.node.reporting.evidence import Evidence
-from swarm.node.reporting.loss_alarm import LossAlarm
 from swarm.node.reporting.observatory import Observatory
+from swarm.node.reporting.round_reports import BytesOut, LossAlarm
 from swarm.node.rollbacks import say_rollback, serve_rollback
 from swarm.node.training.interface import Trainer
 from swarm.node.training.round_length import is_round_over
@@ -56,12 +54,11 @@ from swarm.round.service import serve_round
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.checkpoints import Checkpoints
-from swarm.storage.documents import DocumentStore
+from swarm.storage.documents import DocumentStore, Rulebook
 from swarm.storage.head import Head
 from swarm.storage.history import History
 from swarm.storage.residual import LeftOver, Residual
 from swarm.storage.restorer import Restorer
-from swarm.storage.rulebook import Rulebook
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import load_restarts
 from swarm.sync.donor import Donor

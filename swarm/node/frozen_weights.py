@@ -15,7 +15,7 @@ from swarm.net.calls import Caller
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.sandbox.start import SCRATCH_NAME
-from swarm.storage.disk import told
+from swarm.storage.disk import disk_errors
 
 _LOOK_EVERY_S = 0.2
 _ASK_AGAIN_S = 5.0
@@ -65,7 +65,7 @@ async def _own_turn(state: Path) -> None:
 
 
 def _end_turn(state: Path) -> None:
-    with told(state):
+    with disk_errors(state):
         (state / frozen.SEARCHED_NAME).unlink(missing_ok=True)
 
 

@@ -16,7 +16,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.node.discovery.announcements import rest_s
 from swarm.round.context import Context
 from swarm.round.ruling import ask_documents
-from swarm.storage.rulebook import Rulebook
+from swarm.storage.documents import Rulebook
 
 _LOOK_EVERY_S = 1.0
 OVERTIME_S = 600.0

@@ -31,7 +31,7 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import join_all, restrictions_of
 from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, read_policy
 from swarm.sovereignty.uses import Use
-from swarm.storage.disk import replace_file, told
+from swarm.storage.disk import disk_errors, replace_file
 from swarm.storage.policies import keep_policy
 
 _ASK_AGAIN_S = 5.0
@@ -54,7 +54,7 @@ def labelled(config: NodeConfig, charter: Charter) -> NodeConfig:
             f"{charter.run.name} provides no text of its own: give --data, a folder of text with a {POLICY_NAME}"
         )
     path = Path(config.state) / CORPORA_NAME / POLICY_NAME
-    with told(path.parent):
+    with disk_errors(path.parent):
         path.parent.mkdir(parents=True, exist_ok=True)
     replace_file(path, [_policy(corpora, charter).encode()])
     rules = read_policy(path)

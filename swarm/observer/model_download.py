@@ -17,10 +17,10 @@ from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.node.reporting.observatory import MAX_SUMMARY_BYTES
 from swarm.observer.visitor_chain import ASK_LIMIT_S, BOOTSTRAP, VisitorChain
-from swarm.storage.archive import Archive
 from swarm.storage.head import Head, replay_round
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.store import Store
+from swarm.storage.stored_chain import Archive
 from swarm.sync.download import Download
 from swarm.sync.partial import Partials, Target
 from swarm.sync.results import fetch_results

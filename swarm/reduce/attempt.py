@@ -1,22 +1,28 @@
-"""The shared state of one attempt's all-reduce: roster, plan, results so far, and failed owners."""
+"""The state of one attempt's all-reduce at one peer: its plan, its results so far, and how long they took to arrive."""
 
-from collections.abc import Callable
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from swarm import events
-from swarm.chain.roster import Roster
+from swarm.chain.roster import Roster, result_digest
 from swarm.chain.run import Run
-from swarm.errors import ProtocolError
+from swarm.clock import monotonic_s
+from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.tasks import Signal
+from swarm.net.wire import ChunkResult
 from swarm.reduce.delivery import Delivery
-from swarm.reduce.gathered import Gathered
+from swarm.reduce.flow import Pace
 from swarm.reduce.inspector import Inspector, WrongMeanError
-from swarm.reduce.pace import Pace
-from swarm.reduce.plan import Plan
-from swarm.sovereignty.gate import Denied, Gate
-from swarm.sovereignty.permit import Permit
+from swarm.reduce.plan import ReducePlan
+from swarm.sovereignty.gate import Gate
+from swarm.sovereignty.permit import Denied, Permit
+from swarm.vector.bounds import Buffer
+from swarm.vector.chunk_store import ChunkStore
 
 WINDOW_CHUNKS = 24
 """How many chunks senders may be ahead of an owner's first unfinished chunk. This bounds the memory of open sums."""
@@ -28,18 +34,92 @@ _RESPITE = 0.5
 """Part of the deadline that owners wait longer for parts that their windows held back."""
 
 
+class ChunkResults:
+    """At most one result per chunk; the first one stays.
+
+    A transport or a thread may read a result's bytes after the attempt has ended. They keep their slot until then.
+    """
+
+    def __init__(self, run: Run, roster: Roster, store: ChunkStore, on_result: Callable[[int], None]) -> None:
+        """`on_result` is called with each chunk that gets its result."""
+        self._run = run
+        self._roster = roster
+        self._store = store
+        self._on_result = on_result
+        self._results: dict[int, ChunkResult] = {}
+        self._digests: dict[int, bytes] = {}
+        self._askers: dict[int, list[asyncio.Queue[int]]] = {}
+
+    def __contains__(self, chunk: int) -> bool:
+        return chunk in self._results
+
+    def __getitem__(self, chunk: int) -> ChunkResult:
+        return self._results[chunk]
+
+    @property
+    def are_complete(self) -> bool:
+        return len(self._results) == self._run.grid.chunks
+
+    def digest(self, chunk: int) -> bytes | None:
+        """The digest of a chunk's result; None if there is no result yet."""
+        return self._digests.get(chunk)
+
+    def adopt(self, result: ChunkResult) -> None:
+        """Takes a result from another peer. Raises ProtocolError if it is not well-formed for this roster."""
+        length = self._run.grid.length(result.chunk)
+        self._run.check_result(result.data, length)
+        self._roster.contributors(result.contributors)
+        if result.chunk not in self._results:
+            self.put(result)
+
+    def put(self, result: ChunkResult) -> bytes:
+        """Takes a checked result and returns its digest."""
+        chunk = result.chunk
+        assert chunk not in self._results, chunk
+        digest = result_digest(result.contributors, result.data)
+        data = self._copy(chunk, result.data)
+        self._results[chunk], self._digests[chunk] = ChunkResult(chunk, result.contributors, data, result.made), digest
+        for asker in self._askers.pop(chunk, ()):
+            asker.put_nowait(chunk)
+        self._on_result(chunk)
+        return digest
+
+    def tell(self, chunk: int, asker: "asyncio.Queue[int]") -> None:
+        """Puts the chunk into the queue once its result is there."""
+        if chunk in self._results:
+            asker.put_nowait(chunk)
+        else:
+            self._askers.setdefault(chunk, []).append(asker)
+
+    def release(self) -> None:
+        """Forgets all results, so that the next attempt can use their slots."""
+        self._results.clear()
+
+    def _copy(self, chunk: int, data: Buffer) -> memoryview:
+        try:
+            return self._store.copy(data)
+        except StateError:  # other peers need the result. This one learns of its full disk when it saves them
+            return memoryview(bytes(data))
+
+
+def check_asked(result: ChunkResult, allowed: set[int]) -> None:
+    """Raises ProtocolError for a result that this peer did not ask for."""
+    if result.chunk not in allowed:
+        raise ProtocolError(f"a result for chunk {result.chunk} that was not asked for")
+
+
 @dataclass(eq=False)
 class Attempt:
     """One peer's view of an attempt. `changed` fires whenever a waiting task may be able to go on."""
 
     run: Run
     roster: Roster
-    plan: Plan
+    plan: ReducePlan
     seat: int
     """This peer's place in the roster."""
     gate: Gate
     delivery: Delivery
-    results: Gathered
+    results: ChunkResults
     limit_s: float
     """Deadline of the lowest owners."""
     sink: Callable[[events.AnyEvent], None]
@@ -116,3 +196,60 @@ class Attempt:
     def part_limit_bytes(self) -> int:
         """Size of the longest frame that carries a chunk."""
         return self.run.most_bytes + wire.MAX_CHUNK_OVERHEAD_BYTES
+
+
+class Arrivals:
+    """Arrival times of parts and sums at one peer in one attempt.
+
+    If every result has the updates of all givers, the measure is the time until the last result. Otherwise this peer
+    waited for a missing peer, perhaps in vain. Learning from that wait would make the deadline longer round after
+    round. So then only the parts and sums that arrived count, until the next attempt begins. A silent peer changes
+    nothing. The late parts of a peer whose link became slower move the deadline.
+    """
+
+    def __init__(self, attempt: Attempt) -> None:
+        self._attempt = attempt
+        self._began_s = monotonic_s()
+        self._held_s: defaultdict[int, float] = defaultdict(float)
+        """Seconds for which this peer stopped reading from a seat, because other chunks had to be closed first."""
+        self._slowest_s: float | None = None
+        self.took_s: float | None = None
+        """Seconds until the last result; None while a result is missing."""
+
+    @contextmanager
+    def taking(self, seat: int, chunk: int, given: wire.Part | wire.Sum | wire.GetReduced) -> Generator[None]:
+        """Wraps the time for which a frame that has arrived waits for its turn."""
+        came_s = monotonic_s()
+        # A frame for an heir first went to an owner that failed, so its time says nothing.
+        if not isinstance(given, wire.GetReduced) and self._is_first_owner(seat, chunk):
+            lasted_s = came_s - self._began_s - self._held_s[seat]
+            if isinstance(given, wire.Sum) and not self._is_whole(given.contributors, self._below(seat)):
+                lasted_s -= self._attempt.closes_after_s(self._attempt.plan.depth - 2)
+            self._slowest_s = max(self._slowest_s or 0.0, lasted_s)
+        try:
+            yield
+        finally:
+            self._held_s[seat] += monotonic_s() - came_s
+
+    @property
+    def lesson_s(self) -> float | None:
+        """Time for the next deadline to learn from, if any."""
+        attempt = self._attempt
+        if self.took_s is None:
+            return None
+        everybody = frozenset(range(len(attempt.roster.seats)))
+        bitmaps = {attempt.results[chunk].contributors for chunk in range(attempt.run.grid.chunks)}
+        if not attempt.failed and all(self._is_whole(bitmap, everybody) for bitmap in bitmaps):
+            return self.took_s
+        return self._slowest_s
+
+    def _is_first_owner(self, seat: int, chunk: int) -> bool:
+        return self._attempt.plan.upstream(seat, chunk, frozenset()) == self._attempt.seat
+
+    def _below(self, seat: int) -> frozenset[int]:
+        return self._attempt.plan.branch(self._attempt.seat, seat)
+
+    def _is_whole(self, bitmap: bytes, seats: frozenset[int]) -> bool:
+        """Whether a bitmap has all of these seats that contribute."""
+        roster = self._attempt.roster
+        return {seat for seat in seats if roster.seats[seat].contributes} <= set(roster.contributors(bitmap))

@@ -3,6 +3,24 @@
 `x_N` stays unchanged during a round, so every attempt encodes the same values. After the commit, `settle_chunk`
 puts each counted chunk's loss into the next residual. From then on `x_N` belongs to the next round, even if late
 parts of this round are still being sent.
+
+A peer adds what quantisation or a missed round has lost, its *residual*, to its next update. Residuals change only on
+commit, and `swarm.storage.residual` keeps them.
+
+Sign convention: the outer step subtracts an update from the Shared Base, so an update is base minus local weights. A
+residual is "meant minus applied" in the same direction, so it is always *added*:
+
+    x        = update + residual          frozen at the first attempt of a round, encoded alike in retries
+    residual = x - decode(encode(x))      if the chunk was counted (`Codec.encode` gives it in the same pass)
+    residual = x                          if the chunk was not counted: nothing is lost, only late
+
+The owner of a chunk adds its own part unquantised, and quantises the mean once. This takes `mean - decoded` from every
+peer in the mean. The owner alone carries that loss in its residual, multiplied by W/w, because its own contribution
+will be scaled by w/W. So over many rounds the sum of all applied means differs from the sum of the true means only by
+the present residuals. (arXiv 1901.09847)
+
+If guards made the owner's part count for less than its weight (`swarm.reduce.guarded_sum`), the factor grows
+accordingly. If they left it out, nobody carries the loss from quantising the mean.
 """
 
 from contextlib import suppress
@@ -16,9 +34,8 @@ from swarm.reduce.rounding import Rounding
 from swarm.sovereignty.permit import Permit
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.codec import Codec, Encoded
-from swarm.vector.feedback import share_in
 from swarm.vector.grid import Readable, Vector
-from swarm.vector.kept import Kept
+from swarm.vector.stored import Int8Chunks
 
 
 @dataclass(frozen=True)
@@ -36,7 +53,7 @@ class Delivery:
         """`store` is that of the residual; by default the losses get one of their own, in memory."""
         self._run = run
         self.contribution = contribution
-        self._taken = Kept.zeros(run.grid, store)
+        self._taken = Int8Chunks.zeros(run.grid, store)
         """Losses from quantising the means that this peer made with its own part in them, by chunk."""
         self._means: dict[int, bytes] = {}
         """For the same chunks, the digest of the result or the bitmap of the sum."""
@@ -66,7 +83,7 @@ class Delivery:
         """Notes the digest of the result, or the bitmap of the sum, that `encode_mean` made."""
         self._means[chunk] = mark
 
-    def settle_chunk(self, chunk: int, left: Kept, *, digest: bytes, group_bitmap: bytes) -> None:
+    def settle_chunk(self, chunk: int, left: Int8Chunks, *, digest: bytes, group_bitmap: bytes) -> None:
         """Puts the residual of a counted chunk into `left`. Raises StateError.
 
         `digest` is the committed result's digest. `group_bitmap` has its contributors within this peer's group. If the
@@ -95,3 +112,10 @@ def loss_of(run: Run, x_n: Vector) -> Vector:
     lost_n = np.empty_like(x_n)
     run.codec.encode(x_n, lost_n)
     return lost_n
+
+
+def share_in(lost_N: Vector, share: float) -> None:
+    """Turns the loss from quantising a mean into its owner's residual, in place: `share` is W / w."""
+    assert share >= 0, share
+    if share != 1:
+        np.multiply(lost_N, np.float32(share), out=lost_N)

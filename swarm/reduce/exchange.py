@@ -6,10 +6,9 @@ from collections.abc import Sequence
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.tasks import all_of
-from swarm.reduce.attempt import Attempt
-from swarm.reduce.gathered import check_asked
+from swarm.reduce.attempt import Attempt, check_asked
 from swarm.reduce.owner import Owner
-from swarm.sovereignty.gate import Denied
+from swarm.sovereignty.permit import Denied
 from swarm.vector.turns import Turns
 
 _BATCH_CHUNKS = 512

@@ -17,8 +17,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from swarm.identity.peer_id import PeerId
-from swarm.reduce.judge import ALIKE, Agreements, Judge
-from swarm.reduce.patterns import Pattern, likenesses, pattern, structure
+from swarm.reduce.judge import ALIKE, Agreements, Judge, Pattern, likenesses, pattern, structure
 from swarm.vector.bounds import Buffer, squares
 from swarm.vector.codec import Codec
 from swarm.vector.grid import Vector, add_weighted
@@ -28,7 +27,7 @@ MOST_LENGTHS = 2.0
 sqrt(k) times longer still. Otherwise many slow peers would cut down the updates of a few fast ones."""
 MOST_SHARE = 0.25
 """An update may also be longer, if it moves the round's mean by at most this share of the median length. An owner's
-update carries the loss of a whole mean (`swarm.vector.feedback`), which grows with the number of peers."""
+update carries the loss of a whole mean (`swarm.reduce.delivery`), which grows with the number of peers."""
 _IDLE = 1 / 8
 """A length below this share of a trained one counts as idle: weight decay, old momentum, or a few rows."""
 _CHANCE = 3.0

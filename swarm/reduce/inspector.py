@@ -22,8 +22,8 @@ from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce.open_sums import Taken
-from swarm.reduce.plan import Plan
+from swarm.reduce.open_sums import ClosedSum
+from swarm.reduce.plan import ReducePlan
 from swarm.reduce.rounding import Rounding
 from swarm.vector.bounds import Buffer, squares
 from swarm.vector.codec import Codec
@@ -78,7 +78,7 @@ class Inspector:
         self,
         run: Run,
         roster: Roster,
-        plan: Plan,
+        plan: ReducePlan,
         limits: Limits,
         identity: Identity,
         on_refused: Callable[[wire.Sealed, str], None],
@@ -94,7 +94,7 @@ class Inspector:
         self.own_fault = ""
         """The first wrong result of this peer itself, in words."""
 
-    def bounded(self, chunk: int, taken: Taken, rounding: Rounding | None, share: float = 1.0) -> Taken:
+    def bounded(self, chunk: int, taken: ClosedSum, rounding: Rounding | None, share: float = 1.0) -> ClosedSum:
         """Brings a closed sum within the limits, in place. Zeros in a busy chunk count no update.
 
         A mean that is far longer than its updates is this machine's own fault. It stays as it is, so that it is found.
@@ -109,7 +109,7 @@ class Inspector:
         if rms > most:
             np.multiply(mean_n, np.float32(most / rms), out=mean_n)
         is_zero = min(rms, most) < _ZEROED * self.limits.least_rms(chunk, bitmap)
-        return Taken(frozenset(), np.zeros_like(mean_n)) if is_zero else taken
+        return ClosedSum(frozenset(), np.zeros_like(mean_n)) if is_zero else taken
 
     def signed(self, mean: Mean) -> Mean:
         """This peer's own mean with its statement. A wrong one is signed too: that is how others learn of the fault."""

@@ -5,7 +5,9 @@ region does not hold up another. `reduction.py` decides which stream carries wha
 """
 
 import asyncio
+import itertools
 import math
+from collections import deque
 from collections.abc import Iterable, Sequence, Set
 
 import numpy as np
@@ -16,8 +18,7 @@ from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.attempt import Attempt
 from swarm.reduce.inspector import Mean, WrongMeanError
-from swarm.reduce.open_sums import OpenSums, Taken
-from swarm.reduce.places import Places
+from swarm.reduce.open_sums import ClosedSum, OpenSums
 from swarm.reduce.plan import Group
 from swarm.reduce.rounding import Rounding
 from swarm.reduce.speakers import Speakers
@@ -31,6 +32,50 @@ Given = wire.Part | wire.Sum | wire.GetReduced
 """Frames from below for a chunk."""
 
 
+class ChunkQueue:
+    """An owner's unfinished chunks and their places in the order of work. Changes take constant time on average."""
+
+    def __init__(self) -> None:
+        self._places: dict[int, int] = {}
+        self._in_order: deque[tuple[int, int]] = deque()
+        """(place, chunk) in order of places. Finished chunks are removed when they reach the front."""
+        self._next = 0
+
+    def __len__(self) -> int:
+        return len(self._places)
+
+    def __contains__(self, chunk: int) -> bool:
+        return chunk in self._places
+
+    def append(self, chunk: int) -> None:
+        self._places[chunk] = self._next
+        self._in_order.append((self._next, chunk))
+        self._next += 1
+
+    def discard(self, chunk: int) -> None:
+        self._places.pop(chunk, None)
+
+    def of(self, chunk: int) -> int:
+        """A chunk's place; 0 if it has none."""
+        return self._places.get(chunk, 0)
+
+    def front(self, count: int) -> list[int]:
+        """Unfinished chunks within `count` places from the first one."""
+        until = self.first + count
+        near = itertools.takewhile(lambda placed: placed[0] < until, self._in_order)
+        return [chunk for place, chunk in near if self._places.get(chunk) == place]
+
+    @property
+    def first(self) -> int:
+        """The place of the first unfinished chunk; 0 if there is none."""
+        while self._in_order:
+            place, chunk = self._in_order[0]
+            if self._places.get(chunk) == place:
+                return place
+            self._in_order.popleft()
+        return 0
+
+
 class Owner:
     """The sums of one peer in one attempt."""
 
@@ -40,7 +85,7 @@ class Owner:
         self.speakers = Speakers(attempt, open_sums)
         self._open: set[int] = set()
         """Chunks whose sum is yet to be closed."""
-        self._places = Places()
+        self._queue = ChunkQueue()
         """Places of this peer's own chunks that have no result yet."""
         self.sums: dict[int, wire.Sum] = {}
         """Sums that go up, by chunk. They are kept until the result is here, in case the owner above fails."""
@@ -53,7 +98,7 @@ class Owner:
         """Makes this peer the owner of these chunks. The caller runs `see_to` next."""
         for chunk in chunks:
             self._open.add(chunk)
-            self._places.append(chunk)
+            self._queue.append(chunk)
             passed = self.sums.get(chunk)
             if passed is not None:  # the owner above failed and this peer is its heir: its own sum counts first
                 seats = frozenset(self._attempt.roster.contributors(passed.contributors))
@@ -68,7 +113,7 @@ class Owner:
     @property
     def unfinished(self) -> int:
         """How many of this peer's chunks have no result yet."""
-        return len(self._places)
+        return len(self._queue)
 
     def is_open(self, chunk: int) -> bool:
         return chunk in self._open
@@ -80,8 +125,8 @@ class Owner:
         for level in range(attempt.plan.depth):
             closes_s = began_s + attempt.closes_after_s(level)
             await asyncio.sleep(max(0.0, closes_s - monotonic_s()))
-            first_place = self._places.first
-            in_time = [chunk for chunk in chunks if attempt.is_in_window(self._places.of(chunk), first_place)]
+            first_place = self._queue.first
+            in_time = [chunk for chunk in chunks if attempt.is_in_window(self._queue.of(chunk), first_place)]
             await self._stop_waiting(in_time, level)
             if len(in_time) < len(chunks):
                 # Parts beyond the window could not be sent while this owner waited for a late peer.
@@ -110,8 +155,8 @@ class Owner:
         for a chunk that this peer does not own yet waits until it does, or has the result.
         """
         while chunk not in self._attempt.results:
-            if chunk in self._places:
-                is_near = self._attempt.is_in_window(self._places.of(chunk), self._places.first)
+            if chunk in self._queue:
+                is_near = self._attempt.is_in_window(self._queue.of(chunk), self._queue.first)
                 if is_near or isinstance(given, wire.Sum):
                     return
             await self._attempt.changed.wait()
@@ -161,7 +206,7 @@ class Owner:
         near = attempt.plan.neighbours(attempt.seat)
         frames = _STALL_FRAMES * attempt.plan.contenders(attempt.seat)
         stall_s = _STALL_S + frames * attempt.run.vector_s / attempt.run.grid.chunks
-        due = [chunk for chunk in self._places.front(attempt.window_chunks) if chunk in self._open]
+        due = [chunk for chunk in self._queue.front(attempt.window_chunks) if chunk in self._open]
         return {
             seat: stall_s if seat in near else math.inf
             for chunk in due
@@ -189,7 +234,7 @@ class Owner:
                 rounding.digests[chunk] = attempt.results.digest(chunk) or b""
         self.speakers.settled(chunk)
         self._open_sums.discard(chunk)
-        self._places.discard(chunk)
+        self._queue.discard(chunk)
         outbox = self._outboxes.pop(chunk, None)
         if outbox is not None:
             outbox.put_nowait(chunk)  # the lane need not wait for this sum
@@ -259,7 +304,7 @@ class Owner:
         attempt = self._attempt
         taken = self._open_sums.take(chunk, attempt.seat, goes_up=False)
         if not attempt.roster.may_cross(taken.counted, attempt.run.least_members):
-            taken = Taken(frozenset(), np.zeros_like(taken.values_n))
+            taken = ClosedSum(frozenset(), np.zeros_like(taken.values_n))
         rounding = attempt.delivery.rounding
         taken, data = self._make(chunk, taken, attempt.run.result_codec, rounding)
         result = wire.ChunkResult(chunk, attempt.roster.bitmap(taken.counted), memoryview(data))
@@ -289,7 +334,7 @@ class Owner:
         if outbox is not None:
             outbox.put_nowait(chunk)
 
-    def _make(self, chunk: int, taken: Taken, codec: Codec, rounding: Rounding | None) -> tuple[Taken, Encoded]:
+    def _make(self, chunk: int, taken: ClosedSum, codec: Codec, rounding: Rounding | None) -> tuple[ClosedSum, Encoded]:
         """Brings a mean within the round's limits, and encodes it."""
         inspector = self._attempt.inspector
         if inspector is None:
@@ -300,7 +345,7 @@ class Owner:
         except ValueError:  # NaN from checked parts: this machine's fault, which its signed statement then shows
             return taken, b""
 
-    def _encode(self, chunk: int, taken: Taken, codec: Codec) -> Encoded:
+    def _encode(self, chunk: int, taken: ClosedSum, codec: Codec) -> Encoded:
         delivery = self._attempt.delivery
         if self._attempt.seat in taken.counted:
             return delivery.encode_mean(chunk, taken.values_n, taken.own_share, codec)
@@ -308,7 +353,7 @@ class Owner:
             return delivery.rounding.encode(chunk, taken.values_n, codec, self._share(chunk, taken))
         return codec.encode(taken.values_n)
 
-    def _share(self, chunk: int, taken: Taken) -> float:
+    def _share(self, chunk: int, taken: ClosedSum) -> float:
         """The weight of this peer's mean in the chunk's result."""
         weights = self._attempt.roster.weights
         weight = sum(weights[seat] for seat in taken.counted)

@@ -96,7 +96,7 @@ class Group:
         return 1 if self.children or self.first else len(self.seats)
 
 
-class Plan:
+class ReducePlan:
     """The tree of groups for one roster and a number of chunks."""
 
     def __init__(

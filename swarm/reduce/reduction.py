@@ -29,16 +29,14 @@ from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
 from swarm.net.tasks import Signal
 from swarm.net.transport import StreamLostError
-from swarm.reduce.arrivals import Arrivals
-from swarm.reduce.attempt import Attempt
+from swarm.reduce.attempt import Arrivals, Attempt, ChunkResults, check_asked
 from swarm.reduce.exchange import exchange
-from swarm.reduce.gathered import Gathered, check_asked
+from swarm.reduce.flow import Pace, Silence
 from swarm.reduce.inspector import Inspector
-from swarm.reduce.pace import Pace
-from swarm.reduce.plan import Plan
-from swarm.reduce.silence import Silence
+from swarm.reduce.plan import ReducePlan
 from swarm.reduce.sums import Sums
-from swarm.sovereignty.gate import Denied, Gate
+from swarm.sovereignty.gate import Gate
+from swarm.sovereignty.permit import Denied
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.turns import Turns
 
@@ -58,7 +56,7 @@ class Reduction:
         *,
         run: Run,
         roster: Roster,
-        plan: Plan,
+        plan: ReducePlan,
         caller: Caller,
         gate: Gate,
         sums: Sums,
@@ -73,7 +71,7 @@ class Reduction:
         seat = roster.index[caller.peer_id]
         self.sums = sums
         self.delivery = sums.delivery
-        self.results = Gathered(run, roster, store, self._settled)
+        self.results = ChunkResults(run, roster, store, self._settled)
         self._caller = caller
         self._chunks = run.grid.chunks
         self._changed = Signal()

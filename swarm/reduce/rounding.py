@@ -12,9 +12,8 @@ import numpy as np
 from swarm.errors import StateError
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.codec import Codec, Encoded
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Vector
-from swarm.vector.kept import Kept, slot_bytes
+from swarm.vector.grid import Fragments, Vector
+from swarm.vector.stored import Int8Chunks, int8_slot_bytes
 
 
 class Rounding:
@@ -23,8 +22,8 @@ class Rounding:
     def __init__(self, fragments: Fragments, store: ChunkStore | None = None) -> None:
         """By default in a store of its own, in memory."""
         self._fragments = fragments
-        self._store = store or ChunkStore(slot_bytes(fragments.whole))
-        self._kept: dict[int, Kept] = {}
+        self._store = store or ChunkStore(int8_slot_bytes(fragments.whole))
+        self._kept: dict[int, Int8Chunks] = {}
         """Losses of committed results, by fragment."""
         self._fragment = 0
         self._lost = self._zeros()
@@ -64,5 +63,5 @@ class Rounding:
         self._lost.clear()
         self.digests = {}
 
-    def _zeros(self) -> Kept:
-        return Kept.zeros(self._fragments.grid(self._fragment), self._store)
+    def _zeros(self) -> Int8Chunks:
+        return Int8Chunks.zeros(self._fragments.grid(self._fragment), self._store)

@@ -17,9 +17,8 @@ from swarm.charter.rules import SECURE_MEMBERS
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.delivery import Delivery
-from swarm.reduce.guarded_open_sums import GuardedOpenSums
-from swarm.reduce.open_sums import OpenSums
-from swarm.reduce.plan import Plan
+from swarm.reduce.open_sums import GuardedOpenSums, OpenSums
+from swarm.reduce.plan import ReducePlan
 from swarm.reduce.secure.circles import Circles, circles_of, members_in
 from swarm.reduce.secure.stage import Stage
 from swarm.reduce.secure.sums import MaskedSums
@@ -32,7 +31,7 @@ from swarm.vector.grid import Vector
 from swarm.vector.secure_codes import pack_ranges
 
 
-async def sums_of(ctx: Context, roster: Roster, plan: Plan, offer: Offer | None, limits: Limits | None) -> Sums:
+async def sums_of(ctx: Context, roster: Roster, plan: ReducePlan, offer: Offer | None, limits: Limits | None) -> Sums:
     """The sums of a roster, with what the gate lets out of this peer's offer.
 
     Raises:
@@ -82,7 +81,7 @@ def _withholds(ctx: Context, offer: Offer) -> bool:
 class Masking:
     """How this peer enters the secure sums of one roster."""
 
-    def __init__(self, ctx: Context, roster: Roster, plan: Plan) -> None:
+    def __init__(self, ctx: Context, roster: Roster, plan: ReducePlan) -> None:
         """Raises ProtocolError if this peer does not know the ranges of secure sums."""
         self.ctx = ctx
         self._roster = roster
@@ -148,7 +147,7 @@ def check_counted(ctx: Context, run: Run, roster: Roster, contributors: Sequence
     """
     if run.secure is None:
         return
-    plan = Plan(roster, run.grid.chunks, run.charter.reduce.levels, run.least_members)
+    plan = ReducePlan(roster, run.grid.chunks, run.charter.reduce.levels, run.least_members)
     givers = circles_of(run, roster, plan, _ranges(ctx)).givers
     if set(contributors) != {roster.bitmap(givers)}:
         raise ProtocolError("chunks that are not the sums of all that gave to a secure sum")

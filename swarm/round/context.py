@@ -42,12 +42,11 @@ from swarm.round.told_votes import ToldVotes
 from swarm.round.trainer import TrainerSide
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Permit
-from swarm.storage.archive import Archive
+from swarm.storage.documents import Rulebook
 from swarm.storage.head import Head, Successor
 from swarm.storage.residual import residual_store
-from swarm.storage.rulebook import Rulebook
 from swarm.storage.store import Store
-from swarm.storage.stored_chain import load_restarts
+from swarm.storage.stored_chain import Archive, load_restarts
 from swarm.vector.chunk_store import ChunkStore
 
 SHORT_CALL_S = 3.0

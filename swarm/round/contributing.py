@@ -3,16 +3,15 @@
 from swarm import events
 from swarm.chain.roster import Roster
 from swarm.reduce.delivery import Contribution
-from swarm.reduce.plan import Plan
+from swarm.reduce.plan import ReducePlan
 from swarm.round.context import Context
 from swarm.round.outcome import Offer
-from swarm.sovereignty.decisions import basis_of
-from swarm.sovereignty.gate import Denied
+from swarm.sovereignty.permit import Denied, basis_of
 from swarm.sovereignty.reasons import Reason
 
 
 async def contribution(
-    ctx: Context, roster: Roster, plan: Plan, offer: Offer | None, masked_among: int = 0
+    ctx: Context, roster: Roster, plan: ReducePlan, offer: Offer | None, masked_among: int = 0
 ) -> Contribution | None:
     """This peer's input to a reduction. `masked_among` is the number of members that hide it; 0 if owners read it."""
     if offer is None:

@@ -18,7 +18,7 @@ import msgspec
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.manifest import Deadlines
-from swarm.reduce.plan import MAX_RATE_BPS, Plan
+from swarm.reduce.plan import MAX_RATE_BPS, ReducePlan
 
 _KEPT = 32
 _LEAST_SPREAD = 0.25
@@ -33,7 +33,7 @@ class Phase(StrEnum):
     JOIN = "join"
     """From a peer's join to the last one. A leader counts from the join of half of the electorate."""
     REDUCE = "reduce"
-    """From the roster to the last chunk's result, less the time spent on silent peers (swarm.reduce.arrivals)."""
+    """From the roster to the last chunk's result, less the time spent on silent peers (swarm.reduce.attempt)."""
     SCORE = "score"
     """From the leader's question about a candidate base to its proposal."""
     VOTE = "vote"
@@ -74,7 +74,7 @@ def within(seconds: float, rule: Deadlines) -> float:
     return min(max(seconds, rule.floor_s), rule.ceiling_s)
 
 
-def reduce_limit_s(run: Run, roster: Roster, plan: Plan) -> float:
+def reduce_limit_s(run: Run, roster: Roster, plan: ReducePlan) -> float:
     """How long the owners of this roster's chunks wait for those below. All peers compute the same value.
 
     The median of the joins counts, unless the plan's bytes need longer at the rates that the joins give.

@@ -31,7 +31,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
-from swarm.reduce.silence import Silence
+from swarm.reduce.flow import Silence
 from swarm.round import hardware, lengths, spreading, successors
 from swarm.round.aggregation import check_counted, current_ranges, weigh
 from swarm.round.context import Context

@@ -15,7 +15,7 @@ from swarm.chain.roster import Roster
 from swarm.errors import ProtocolError
 from swarm.net.transport import Buffer
 from swarm.reduce.inspector import QUANTISED, Inspector, fault_of, measure
-from swarm.reduce.plan import Plan
+from swarm.reduce.plan import ReducePlan
 from swarm.round.context import Context
 from swarm.telemetry import warnings
 from swarm.vector.turns import Turns
@@ -33,7 +33,7 @@ def on_record(ctx: Context) -> Lengths:
     return Lengths() if last is None else last.value.lengths
 
 
-def inspector_of(ctx: Context, roster: Roster, plan: Plan) -> Inspector:
+def inspector_of(ctx: Context, roster: Roster, plan: ReducePlan) -> Inspector:
     """The checks of a roster's all-reduce. Names the refused owners in it, and those that no other peer can replace."""
     refused = {sealed.author for sealed in roster.refused}
     ctx.suspects.hear(roster.refused, refused)

@@ -28,8 +28,7 @@ from swarm.round.deadlines import Phase
 from swarm.round.seats import Guest
 from swarm.round.spreading import tell_all
 from swarm.round.successors import ComputedState
-from swarm.sovereignty.gate import Denied
-from swarm.sovereignty.permit import Permit
+from swarm.sovereignty.permit import Denied, Permit
 from swarm.storage.head import Successor, unchanged
 
 

@@ -10,7 +10,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.calls import Caller
 from swarm.net.transport import Buffer, StreamLostError
 from swarm.reduce.reduction import Reduction
-from swarm.storage.archive import Archive
+from swarm.storage.stored_chain import Archive
 from swarm.sync.results import fetch_results
 from swarm.vector.turns import Turns
 

@@ -18,7 +18,7 @@ from swarm.round.news import MAX_ATTEMPT
 from swarm.round.quality import told_quality
 from swarm.round.ruling import ask_documents, told_documents
 from swarm.round.seats import Guest
-from swarm.sovereignty.gate import Denied
+from swarm.sovereignty.permit import Denied
 from swarm.storage.stored_chain import load_restarts
 
 _ROSTER_RACE_S = 10.0

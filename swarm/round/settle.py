@@ -6,12 +6,13 @@ from swarm.identity.peer_id import PeerId
 from swarm.reduce.delivery import loss_of
 from swarm.reduce.reduction import Reduction
 from swarm.round.outcome import Offer
-from swarm.sovereignty.gate import rms_by_turns
-from swarm.vector.kept import Kept
-from swarm.vector.turns import Turns
+from swarm.vector.stored import Int8Chunks
+from swarm.vector.turns import Turns, rms_by_turns
 
 
-async def settle(run: Run, me: PeerId, offer: Offer, decided: Decided, reduction: Reduction | None, left: Kept) -> bool:
+async def settle(
+    run: Run, me: PeerId, offer: Offer, decided: Decided, reduction: Reduction | None, left: Int8Chunks
+) -> bool:
     """Puts the new residual into `left`, which holds zeros. False if the update was fit for no round.
 
     The offer is only read, since it may lie in a file.

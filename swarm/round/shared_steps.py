@@ -14,7 +14,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import Buffer
-from swarm.reduce.plan import Owning, Plan
+from swarm.reduce.plan import Owning, ReducePlan
 from swarm.reduce.reduction import Reduction
 from swarm.round import hardware, lengths, successors
 from swarm.round.aggregation import check_sums, sums_of
@@ -48,7 +48,7 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None) -> 
     run = ctx.run
     service, is_clocked = ctx.electorate.origin.service, run.charter.is_clocked
     owning = Owning.of(run, unproven(roster, service), refused(roster, service)) if is_clocked else None
-    plan = Plan(roster, run.grid.chunks, run.charter.reduce.levels, run.least_members, owning)
+    plan = ReducePlan(roster, run.grid.chunks, run.charter.reduce.levels, run.least_members, owning)
     inspector = lengths.inspector_of(ctx, roster, plan) if is_clocked else None
     sums = await sums_of(ctx, roster, plan, offer, None if inspector is None else inspector.limits)
     ctx.end_reduction()

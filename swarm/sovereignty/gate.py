@@ -28,31 +28,19 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 
-import numpy as np
-
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.identity.peer_id import PeerId
 from swarm.sandbox.levels import NONE, is_enough
 from swarm.sovereignty import permit as permits
-from swarm.sovereignty.decisions import Decision
 from swarm.sovereignty.labels import Label
-from swarm.sovereignty.lattice import Restrictions, unaccepted
-from swarm.sovereignty.permit import PROTOCOL_KINDS, Kind, Permit
+from swarm.sovereignty.lattice import Restrictions, licence_fault
+from swarm.sovereignty.permit import PROTOCOL_KINDS, Decision, Denied, Kind, Permit
 from swarm.sovereignty.privacy import Budget, Receipt, judge
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.vector.bounds import all_fit
 from swarm.vector.grid import Grid, Readable
-from swarm.vector.turns import Turns
-
-
-@dataclass(frozen=True)
-class Denied:
-    """A refusal. `code` is stable, `reason` is for people, `policy` is the digest of the policy that was followed."""
-
-    code: Reason
-    reason: str
-    policy: str = ""
+from swarm.vector.turns import largest_rms, rms_by_turns
 
 
 @dataclass(frozen=True)
@@ -169,7 +157,7 @@ class Gate:
             update_N: float32 [N], residual included: exactly the numbers that will be encoded.
             max_rms: bounds the root mean square of each chunk.
             regions: those of the whole round, since sums go to them.
-            basis: the attempt that the update is for (`decisions.basis_of`), for the record of this decision.
+            basis: the attempt that the update is for (`permit.basis_of`), for the record of this decision.
             masked_among: distinct members that sum it under masks, this one included; 0 if its owners read it.
         """
         rms = self._take_weighed(update_N)
@@ -399,39 +387,3 @@ class Gate:
     @staticmethod
     def _permit(id: str, kinds: frozenset[Kind], peers: frozenset[str] | None, region: str = "") -> Permit:
         return Permit(permits._GATE_TOKEN, id, kinds, peers, region)  # pyright: ignore[reportPrivateUsage]
-
-
-def licence_fault(bound: Restrictions, accepted: Collection[str]) -> str | None:
-    """Why data under these licences may not be trained on in a run that accepts some; None if it may."""
-    if not accepted:
-        return None
-    others = unaccepted(bound.licences, accepted) if bound.licences else ["no licence"]
-    if not others:
-        return None
-    return f"the data is under {' and '.join(others)}, and this run's charter accepts {', '.join(sorted(accepted))}"
-
-
-def largest_rms(update_N: Readable, grid: Grid) -> float:
-    """The largest root mean square of a chunk; NaN or infinity if a chunk's sum of squares is."""
-    largest = 0.0
-    for chunk in range(grid.chunks):
-        largest = _larger(largest, update_N[grid.bounds(chunk)])
-    return math.sqrt(largest) if largest >= 0 else math.nan
-
-
-async def rms_by_turns(update_N: Readable, grid: Grid) -> float:
-    """As `largest_rms`, with turns for others between chunks."""
-    largest, others = 0.0, Turns()
-    for chunk in range(grid.chunks):
-        largest = _larger(largest, update_N[grid.bounds(chunk)])
-        await others.after(grid.length(chunk))
-    return math.sqrt(largest) if largest >= 0 else math.nan
-
-
-def _larger(mean_square: float, x_n: np.ndarray) -> float:
-    """The larger of `mean_square` and that of `x_n`. A value that is not finite stays."""
-    if not math.isfinite(mean_square):
-        return mean_square
-    with np.errstate(over="ignore", invalid="ignore"):
-        found = float(np.dot(x_n, x_n)) / x_n.size
-    return mean_square if found <= mean_square else found

@@ -21,10 +21,10 @@ from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.tasks import all_of
 from swarm.storage import write_budget
-from swarm.storage.archive import Archive
 from swarm.storage.head import Head
 from swarm.storage.residual import LeftOver, Residual, read_left_over
 from swarm.storage.store import Store
+from swarm.storage.stored_chain import Archive
 from swarm.vector.bounds import Buffer
 from swarm.vector.digest import leaves_by_turns
 

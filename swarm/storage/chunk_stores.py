@@ -6,10 +6,8 @@ from pathlib import Path
 from typing import Literal
 
 from swarm.storage.placement import IN_MEMORY, Placement
-from swarm.vector.chunk_store import ChunkStore
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid, Readable
-from swarm.vector.slots import Backing
+from swarm.vector.chunk_store import Backing, ChunkStore
+from swarm.vector.grid import Fragments, Grid, Readable
 from swarm.vector.stored import StoredVector, pin_all, slot_bytes
 from swarm.vector.turns import Turns, in_memory, on_disk
 

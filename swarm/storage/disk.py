@@ -27,7 +27,7 @@ _LEAST_HOLE_BYTES = 2**20
 
 
 @contextmanager
-def told(path: Path) -> Generator[None]:
+def disk_errors(path: Path) -> Generator[None]:
     """Turns an error of the disk into a StateError that names the path."""
     try:
         yield
@@ -145,7 +145,7 @@ def sync_folder(folder: Path) -> None:
     def unreadable(error: OSError) -> None:
         raise error
 
-    with told(folder):
+    with disk_errors(folder):
         for parent, _, names in os.walk(folder, topdown=False, onerror=unreadable):
             for name in names:
                 _sync(Path(parent, name))

@@ -1,4 +1,4 @@
-"""Keeps a peer's governance documents (amendments and revocations) on disk, and judges new ones.
+"""Keeps a peer's governance documents (amendments and revocations) on disk, and the rules that they put in force.
 
     STATE/governance/*      one document per file; the peer takes a file that is put there at its next round
 
@@ -9,9 +9,10 @@ records have carried them. So a peer that asks gets all of them, and every one v
 from collections.abc import Callable, Sequence
 
 from swarm import events
+from swarm.chain.run import Run
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules, SignedDocument, decode, digest_of
-from swarm.charter.holdings import Equivocation, Rejected, Taken, judge, outvoted
+from swarm.charter.holdings import Equivocation, Rejected, Taken, in_force_for, judge, newest_of, outvoted
 from swarm.charter.revocation import scope
 from swarm.storage.store import Store
 
@@ -79,7 +80,7 @@ class DocumentStore:
         for data in outvoted(on_record, self.held):
             self.held = tuple(each for each in self.held if each != data)
             self._store.drop_document(data)
-            reason = f"{told(decode(data))}: another amendment is on record instead"
+            reason = f"{describe_document(decode(data))}: another amendment is on record instead"
             self._say_once(reason, events.DocumentRefused(code="refused", reason=reason))
 
     def look(self, rules: Rules) -> list[bytes]:
@@ -93,7 +94,9 @@ class DocumentStore:
 
     def _say_taken(self, data: bytes) -> None:
         document = decode(data)
-        self._sink(events.DocumentTaken(kind=_kind_of(document), digest=digest_of(data), told=told(document)))
+        self._sink(
+            events.DocumentTaken(kind=_kind_of(document), digest=digest_of(data), told=describe_document(document))
+        )
 
     def _say_once(self, reason: str, event: events.AnyEvent) -> None:
         if reason not in self._told and len(self._told) < MOST_TOLD:
@@ -101,7 +104,7 @@ class DocumentStore:
             self._sink(event)
 
 
-def told(document: SignedDocument) -> str:
+def describe_document(document: SignedDocument) -> str:
     """The effect of a document, in a sentence."""
     if isinstance(document, SignedAmendment):
         amendment = document.amendment
@@ -111,3 +114,30 @@ def told(document: SignedDocument) -> str:
 
 def _kind_of(document: SignedDocument) -> str:
     return "amendment" if isinstance(document, SignedAmendment) else "revocation"
+
+
+class Rulebook:
+    """The rules in force at one peer, and the documents that they come from."""
+
+    def __init__(self, genesis: Run, shelf: DocumentStore) -> None:
+        self.shelf = shelf
+        """Amendments and revocations."""
+        self.brings: tuple[bytes, ...] = ()
+        """Documents that are in force here and on no record yet. The next value carries them."""
+        self._genesis = genesis
+        self._adopted: Run | None = None
+
+    @property
+    def run(self) -> Run:
+        """The run under the rules in force. Before this peer has a head, these are the newest that it holds."""
+        return self._adopted or self._genesis.under(newest_of(self._genesis.rules, self.shelf.held))
+
+    def adopt(self, on_record: Rules, round_number: int, least_epoch: int = 0) -> bool:
+        """Puts held documents in force that govern the open round, on top of the rules on record.
+
+        Returns whether the rules have changed.
+        """
+        before = (self._adopted or self._genesis).rules.in_force
+        rules, self.brings = in_force_for(on_record, self.shelf.held, round_number, least_epoch)
+        self._adopted = self._genesis.under(rules)
+        return rules.in_force != before

@@ -17,8 +17,8 @@ from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.storage import retention
-from swarm.storage.archive import Archive
 from swarm.storage.store import Store
+from swarm.storage.stored_chain import Archive
 
 DISK_SHARE = 1 / 3
 """The default budget, of the disk's free space. Records and the ledger grow beside it."""

@@ -14,9 +14,8 @@ from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
 from swarm.sovereignty.auditing.audit import owner_of
 from swarm.sovereignty.auditing.withdrawal import Base, Round, Trail
-from swarm.sovereignty.decisions import Decision, basis_of, read_decision
 from swarm.sovereignty.ledger import LEDGER_NAME, whole
-from swarm.sovereignty.permit import Kind
+from swarm.sovereignty.permit import Decision, Kind, basis_of, read_decision
 from swarm.sovereignty.trained import POLICY_ENTRY, TRAINED_NAME, read_lines
 from swarm.storage.disk import read_file
 from swarm.storage.shared_base import exports

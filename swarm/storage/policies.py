@@ -12,7 +12,7 @@ from pathlib import Path
 from swarm.errors import StateError
 from swarm.sovereignty.policy import OPEN_ONLY, Policy, read_policy
 from swarm.sovereignty.trained import Session
-from swarm.storage.disk import replace_file, told
+from swarm.storage.disk import disk_errors, replace_file
 
 POLICIES_NAME = "policies"
 _OWNER_ONLY = 0o600
@@ -34,7 +34,7 @@ def keep_policy(folder: Path, rules: Policy) -> None:
             return
     except OSError as error:
         raise StateError(f"cannot use the folder {folder}: {error.strerror}") from None
-    with told(Path(rules.origin)):
+    with disk_errors(Path(rules.origin)):
         data = Path(rules.origin).read_bytes()
     replace_file(path, [data], mode=_OWNER_ONLY)
 

@@ -1,6 +1,6 @@
 """A peer's residual: the rest of its updates that earlier rounds did not take, which is added to the next ones.
 
-The residual is kept in int8 (`swarm.vector.kept`), in memory or in a file. If a round averages one fragment of the
+The residual is kept in int8 (`swarm.vector.stored`), in memory or in a file. If a round averages one fragment of the
 model, only that fragment of the residual is added and replaced.
 
 The saved file has the round after which the residual was saved, the tokens of whole updates in it, and each chunk's
@@ -19,9 +19,8 @@ from swarm.errors import ProtocolError
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.vector.bounds import Buffer
 from swarm.vector.chunk_store import ChunkStore
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Readable, Vector, Writable
-from swarm.vector.kept import CODEC, Kept, slot_bytes
+from swarm.vector.grid import Fragments, Readable, Vector, Writable
+from swarm.vector.stored import INT8_CODEC, Int8Chunks, int8_slot_bytes
 from swarm.vector.turns import Turns, in_memory, lie_on_disk, on_disk
 
 _DIGEST_BYTES = 32
@@ -35,7 +34,7 @@ ReadAt = Callable[[int, int], bytes | None]
 
 def residual_store(chunks: ChunkStores, fragments: Fragments) -> ChunkStore:
     """The store of a peer's residual, and of the losses that become a part of it. Raises StateError."""
-    return chunks.of("residual", slot_bytes(fragments.whole))
+    return chunks.of("residual", int8_slot_bytes(fragments.whole))
 
 
 class Residual:
@@ -45,7 +44,7 @@ class Residual:
         """By default in a store of its own, in memory."""
         self._fragments = fragments
         self._store = residual_store(chunks or ChunkStores(), fragments)
-        self._kept: list[Kept | None] = [None] * fragments.count
+        self._kept: list[Int8Chunks | None] = [None] * fragments.count
         """By fragment; None for zeros."""
 
     @property
@@ -69,14 +68,14 @@ class Residual:
                 await others.after(kept.grid.length(chunk))
 
     @contextmanager
-    def anew(self, fragment: int) -> Generator[Kept]:
+    def anew(self, fragment: int) -> Generator[Int8Chunks]:
         """Replaces the residual of a fragment with the chunks that are put meanwhile.
 
         Raises:
             StateError: the disk refuses a chunk. The fragment's residual is zero then, as after any other error.
         """
         self.forget(fragment)  # its slots take the new chunks
-        kept = Kept.zeros(self._fragments.grid(fragment), self._store)
+        kept = Int8Chunks.zeros(self._fragments.grid(fragment), self._store)
         try:
             yield kept
             self._kept[fragment] = kept.pin()
@@ -116,9 +115,9 @@ class Residual:
         finally:
             kept.release()
 
-    def _pin(self, fragment: int) -> Kept:
+    def _pin(self, fragment: int) -> Int8Chunks:
         kept = self._kept[fragment]
-        return Kept.zeros(self._fragments.grid(fragment), self._store) if kept is None else kept.pin()
+        return Int8Chunks.zeros(self._fragments.grid(fragment), self._store) if kept is None else kept.pin()
 
     # --- the saved file -----------------------------------------------------------------------------------------------
 
@@ -141,7 +140,7 @@ class Residual:
         self._kept = [*kept]
 
 
-def _parts(fragments: Fragments, pins: Sequence[Kept], round_number: int, tokens: int) -> Iterator[Buffer]:
+def _parts(fragments: Fragments, pins: Sequence[Int8Chunks], round_number: int, tokens: int) -> Iterator[Buffer]:
     header = _HEADER.pack(round_number | (_BY_CHUNK if fragments.count > 1 else 0), tokens)
     digest = blake3.blake3(header)
     try:
@@ -157,16 +156,16 @@ def _parts(fragments: Fragments, pins: Sequence[Kept], round_number: int, tokens
             pin.release()
 
 
-def _put_by_chunk(fragments: Fragments, kept: Sequence[Kept], read: Callable[[int], bytes]) -> Iterator[int]:
+def _put_by_chunk(fragments: Fragments, kept: Sequence[Int8Chunks], read: Callable[[int], bytes]) -> Iterator[int]:
     """Puts the chunks of a file, and yields the elements of each."""
     for chunk in range(fragments.whole.chunks):
         place, fragment = divmod(chunk, fragments.count)
         length = fragments.whole.length(chunk)
-        kept[fragment].put_codes(place, read(CODEC.encoded_bytes(length)))
+        kept[fragment].put_codes(place, read(INT8_CODEC.encoded_bytes(length)))
         yield length
 
 
-def _put_by_fragment(fragments: Fragments, kept: Sequence[Kept], read: Callable[[int], bytes]) -> Iterator[int]:
+def _put_by_fragment(fragments: Fragments, kept: Sequence[Int8Chunks], read: Callable[[int], bytes]) -> Iterator[int]:
     """The same for release 0.5, which cut the whole grid out of one fragment after the other."""
     lengths = map(fragments.whole.length, range(fragments.whole.chunks))
     ahead_n = np.empty(0, np.float32)
@@ -175,7 +174,7 @@ def _put_by_fragment(fragments: Fragments, kept: Sequence[Kept], read: Callable[
             wanted = of_fragment.grid.length(place)
             while ahead_n.size < wanted:
                 length = next(lengths)
-                ahead_n = np.concatenate([ahead_n, CODEC.decode(read(CODEC.encoded_bytes(length)), length)])
+                ahead_n = np.concatenate([ahead_n, INT8_CODEC.decode(read(INT8_CODEC.encoded_bytes(length)), length)])
             of_fragment.put(place, ahead_n[:wanted])
             ahead_n = ahead_n[wanted:]
             yield wanted

@@ -10,10 +10,10 @@ from swarm.chain.run import Run
 from swarm.clock import WallClock
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from swarm.storage.archive import Archive
 from swarm.storage.head import Head
 from swarm.storage.resume import digest_of_snapshot, resume
 from swarm.storage.store import Store
+from swarm.storage.stored_chain import Archive
 
 
 class Restorer:

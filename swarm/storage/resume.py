@@ -14,10 +14,10 @@ from swarm.chain.run import Run
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
-from swarm.storage.archive import Archive
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.head import Head, replay_round
 from swarm.storage.store import Store
+from swarm.storage.stored_chain import Archive
 from swarm.storage.tensors import FileVector, open_vectors
 from swarm.vector.digest import leaves_by_turns, root_of_state, state_leaves
 from swarm.vector.grid import Readable

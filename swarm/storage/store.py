@@ -31,6 +31,7 @@ from swarm.charter.epochs import MAX_DOCUMENT_BYTES
 from swarm.errors import StateError
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.disk import (
+    disk_errors,
     half_written,
     map_file,
     move_file,
@@ -38,7 +39,6 @@ from swarm.storage.disk import (
     remove_half_written,
     replace_files,
     require_room,
-    told,
     write_file,
 )
 from swarm.storage.tensors import open_vectors, safetensors_header, safetensors_parts
@@ -200,7 +200,7 @@ class DiskStore:
 
     def load_documents(self) -> Sequence[bytes]:
         folder = self.folder / "governance"
-        with told(folder):
+        with disk_errors(folder):
             paths = sorted(path for path in folder.iterdir() if path.is_file() and not path.name.endswith(".new"))
             paths = [path for path in paths if path.stat().st_size <= MAX_DOCUMENT_BYTES]
         return [data for path in paths if (data := read_file(path)) is not None]
@@ -210,7 +210,7 @@ class DiskStore:
 
     def drop_document(self, data: bytes) -> None:
         folder = self.folder / "governance"
-        with told(folder):
+        with disk_errors(folder):
             for path in folder.iterdir():
                 if path.is_file() and path.stat().st_size == len(data) and path.read_bytes() == data:
                     path.unlink()
@@ -239,7 +239,7 @@ class DiskStore:
     def _remove_old_results(self, round_number: int) -> None:
         oldest = _name(oldest_kept(round_number, self.kept_rounds, self.snapshots()))
         abandoned = _name(round_number + self.kept_rounds + 1)  # far later rounds are those of a chain that was left
-        with told(self.folder / "results"):
+        with disk_errors(self.folder / "results"):
             for path in (self.folder / "results").iterdir():
                 if path.name < oldest or path.name > abandoned:
                     path.unlink(missing_ok=True)
@@ -271,7 +271,7 @@ class DiskStore:
         await asyncio.to_thread(self._remove_old_snapshots)
 
     def _remove_old_snapshots(self) -> None:
-        with told(self.folder / "snapshots"):
+        with disk_errors(self.folder / "snapshots"):
             for old in self.snapshots()[self.kept_snapshots :]:
                 if old == 0 and (self._archive or self.keeps_zero):
                     continue
@@ -292,7 +292,7 @@ class DiskStore:
 
     async def remove_snapshot(self, round_number: int) -> None:
         path = self.folder / "snapshots" / _name(round_number)
-        with told(path):
+        with disk_errors(path):
             await asyncio.to_thread(path.unlink, missing_ok=True)
 
     def remove_aside(self) -> None:
@@ -314,7 +314,7 @@ class DiskStore:
 
     def load_residual(self, offset: int, length: int) -> bytes | None:
         path = self.folder / "residual"
-        with told(path), suppress(FileNotFoundError), path.open("rb") as file:
+        with disk_errors(path), suppress(FileNotFoundError), path.open("rb") as file:
             file.seek(offset)
             return file.read(length)
         return None
@@ -330,7 +330,7 @@ class DiskStore:
 
     def drop_residual(self) -> None:
         """Deletes a residual that is stale, or was made from withdrawn data. Raises StateError."""
-        with told(self.folder / "residual"):
+        with disk_errors(self.folder / "residual"):
             (self.folder / "residual").unlink(missing_ok=True)
 
     def _results_path(self, round_number: int, digest: bytes) -> Path:
@@ -362,7 +362,7 @@ def result_rounds(folder: Path) -> Sequence[int]:
 
 
 def _rounds(folder: Path) -> Sequence[int]:
-    with told(folder):
+    with disk_errors(folder):
         names = [path.name.partition("-")[0] for path in folder.iterdir()] if folder.exists() else []
     return sorted({int(name) for name in names if name.isdecimal()}, reverse=True)
 
@@ -386,14 +386,14 @@ def _vector_name(number: int) -> str:
 
 
 def _set_aside(path: Path) -> None:
-    with told(path):
+    with disk_errors(path):
         if path.exists():
             path.rename(path.with_name(f"{path.name}{_ASIDE}"))
 
 
 def _remove_old_aside(folder: Path, kept: int) -> None:
     """Keeps the snapshots that were written last."""
-    with told(folder):
+    with disk_errors(folder):
         aside = [path for path in folder.glob(f"*{_ASIDE}") if path.stem.isdecimal()]
         for path in sorted(aside, key=lambda path: (path.stat().st_mtime, path.name), reverse=True)[kept:]:
             path.unlink(missing_ok=True)

@@ -15,7 +15,7 @@ import msgspec
 import numpy as np
 
 from swarm.errors import StateError
-from swarm.storage.disk import told
+from swarm.storage.disk import disk_errors
 from swarm.vector.bounds import Buffer
 from swarm.vector.digest import chunk_bytes
 from swarm.vector.grid import Readable, Vector
@@ -83,7 +83,7 @@ class FileVector:
         assert step == 1, part
         values_n = np.empty(max(0, stop - start), np.float32)
         left, offset = values_n.data.cast("B"), self._begin + 4 * start
-        with told(self._path):
+        with disk_errors(self._path):
             while left:
                 if not (count := os.preadv(self._fd, [left], offset)):
                     raise StateError(f"{self._path} ends too early")

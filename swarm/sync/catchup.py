@@ -23,10 +23,9 @@ from swarm.errors import NetworkError
 from swarm.identity.peer_id import PeerId
 from swarm.net.calls import Caller
 from swarm.net.tasks import first_of
-from swarm.storage.archive import Archive
 from swarm.storage.head import Head, replay_round
 from swarm.storage.store import Store
-from swarm.storage.stored_chain import StoredChain
+from swarm.storage.stored_chain import Archive, StoredChain
 from swarm.sync.client import ChainClient, Survey, survey
 from swarm.sync.download import Download
 from swarm.sync.partial import Partials, Target

@@ -1,6 +1,6 @@
 """Blockwise absmax quantisation: B neighbours share one bfloat16 scale, and every value becomes a small integer code.
 
-`int8` and `int4` share this code; each of them says how its codes lie in bytes. For a block with largest magnitude m
+`int8` and `int4` differ only in their limit, and in how their codes lie in bytes. For a block with largest magnitude m
 and codes in [-L, L], the scale is m / L rounded to bfloat16. The code of a value is value / scale rounded half to even,
 and the decoded value is code * scale. Rounding the scale lets m / scale exceed L by at most L / 512, so no code exceeds
 L.
@@ -26,6 +26,8 @@ from swarm.vector.kernels import kernels
 
 _SCALE = np.dtype("<u2")
 """A scale on the wire: the upper half of a float32, read as an unsigned integer."""
+_LIFT = np.uint8(16)
+"""Moves a code to the high half of its byte. numpy multiplies bytes twelve times as fast as it shifts them left."""
 
 
 class BlockCodec(ABC):
@@ -147,3 +149,56 @@ class BlockCodec(ABC):
 
     def _blocks(self, elements: int) -> int:
         return -(-elements // self._block)
+
+
+class Int8Block(BlockCodec):
+    """Codes in [-127, 127], one byte each, in order."""
+
+    name = "int8"
+    _limit = 127
+
+    def _code_bytes(self, elements: int) -> int:
+        return elements
+
+    def _room(self, packed: npt.NDArray[np.uint8], elements: int) -> Codes:
+        return packed.view(np.int8)
+
+    def _pack(self, codes_N: Codes, packed: npt.NDArray[np.uint8]) -> None:
+        """Does nothing: the codes lie in `packed`."""
+
+    def _unpack(self, packed: npt.NDArray[np.uint8], elements: int) -> Codes:
+        return packed.view(np.int8)
+
+
+class Int4Block(BlockCodec):
+    """Codes in [-7, 7], four bits each in two's complement. If the number of values is odd, the last high half is 0.
+
+    Byte i holds the code of value i in its low half and the code of value i + H in its high half. H is half the slice's
+    length, rounded up. So both halves of the slice are contiguous runs, and packing costs a few per cent of an encode.
+    Neighbours in one byte would need strided access.
+    """
+
+    name = "int4"
+    _limit = 7
+
+    def _code_bytes(self, elements: int) -> int:
+        return (elements + 1) // 2
+
+    def _room(self, packed: npt.NDArray[np.uint8], elements: int) -> Codes:
+        return np.empty(elements, np.int8)
+
+    def _pack(self, codes_N: Codes, packed: npt.NDArray[np.uint8]) -> None:
+        half = packed.size
+        np.bitwise_and(codes_N[:half].view(np.uint8), np.uint8(0x0F), out=packed)
+        high_h = packed[: codes_N.size - half]
+        np.bitwise_or(high_h, codes_N[half:].view(np.uint8) * _LIFT, out=high_h)
+
+    def _unpack(self, packed: npt.NDArray[np.uint8], elements: int) -> Codes:
+        half = packed.size
+        if elements % 2 and packed[-1] & 0xF0:
+            raise ProtocolError("an int4 chunk has padding that is not zero")
+        codes_N = np.empty(elements, np.int8)
+        # the arithmetic shift carries the sign of a code down
+        np.right_shift((packed * _LIFT).view(np.int8), 4, out=codes_N[:half])
+        np.right_shift(packed[: elements - half].view(np.int8), 4, out=codes_N[half:])
+        return codes_N

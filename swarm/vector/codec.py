@@ -1,6 +1,6 @@
 """Codecs turn a slice of a vector into bytes and back: their interface, and the choice by the charter's name.
 
-A codec is pure arithmetic on one slice. `plain.py` has those without blocks, and each other codec has a file. Bytes to
+A codec is pure arithmetic on one slice. They are in `floats.py`, `blocks.py` (`int8`, `int4`) and `topped.py`. Bytes to
 decode come from other peers, so every method checks them first, unless told that this process already did.
 
 Codecs without blocks own scratch memory: use one instance per thread.
@@ -8,13 +8,11 @@ Codecs without blocks own scratch memory: use one instance per thread.
 
 from typing import Protocol
 
+from swarm.vector.blocks import Int4Block, Int8Block
 from swarm.vector.bounds import MAX_MAGNITUDE, Buffer
 from swarm.vector.floats import Bfloat16Codec, Float32Codec
 from swarm.vector.grid import Vector
-from swarm.vector.int2 import Int2Block
-from swarm.vector.int3 import Int3Block
-from swarm.vector.int4 import Int4Block
-from swarm.vector.int8 import Int8Block
+from swarm.vector.topped import Int2Block, Int3Block
 
 __all__ = [
     "MAX_MAGNITUDE",

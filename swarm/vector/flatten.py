@@ -8,13 +8,14 @@ import json
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from itertools import cycle
 from typing import Any, NamedTuple
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from swarm.errors import ModelError
-from swarm.vector import corrected, staged
+from swarm.vector import corrected
 from swarm.vector.grid import Readable, Vector, Writable
 
 Schema = tuple[tuple[str, tuple[int, ...]], ...]
@@ -23,6 +24,11 @@ _PIECE_ELEMENTS = 2**20
 _CPU_PIECE_ELEMENTS = 2**17
 """Such a piece stays in the processor's cache. An accelerator wants few transfers instead."""
 _WINDOW_ELEMENTS = 2**23
+PIECE_ELEMENTS = 2**24
+"""64 MiB in float32."""
+
+Pairs = Iterable[tuple[Tensor, Tensor]]
+"""Tensors on a device, each with its float32 place in ordinary memory, of the same number of elements."""
 
 
 def named_parameters(module: nn.Module) -> dict[str, torch.Tensor]:
@@ -64,7 +70,7 @@ def elements(schema: Schema) -> int:
 
 
 @dataclass(frozen=True)
-class Place:
+class TensorSpan:
     """A tensor, or this process's shard of a DTensor, and where its elements lie in the flat vector."""
 
     name: str
@@ -100,21 +106,21 @@ class Place:
         dtype = self.whole.dtype
         return values_n if dtype.itemsize >= 4 else _as_tensor(values_n).to(dtype).float().numpy()
 
-    def pieces(self, chunk_elements: int = _PIECE_ELEMENTS) -> Iterator["Piece"]:
+    def pieces(self, chunk_elements: int = _PIECE_ELEMENTS) -> Iterator["TensorPiece"]:
         """Small pieces, none of which crosses the end of a chunk. A tensor that is not contiguous is one piece."""
         start, tensor = self.start, self.tensor
         most = _CPU_PIECE_ELEMENTS if tensor.device.type == "cpu" else _PIECE_ELEMENTS
         while start < self.stop:
             chunk_end = (start // chunk_elements + 1) * chunk_elements
             stop = min(self.stop, chunk_end, start + most) if tensor.is_contiguous() else self.stop
-            yield Piece(self, slice(start, stop))
+            yield TensorPiece(self, slice(start, stop))
             start = stop
 
 
-class Piece(NamedTuple):
+class TensorPiece(NamedTuple):
     """Some neighbouring elements of a tensor."""
 
-    place: Place
+    place: TensorSpan
     there: slice
     """In the flat vector."""
 
@@ -134,7 +140,7 @@ class Piece(NamedTuple):
         return tensor.view(-1)[self.inside] if tensor.is_contiguous() else tensor
 
 
-def places(named: Mapping[str, torch.Tensor]) -> list[Place]:
+def places(named: Mapping[str, torch.Tensor]) -> list[TensorSpan]:
     """Places of tensors in the flat vector, in order of their names.
 
     For a tensor that several processes share (FSDP's DTensors), this is the process's own shard, if it has one.
@@ -142,13 +148,13 @@ def places(named: Mapping[str, torch.Tensor]) -> list[Place]:
     Raises:
         ModelError: a tensor is cut so that its shards do not lie in one piece.
     """
-    found: list[Place] = []
+    found: list[TensorSpan] = []
     start = 0
     for name in sorted(named):
         whole = named[name]
         first, stop = _rows(name, whole) if hasattr(whole, "to_local") else (0, whole.numel())
         if stop > first:
-            found.append(Place(name, whole, start + first, start + stop))
+            found.append(TensorSpan(name, whole, start + first, start + stop))
         start += whole.numel()
     return found
 
@@ -184,22 +190,22 @@ def scatter(vector_N: Readable, named: Mapping[str, torch.Tensor]) -> None:
     put(vector_N, places(named))
 
 
-def take(from_places: Iterable[Place], out_N: Writable) -> None:
+def take(from_places: Iterable[TensorSpan], out_N: Writable) -> None:
     """Copies tensors to their places in `out_N`."""
     for piece, values_n in read_pieces(piece for place in from_places for piece in place.pieces()):
         out_N[piece.there] = values_n
 
 
-def put(vector_N: Readable, into_places: Iterable[Place]) -> None:
+def put(vector_N: Readable, into_places: Iterable[TensorSpan]) -> None:
     """Copies the vector's elements at these places into their tensors."""
     write_pieces((piece, vector_N[piece.there]) for place in into_places for piece in place.pieces())
 
 
-def read_pieces(pieces: Iterable[Piece]) -> Iterator[tuple[Piece, Vector]]:
+def read_pieces(pieces: Iterable[TensorPiece]) -> Iterator[tuple[TensorPiece, Vector]]:
     """Each piece with its values, float32 [n]. They may be a view of the tensor."""
     for window in _windows(pieces):
         travelling = {number: torch.empty(piece.size) for number, piece in enumerate(window) if _travels(piece.place)}
-        staged.download(((window[number].tensor, here) for number, here in travelling.items()), _PIECE_ELEMENTS)
+        download(((window[number].tensor, here) for number, here in travelling.items()), _PIECE_ELEMENTS)
         for number, piece in enumerate(window):
             if piece.place.is_corrected:
                 found = corrected.values(piece.place.whole, piece.inside)
@@ -208,7 +214,7 @@ def read_pieces(pieces: Iterable[Piece]) -> Iterator[tuple[Piece, Vector]]:
             yield piece, found.to("cpu").float().reshape(-1).numpy()
 
 
-def write_pieces(pieces: Iterable[tuple[Piece, Vector]]) -> None:
+def write_pieces(pieces: Iterable[tuple[TensorPiece, Vector]]) -> None:
     """Sets pieces to their values, float32 [n], outside of autograd."""
 
     def travelling() -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
@@ -221,12 +227,12 @@ def write_pieces(pieces: Iterable[tuple[Piece, Vector]]) -> None:
             else:
                 piece.tensor.copy_(source.view(piece.tensor.shape))
 
-    staged.upload(travelling(), _PIECE_ELEMENTS)
+    upload(travelling(), _PIECE_ELEMENTS)
 
 
-def _windows(pieces: Iterable[Piece]) -> Iterator[list[Piece]]:
+def _windows(pieces: Iterable[TensorPiece]) -> Iterator[list[TensorPiece]]:
     """Groups of pieces that are fetched from a device together."""
-    window: list[Piece] = []
+    window: list[TensorPiece] = []
     elements = 0
     for piece in pieces:
         window.append(piece)
@@ -241,7 +247,7 @@ def _as_tensor(values_n: Vector) -> torch.Tensor:
     return torch.from_numpy(values_n if values_n.flags.writeable else values_n.copy())
 
 
-def _travels(place: Place) -> bool:
+def _travels(place: TensorSpan) -> bool:
     """Whether a float32 tensor lies on an accelerator, in one piece. Other types would be converted in its memory."""
     tensor = place.tensor
     return tensor.device.type != "cpu" and tensor.is_contiguous() and tensor.dtype == torch.float32
@@ -252,3 +258,69 @@ def check_length(named: Mapping[str, torch.Tensor], vector_N: Readable) -> None:
     due = sum(tensor.numel() for tensor in named.values())
     if vector_N.size != due or vector_N[:0].ndim != 1:
         raise ValueError(f"the parameters have {due} elements, the vector has {vector_N.size}")
+
+
+def download(pairs: Pairs, piece_elements: int = PIECE_ELEMENTS) -> None:
+    """Copies between an accelerator and ordinary memory in pieces, so that transfers and copies in memory overlap.
+
+    An accelerator reads and writes pinned memory by itself. Vectors lie in shared memory, which is not pinned, so each
+    piece goes through one of two pinned buffers. If memory cannot be pinned, nothing overlaps.
+    """
+    buffers: cycle[_Buffer] | None = None
+    for there, here in _cut(pairs, piece_elements):
+        buffers = buffers or _two(there.device, piece_elements)
+        buffer = next(buffers)
+        buffer.empty()
+        buffer.elements[: len(there)].copy_(there, non_blocking=True)
+        buffer.sent(here)
+    for buffer in () if buffers is None else (next(buffers), next(buffers)):
+        buffer.empty()
+
+
+def upload(pairs: Pairs, piece_elements: int = PIECE_ELEMENTS) -> None:
+    buffers: cycle[_Buffer] | None = None
+    for there, here in _cut(pairs, piece_elements):
+        buffers = buffers or _two(there.device, piece_elements)
+        buffer = next(buffers)
+        buffer.empty()
+        buffer.elements[: len(here)].copy_(here)
+        there.copy_(buffer.elements[: len(here)], non_blocking=True)
+        buffer.sent(None)
+    for buffer in () if buffers is None else (next(buffers), next(buffers)):
+        buffer.empty()
+
+
+class _Buffer:
+    """Holds one piece while it travels."""
+
+    def __init__(self, device: torch.device, elements: int) -> None:
+        self._event: Any = None if device.type == "cpu" else torch.Event(device.type)
+        self._goes_to: Tensor | None = None
+        try:
+            self.elements = torch.empty(elements, pin_memory=device.type != "cpu")
+        except RuntimeError:
+            self.elements = torch.empty(elements)
+
+    def sent(self, goes_to: Tensor | None) -> None:
+        """Notes that a copy has started. `empty` will copy the arriving elements to `goes_to`."""
+        self._goes_to = goes_to
+        if self._event is not None:
+            self._event.record()
+
+    def empty(self) -> None:
+        """Waits for the running copy, and moves a downloaded piece to its place."""
+        if self._event is not None:
+            self._event.synchronize()
+        if self._goes_to is not None:
+            self._goes_to.copy_(self.elements[: len(self._goes_to)])
+            self._goes_to = None
+
+
+def _two(device: torch.device, elements: int) -> "cycle[_Buffer]":
+    return cycle([_Buffer(device, elements), _Buffer(device, elements)])
+
+
+def _cut(pairs: Pairs, piece_elements: int) -> Iterator[tuple[Tensor, Tensor]]:
+    """Flat pieces of both tensors. Tensors on the device are contiguous, so their pieces are views."""
+    for there, here in pairs:
+        yield from zip(there.view(-1).split(piece_elements), here.view(-1).split(piece_elements), strict=True)

@@ -7,8 +7,8 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from swarm.vector.chunk_store import slot_errors, write_all
 from swarm.vector.grid import Vector
-from swarm.vector.slots import told, write_all
 
 Halves = npt.NDArray[np.uint16]
 """The bits of bfloat16 values."""
@@ -52,7 +52,7 @@ class HalvedVector:
         start, stop, _ = part.indices(self._size)
         halves_n = np.zeros(max(0, stop - start), np.uint16)
         left, offset = halves_n.data.cast("B"), 2 * start
-        with told(self._folder):
+        with slot_errors(self._folder):
             while left and (count := os.preadv(self._fd, [left], offset)):
                 left, offset = left[count:], offset + count
         return widened(halves_n)
@@ -60,5 +60,5 @@ class HalvedVector:
     def __setitem__(self, part: slice, values_n: Vector, /) -> None:
         start, stop, _ = part.indices(self._size)
         halves_n = halved(np.broadcast_to(values_n, max(0, stop - start)))
-        with told(self._folder):
+        with slot_errors(self._folder):
             write_all(self._fd, halves_n.data, 2 * start)

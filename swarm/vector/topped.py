@@ -146,3 +146,17 @@ class ToppedCodec(ABC):
 
     def _blocks(self, elements: int) -> int:
         return -(-elements // self._block)
+
+
+class Int2Block(ToppedCodec):
+    """Values of 1 or 4 scales, in blocks of 64, 128 or 256."""
+
+    name = "int2"
+    _bits = 2
+
+
+class Int3Block(ToppedCodec):
+    """Values of 1, 3, 6 or 10 scales, in blocks of 64, 128 or 256."""
+
+    name = "int3"
+    _bits = 3

@@ -6,6 +6,7 @@ A piece that lies in a file is worked on in a thread, since a disk may take seco
 """
 
 import asyncio
+import math
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -13,7 +14,7 @@ from typing import TypeVar, TypeVarTuple
 
 import numpy as np
 
-from swarm.vector.grid import Readable, Writable
+from swarm.vector.grid import Grid, Readable, Writable
 
 _ELEMENTS = 2**20
 """Elements between two pauses: a few milliseconds of work."""
@@ -82,3 +83,29 @@ async def clear(vector_N: Writable) -> None:
     zeros_n = np.zeros(min(_ELEMENTS, vector_N.size), np.float32)
     async for part in slices(vector_N.size):
         vector_N[part] = zeros_n[: part.stop - part.start]
+
+
+def largest_rms(update_N: Readable, grid: Grid) -> float:
+    """The largest root mean square of a chunk; NaN or infinity if a chunk's sum of squares is."""
+    largest = 0.0
+    for chunk in range(grid.chunks):
+        largest = _larger(largest, update_N[grid.bounds(chunk)])
+    return math.sqrt(largest) if largest >= 0 else math.nan
+
+
+async def rms_by_turns(update_N: Readable, grid: Grid) -> float:
+    """As `largest_rms`, with turns for others between chunks."""
+    largest, others = 0.0, Turns()
+    for chunk in range(grid.chunks):
+        largest = _larger(largest, update_N[grid.bounds(chunk)])
+        await others.after(grid.length(chunk))
+    return math.sqrt(largest) if largest >= 0 else math.nan
+
+
+def _larger(mean_square: float, x_n: np.ndarray) -> float:
+    """The larger of `mean_square` and that of `x_n`. A value that is not finite stays."""
+    if not math.isfinite(mean_square):
+        return mean_square
+    with np.errstate(over="ignore", invalid="ignore"):
+        found = float(np.dot(x_n, x_n)) / x_n.size
+    return mean_square if found <= mean_square else found

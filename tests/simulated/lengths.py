@@ -26,7 +26,7 @@ from swarm.charter.manifest import Charter, Recipe
 from swarm.charter.needs import stated
 from swarm.node.training.interface import Update
 from swarm.reduce.inspector import QUANTISED, Inspector, rms_of
-from swarm.reduce.open_sums import Taken
+from swarm.reduce.open_sums import ClosedSum
 from swarm.storage.head import Head
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid, Vector
@@ -188,7 +188,7 @@ class Story:
     async def play(self) -> list[Phase]:
         bounded = Inspector.bounded
 
-        def measuring(inspector: Inspector, chunk: int, taken: Taken, *more: Any) -> Taken:
+        def measuring(inspector: Inspector, chunk: int, taken: ClosedSum, *more: Any) -> ClosedSum:
             if taken.counted:
                 most = inspector.limits.most_rms(chunk, inspector._roster.bitmap(taken.counted))
                 self._shares.append(rms_of(taken.values_n) / most)

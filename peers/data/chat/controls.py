@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Sequence
 from itertools import accumulate, pairwise
 from typing import Any, cast
 
-from peers.data.tokens import Words
+from peers.data.tokens import TextTokenizer
 
 Piece = tuple[str, int]
 """Text, and the number of the answer that it is, from 1; 0 if it is none."""
@@ -43,7 +43,7 @@ def escaped(value: Any, strings: re.Pattern[str]) -> Any:
 class Controls:
     """A tokenizer that knows which of its tokens steer a conversation."""
 
-    def __init__(self, words: Words, named: Collection[str]) -> None:
+    def __init__(self, words: TextTokenizer, named: Collection[str]) -> None:
         """`words` makes no special tokens. `named` are tokens that count as special, whatever the tokenizer says."""
         from tokenizers import Tokenizer
 

@@ -19,7 +19,7 @@ from peers.data.chat.rendering import RefusedError, Renderer
 from peers.data.chat.source import Source, read_source
 from peers.data.chat.tally import Cause, Tally
 from peers.data.shards.vocabulary import read_vocabulary
-from peers.data.tokens import Words
+from peers.data.tokens import TextTokenizer
 from swarm.errors import ModelError
 
 _REMEDY = (
@@ -162,10 +162,10 @@ class ChatTemplate:
         return ids, answers, is_whole
 
 
-def _bytes() -> tuple[Words, int]:
+def _bytes() -> tuple[TextTokenizer, int]:
     tokenizer = byte_tokenizer()
     tokenizer.encode_special_tokens = True
-    return Words(tokenizer), byte_vocabulary()[END]
+    return TextTokenizer(tokenizer), byte_vocabulary()[END]
 
 
 def _escaped(turns: Sequence[Turn], compiled: _Compiled) -> list[Turn]:

@@ -17,7 +17,7 @@ from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, read_from
 from peers.data.masks import masked
 from peers.data.shards.layout import CONVERSATIONS
-from peers.data.shards.pieces import Piece, TextFile, Told, pieces_of
+from peers.data.shards.pieces import DocumentPart, TextFile, Told, pieces_of
 from swarm.errors import UsageError
 from swarm.sovereignty.files.formats import format_of
 
@@ -47,7 +47,7 @@ class ConversationsError(UsageError):
         self.rows = rows
 
 
-def pieces_or_rows(text: TextFile, separator: str, progress: Told, remarks: Remarks) -> Iterator[Piece | Row]:
+def pieces_or_rows(text: TextFile, separator: str, progress: Told, remarks: Remarks) -> Iterator[DocumentPart | Row]:
     """`pieces_of` a file of text, or the rows of a file of conversations. Raises DataError."""
     try:
         yield from (

@@ -23,7 +23,7 @@ from peers.data.masks import is_target, sequence_of
 from peers.data.shards.layout import CONVERSATIONS, Shard, files_of
 from peers.data.shards.manifest import read_manifest
 from peers.data.shards.order import places
-from peers.data.text import Piece, open_piece
+from peers.data.text import OpenFile, open_piece
 
 _HELD_OUT_SHARE = 20
 """One conversation in so many is held out."""
@@ -35,7 +35,7 @@ _SHORT_SHARE = 0.1
 class Conversations:
     """The conversations of some shards, as sequences to train on and sequences that are held out."""
 
-    def __init__(self, shards: Sequence[Path], length: int, seed: int, piece_of: Callable[[Path], Piece]) -> None:
+    def __init__(self, shards: Sequence[Path], length: int, seed: int, piece_of: Callable[[Path], OpenFile]) -> None:
         """
         Args:
             length: L.
@@ -92,7 +92,7 @@ def too_long(folder: Path, length: int) -> list[str]:
     return [f"corpus {corpus.name}: {sentence}" for sentence in found.sentences]
 
 
-def piece_at(path: Path) -> Piece:
+def piece_at(path: Path) -> OpenFile:
     return open_piece(path, str(path))
 
 

@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 
 from peers.data.shards.layout import TokenType, token_type
 from peers.data.shards.loss import lost_bytes
-from peers.data.shards.pieces import Piece
-from peers.data.tokens import Words
+from peers.data.shards.pieces import DocumentPart
+from peers.data.tokens import TextTokenizer
 
 BYTE_VALUES = 256
 LINE_END = 10
@@ -57,7 +57,7 @@ class Encoding(Protocol):
     @property
     def kind(self) -> TokenType: ...
 
-    def encode(self, pieces: Sequence[Piece]) -> Encoded:
+    def encode(self, pieces: Sequence[DocumentPart]) -> Encoded:
         """Several threads may call this at once."""
         ...
 
@@ -66,7 +66,7 @@ class Encoding(Protocol):
 class InWords:
     """A tokenizer's tokens, encoded on all cores."""
 
-    words: Words
+    words: TextTokenizer
     boundary: int
     bos: int | None = None
 
@@ -84,10 +84,10 @@ class InWords:
         return added.content if added is not None and added.content.strip() else ""
 
     @cached_property
-    def _words(self) -> Words:
+    def _words(self) -> TextTokenizer:
         return self.words.reserving(self.boundary, self.bos)
 
-    def encode(self, pieces: Sequence[Piece]) -> Encoded:
+    def encode(self, pieces: Sequence[DocumentPart]) -> Encoded:
         words = self._words
         found = words.encode_all([piece.text.decode() for piece in pieces], [not piece.begins for piece in pieces])
         lengths_P = np.fromiter(map(len, found), np.int64, len(found))
@@ -106,7 +106,7 @@ class InBytes:
     separator: str = ""
     kind: TokenType = "uint8"
 
-    def encode(self, pieces: Sequence[Piece]) -> Encoded:
+    def encode(self, pieces: Sequence[DocumentPart]) -> Encoded:
         texts = [piece.text for piece in pieces]
         tokens_T = np.frombuffer(b"".join(texts), np.uint8).astype(np.int32)
         return Encoded(tokens_T, np.fromiter(map(len, texts), np.int64, len(texts)))

@@ -8,14 +8,14 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from peers.data.tokens import Words
+from peers.data.tokens import TextTokenizer
 
 _WINDOW_BYTES = 128
 _WINDOWS = 384
 """Drawn from one batch of texts. A smaller batch is compared in full."""
 
 
-def lost_bytes(words: Words, texts: Sequence[bytes]) -> float:
+def lost_bytes(words: TextTokenizer, texts: Sequence[bytes]) -> float:
     """An estimate of the bytes of these texts that do not come back from their tokens."""
     sizes = np.fromiter(map(len, texts), np.int64, len(texts))
     counts = -(-sizes // _WINDOW_BYTES)

@@ -53,7 +53,7 @@ class TextFile:
         return cls(file, status.st_size, f"{status.st_mtime_ns} {status.st_ctime_ns}", partial(parts_of, file))
 
 
-class Piece(NamedTuple):
+class DocumentPart(NamedTuple):
     """A document, or a part of one, in UTF-8."""
 
     text: bytes
@@ -65,7 +65,9 @@ class Piece(NamedTuple):
     """How often `END` stands in this piece of a plain text, where the separator is another string."""
 
 
-def pieces_of(text: TextFile, separator: str, progress: Told, remarks: Remarks | None = None) -> Generator[Piece]:
+def pieces_of(
+    text: TextFile, separator: str, progress: Told, remarks: Remarks | None = None
+) -> Generator[DocumentPart]:
     """The documents of a file without their last line end. Long ones are cut between words.
 
     Args:
@@ -87,15 +89,15 @@ def pieces_of(text: TextFile, separator: str, progress: Told, remarks: Remarks |
         start = 0
         while len(held) - start > 2 * PIECE_BYTES:
             cut = word_end(held, start, PIECE_BYTES)
-            yield Piece(held[start:cut], begins, False)
+            yield DocumentPart(held[start:cut], begins, False)
             start, begins = cut, False
         held = held[start:]
         if ends:
-            yield Piece(held.removesuffix(b"\n"), begins, True)
+            yield DocumentPart(held.removesuffix(b"\n"), begins, True)
             held, begins = b"", True
 
 
-def _separated(parts: Iterable[tuple[bytes, bool]], separator: bytes) -> Iterator[Piece]:
+def _separated(parts: Iterable[tuple[bytes, bool]], separator: bytes) -> Iterator[DocumentPart]:
     """The pieces of one plain text. No document is made of the nothing between two separators."""
     held, begins, unsaid = b"", True, 0
     reach = 2 * PIECE_BYTES + len(separator)
@@ -107,17 +109,17 @@ def _separated(parts: Iterable[tuple[bytes, bool]], separator: bytes) -> Iterato
             if cut >= 0:
                 unsaid += 1
                 if cut > start or not begins:
-                    yield Piece(held[start:cut], begins, True, unsaid)
+                    yield DocumentPart(held[start:cut], begins, True, unsaid)
                     unsaid = 0
                 start, begins = cut + len(separator), True
                 continue
             is_last = len(held) - start <= reach
             cut = len(held) if is_last else word_end(held, start, PIECE_BYTES)
-            yield Piece(held[start:cut], begins, is_last, unsaid)
+            yield DocumentPart(held[start:cut], begins, is_last, unsaid)
             start, begins, unsaid = cut, is_last, 0
         held = held[start:]
     if unsaid:
-        yield Piece(b"", False, False, unsaid)
+        yield DocumentPart(b"", False, False, unsaid)
 
 
 def word_end(text: bytes, start: int, size: int) -> int:

@@ -18,7 +18,7 @@ class _Drawn(msgspec.Struct, frozen=True, kw_only=True):
     sequences: int
 
 
-class Place:
+class CorpusPosition:
     """One peer's place in one corpus."""
 
     def __init__(self, folder: Path, training: Training, seed: int, corpus: str) -> None:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from peers.data.shards.layout import Shard
-from peers.data.shards.place import Place
+from peers.data.shards.place import CorpusPosition
 from peers.data.shards.sampler import PackedSampler, TooShortError
 from peers.data.shards.text import shard_path
 from swarm.charter.manifest import Training
@@ -46,7 +46,7 @@ class ProvidedText:
         self._training = training
         self._seed = seed
         self._trained = mailbox.trained(scratch)
-        self._place: Place | None = None
+        self._place: CorpusPosition | None = None
         self._sampler: PackedSampler | None = None
 
     def await_first(self, end: TrainerEnd) -> Path | None:
@@ -138,7 +138,7 @@ class ProvidedText:
         training = self._training
         seed = (self._seed + turns[0].epoch + is_again * _AGAIN) % 2**64  # another order each time
         named = " ".join(f"{turn.epoch} {turn.shard[0]} {turn.shard[1]}" for turn in turns)
-        self._place = None if is_again else Place(self._scratch, training, seed, named)
+        self._place = None if is_again else CorpusPosition(self._scratch, training, seed, named)
         drawn = 0 if self._place is None else self._place.before()
         self._sampler = PackedSampler(paths, training.batch_size, training.sequence_length, seed, drawn)
         self.sentences = self.sentences or [f"in shards of the run's text: {each}" for each in self._sampler.sentences]

@@ -13,7 +13,7 @@ from typing import Any, cast
 from peers.data.shards import sample
 from peers.data.shards.pieces import END, TextFile
 from peers.data.tokenizer import TOKENIZER_NAME, put_tokenizer, tokenizer_files
-from peers.data.tokens import Words, read_tokenizer
+from peers.data.tokens import TextTokenizer, read_tokenizer
 from peers.terminal.figures import in_bytes
 from swarm.clock import process_s
 from swarm.errors import DataError, ModelError, UsageError
@@ -44,7 +44,7 @@ def copy_vocabulary(given: Path, folder: Path) -> None:
     put_tokenizer(given, folder)
 
 
-def read_vocabulary(folder: Path) -> tuple[Words, int]:
+def read_vocabulary(folder: Path) -> tuple[TextTokenizer, int]:
     """A tokenizer, and its token that ends a document. Raises ModelError if it is unreadable or has no such token."""
     words = read_tokenizer(folder)
     return words, _end_of_text(folder, words)
@@ -104,7 +104,7 @@ def _train(texts: Sequence[str], size: int, trained: Future[str]) -> None:
         trained.set_exception(error)  # the waiting thread raises it
 
 
-def _end_of_text(folder: Path, words: Words) -> int:
+def _end_of_text(folder: Path, words: TextTokenizer) -> int:
     """The token that ends a text: named by the tokenizer's own files, or else one with a usual name."""
     named: list[str] = []
     for name in ("tokenizer_config.json", "special_tokens_map.json"):

@@ -29,7 +29,7 @@ from peers.data.shards.encoding import Encoding
 from peers.data.shards.layout import CONVERSATIONS, Shard, ShardWriter, TokenType
 from peers.data.shards.manifest import MANIFEST_NAME, Corpus, ShardEntry, Source, encoded, shard_digest
 from peers.data.shards.mark import Mark, Tally
-from peers.data.shards.pieces import Piece, TextFile, Told
+from peers.data.shards.pieces import DocumentPart, TextFile, Told
 from swarm import growing
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import TOKENS_SUFFIX
@@ -72,7 +72,7 @@ class Packing:
 class _Batch:
     """Pieces of one data set: all of plain text, or all rows of conversations."""
 
-    pieces: list[Piece | Row]
+    pieces: list[DocumentPart | Row]
     source: int
     kind: TokenType
     files_P: list[int]
@@ -178,7 +178,7 @@ def _batches(packing: Packing, mark: Mark, progress: Told) -> Iterator[_Batch]:
     most_bytes = min(_BATCH_BYTES, max(2**12, (packing.most_tokens or 2 * _BATCH_BYTES) // 2))
     sources = {name: source for source, name in enumerate(packing.datasets)}
     separator = packing.encoding.separator
-    pieces: list[Piece | Row] = []
+    pieces: list[DocumentPart | Row] = []
     files_P: list[int] = []
     size = source = read = 0
     kind: TokenType = packing.encoding.kind
@@ -186,7 +186,10 @@ def _batches(packing: Packing, mark: Mark, progress: Told) -> Iterator[_Batch]:
         packed = mark.pieces if place == mark.file else 0
         rest = islice(pieces_or_rows(text, separator, progress, packing.remarks), packed, None)
         for number, piece in enumerate(rest, packed + 1):
-            belongs = sources[text.file.dataset], packing.encoding.kind if isinstance(piece, Piece) else CONVERSATIONS
+            belongs = (
+                sources[text.file.dataset],
+                packing.encoding.kind if isinstance(piece, DocumentPart) else CONVERSATIONS,
+            )
             if pieces and belongs != (source, kind):
                 yield _Batch(pieces, source, kind, files_P, read)
                 pieces, files_P, size = [], [], 0
@@ -201,8 +204,8 @@ def _batches(packing: Packing, mark: Mark, progress: Told) -> Iterator[_Batch]:
         yield _Batch(pieces, source, kind, files_P, read)
 
 
-def _bytes_of(piece: Piece | Row) -> int:
-    if isinstance(piece, Piece):
+def _bytes_of(piece: DocumentPart | Row) -> int:
+    if isinstance(piece, DocumentPart):
         return len(piece.text)
     return piece.text_bytes if isinstance(piece, chat.Conversation) else 0
 
@@ -231,14 +234,14 @@ def _encoded(batches: Iterator[_Batch], packing: Packing) -> Generator[tuple[_Ba
 
 def _framed(batch: _Batch, packing: Packing) -> _Framed:
     if batch.kind != CONVERSATIONS:
-        return _framed_text(cast("list[Piece]", batch.pieces), packing.encoding)
+        return _framed_text(cast("list[DocumentPart]", batch.pieces), packing.encoding)
     fates = chat.Tally()
     tokens_T, ends_P = encode_rows(packing.template, cast("list[Row]", batch.pieces), fates)
     tally = Tally(conversations={cause.value: count for cause, count in fates.counts.items()})
     return _Framed(tokens_T, ends_P, np.ones(len(ends_P), np.bool_), tally)
 
 
-def _framed_text(pieces: Sequence[Piece], encoding: Encoding) -> _Framed:
+def _framed_text(pieces: Sequence[DocumentPart], encoding: Encoding) -> _Framed:
     """With BOS and boundary around documents."""
     found = encoding.encode(pieces)
     opens_P = np.array([piece.begins for piece in pieces]) & (encoding.bos is not None)

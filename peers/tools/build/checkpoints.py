@@ -17,7 +17,7 @@ import msgspec
 
 from peers.data.digests import files_digest
 from peers.provenance.mark import mark_weights
-from swarm.storage.disk import read_file, replace_file, sync_folder, told
+from swarm.storage.disk import disk_errors, read_file, replace_file, sync_folder
 
 _WHOLE = "whole.json"
 _STATE = "trainer_state.json"
@@ -40,14 +40,14 @@ def newest_whole(folder: Path) -> Found:
     for path in sorted(folder.glob("checkpoint-*"), key=_step_of, reverse=True):
         if _is_ended(path) if known is None else known.get(path.name) == _digest_of(path):
             return Found(path, _step_of(path), _step_of(path) < last)
-        with told(path):
+        with disk_errors(path):
             shutil.rmtree(path)
     return Found(None, 0, last > 0)
 
 
 def begin(folder: Path, found: Found) -> None:
     """Writes whole.json: from now on only checkpoints that it names count. Raises StateError."""
-    with told(folder):
+    with disk_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
     known = _read(folder)
     if known is None:
@@ -69,7 +69,7 @@ def vouch(checkpoint: Path) -> None:
 def leave_out(checkpoint: Path, name: str) -> None:
     """Removes a file from a complete checkpoint, if it has one of that name. Raises StateError."""
     if (checkpoint / name).exists():
-        with told(checkpoint):
+        with disk_errors(checkpoint):
             (checkpoint / name).unlink()
         _note(checkpoint)
 

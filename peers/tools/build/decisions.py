@@ -12,7 +12,7 @@ import msgspec
 from peers.tools.build.record import DECISIONS_NAME, read_record
 from swarm.clock import unix_s
 from swarm.errors import StateError
-from swarm.sovereignty.decisions import Decision, read_decision
+from swarm.sovereignty.permit import Decision, read_decision
 from swarm.sovereignty.policy import Policy
 from swarm.storage.disk import read_file, replace_file
 from swarm.storage.policies import keep_policy

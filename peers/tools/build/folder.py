@@ -8,7 +8,7 @@ from pathlib import Path
 
 from swarm.errors import StateError, UsageError
 from swarm.sovereignty.ledger import LEDGER_NAME
-from swarm.storage.disk import told
+from swarm.storage.disk import disk_errors
 
 _OWNER_ONLY = 0o700
 
@@ -34,7 +34,7 @@ def make_folder(build: Path, data: Path) -> None:
             raise StateError(f"{folder} is a peer's state folder, which its network process can open: build elsewhere")
         if folder == data.resolve():
             raise StateError(f"{folder} is the data folder, of which every file needs a label: build elsewhere")
-    with told(build):
+    with disk_errors(build):
         build.mkdir(mode=_OWNER_ONLY)
 
 
@@ -43,7 +43,7 @@ def alone(build: Path) -> Generator[None]:
     """Locks the build, so that no other command changes it. Raises UsageError or StateError."""
     if not build.is_dir():
         raise UsageError(f"build folder {build} does not exist")
-    with told(build):
+    with disk_errors(build):
         descriptor = os.open(build, os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -16,7 +16,7 @@ from peers.tools.build.card import model_card
 from peers.tools.build.jobs import ADAPTER_FOLDER, WEIGHTS_FOLDER
 from peers.tools.build.record import BuildRecord, Method, Result, Stage, read_record, write_record
 from peers.tools.build.sandboxed import remove
-from swarm.storage.disk import replace_file, told
+from swarm.storage.disk import disk_errors, replace_file
 
 _NEW, _BEFORE = "model.new", "model.before"
 CARD = "README.md"
@@ -44,7 +44,7 @@ def place_model(build: Path, weights: Path, record: BuildRecord) -> BuildRecord:
         record, result=Result(folder=MODEL_FOLDER, digest=weights_digest(new), stage=last.n)
     )
     replace_file(new / CARD, [model_card(record, build.resolve().name).encode()])
-    with told(model):
+    with disk_errors(model):
         if model.exists():
             model.rename(before)
         new.rename(model)
@@ -66,7 +66,7 @@ def mended_record(build: Path) -> BuildRecord:
     remove(build / _NEW)
     if is_whole(before, named) and not is_whole(model, named):
         remove(model)
-        with told(model):
+        with disk_errors(model):
             before.rename(model)
     remove(before)
     if not named:
@@ -80,5 +80,5 @@ def with_stage(record: BuildRecord, stage: Stage) -> BuildRecord:
 
 
 def _link(source: Path, target: Path) -> None:
-    with told(target):
+    with disk_errors(target):
         shutil.copytree(source, target, copy_function=os.link)

@@ -14,7 +14,7 @@ import msgspec
 
 from peers.data.digests import require_digest
 from peers.machine.accelerator import Device, cpu
-from peers.machine.sandbox_level import HIGHEST, Chosen
+from peers.machine.sandbox_level import HIGHEST, SandboxChoice
 from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
 from peers.tools.build.begin import DISTRIBUTION, put_base
 from peers.tools.build.folder import alone, make_folder
@@ -55,7 +55,7 @@ class Judged:
 
 
 def evaluate_build(
-    build: Path, show: Callable[[FromWorker], None], sandbox: Chosen = HIGHEST, device: Device | None = None
+    build: Path, show: Callable[[FromWorker], None], sandbox: SandboxChoice = HIGHEST, device: Device | None = None
 ) -> Judged:
     """Scores the build's model on the policy's current evaluation data. Does not change the record.
 
@@ -94,7 +94,7 @@ def rebase(
     round_number: int | None,
     out: Path,
     show: Callable[[FromWorker], None],
-    sandbox: Chosen = HIGHEST,
+    sandbox: SandboxChoice = HIGHEST,
     device: Device | None = None,
 ) -> Judged:
     """Makes `out`: the same adapters on the Shared Base of `source`, judged like a stage. `build` does not change.

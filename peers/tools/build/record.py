@@ -22,7 +22,7 @@ from peers.provenance.mark import RECORD_NAME
 from swarm import growing
 from swarm.errors import StateError, UsageError
 from swarm.sovereignty.artefacts import DataUsed
-from swarm.storage.disk import read_file, replace_file, sync_folder, told
+from swarm.storage.disk import disk_errors, read_file, replace_file, sync_folder
 
 DECISIONS_NAME = "decisions.jsonl"
 WORK_FOLDER = "work"
@@ -298,7 +298,7 @@ def read_record(build: Path) -> BuildRecord:
 
 def write_record(build: Path, record: BuildRecord) -> None:
     """Replaces the record in one step, once every folder that it names is on disk. Raises StateError."""
-    with told(build):
+    with disk_errors(build):
         folders = [path for path in build.iterdir() if path.is_dir() and path.name != WORK_FOLDER]
     for folder in folders:
         sync_folder(folder)

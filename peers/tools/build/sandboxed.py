@@ -16,7 +16,7 @@ from pathlib import Path
 
 import msgspec
 
-from peers.machine.sandbox_level import HIGHEST, Chosen
+from peers.machine.sandbox_level import HIGHEST, SandboxChoice
 from peers.tools.build.jobs import STOP, Answered, Confined, Doing, Done, FromWorker, Job, Step, Stopped
 from peers.training.launcher import Launch
 from swarm.clock import process_s
@@ -61,7 +61,7 @@ def run_sandboxed(
     required: str,
     show: Callable[[FromWorker], None],
     ranks: int = 1,
-    sandbox: Chosen = HIGHEST,
+    sandbox: SandboxChoice = HIGHEST,
 ) -> Ended:
     """Runs a job to its end. Ctrl+C lets a training worker write a checkpoint; a second one ends it at once.
 

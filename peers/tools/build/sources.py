@@ -14,10 +14,10 @@ from peers.tools.build.decisions import note
 from peers.tools.build.jobs import DataFile
 from peers.tools.build.record import BuildRecord, Stage, StageName
 from swarm.errors import DataError, PolicyError, UnlabelledDataError
-from swarm.sovereignty.decisions import Decision
 from swarm.sovereignty.files.formats import format_of
 from swarm.sovereignty.files.labelling import LabelledFile, label_folder, survey
 from swarm.sovereignty.lattice import Labelled, restrictions_of
+from swarm.sovereignty.permit import Decision
 from swarm.sovereignty.policy import Dataset, Policy, read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use

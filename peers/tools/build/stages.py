@@ -14,7 +14,7 @@ import msgspec
 from peers.data.digests import require_digest
 from peers.data.fingerprint import data_used
 from peers.machine.accelerator import Device, cpu, devices_for
-from peers.machine.sandbox_level import HIGHEST, Chosen
+from peers.machine.sandbox_level import HIGHEST, SandboxChoice
 from peers.privacy.extraction import write_canaries
 from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
 from peers.tools.build.folder import alone
@@ -32,7 +32,7 @@ from swarm.clock import unix_s
 from swarm.errors import DataError
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.files.labelling import LabelledFile
-from swarm.storage.disk import told
+from swarm.storage.disk import disk_errors
 
 _OWNER_ONLY = 0o600
 
@@ -63,7 +63,7 @@ def run_stage(
     asked: Asked,
     show: Callable[[FromWorker], None],
     position: int | None = None,
-    sandbox: Chosen = HIGHEST,
+    sandbox: SandboxChoice = HIGHEST,
     device: Device | None = None,
 ) -> StageEnd:
     """Runs the stage at a recipe's position. Without a position it runs the next stage, unless the last one is the
@@ -111,7 +111,7 @@ def _train(
     record: BuildRecord,
     allowed: _Allowed,
     show: Callable[[FromWorker], None],
-    sandbox: Chosen,
+    sandbox: SandboxChoice,
     device: Device,
 ) -> StageEnd:
     asked, ground = allowed.asked, allowed.ground
@@ -186,7 +186,7 @@ def _settle(build: Path, record: BuildRecord, stage: Stage, out: Path, plan: Pla
     digest = place_stage(out, stage.method, build / stage.folder)
     stage = msgspec.structs.replace(stage, result=digest)
     path = build / stage.folder / CANARIES_NAME
-    with told(path):
+    with disk_errors(path):
         write_canaries(path, plan.planted)
         path.chmod(_OWNER_ONLY)
     record = place_model(build, out / WEIGHTS_FOLDER, with_stage(record, stage))

@@ -58,7 +58,7 @@ class _Told(TrainerCallback):
         self.is_stopped = False
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        if state.global_step < state.max_steps and self._ranks.agree(self._is_asked_to_stop()):
+        if state.global_step < state.max_steps and self._ranks.broadcast(self._is_asked_to_stop()):
             self.is_stopped = control.should_save = control.should_training_stop = True
 
     def on_log(self, args: Any, state: Any, control: Any, logs: dict[str, float] | None = None, **_: Any) -> None:

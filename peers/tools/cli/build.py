@@ -18,7 +18,7 @@ from peers.running.options import SANDBOX_HELP, sandbox_level
 
 if TYPE_CHECKING:
     from peers.machine import accelerator
-    from peers.machine.sandbox_level import Chosen
+    from peers.machine.sandbox_level import SandboxChoice
     from peers.tools.build.jobs import FromWorker
     from peers.tools.build.rebase import Judged
     from peers.tools.build.recipe import Asked
@@ -216,7 +216,7 @@ def show_build(build: Build, as_json: JsonFlag = False) -> None:
 
 def _choose(
     build: Path, device: Literal["auto", "cpu"], devices: int | None, sandbox: str | None
-) -> "tuple[Chosen, accelerator.Device]":
+) -> "tuple[SandboxChoice, accelerator.Device]":
     """The sandbox of the processes that compute, and their number. A build stays without network, even on open text.
 
     Raises DeviceError if an accelerator does not start: training on the CPU instead could take hours.
@@ -239,7 +239,12 @@ def _choose(
 
 
 def _stages(
-    build: Path, asked: "Sequence[Asked]", *, as_json: bool, in_order: bool, chosen: "tuple[Chosen, accelerator.Device]"
+    build: Path,
+    asked: "Sequence[Asked]",
+    *,
+    as_json: bool,
+    in_order: bool,
+    chosen: "tuple[SandboxChoice, accelerator.Device]",
 ) -> tuple[dict[str, Any], str]:
     """Runs the stages. Returns the build's record, as a document and as text."""
     from rich.console import Console

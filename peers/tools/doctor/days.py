@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from peers.machine.daily import Company, Place
+from peers.machine.daily import Company, PeerInRun
 from peers.machine.fit import Planned
 from peers.machine.needs import Choices
 from peers.machine.wear import HOME_BPS, least_round_s
@@ -23,7 +23,7 @@ def days(charter: Charter, others: Company, choices: Choices, link_bps: float | 
     found: list[Finding] = []
     for check, is_dialable in (("a day behind NAT", False), ("a day if dialable", True)) * charter.is_clocked:
         company = others.joined(trains=True, is_dialable=is_dialable)
-        place = Place(
+        place = PeerInRun(
             charter=charter, company=company, is_dialable=is_dialable, choices=choices, link_bps=link_bps or HOME_BPS
         )
         found.append(good(check, f"{place.among}, {place.daily(charter.training.round_seconds).sentence}{place.once}"))
@@ -33,7 +33,7 @@ def days(charter: Charter, others: Company, choices: Choices, link_bps: float | 
 def written_bytes_a_day(charter: Charter, planned: Planned) -> int:
     """All writes of a trainer behind NAT, among the usual peers."""
     company = USUAL_OTHERS.joined(trains=True, is_dialable=False)
-    place = Place(charter=charter, company=company, is_dialable=False, choices=planned.choices)
+    place = PeerInRun(charter=charter, company=company, is_dialable=False, choices=planned.choices)
     return place.daily(least_round_s(charter, planned.needs(charter), planned.room.link_bps)).written_bytes
 
 

@@ -35,7 +35,7 @@ from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.sovereignty.receipts import RECEIPTS_NAME
 from swarm.sovereignty.trained import TRAINED_NAME
 from swarm.sovereignty.witness import WITNESS_NAME
-from swarm.storage.disk import read_file, told
+from swarm.storage.disk import disk_errors, read_file
 from swarm.storage.policies import POLICIES_NAME
 from swarm.storage.shared_base import EXPORT
 
@@ -100,7 +100,7 @@ def tokenizer_pieces(state: Path, digest: str) -> list[Piece]:
     if not digest:
         return []
     folder = tokenizer_of(state, digest)
-    with told(folder):
+    with disk_errors(folder):
         found = [(name, (folder / name).read_bytes()) for name in tokenizer_files(folder)]
     return [Piece.of(f"{STATE_FOLDER}/{TOKENIZER_FOLDER}/{name}", data) for name, data in found]
 
@@ -161,7 +161,7 @@ def build_pieces(build: Path) -> list[Piece]:
 
 def folder_pieces(folder: Path, place: str) -> list[Piece]:
     """Every file below a folder. Raises UsageError or LineageError."""
-    with told(folder):
+    with disk_errors(folder):
         return [
             Piece(f"{place}/{name.as_posix()}", None, folder / name, (folder / name).stat().st_size)
             for name in files_of(folder, leave_out=())
@@ -176,14 +176,14 @@ def _whole(state: Path, name: str) -> list[Piece]:
 def _folder(state: Path, name: str) -> list[Piece]:
     """Small files that the peer may replace at any time, directly in a folder."""
     folder = state / name
-    with told(folder):
+    with disk_errors(folder):
         names = sorted(path for path in folder.glob("*") if path.is_file() and path.suffix != ".new")
     return [piece for path in names for piece in _whole(state, path.relative_to(state).as_posix())]
 
 
 def _receipts(state: Path) -> list[Piece]:
     folder = state / RECEIPTS_NAME
-    with told(folder):
+    with disk_errors(folder):
         names = sorted(folder.glob("*/*.jsonl"))
     return [piece for path in names for piece in _log(state, path.relative_to(state).as_posix())]
 
@@ -191,7 +191,7 @@ def _receipts(state: Path) -> list[Piece]:
 def _named(state: Path, name: str) -> list[Piece]:
     """Files named by their round. Files that were set aside as damaged stay behind."""
     folder = state / name
-    with told(folder):
+    with disk_errors(folder):
         paths = sorted(
             path for path in folder.glob("*") if path.name.partition("-")[0].isdecimal() and "." not in path.name
         )
@@ -201,7 +201,7 @@ def _named(state: Path, name: str) -> list[Piece]:
 def _log(state: Path, name: str) -> list[Piece]:
     """A file that only grows, up to the end of its last whole line."""
     path = state / name
-    with told(path):
+    with disk_errors(path):
         if not path.is_file():
             return []
         size_bytes = path.stat().st_size

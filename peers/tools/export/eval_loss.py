@@ -19,7 +19,7 @@ from torch.nn import functional
 from peers.data.chat import Cause, ChatTemplate, Tally
 from peers.data.masks import ids_of, is_target, masked
 from peers.data.shards.chat_files import has_conversations, rows_of
-from peers.data.tokens import Words
+from peers.data.tokens import TextTokenizer
 from peers.models.chat_scoring import answer_bytes
 from peers.models.loss import IGNORED
 from peers.models.reading import Reading
@@ -102,7 +102,7 @@ def score(model: torch.nn.Module, text: HeldOut, tell: Callable[[int], None]) ->
     return Score(nats / text.tokens, nats / math.log(2) / text.bytes)
 
 
-def _add_text(found: HeldOut, file: TextFile, words: Words | None, context: int, until: int) -> None:
+def _add_text(found: HeldOut, file: TextFile, words: TextTokenizer | None, context: int, until: int) -> None:
     """Adds windows of a file, until `found` has so many tokens."""
     texts = file.documents(_CHARACTERS_PER_TOKEN * (until - found.tokens + context))
     for ids, ends in (window for text in texts for window in _windows(text, words, context)):
@@ -117,7 +117,7 @@ def _add_text(found: HeldOut, file: TextFile, words: Words | None, context: int,
 
 
 def _add_conversations(
-    found: HeldOut, file: TextFile, template: ChatTemplate, words: Words | None, context: int, until: int
+    found: HeldOut, file: TextFile, template: ChatTemplate, words: TextTokenizer | None, context: int, until: int
 ) -> None:
     """The same for conversations, each of which is one window."""
     for row in rows_of(file.source, remarks=file.remarks):
@@ -136,7 +136,7 @@ def _add_conversations(
                 return
 
 
-def _windows(text: str, words: Words | None, context: int) -> Iterator[tuple[list[int], list[int]]]:
+def _windows(text: str, words: TextTokenizer | None, context: int) -> Iterator[tuple[list[int], list[int]]]:
     """The tokens of each window of a document, and the byte at which each token ends."""
     if words is None:
         ids = list(text.encode())

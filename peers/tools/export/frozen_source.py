@@ -10,7 +10,7 @@ from swarm.charter.manifest import Model
 from swarm.corpora import frozen
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError
-from swarm.storage.disk import told
+from swarm.storage.disk import disk_errors
 
 FromPeers = Callable[[CorpusFolder, Callable[[int], None]], None]
 """Fills a folder, and tells the bytes that are there. Raises NetworkError."""
@@ -33,7 +33,7 @@ def provide(
     if not all(map(frozen.lacking, places)):
         return
     folder, lock = places[-1], places[-1].path.with_suffix(".lock")
-    with told(folder.path):
+    with disk_errors(folder.path):
         folder.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         held = lock.open("a")
     with held:

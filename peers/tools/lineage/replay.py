@@ -20,12 +20,12 @@ from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
 from swarm.errors import LineageError, StateError
 from swarm.node.lifecycle import cgroup
-from swarm.storage.archive import Archive
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.head import Head, replay_round
 from swarm.storage.placement import Placement
 from swarm.storage.resume import leaves_of_zero, outer_zeros, read_state_zero
 from swarm.storage.store import DiskStore
+from swarm.storage.stored_chain import Archive
 from swarm.vector.digest import root_of_state, state_leaves
 from swarm.vector.grid import Readable
 

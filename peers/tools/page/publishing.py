@@ -16,7 +16,7 @@ from swarm.chain.run import Run
 from swarm.clock import unix_s
 from swarm.errors import StateError, UsageError
 from swarm.net.tasks import first_of
-from swarm.storage.disk import replace_file, told
+from swarm.storage.disk import disk_errors, replace_file
 from swarm.storage.name_book import kept_names
 
 
@@ -97,7 +97,7 @@ def prepare(out: Path) -> None:
     """Makes the folder for the files. Raises UsageError if it has somebody else's page, and StateError."""
     if out.exists() and not out.is_dir():
         raise UsageError(f"{out} is a file: give --out a folder")
-    with told(out):
+    with disk_errors(out):
         out.mkdir(parents=True, exist_ok=True)
         there = [out / name for name in (INDEX, FIGURES, CREDIT, CREDIT_FIGURES) if (out / name).exists()]
         # The figures are written first, so even a page that was cut short has them.

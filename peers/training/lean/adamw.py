@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from peers.training.lean.moments import Moment, read_adamw, write_adamw
-from peers.training.lean.pieces import Piece, work_through
+from peers.training.lean.pieces import TensorWork, work_through
 from peers.training.lean.rounding import Seed
 from peers.training.lean.stepping import Stepping, in_blocks, state_of
 
@@ -36,7 +36,7 @@ class LeanAdamW(torch.optim.Optimizer):
             work_through(self._pieces(), self._stepping.copies)
         return loss
 
-    def _pieces(self) -> Iterator[Piece]:
+    def _pieces(self) -> Iterator[TensorWork]:
         found = ((group, parameter) for group in self.param_groups for parameter in group["params"])
         for number, (group, parameter) in enumerate(found):
             if parameter.grad is None:
@@ -47,7 +47,7 @@ class LeanAdamW(torch.optim.Optimizer):
             changed = (*weights, *Moment.of(state, "ratio"), *Moment.of(state, "root"))
             for part in self._stepping.parts(gradient_BK):
                 work = partial(self._step_piece, group, state["step"], (state["step"], number, part.start))
-                yield Piece(work, [gradient_BK[part]], [each[part] for each in changed])
+                yield TensorWork(work, [gradient_BK[part]], [each[part] for each in changed])
 
     def _step_piece(self, group: dict[str, Any], step: int, seed: Seed, stored_BK: Tensor, *changed: Tensor) -> None:
         stepping, (beta1, beta2), lr = self._stepping, group["betas"], group["lr"]

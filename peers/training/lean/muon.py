@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from peers.training.lean.moments import Moment
-from peers.training.lean.pieces import Piece, work_through
+from peers.training.lean.pieces import TensorWork, work_through
 from peers.training.lean.rounding import Seed
 from peers.training.lean.stepping import Stepping, in_blocks, state_of
 from peers.training.muon import MuonSteps, widthwise
@@ -62,12 +62,12 @@ class LeanMuon(MuonSteps[_Matrix]):
         kind = self._stepping.device.kind
         ahead = [torch.empty(each.weights.shape, device=kind) if is_own else None for each in stack]
 
-        def pieces() -> Iterator[Piece]:
+        def pieces() -> Iterator[TensorWork]:
             for matrix, whole in zip(stack, ahead, strict=True):
                 for part in self._stepping.parts(matrix.gradient_BK):
                     ahead_BK = None if whole is None else whole.view(matrix.gradient_BK.shape)[part]
                     work = partial(self._follow, momentum, ahead_BK, (*matrix.seed, part.start, 1))
-                    yield Piece(work, [matrix.gradient_BK[part]], matrix.momentum.part(part))
+                    yield TensorWork(work, [matrix.gradient_BK[part]], matrix.momentum.part(part))
 
         work_through(pieces(), self._stepping.copies)
         return torch.stack([widthwise(each, each) for each in ahead if each is not None]) if is_own else None
@@ -85,11 +85,11 @@ class LeanMuon(MuonSteps[_Matrix]):
         def change(step_BK: Tensor, seed: Seed, rounded_BK: Tensor, correction_BK: Tensor) -> None:
             self._stepping.change((rounded_BK, correction_BK), kept, step_BK, rate, seed)
 
-        def pieces() -> Iterator[Piece]:
+        def pieces() -> Iterator[TensorWork]:
             for matrix, step_RC in zip(stack, steps_SRC, strict=True):
                 step_BK = widthwise(step_RC, matrix.weights).reshape(matrix.rounded_BK.shape)
                 for part in self._stepping.parts(step_BK):
                     work = partial(change, step_BK[part], (*matrix.seed, part.start))
-                    yield Piece(work, [], [matrix.rounded_BK[part], matrix.correction_BK[part]])
+                    yield TensorWork(work, [], [matrix.rounded_BK[part], matrix.correction_BK[part]])
 
         work_through(pieces(), self._stepping.copies)

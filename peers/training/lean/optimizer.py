@@ -7,7 +7,7 @@ from torch import Tensor
 
 from peers.training.lean.adamw import LeanAdamW
 from peers.training.lean.muon import LeanMuon
-from peers.training.lean.pieces import Piece, piece_elements, work_through
+from peers.training.lean.pieces import TensorWork, piece_elements, work_through
 from peers.training.lean.stepping import Stepping, state_of
 from peers.training.lean.weights import is_corrected
 from peers.training.side_by_side import SideBySide
@@ -51,7 +51,7 @@ class LeanOptimizer(SideBySide):
             norms.append(torch.linalg.vector_norm(piece, dtype=torch.float32))
 
         whole = (gradient.reshape(-1) for gradient, _ in self._gradients())
-        pieces = (Piece(add, [part]) for each in whole for part in each.split(piece_elements(device)))
+        pieces = (TensorWork(add, [part]) for each in whole for part in each.split(piece_elements(device)))
         work_through(pieces, self._stepping.copies)
         return torch.linalg.vector_norm(torch.stack(norms))
 

@@ -37,7 +37,7 @@ def parts(blocks_BK: Tensor, elements: int) -> Iterator[slice]:
     return (slice(first, first + count) for first in range(0, len(blocks_BK), count))
 
 
-class Piece(NamedTuple):
+class TensorWork(NamedTuple):
     """Work on some tensors."""
 
     work: Callable[..., object]
@@ -51,7 +51,7 @@ def copies_for(device: Device) -> Copies:
     return Copies(device.kind, _STAGED_BYTES * piece_elements(device))
 
 
-def work_through(pieces: Iterable[Piece], copies: Copies | None) -> None:
+def work_through(pieces: Iterable[TensorWork], copies: Copies | None) -> None:
     """Does the work of all pieces in turn. If one fails, those before it are done. No tensor may be in two pieces.
 
     Args:

@@ -8,7 +8,7 @@ from pathlib import Path
 import msgspec
 
 from swarm.clock import unix_s
-from swarm.storage.disk import told
+from swarm.storage.disk import disk_errors
 
 NAME = "inner-optimizer.safetensors"
 PARTS = "inner-optimizer"
@@ -70,7 +70,7 @@ class UnusableError(Exception):
 def forget(folder: Path) -> None:
     """Removes a state that must not or cannot be used. Raises StateError."""
     path, parts = folder / NAME, folder / PARTS
-    with told(path):
+    with disk_errors(path):
         path.unlink(missing_ok=True)
         if parts.exists():
             shutil.rmtree(parts)

@@ -65,8 +65,8 @@ class InnerParts:
 
     def _take_up(self) -> str:
         whole = self._path.with_name(WHOLE)
-        path = self._path if self._ranks.agree(self._path.exists()) else whole
-        if not self._ranks.agree(path.exists()):
+        path = self._path if self._ranks.broadcast(self._path.exists()) else whole
+        if not self._ranks.broadcast(path.exists()):
             return ""
         try:
             round_number = self._load_whole(path) if path == whole else self._load_parts()
@@ -97,7 +97,7 @@ class InnerParts:
     def keep(self, round_number: int, steps: int, *, is_last: bool = False) -> str:
         """Writes the state if it is due. Returns the reason if that failed, and "" otherwise."""
         began_s = process_s()
-        if self._ranks.agree(not self._saves.is_due(began_s, is_last=is_last)):
+        if self._ranks.broadcast(not self._saves.is_due(began_s, is_last=is_last)):
             return ""
         tensors, numbers = _split(self._named, self._inner)
         new = self._path.with_name(f"{PARTS}.new")

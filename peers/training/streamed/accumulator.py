@@ -22,7 +22,7 @@ from peers.training.streamed.fetching import Fetching
 from peers.training.streamed.gradients import Gradients
 from peers.training.streamed.parts import parts_of
 from peers.training.streamed.passage import MicroBatch, Passage
-from peers.training.streamed.plan import Plan, plan
+from peers.training.streamed.plan import StreamingPlan, plan
 from peers.training.streamed.trial import try_chain
 from swarm.diloco.ranks import ALONE
 
@@ -103,7 +103,7 @@ class StreamedAccumulator(Accumulator):
         with self.autocast():
             return self._loss(self._model, tokens_bL)
 
-    def _plan(self, rows: int) -> Plan:
+    def _plan(self, rows: int) -> StreamingPlan:
         input_bytes = min(rows, self.micro_batch) * self._length * self._chain.token_bytes
         count = -(-rows // self.micro_batch)
         return plan(count, len(self._parts.layers), input_bytes, self._room_bytes, self._host_bytes)

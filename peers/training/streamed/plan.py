@@ -7,14 +7,14 @@ IN_USE = 3
 
 
 @dataclass(frozen=True)
-class Plan:
+class StreamingPlan:
     at_once: int
     """The micro-batches of one passage."""
     on_host: int
     """The layers whose inputs wait in host memory: the first ones, which wait longest."""
 
 
-def plan(micro_batches: int, layers: int, input_bytes: int, device_bytes: int, host_bytes: int) -> Plan:
+def plan(micro_batches: int, layers: int, input_bytes: int, device_bytes: int, host_bytes: int) -> StreamingPlan:
     """Passages of about equal size. One micro-batch is planned even if it has no room.
 
     Args:
@@ -32,4 +32,4 @@ def plan(micro_batches: int, layers: int, input_bytes: int, device_bytes: int, h
     most = next((each for each in range(micro_batches, 1, -1) if beyond_device(each) <= most_on_host(each)), 1)
     passages = -(-micro_batches // most)
     at_once = -(-micro_batches // passages)
-    return Plan(at_once, min(beyond_device(at_once), most_on_host(at_once)))
+    return StreamingPlan(at_once, min(beyond_device(at_once), most_on_host(at_once)))

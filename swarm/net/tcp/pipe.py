@@ -18,7 +18,7 @@ _AHEAD_BYTES = 64 * 1024
 _WRITE_BUFFER_BYTES = 128 * 1024
 _UNSENT_BYTES = 64 * 1024
 """The most unsent bytes that the kernel holds for a connection. With more, lanes would end at different times while the
-kernel empties its buffers, where `swarm.reduce.pace` cannot even them out."""
+kernel empties its buffers, where `swarm.reduce.flow` cannot even them out."""
 _TCP_NOTSENT_LOWAT = 25
 _SO_MAX_PACING_RATE = 47
 """Linux's numbers; the socket module of Python 3.11 has neither name."""

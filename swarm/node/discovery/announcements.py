@@ -5,8 +5,7 @@ from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.passport import Passport
 from swarm.errors import PassportError, ProtocolError
-from swarm.identity.peer_id import PeerId
-from swarm.identity.remembered import Remembered
+from swarm.identity.peer_id import AuthorCache, PeerId
 from swarm.net import wire
 from swarm.sovereignty.privacy import fault_of
 
@@ -82,4 +81,4 @@ def _judge(sealed: wire.Sealed, run: Run) -> tuple[wire.Announcement, Passport] 
     return entry, verdict.passport
 
 
-_remembered = Remembered(_judge, authors=wire.MAX_PEERS, each=_REMEMBERED)
+_remembered = AuthorCache(_judge, authors=wire.MAX_PEERS, each=_REMEMBERED)

@@ -3,7 +3,7 @@
 The DHT gives addresses and progress only. The electorate is never read from it.
 
 Where rounds go by the clock, only voters and auxiliary peers read all of a large swarm's entries. The other peers read
-a sample, and look up a peer when they open a stream to it (`finding.py`).
+a sample, and look up a peer when they open a stream to it (`LookupTransport`).
 """
 
 import asyncio
@@ -18,10 +18,10 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedDHT
 from swarm.net.dht.listing import WHOLE_ENTRIES
-from swarm.net.transport import Some
+from swarm.net.transport import Some, Stream, StreamHandler, Transport
 from swarm.node.discovery.announcements import MAX_CLOCK_SKEW_S, lifetime_s, read_announcement, rest_s
 from swarm.sovereignty.privacy import Spent
-from swarm.storage.rulebook import Rulebook
+from swarm.storage.documents import Rulebook
 
 ANNOUNCE_EVERY_S = 5.0
 LOOK_EVERY_S = 1.0
@@ -32,6 +32,8 @@ _LEADER_LOOKS = 4
 """Where rounds go by the clock, a leader looks so many times as often as other peers."""
 _SAMPLED_RESTS = 2
 """A peer reads a sample so much more rarely than all entries. Entries are renewed after one rest, and last three."""
+_PATIENCE_S = 2.0
+"""A stream waits so long for the DHT. The peer may be connected already."""
 
 
 @dataclass
@@ -185,3 +187,61 @@ class Presence:
                 f"time (more than {MAX_CLOCK_SKEW_S:.0f} s from this machine's clock)"
             )
         self._passed_over = count
+
+
+class LookupTransport:
+    """Streams that are opened together share one question."""
+
+    def __init__(self, below: Transport, presence: Presence) -> None:
+        self._below = below
+        self._presence = presence
+        self._next: tuple[set[PeerId], asyncio.Task[None]] | None = None
+        self._asking: set[asyncio.Task[None]] = set()
+
+    @property
+    def peer_id(self) -> PeerId:
+        return self._below.peer_id
+
+    def reads(self, peer: PeerId) -> str:
+        return self._below.reads(peer)
+
+    @property
+    def rates_bps(self) -> tuple[int, int]:
+        return self._below.rates_bps
+
+    async def measure(self) -> None:
+        await self._below.measure()
+
+    async def serve(self, handler: StreamHandler) -> None:
+        await self._below.serve(handler)
+
+    async def open(self, peer: PeerId) -> Stream:
+        await self._find(peer)
+        return await self._below.open(peer)
+
+    async def open_bulk(self, peer: PeerId) -> Stream:
+        await self._find(peer)
+        return await self._below.open_bulk(peer)
+
+    async def _find(self, peer: PeerId) -> None:
+        """Finds the peer, and then its relays."""
+        if not self._presence.is_sampled:
+            return
+        await self._know({peer})
+        if (entry := self._presence.known.get(peer)) is not None and not entry.dialable:
+            await self._know(set(entry.relays))
+
+    async def _know(self, peers: set[PeerId]) -> None:
+        if not (unknown := peers - self._presence.known.keys()):
+            return
+        if self._next is None or len(self._next[0] | unknown) > WHOLE_ENTRIES:
+            named: set[PeerId] = set()
+            self._next = named, asyncio.create_task(self._ask(named))
+            self._asking.add(self._next[1])
+            self._next[1].add_done_callback(self._asking.discard)
+        self._next[0].update(sorted(unknown)[:WHOLE_ENTRIES])
+        await asyncio.wait([self._next[1]], timeout=_PATIENCE_S)
+
+    async def _ask(self, named: set[PeerId]) -> None:
+        self._next = None
+        await self._presence.look(sorted(named))

@@ -13,13 +13,13 @@ from swarm.charter.manifest import Charter
 from swarm.clock import unix_s
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.sovereignty import trained
-from swarm.sovereignty.decisions import Decision
 from swarm.sovereignty.dispatch import protections_of
 from swarm.sovereignty.gate import Gate, InForce
 from swarm.sovereignty.ledger import Ledger
+from swarm.sovereignty.permit import Decision
 from swarm.sovereignty.privacy import Budget
 from swarm.storage.chunk_stores import ChunkStores
-from swarm.storage.disk import told
+from swarm.storage.disk import disk_errors
 from swarm.storage.history import History
 from swarm.storage.placement import IN_MEMORY, choose, footprint
 from swarm.storage.store import DiskStore
@@ -52,7 +52,7 @@ def history(config: NodeConfig, run: Run, store: DiskStore, sink: Callable[[even
     """An auxiliary peer's keeper of older checkpoints. Raises StateError."""
 
     def free_bytes() -> int:
-        with told(store.folder):
+        with disk_errors(store.folder):
             return shutil.disk_usage(store.folder).free
 
     return None if config.has_trainer else History(run, store, config.checkpoint_bytes, free_bytes, sink)

@@ -17,7 +17,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.node.reporting.peer_status import PeerStatus
-from swarm.sovereignty.gate import Denied, Gate
+from swarm.sovereignty.gate import Gate
+from swarm.sovereignty.permit import Denied
 
 EVERY_S = 0.5
 """An observer that asks more often is told to wait."""

@@ -15,9 +15,9 @@ from swarm.node.sinks.base import Author
 from swarm.node.sinks.keys import take_keys
 from swarm.node.sinks.launch import MetricsProcess
 from swarm.node.sinks.messages import Ask, Settings
-from swarm.sovereignty.gate import Denied, Gate
+from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import Ledger
-from swarm.sovereignty.permit import Kind, Permit
+from swarm.sovereignty.permit import Denied, Kind, Permit
 from swarm.telemetry.figures import Tally
 
 

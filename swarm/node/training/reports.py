@@ -22,9 +22,9 @@ from swarm.node.training.messages import (
 from swarm.node.training.privacy import PrivateTraining
 from swarm.round.trainer import HeldOutScore
 from swarm.sandbox.levels import UNCONFINED, typed
-from swarm.sovereignty.decisions import SANDBOX_ENTRY
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import Ledger
+from swarm.sovereignty.permit import SANDBOX_ENTRY
 
 if TYPE_CHECKING:
     from swarm.node.engine import Engine

@@ -15,11 +15,9 @@ from typing import Self
 import numpy as np
 
 from swarm.storage.placement import IN_MEMORY, Placement
-from swarm.vector.chunk_store import ChunkStore
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid, Writable
+from swarm.vector.chunk_store import Backing, ChunkStore, slot_errors, write_all
+from swarm.vector.grid import Fragments, Grid, Writable
 from swarm.vector.halved import HalvedVector
-from swarm.vector.slots import Backing, told, write_all
 from swarm.vector.stored import StoredVector, slot_bytes
 
 _LAYOUT = struct.Struct("<QQQ??")
@@ -59,11 +57,11 @@ class SharedVectors:
         are_bases_filed, is_update_filed = placement.state == "files", placement.update == "files"
         in_memory, in_file = _update_bytes(updated, is_filed=is_update_filed)
         layout = _LAYOUT.pack(grid.elements, grid.chunk_elements, updated, are_bases_filed, is_update_filed)
-        with told(None):
+        with slot_errors(None):
             os.ftruncate(fd, _PAGE_BYTES + in_memory)
             write_all(fd, memoryview(layout), 0)
         if are_bases_filed or is_update_filed:
-            with told(folder):
+            with slot_errors(folder):
                 _reserve(file_fd, in_file)
         return cls(fd, file_fd, folder)
 

@@ -33,12 +33,12 @@ from swarm.node.training.round_length import planned_s, swarm_pace
 from swarm.reduce.reduction import Reduction
 from swarm.round.outcome import Offer
 from swarm.round.settle import settle
-from swarm.sovereignty.gate import rms_by_turns
+from swarm.storage.documents import Rulebook
 from swarm.storage.head import Head
 from swarm.storage.residual import Residual
-from swarm.storage.rulebook import Rulebook
 from swarm.vector import turns
 from swarm.vector.grid import Readable
+from swarm.vector.turns import rms_by_turns
 
 NOT_READY = "it was not ready when the round was committed"
 NOT_IN_ROSTER = "the round's roster was closed without it"

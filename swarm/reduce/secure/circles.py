@@ -14,7 +14,7 @@ from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.errors import ProtocolError
-from swarm.reduce.plan import Plan
+from swarm.reduce.plan import ReducePlan
 from swarm.vector.grid import Vector
 from swarm.vector.masks import group_id
 from swarm.vector.secure_codes import pack_ranges
@@ -41,7 +41,7 @@ class Circles:
         return next((circle for circle in self.all if self.is_across or circle <= around), frozenset())
 
 
-def circles_of(run: Run, roster: Roster, plan: Plan, ranges_K: Vector) -> Circles:
+def circles_of(run: Run, roster: Roster, plan: ReducePlan, ranges_K: Vector) -> Circles:
     """The circles of a roster.
 
     Raises:

@@ -10,15 +10,14 @@ import numpy as np
 
 from swarm.chain.run import Run
 from swarm.errors import StateError
-from swarm.reduce.delivery import Contribution, Delivery
+from swarm.reduce.delivery import Contribution, Delivery, share_in
 from swarm.reduce.secure.stage import Stage
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.codec import Codec, Encoded
-from swarm.vector.feedback import share_in
 from swarm.vector.grid import Vector
-from swarm.vector.kept import Kept
 from swarm.vector.masks import chunk_key, mask, stream
 from swarm.vector.secure_codes import WORD, Words
+from swarm.vector.stored import Int8Chunks
 
 
 class MaskedParts(Delivery):
@@ -30,7 +29,7 @@ class MaskedParts(Delivery):
         super().__init__(run, contribution, store)
         self.stage = stage
         self._weight = weight
-        self._rounded = Kept.zeros(run.grid, store)
+        self._rounded = Int8Chunks.zeros(run.grid, store)
         """Losses from quantising this peer's own part, by chunk."""
 
     def encode_part(self, chunk: int) -> Encoded:
@@ -55,7 +54,7 @@ class MaskedParts(Delivery):
         self._note_loss(chunk, lost_n + self._taken.get(chunk))
         return data
 
-    def settle_chunk(self, chunk: int, left: Kept, *, digest: bytes, group_bitmap: bytes) -> None:
+    def settle_chunk(self, chunk: int, left: Int8Chunks, *, digest: bytes, group_bitmap: bytes) -> None:
         has_made = self._means.get(chunk) in (digest, group_bitmap)
         if chunk in self._rounded and not has_made:
             left.take(chunk, self._rounded)

@@ -18,7 +18,7 @@ from swarm.chain.run import Run
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
 from swarm.net.transport import Buffer
-from swarm.reduce.plan import Plan
+from swarm.reduce.plan import ReducePlan
 from swarm.reduce.secure import phases
 from swarm.reduce.secure.circles import Circles
 from swarm.reduce.secure.phases import Code
@@ -58,7 +58,7 @@ class Stage:
         *,
         run: Run,
         roster: Roster,
-        plan: Plan,
+        plan: ReducePlan,
         seat: int,
         circles: Circles,
         ranges_K: Vector,

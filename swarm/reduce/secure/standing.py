@@ -11,8 +11,8 @@ import numpy as np
 from swarm.chain.run import Run
 from swarm.net import wire
 from swarm.reduce.secure.stage import Random, Secrets
-from swarm.storage.archive import Archive
 from swarm.storage.store import Store
+from swarm.storage.stored_chain import Archive
 from swarm.vector.grid import Vector
 from swarm.vector.secure_codes import pack_ranges, unpack_ranges
 

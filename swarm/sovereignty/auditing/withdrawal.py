@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from swarm.identity.peer_id import PeerId
-from swarm.sovereignty.decisions import Decision
+from swarm.sovereignty.permit import Decision
 from swarm.sovereignty.trained import Session
 
 

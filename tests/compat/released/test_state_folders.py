@@ -34,7 +34,6 @@ from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.signed import TreeHead
 from swarm.sovereignty.uses import Use
 from swarm.sovereignty.witness import Witnesses
-from swarm.storage.archive import Archive
 from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.documents import DocumentStore
@@ -45,6 +44,7 @@ from swarm.storage.policies import kept_policies, policies_of
 from swarm.storage.resume import resume
 from swarm.storage.shared_base import EXPORT
 from swarm.storage.store import KEPT_SNAPSHOTS, DiskStore
+from swarm.storage.stored_chain import Archive
 from swarm.vector.digest import state_digest
 from tests.compat.released.stored import PEERS, WITNESS, Stored
 

@@ -3,8 +3,8 @@
 from msgspec.structs import replace
 
 from swarm.charter.manifest import Training
-from swarm.storage.archive import Archive
 from swarm.storage.store import DiskStore
+from swarm.storage.stored_chain import Archive
 from swarm.storage.tokens import TokensOnRecord
 from tests.compat.released.stored import Stored
 

@@ -47,7 +47,7 @@ def write_checkpoint(row: Row, folder: Path, dtype: torch.dtype) -> None:
         name: random_N.repeat(-(-each.numel() // _RANDOM_WEIGHTS))[: each.numel()].view(each.shape)
         if each.ndim > 1
         else torch.ones(each.shape, dtype=dtype)
-        for name, each in model_for(config_json, is_cut=True).named_parameters()
+        for name, each in model_for(config_json, is_sharded=True).named_parameters()
     }
     folder.mkdir()
     save_file(tensors, folder / "model.safetensors", {"format": "pt"})

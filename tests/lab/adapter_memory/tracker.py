@@ -19,7 +19,7 @@ def peak_bytes(case: Case) -> int:
     """One device's peak in a step that needs least, and in the scoring of held-out text after it."""
     charter = case.charter
     card = Device("cpu", "a card that is just large enough", case.needs().accelerator_bytes, ("bf16",))
-    model: Any = model_for(charter.model.config_json, is_cut=True)
+    model: Any = model_for(charter.model.config_json, is_sharded=True)
     frozen.freeze(model)
     add_adapter(model, charter.model.adapter)
     assert sum(each.numel() for each in model.parameters() if each.requires_grad) == charter.model.parameters

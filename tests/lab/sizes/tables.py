@@ -5,7 +5,7 @@ from typing import Any, get_args
 
 from peers.founding.planned import llamas
 from peers.machine.accelerator import Rung
-from peers.machine.daily import Place
+from peers.machine.daily import PeerInRun
 from peers.machine.fit import Fit, described
 from peers.machine.largest import largest
 from peers.machine.needs import DRIVER_BYTES, Choices, needs_of
@@ -39,7 +39,7 @@ def servers() -> Rows:
             choices = Choices(has_trainer=False, memory_bytes=memory_bytes)
             needs, place = (
                 needs_of(run, choices),
-                Place(charter=run, company=company, is_dialable=True, choices=choices),
+                PeerInRun(charter=run, company=company, is_dialable=True, choices=choices),
             )
             written_gb = round(place.daily(run.training.round_seconds).written_bytes, -10) // 10**9
             files = "" if needs.placement == IN_MEMORY else " with files"

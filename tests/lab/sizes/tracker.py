@@ -33,9 +33,9 @@ def peak_bytes(row: Row) -> int:
     """One device's peak in a step that needs least, and in the scoring of held-out text after it."""
     charter, devices = row.charter, row.devices
     card = Device("cpu", "a card that is just large enough", row.needs.accelerator_bytes, ("bf16",))
-    model = model_for(charter.model.config_json, is_cut=True)
+    model = model_for(charter.model.config_json, is_sharded=True)
     assert sum(each.numel() for each in model.parameters()) == charter.model.parameters
-    options = StepOptions(ranks=Ranks(0, devices), is_cut=devices > 1, precision="bf16", boundary=0)
+    options = StepOptions(ranks=Ranks(0, devices), is_sharded=devices > 1, precision="bf16", boundary=0)
     with _fake_group(devices), FakeTensorMode(allow_non_fake_inputs=True):
         fake_weights(model)
         step = InnerStep(model, charter.training, card, options)

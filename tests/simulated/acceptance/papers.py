@@ -11,12 +11,11 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.sovereignty import trained
-from swarm.sovereignty.decisions import Decision, basis_of, read_decision
 from swarm.sovereignty.files.labelling import label_folder
-from swarm.sovereignty.gate import Denied, Gate, InForce
+from swarm.sovereignty.gate import Gate, InForce
 from swarm.sovereignty.lattice import join_all, restrictions_of
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger, whole
-from swarm.sovereignty.permit import Permit
+from swarm.sovereignty.permit import Decision, Denied, Permit, basis_of, read_decision
 from swarm.sovereignty.policy import find_policy, read_policy
 from swarm.vector.grid import Grid
 from tests.simulation import peer_identity

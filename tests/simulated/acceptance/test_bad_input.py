@@ -12,10 +12,10 @@ import pytest
 from typer.testing import CliRunner
 
 from peers.cli.app import app
-from swarm.sovereignty.decisions import Decision
-from swarm.sovereignty.gate import Denied, Gate, InForce
+from swarm.sovereignty.gate import Gate, InForce
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import restrictions_of
+from swarm.sovereignty.permit import Decision, Denied
 from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.privacy import Receipt, Spent, budget_of
 from swarm.vector.grid import Grid

@@ -17,10 +17,9 @@ from swarm.sovereignty.auditing.export import check_export
 from swarm.sovereignty.dispatch import Request, check_dispatch
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.files.labelling import files_for, label_folder
-from swarm.sovereignty.gate import Denied
 from swarm.sovereignty.heads import OwnHeads
 from swarm.sovereignty.lattice import join_all, restrictions_of
-from swarm.sovereignty.permit import Permit
+from swarm.sovereignty.permit import Denied, Permit
 from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Use

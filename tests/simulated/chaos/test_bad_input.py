@@ -19,7 +19,7 @@ from swarm.net.audited import AuditedStream
 from swarm.node.training.interface import Update
 from swarm.reduce import exchange as exchanges
 from swarm.reduce.attempt import Attempt
-from swarm.reduce.plan import Plan
+from swarm.reduce.plan import ReducePlan
 from swarm.reduce.reduction import Reduction
 from swarm.round.deadlines import Phase
 from swarm.storage.head import Head
@@ -178,7 +178,7 @@ async def check_without_rogue(sim: Simulation, *, least: int = 4) -> None:
         honest = {roster.index[peer_identity(n).peer_id] for n in HONEST if peer_identity(n).peer_id in roster.index}
         with_rogue = [b for b in value.contributors if rogue in {roster.peers[seat] for seat in roster.contributors(b)}]
         assert len(with_rogue) < len(value.contributors)
-        plan = Plan(roster, len(value.contributors), sim.charter.reduce.levels)
+        plan = ReducePlan(roster, len(value.contributors), sim.charter.reduce.levels)
         for chunk, bitmap in enumerate(value.contributors):
             if plan.owner(plan.root, chunk, set()) in honest:
                 assert honest <= set(roster.contributors(bitmap)), (number, chunk, roster.contributors(bitmap))

@@ -18,7 +18,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.node.training import updates as working
 from swarm.reduce import plan as planning
 from swarm.round.outcome import Offer
-from swarm.vector.kept import CODEC, Kept
+from swarm.vector.stored import INT8_CODEC, Int8Chunks
 from tests.simulation import Simulation, make_charter
 
 CODES = ("DE", "JP", "US")
@@ -188,14 +188,14 @@ def test_what_a_small_region_could_not_send_waits_and_goes_when_it_has_grown(mon
     """The norm of each peer's residual after its last round."""
     honest = working.settle
 
-    async def settle(run: Run, me: PeerId, offer: Offer, decided: Decided, reduction: Any, kept: Kept) -> bool:
+    async def settle(run: Run, me: PeerId, offer: Offer, decided: Decided, reduction: Any, kept: Int8Chunks) -> bool:
         is_fit = await honest(run, me, offer, decided, reduction, kept)
         chunks = range(run.grid.chunks)
         left[me] = float(np.linalg.norm(np.concatenate([kept.get(chunk) for chunk in chunks])))
         roster = decided.roster
         seat = roster.index[me]
         if not any(seat in roster.contributors(bitmap) for bitmap in decided.value.contributors):
-            assert all(kept.codes(chunk) == CODEC.encode(offer.x_N[run.grid.bounds(chunk)]) for chunk in chunks)
+            assert all(kept.codes(chunk) == INT8_CODEC.encode(offer.x_N[run.grid.bounds(chunk)]) for chunk in chunks)
         return is_fit
 
     monkeypatch.setattr(working, "settle", settle)

@@ -12,7 +12,7 @@ from swarm.chain.electorate import Electorate
 from swarm.chain.roster import result_digest
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce import gathered
+from swarm.reduce import attempt as gathered
 from swarm.reduce.reduction import Reduction
 from swarm.round import shared_steps
 from swarm.round.acceptor import AcceptorState

@@ -12,7 +12,7 @@ from swarm.errors import StateError
 from swarm.node.lifecycle.full_disk import _is_of_full_disk
 from swarm.round import successors
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
-from swarm.vector import slots
+from swarm.vector import chunk_store
 from swarm.vector.digest import state_digest
 from tests.simulated.chaos.checks import check_slots
 from tests.simulated.chaos.chunks import StrictStores
@@ -93,7 +93,7 @@ def test_a_peer_goes_on_after_a_fault_in_the_middle_of_an_outer_step(
 ) -> None:
     async def main() -> None:
         sim = await swarm(IN_FILES)
-        ctx, write_all, writes = context(sim, number), slots.write_all, list[int]()
+        ctx, write_all, writes = context(sim, number), chunk_store.write_all, list[int]()
         files = {store.slots._fd for store in stores(sim, number).of_state}
 
         def write(fd: int, data: memoryview, offset: int) -> None:
@@ -107,7 +107,7 @@ def test_a_peer_goes_on_after_a_fault_in_the_middle_of_an_outer_step(
                     raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             write_all(fd, data, offset)
 
-        monkeypatch.setattr(slots, "write_all", write)
+        monkeypatch.setattr(chunk_store, "write_all", write)
         await until(sim.peers[number].task.done)
         if fault == "full disk":
             error = sim.errors.pop()

@@ -21,7 +21,7 @@ from swarm.node.training.interface import Update
 from swarm.round import shared_steps
 from swarm.storage import write_budget
 from swarm.storage.head import Head
-from swarm.vector.fragments import Fragments
+from swarm.vector.grid import Fragments
 from tests.long import LONG, lab_after
 from tests.memo import memoised
 from tests.simulated.chaos.interrupt import interrupt

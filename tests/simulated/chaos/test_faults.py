@@ -17,7 +17,7 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.identity.peer_id import PeerId
-from swarm.reduce.plan import Plan
+from swarm.reduce.plan import ReducePlan
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from tests.long import LAB
@@ -115,7 +115,7 @@ class Strike:
         return any(event.owner == heir for peer in self.sim.peers.values() for event in peer.of(events.ChunkTakenOver))
 
 
-def seats_of(plan: Plan, leader: int, chunks: int) -> dict[str, int]:
+def seats_of(plan: ReducePlan, leader: int, chunks: int) -> dict[str, int]:
     """A seat for each role but the sender's, none of them the leader's own."""
     found = {"leader": leader}
     for chunk in range(chunks):

@@ -18,7 +18,7 @@ from swarm.net import wire
 from swarm.reduce.guarded_sum import GuardedSum, Merged
 from swarm.reduce.inspector import Inspector, Mean, rms_of
 from swarm.round import lengths
-from swarm.storage.archive import Archive
+from swarm.storage.stored_chain import Archive
 from tests.faulty_owner import Fault, faulty_owners
 from tests.long import LAB
 from tests.simulated.chaos.test_hardware import victim

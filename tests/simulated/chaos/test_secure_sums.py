@@ -24,7 +24,8 @@ from swarm.round.aggregation import Masking
 from swarm.round.context import Context
 from swarm.round.outcome import Offer
 from swarm.round.seats import Guest
-from swarm.sovereignty.gate import Denied, Gate
+from swarm.sovereignty.gate import Gate
+from swarm.sovereignty.permit import Denied
 from swarm.sovereignty.privacy import Receipt
 from swarm.sovereignty.reasons import Reason
 from swarm.vector.secure_codes import Words

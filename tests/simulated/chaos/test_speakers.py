@@ -9,7 +9,7 @@ from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.net import wire
 from swarm.reduce.reduction import Reduction
-from swarm.sovereignty.gate import Denied
+from swarm.sovereignty.permit import Denied
 from tests.memo import memoised
 from tests.simulation import Simulation, make_charter, peer_identity
 

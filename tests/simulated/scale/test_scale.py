@@ -4,7 +4,7 @@ from statistics import median
 
 import pytest
 
-from swarm.reduce.plan import MAX_GROUP_PEERS, Plan
+from swarm.reduce.plan import MAX_GROUP_PEERS, ReducePlan
 from tests.long import LAB
 from tests.simulated.scale.measure import Round, total_share
 from tests.simulated.scale.play import play, report
@@ -20,7 +20,7 @@ def test_nearly_all_who_live_are_in_the_committed_rounds_of_a_swarm_under_churn(
 ) -> None:
     depths: set[int] = set()
 
-    class Seen(Plan):
+    class Seen(ReducePlan):
         def __init__(self, *given: object) -> None:
             super().__init__(*given)  # pyright: ignore[reportArgumentType]
             depths.add(self.depth)

@@ -27,8 +27,7 @@ from swarm.node.training.messages import (
 )
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.vector.flatten import elements, gather, named_parameters, schema
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid
+from swarm.vector.grid import Fragments, Grid
 from swarm.vector.stored import StoredVector
 
 _FROM_TRAINER = msgspec.json.Decoder(FromTrainer)

@@ -9,14 +9,13 @@ from torch import nn
 
 from swarm.charter.manifest import Training
 from swarm.diloco.inner_steps import InnerSteps
-from swarm.diloco.looking import holding
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import Ranks
+from swarm.diloco.scoring import holding
 from swarm.node.training.messages import Base
 from swarm.vector import corrected
 from swarm.vector.flatten import named_parameters, places
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid, Vector
+from swarm.vector.grid import Fragments, Grid, Vector
 from swarm.vector.stored import StoredVector
 from tests.unit.diloco.fake_node import FakeNode, vector_of
 

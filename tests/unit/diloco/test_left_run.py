@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from swarm.diloco.library import Swarm
+from swarm.diloco.handle import Swarm
 from swarm.errors import NetworkError
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.spawn import NodeProcess

@@ -10,7 +10,6 @@ import torch
 from torch import nn
 
 from swarm.charter.manifest import AdamW, Training
-from swarm.diloco import optimizer as optimizers
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.parameters import shared_parameters
 from swarm.errors import NetworkError
@@ -27,8 +26,7 @@ from swarm.node.training.messages import (
 )
 from swarm.sovereignty.privacy import Receipt, Spent
 from swarm.vector.flatten import named_parameters, scatter, schema, schema_digest
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid
+from swarm.vector.grid import Fragments, Grid
 from swarm.vector.outer import AdamWRule
 from tests.unit.diloco.fake_node import FakeNode, Script, rounds, vector_of
 
@@ -298,7 +296,7 @@ def test_a_dead_node_is_a_network_error_with_a_sentence(model: nn.Module, node: 
 def test_a_node_that_stops_and_ends_during_a_long_step_leaves_its_last_base(
     model: nn.Module, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("swarm.diloco.optimizer._REPORT_EVERY_S", 0.0)
+    monkeypatch.setattr("swarm.diloco.pace._REPORT_EVERY_S", 0.0)
     final_N = np.full(node.elements, 0.3, np.float32)
     node.give_base(5, np.zeros_like(final_N))
     optimizer = node.wrap(model, adamw(model), DILOCO)
@@ -420,7 +418,7 @@ def test_wrong_sizes_are_noticed_before_anything_is_shared(node: FakeNode) -> No
 def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """The optimizer's time in seconds, as its only element."""
     now = [100.0]
-    monkeypatch.setattr(optimizers, "process_s", lambda: now[0])
+    monkeypatch.setattr("swarm.diloco.pace.process_s", lambda: now[0])
     return now
 
 

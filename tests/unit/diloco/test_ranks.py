@@ -16,8 +16,7 @@ from swarm.charter.needs import stated
 from swarm.diloco.ranks import ALONE, ranks_here
 from swarm.node.training.messages import Base, Begin, TrainerHello, UpdateMade
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid
+from swarm.vector.grid import Fragments, Grid
 from tests.long import LONG, lab_after
 from tests.simulation import make_charter
 from tests.unit.charter import samples

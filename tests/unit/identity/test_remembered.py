@@ -2,7 +2,7 @@
 
 import pytest
 
-from swarm.identity.remembered import Remembered
+from swarm.identity.peer_id import AuthorCache
 
 
 def test_it_judges_the_same_document_once_and_forgets_an_authors_oldest() -> None:
@@ -12,14 +12,14 @@ def test_it_judges_the_same_document_once_and_forgets_an_authors_oldest() -> Non
         judged.append(value)
         return 2 * value
 
-    remembered = Remembered(double, authors=2, each=2)
+    remembered = AuthorCache(double, authors=2, each=2)
     assert [remembered("a", value) for value in (1, 1, 2, 1, 3, 2)] == [2, 2, 4, 2, 6, 4]
     assert judged == [1, 2, 3, 2], "2 was a's oldest when 3 came"
 
 
 def test_an_author_who_is_heard_of_again_pushes_out_one_who_is_not() -> None:
     judged: list[str] = []
-    remembered = Remembered(judged.append, authors=2, each=1)
+    remembered = AuthorCache(judged.append, authors=2, each=1)
     for author in ("a", "b", "a", "c", "a", "b"):
         remembered(author, author)
     assert judged == ["a", "b", "c", "b"]
@@ -32,7 +32,7 @@ def test_what_is_refused_is_judged_again() -> None:
         judged.append(value)
         raise ValueError(value)
 
-    remembered = Remembered(refuse, authors=2, each=2)
+    remembered = AuthorCache(refuse, authors=2, each=2)
     for _ in range(2):
         with pytest.raises(ValueError):
             remembered("a", 7)
@@ -41,7 +41,7 @@ def test_what_is_refused_is_judged_again() -> None:
 
 def test_an_author_nobody_asks_about_is_forgotten_while_those_who_are_there_stay() -> None:
     judged: list[str] = []
-    remembered = Remembered(judged.append, authors=4096, each=2)
+    remembered = AuthorCache(judged.append, authors=4096, each=2)
     for number in range(200):
         remembered(f"gone {number}", "once")
         for _ in range(20):

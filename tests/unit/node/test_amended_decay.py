@@ -14,8 +14,7 @@ from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.node.training.link import NodeEnd, TrainerEnd
 from swarm.node.training.messages import Base, FromTrainer, Warned
 from swarm.node.training.shared_vectors import SharedVectors
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid
+from swarm.vector.grid import Fragments, Grid
 from tests.governing import changed
 from tests.unit.state.samples import small_charter, zero_head
 

@@ -19,8 +19,7 @@ from swarm.node.training.link import NodeEnd
 from swarm.node.training.messages import MAX_REPORT_BYTES, Begin, Confined, Progress, TrainerHello
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.sandbox import levels
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid
+from swarm.vector.grid import Fragments, Grid
 
 LIMIT_S = 20.0
 

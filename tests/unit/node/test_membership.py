@@ -8,9 +8,8 @@ from swarm.charter.passport import issue
 from swarm.identity.peer_id import PeerId
 from swarm.node.membership import Membership
 from swarm.round.context import Context
-from swarm.storage.documents import DocumentStore
+from swarm.storage.documents import DocumentStore, Rulebook
 from swarm.storage.memory_store import MemoryStore
-from swarm.storage.rulebook import Rulebook
 from tests.governing import revocation
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.state.samples import small_charter

@@ -25,8 +25,7 @@ from swarm.node.training.shared_vectors import SharedVectors
 from swarm.node.training.spending import MARK, Private, Spending
 from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.privacy import Receipt, Spent
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid
+from swarm.vector.grid import Fragments, Grid
 from tests.simulation import peer_identity
 from tests.unit.state.samples import MadeRound, ballot_led_by, join_of, make_chain, small_charter, zero_head
 

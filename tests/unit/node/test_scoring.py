@@ -24,8 +24,7 @@ from swarm.node.training.messages import (
     UpdateMade,
 )
 from swarm.node.training.shared_vectors import SharedVectors
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid
+from swarm.vector.grid import Fragments, Grid
 from swarm.vector.stored import StoredVector
 from tests.unit.state.samples import small_charter, zero_head
 

@@ -15,8 +15,7 @@ from swarm.node.training.link import NodeEnd, TrainerEnd
 from swarm.node.training.messages import Base, Release, Released
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.storage.placement import Placement
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid
+from swarm.vector.grid import Fragments, Grid
 from swarm.vector.stored import StoredVector
 from tests.unit.state.samples import small_charter, zero_head
 

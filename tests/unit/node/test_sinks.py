@@ -29,12 +29,11 @@ from swarm.node.sinks.process import client_of
 from swarm.node.sinks.reporter import MOST_WAITING, Reporter
 from swarm.node.sinks.trackio import Trackio
 from swarm.node.sinks.wandb import Wandb
-from swarm.sovereignty.decisions import Decision, read_decision
-from swarm.sovereignty.gate import Denied, Gate, InForce
+from swarm.sovereignty.gate import Gate, InForce
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.ledger import Ledger
-from swarm.sovereignty.permit import Kind, Permit
+from swarm.sovereignty.permit import Decision, Denied, Kind, Permit, read_decision
 from swarm.sovereignty.privacy import Budget
 from swarm.sovereignty.uses import Privacy
 from swarm.telemetry.figures import Figures, Tally

@@ -35,12 +35,11 @@ from swarm.node.training.updates import (
     most_missed,
 )
 from swarm.round.outcome import Offer
-from swarm.storage.documents import DocumentStore
+from swarm.storage.documents import DocumentStore, Rulebook
 from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.residual import Residual
-from swarm.storage.rulebook import Rulebook
-from swarm.vector.kept import slot_bytes
+from swarm.vector.stored import int8_slot_bytes
 from tests.simulation import make_charter, peer_identity
 from tests.unit.state.samples import zero_head
 from tests.unit.vector.test_kept import full_store
@@ -231,7 +230,7 @@ def test_an_update_outside_of_the_roster_is_whole_in_the_next_one() -> None:
 def test_what_a_full_disk_cannot_keep_is_dropped_and_said_and_the_next_update_is_whole() -> None:
     async def scene() -> None:
         stage = Stage()
-        stage.residual._store = full_store(slot_bytes(stage.run.grid))
+        stage.residual._store = full_store(int8_slot_bytes(stage.run.grid))
         await stage.miss(1, await stage.offer(0, 4))
         assert stage.said == [(1, 40, False, NO_ROOM)] and stage.work.carried_tokens == 0
         offer = await stage.offer(1, 3)

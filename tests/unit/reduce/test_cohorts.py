@@ -12,14 +12,16 @@ from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.cohorts import SERVER_BPS, auxiliary_peers
-from swarm.reduce.plan import Owning, Plan
+from swarm.reduce.plan import Owning, ReducePlan
 from tests.long import example_count
 
 RUN = Run(of_found(10**9, 20)).of_round(1)
 CHUNKS, ROUND_S, HOME_BPS = RUN.grid.chunks, RUN.charter.training.round_seconds, 18_800_000
 
 
-def plan_of(servers_bps: list[int], dialable: int, hidden: int, *, are_proven: bool = True) -> tuple[Plan, Roster]:
+def plan_of(
+    servers_bps: list[int], dialable: int, hidden: int, *, are_proven: bool = True
+) -> tuple[ReducePlan, Roster]:
     rates_bps = servers_bps + [HOME_BPS] * (dialable + hidden)
     seats = tuple(
         Seat(
@@ -37,15 +39,15 @@ def plan_of(servers_bps: list[int], dialable: int, hidden: int, *, are_proven: b
     )
     roster = Roster(1, wire.Ballot(1, seats[0].peer), seats, (1,) * len(seats))
     unproven = frozenset(() if are_proven else roster.peers[len(servers_bps) :])
-    return Plan(roster, CHUNKS, 2, owning=Owning.of(RUN, unproven)), roster
+    return ReducePlan(roster, CHUNKS, 2, owning=Owning.of(RUN, unproven)), roster
 
 
-def longest_s(plan: Plan, roster: Roster) -> float:
+def longest_s(plan: ReducePlan, roster: Roster) -> float:
     rates_bps = [seat.up_bps or SERVER_BPS for seat in roster.seats]
     return max(8 * RUN.encoded_bytes_total * plan.vectors_through(n) / bps for n, bps in enumerate(rates_bps))
 
 
-def owners_of(plan: Plan) -> set[int]:
+def owners_of(plan: ReducePlan) -> set[int]:
     return {seat for cohort in plan.root.children or (plan.root,) for seat in cohort.owned}
 
 

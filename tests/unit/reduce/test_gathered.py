@@ -8,7 +8,7 @@ import pytest
 from swarm.chain.roster import result_digest
 from swarm.errors import ProtocolError
 from swarm.net.wire import ChunkResult
-from swarm.reduce.gathered import Gathered, check_asked
+from swarm.reduce.attempt import ChunkResults, check_asked
 from swarm.vector.chunk_store import ChunkStore
 from tests.unit.round.crew import RUN, roster_of
 from tests.unit.vector.test_kept import full_store
@@ -22,9 +22,9 @@ def result(chunk: int, seed: int = 0, seats: tuple[int, ...] = (0, 1)) -> ChunkR
     return ChunkResult(chunk, ROSTER.bitmap(seats), memoryview(bytearray(RUN.codec.encode(x_n))))
 
 
-def gathered(store: ChunkStore | None = None) -> tuple[Gathered, list[int]]:
+def gathered(store: ChunkStore | None = None) -> tuple[ChunkResults, list[int]]:
     heard: list[int] = []
-    return Gathered(RUN, ROSTER, store or ChunkStore(RUN.encoded_bytes(0)), heard.append), heard
+    return ChunkResults(RUN, ROSTER, store or ChunkStore(RUN.encoded_bytes(0)), heard.append), heard
 
 
 def test_results_are_kept_with_their_digests() -> None:

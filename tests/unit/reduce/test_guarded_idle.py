@@ -8,10 +8,9 @@ import pytest
 from swarm.charter.manifest import Training
 from swarm.diloco.algorithm import all_reduce
 from swarm.identity.peer_id import PeerId
-from swarm.reduce.guarded_open_sums import GuardedOpenSums
 from swarm.reduce.guarded_sum import MOST_LENGTHS, Merged
-from swarm.reduce.judge import Judge
-from swarm.reduce.peaks import Peaks
+from swarm.reduce.judge import Judge, Peaks
+from swarm.reduce.open_sums import GuardedOpenSums
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Grid, Vector
 from tests.unit.reduce.test_guarded_sum import CODEC, LENGTH, ME, merging, part

@@ -5,8 +5,7 @@ import pytest
 
 from swarm.charter.manifest import BLOCK_ELEMENTS
 from swarm.identity.peer_id import PeerId
-from swarm.reduce.judge import Judge
-from swarm.reduce.patterns import structure
+from swarm.reduce.judge import Judge, structure
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Vector
 from tests.unit.reduce.test_guarded_idle import ZEROS, left_out, merge

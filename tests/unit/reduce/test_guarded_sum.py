@@ -12,9 +12,9 @@ from swarm.diloco.algorithm import all_reduce
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce.guarded_open_sums import GuardedOpenSums
 from swarm.reduce.guarded_sum import MOST_LENGTHS, GuardedSum
 from swarm.reduce.judge import Judge
+from swarm.reduce.open_sums import GuardedOpenSums
 from swarm.vector.codec import Float32Codec, make_codec
 from swarm.vector.grid import Grid, Vector
 from tests.long import example_count

@@ -16,8 +16,8 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.inspector import Inspector, WrongMeanError
-from swarm.reduce.open_sums import Taken
-from swarm.reduce.plan import Owning, Plan
+from swarm.reduce.open_sums import ClosedSum
+from swarm.reduce.plan import Owning, ReducePlan
 from swarm.round.suspects import Suspects
 from tests.simulation import clocked, make_charter, peer_identity
 
@@ -42,7 +42,7 @@ BEFORE = Limits(RUN, ROSTER, Lengths()).after([ALL] * 4, USUAL)
 def inspector(number: int, run: Run = RUN, roster: Roster = ROSTER, seen: list | None = None) -> Inspector:
     said = [] if seen is None else seen
     limits = Limits(run, roster, BEFORE)
-    return Inspector(run, roster, Plan(roster, 4, 2), limits, KEYS[number], lambda sealed, _: said.append(sealed))
+    return Inspector(run, roster, ReducePlan(roster, 4, 2), limits, KEYS[number], lambda sealed, _: said.append(sealed))
 
 
 def result(rms: float, chunk: int = 0, by: int = 1) -> wire.ChunkResult:
@@ -100,7 +100,7 @@ def test_no_updates_make_an_honest_owner_fail(codec: str) -> None:
     for small in (0.0, *np.geomspace(1e-3, 1, 60)):
         for scale in (0.0, 1e-30, 1e-14, 1e-12, 1e6):
             mean_n = np.where(np.arange(512) % 256, small * scale, scale).astype(np.float32)
-            taken = owner.bounded(0, Taken(frozenset(range(4)), mean_n), None)
+            taken = owner.bounded(0, ClosedSum(frozenset(range(4)), mean_n), None)
             data = memoryview(run.result_codec.encode(taken.values_n))
             receiver.check(owner.signed(wire.ChunkResult(0, ROSTER.bitmap(taken.counted), data)), IDS[1])
 
@@ -164,7 +164,7 @@ def test_heirs_are_proven_and_not_refused_unless_nobody_else_is_left(proven: str
         return frozenset(IDS[int(number)] for number in numbers)
 
     service = tuple((peer, PROVEN_ROUNDS - (peer not in ids(proven))) for peer in IDS)
-    plan, failed = Plan(ROSTER, 4, 2, owning=Owning.of(RUN, unproven(ROSTER, service), ids(bad))), set[int]()
+    plan, failed = ReducePlan(ROSTER, 4, 2, owning=Owning.of(RUN, unproven(ROSTER, service), ids(bad))), set[int]()
     while (seat := plan.owner(plan.root, 0, failed)) is not None:
         failed.add(seat)
     assert {IDS[seat] for seat in failed} == ids(owners)

@@ -3,14 +3,14 @@
 import random
 import time
 
-from swarm.reduce.places import Places
+from swarm.reduce.owner import ChunkQueue
 
 CHUNKS = 66_757
 """The chunks of 7 billion parameters."""
 
 
 def test_the_first_place_is_that_of_the_first_unfinished_chunk() -> None:
-    chance, places, oracle = random.Random(0), Places(), dict[int, int]()
+    chance, places, oracle = random.Random(0), ChunkQueue(), dict[int, int]()
     assert (places.first, len(places)) == (0, 0)
     for number in range(500):
         places.append(number)
@@ -24,7 +24,7 @@ def test_the_first_place_is_that_of_the_first_unfinished_chunk() -> None:
 
 
 def test_a_chunk_that_is_taken_on_again_goes_to_the_end() -> None:
-    places = Places()
+    places = ChunkQueue()
     for chunk in (7, 8, 7):
         places.append(chunk)
     assert (places.of(7), places.first) == (2, 1)
@@ -33,7 +33,7 @@ def test_a_chunk_that_is_taken_on_again_goes_to_the_end() -> None:
 
 
 def test_a_pass_over_a_large_model_takes_linear_time() -> None:
-    places = Places()
+    places = ChunkQueue()
     began_s = time.process_time()
     for chunk in range(CHUNKS):
         places.append(chunk)

@@ -13,7 +13,7 @@ from swarm.chain.seat import Seat
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce import plan as planning
-from swarm.reduce.plan import MAX_GROUP_PEERS, MAX_RATE_BPS, Group, Plan, in_turn, shares
+from swarm.reduce.plan import MAX_GROUP_PEERS, MAX_RATE_BPS, Group, ReducePlan, in_turn, shares
 from tests.long import example_count
 
 BALLOT = wire.Ballot(1, PeerId("p0"))
@@ -44,7 +44,7 @@ def inner(group: Group) -> list[Group]:
 
 
 @st.composite
-def plans(draw: st.DrawFn) -> tuple[Plan, Roster, int, frozenset[int]]:
+def plans(draw: st.DrawFn) -> tuple[ReducePlan, Roster, int, frozenset[int]]:
     """A plan of up to 24 peers in up to 4 regions, with cohorts of any size, and a set of peers that have failed."""
     regions = draw(st.lists(st.sampled_from(("eu", "asia", "us", "af")), min_size=1, max_size=24))
     everyone = range(len(regions))
@@ -54,7 +54,7 @@ def plans(draw: st.DrawFn) -> tuple[Plan, Roster, int, frozenset[int]]:
     roster = roster_of(regions, undialable=undialable, rates_bps=[rate * MBIT for rate in rates], number=number)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(planning, "MAX_GROUP_PEERS", draw(st.sampled_from((2, 3, 5, 64))))
-        plan = Plan(roster, chunks, draw(st.sampled_from((1, 2))))
+        plan = ReducePlan(roster, chunks, draw(st.sampled_from((1, 2))))
     failed = draw(st.frozensets(st.sampled_from(everyone)))
     return plan, roster, chunks, failed
 
@@ -62,7 +62,7 @@ def plans(draw: st.DrawFn) -> tuple[Plan, Roster, int, frozenset[int]]:
 @settings(max_examples=example_count(200))
 @given(made=plans())
 def test_every_chunk_has_one_path_from_every_seat_to_one_root(
-    made: tuple[Plan, Roster, int, frozenset[int]],
+    made: tuple[ReducePlan, Roster, int, frozenset[int]],
 ) -> None:
     plan, roster, chunks, failed = made
     able = {number for number, seat in enumerate(roster.seats) if seat.dialable}
@@ -85,7 +85,7 @@ def test_every_chunk_has_one_path_from_every_seat_to_one_root(
 @settings(max_examples=example_count(200))
 @given(made=plans())
 def test_who_owns_a_chunk_in_a_group_owns_it_in_its_own_child(
-    made: tuple[Plan, Roster, int, frozenset[int]],
+    made: tuple[ReducePlan, Roster, int, frozenset[int]],
 ) -> None:
     plan, _, chunks, failed = made
     for group in inner(plan.root):
@@ -101,7 +101,7 @@ def test_who_owns_a_chunk_in_a_group_owns_it_in_its_own_child(
 
 @settings(max_examples=example_count(200))
 @given(made=plans())
-def test_scope_and_branch_fit_what_is_sent(made: tuple[Plan, Roster, int, frozenset[int]]) -> None:
+def test_scope_and_branch_fit_what_is_sent(made: tuple[ReducePlan, Roster, int, frozenset[int]]) -> None:
     """A seat's sum covers only the branch that the owner above grants it, without that owner."""
     plan, roster, chunks, failed = made
     for chunk in range(chunks):
@@ -127,7 +127,7 @@ def test_scope_and_branch_fit_what_is_sent(made: tuple[Plan, Roster, int, frozen
 @settings(max_examples=example_count(100))
 @given(made=plans())
 def test_owners_that_fail_are_followed_by_everybody_who_can_be_dialled(
-    made: tuple[Plan, Roster, int, frozenset[int]],
+    made: tuple[ReducePlan, Roster, int, frozenset[int]],
 ) -> None:
     plan, roster, chunks, _ = made
     able = {number for number, seat in enumerate(roster.seats) if seat.dialable}
@@ -141,7 +141,7 @@ def test_owners_that_fail_are_followed_by_everybody_who_can_be_dialled(
 @settings(max_examples=example_count(100))
 @given(made=plans())
 def test_groups_hold_every_seat_once_and_no_region_is_mixed_with_another(
-    made: tuple[Plan, Roster, int, frozenset[int]],
+    made: tuple[ReducePlan, Roster, int, frozenset[int]],
 ) -> None:
     plan, roster, _, _ = made
     for group in inner(plan.root):
@@ -155,14 +155,19 @@ def test_groups_hold_every_seat_once_and_no_region_is_mixed_with_another(
 
 def test_two_levels_never_put_two_regions_in_one_group_of_peers() -> None:
     roster = roster_of(["eu", "asia"] * 5 + ["us"])
-    assert all(len({roster.seats[seat].region for seat in leaf.seats}) == 1 for leaf in leaves(Plan(roster, 4, 2).root))
-    assert leaves(Plan(roster, 4, 1).root) == [Plan(roster, 4, 1).root] or len(leaves(Plan(roster, 4, 1).root)) == 1
+    assert all(
+        len({roster.seats[seat].region for seat in leaf.seats}) == 1 for leaf in leaves(ReducePlan(roster, 4, 2).root)
+    )
+    assert (
+        leaves(ReducePlan(roster, 4, 1).root) == [ReducePlan(roster, 4, 1).root]
+        or len(leaves(ReducePlan(roster, 4, 1).root)) == 1
+    )
 
 
 @pytest.mark.parametrize("peers", [65, 128, 129, 200, 500, 1000])
 def test_large_regions_form_even_cohorts(peers: int) -> None:
     roster = roster_of(["eu"] * peers, undialable=frozenset(range(0, peers, 3)))
-    plan = Plan(roster, 7, 2)
+    plan = ReducePlan(roster, 7, 2)
     groups = leaves(plan.root)
     sizes = [len(group.seats) for group in groups]
     assert len(groups) == -(-peers // MAX_GROUP_PEERS) and max(sizes) <= MAX_GROUP_PEERS
@@ -175,20 +180,20 @@ def test_large_regions_form_even_cohorts(peers: int) -> None:
 
 def test_cohorts_are_dealt_anew_every_round() -> None:
     def cohort_of_first(number: int) -> frozenset[int]:
-        plan = Plan(roster_of(["eu"] * 130, number=number), 3, 2)
+        plan = ReducePlan(roster_of(["eu"] * 130, number=number), 3, 2)
         return next(group.seats for group in leaves(plan.root) if 0 in group.seats)
 
     assert len({cohort_of_first(number) for number in range(1, 6)}) == 5
 
 
 def test_cohorts_of_a_region_lie_under_it() -> None:
-    plan = Plan(roster_of(["eu"] * 65 + ["asia"] * 3), 4, 2)
+    plan = ReducePlan(roster_of(["eu"] * 65 + ["asia"] * 3), 4, 2)
     assert plan.depth == 3
     assert sorted(len(child.children) for child in plan.root.children) == [0, 2]
 
 
 def test_a_region_that_nobody_can_dial_gives_nothing_and_gets_results_from_the_root() -> None:
-    plan = Plan(roster_of(["eu", "eu", "asia", "asia"], undialable=frozenset({2, 3})), 6, 2)
+    plan = ReducePlan(roster_of(["eu", "eu", "asia", "asia"], undialable=frozenset({2, 3})), 6, 2)
     for chunk in range(6):
         root = plan.owner(plan.root, chunk, set())
         assert root in (0, 1)
@@ -199,7 +204,7 @@ def test_a_region_that_nobody_can_dial_gives_nothing_and_gets_results_from_the_r
 
 
 def test_a_peer_that_nobody_can_dial_and_that_is_alone_in_its_region_gives_its_sum_and_makes_no_result() -> None:
-    plan = Plan(roster_of(["eu", "eu", "asia"], undialable=frozenset({2})), 6, 2)
+    plan = ReducePlan(roster_of(["eu", "eu", "asia"], undialable=frozenset({2})), 6, 2)
     for chunk in range(6):
         for failed in (set[int](), {0}, {1}):
             root = plan.owner(plan.root, chunk, failed)
@@ -212,23 +217,25 @@ def test_a_peer_that_nobody_can_dial_and_that_is_alone_in_its_region_gives_its_s
 def test_a_region_too_small_to_let_anything_out_makes_no_results() -> None:
     """A mean made there could not hold the region's own updates, so the region asks others for results."""
     roster = roster_of(["eu"] * 3 + ["asia"] * 2)
-    plan, least = Plan(roster, 12, 2, least_members=3), 3
+    plan, least = ReducePlan(roster, 12, 2, least_members=3), 3
     assert not roster.may_cross([0, 1, 2, 3, 4], least)
     roots = {plan.owner(plan.root, chunk, set()) for chunk in range(12)}
     assert roots == {0, 1, 2}
-    assert {Plan(roster, 12, 2).owner(Plan(roster, 12, 2).root, chunk, set()) for chunk in range(12)} > roots
+    assert {
+        ReducePlan(roster, 12, 2).owner(ReducePlan(roster, 12, 2).root, chunk, set()) for chunk in range(12)
+    } > roots
     assert plan.owner(plan.root, 0, {0, 1, 2}) in (3, 4), "nobody else is left, and zeros are better than nothing"
 
 
 def test_when_everybody_who_can_be_dialled_has_failed_nobody_is_left() -> None:
-    plan = Plan(roster_of(["eu"] * 3, undialable=frozenset({2})), 1, 2)
+    plan = ReducePlan(roster_of(["eu"] * 3, undialable=frozenset({2})), 1, 2)
     with pytest.raises(LookupError):
         plan.upstream(2, 0, {0, 1})
 
 
 @pytest.mark.parametrize("regions", [["eu"] * 4, ["eu", "eu", "asia", "asia"]])
 def test_heirs_share_what_a_failed_owner_leaves(regions: list[str]) -> None:
-    plan, chunks = Plan(roster_of(regions), 48, 2), range(48)
+    plan, chunks = ReducePlan(roster_of(regions), 48, 2), range(48)
     lost = [chunk for chunk in chunks if plan.owner(plan.root, chunk, set()) == 0]
     heirs = Counter(plan.owner(plan.root, chunk, {0}) for chunk in lost)
     near = plan.neighbours(0) - {0}
@@ -301,7 +308,7 @@ def test_turns_are_exact_to_one_and_evenly_spread(weights: list[int], turns: int
 
 
 def test_unequal_owners_own_what_is_due_to_them() -> None:
-    plan = Plan(roster_of(["eu"] * 4, rates_bps=[100 * MBIT, 100 * MBIT, 60 * MBIT, 60 * MBIT]), 64, 2)
+    plan = ReducePlan(roster_of(["eu"] * 4, rates_bps=[100 * MBIT, 100 * MBIT, 60 * MBIT, 60 * MBIT]), 64, 2)
     owned = Counter(plan.owner(plan.root, chunk, set()) for chunk in range(64))
     assert owned == {0: 28, 1: 28, 2: 4, 3: 4}
 
@@ -309,14 +316,15 @@ def test_unequal_owners_own_what_is_due_to_them() -> None:
 def test_owners_take_turns_from_round_to_round() -> None:
     """With fewer chunks than peers, a peer without a chunk gets one in a later round."""
     firsts = {
-        plan.owner(plan.root, 0, set()) for plan in (Plan(roster_of(["eu"] * 3, number=n), 3, 2) for n in (1, 2, 3))
+        plan.owner(plan.root, 0, set())
+        for plan in (ReducePlan(roster_of(["eu"] * 3, number=n), 3, 2) for n in (1, 2, 3))
     }
     assert firsts == {0, 1, 2}
 
 
 def test_lanes_of_unequal_owners_have_the_rates_at_which_all_links_end_together() -> None:
     rates_bps = [100 * MBIT, 100 * MBIT, 60 * MBIT, 60 * MBIT]
-    plan = Plan(roster_of(["eu"] * 4, rates_bps=rates_bps), 1600, 1)
+    plan = ReducePlan(roster_of(["eu"] * 4, rates_bps=rates_bps), 1600, 1)
     owned = Counter(plan.root.first)
     for seat, rate_bps in enumerate(rates_bps):
         parts = sum(plan.lane_rate_bps(seat, owned[other]) or 0 for other in range(4) if other != seat)
@@ -326,5 +334,5 @@ def test_lanes_of_unequal_owners_have_the_rates_at_which_all_links_end_together(
 
 @pytest.mark.parametrize("rates_bps", [(), (100 * MBIT, 100 * MBIT, 90 * MBIT)])
 def test_lanes_of_equal_owners_are_not_limited(rates_bps: tuple[int, ...]) -> None:
-    plan = Plan(roster_of(["eu"] * 3, rates_bps=rates_bps), 100, 1)
+    plan = ReducePlan(roster_of(["eu"] * 3, rates_bps=rates_bps), 100, 1)
     assert plan.lane_rate_bps(0, 33) is None

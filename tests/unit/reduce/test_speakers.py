@@ -10,7 +10,7 @@ from swarm.chain.roster import Roster
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.open_sums import OpenSums
-from swarm.reduce.plan import Plan
+from swarm.reduce.plan import ReducePlan
 from swarm.reduce.speakers import Speakers
 from tests.unit.round.crew import RUN, roster_of
 
@@ -24,7 +24,7 @@ class View:
     """The parts of an attempt that `Speakers` reads."""
 
     roster: Roster
-    plan: Plan
+    plan: ReducePlan
     seat: int = ME
     secure: None = None
 
@@ -34,7 +34,7 @@ class Table:
 
     def __init__(self) -> None:
         self.roster = roster_of((1,) * 6, ("eu",) * 3 + ("asia",) * 3)
-        plan = Plan(self.roster, RUN.grid.chunks, 2)
+        plan = ReducePlan(self.roster, RUN.grid.chunks, 2)
         self.open_sums = OpenSums(RUN, self.roster)
         self.speakers = Speakers(View(self.roster, plan), self.open_sums)  # type: ignore[arg-type]
         self.order = list(plan.speakers(ME, 3, CHUNK))

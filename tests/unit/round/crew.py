@@ -13,7 +13,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.delivery import Contribution, Delivery
 from swarm.reduce.open_sums import OpenSums
-from swarm.reduce.plan import Group, Plan
+from swarm.reduce.plan import Group, ReducePlan
 from swarm.round.outcome import Offer
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
@@ -55,13 +55,13 @@ class HandReduction:
     """The parts of a reduction that `settle` reads."""
 
     roster: Roster
-    plan: Plan
+    plan: ReducePlan
     seat: int
     delivery: Delivery
 
 
 def begin(roster: Roster, offers: Sequence[Offer], levels: int = 2) -> list[HandReduction]:
-    plan = Plan(roster, RUN.grid.chunks, levels)
+    plan = ReducePlan(roster, RUN.grid.chunks, levels)
     leave = permit()
     return [
         HandReduction(roster, plan, seat, Delivery(RUN, Contribution(given.x_N, leave)))

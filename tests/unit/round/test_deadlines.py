@@ -8,7 +8,7 @@ import pytest
 
 from swarm.chain.run import Run
 from swarm.charter.manifest import MEASURED_DEADLINES, Deadlines
-from swarm.reduce.plan import Plan
+from swarm.reduce.plan import ReducePlan
 from swarm.round.deadlines import HEADROOM, Phase, reduce_limit_s, with_size
 from tests.simulation import make_charter
 from tests.unit.reduce.test_plan import MBIT, roster_of
@@ -29,7 +29,7 @@ MEASURED = run_with(MEASURED_DEADLINES)
 def limit_s(run: Run, learnt_s: float, rates_bps: Sequence[int] = ()) -> float:
     roster = roster_of(["eu"] * PEERS, rates_bps=rates_bps)
     roster = replace(roster, seats=tuple(replace(seat, reduce_s=learnt_s) for seat in roster.seats))
-    return reduce_limit_s(run, roster, Plan(roster, run.grid.chunks, 2))
+    return reduce_limit_s(run, roster, ReducePlan(roster, run.grid.chunks, 2))
 
 
 @pytest.mark.parametrize(
@@ -49,7 +49,7 @@ def test_what_a_plan_sends_over_each_link(
     """Counted part by part: each goes up once, and its result comes back the same way."""
     chunks = 840
     roster = roster_of(regions, undialable=undialable, rates_bps=[rate * MBIT for rate in rates])
-    plan = Plan(roster, chunks, 2, least_members)
+    plan = ReducePlan(roster, chunks, 2, least_members)
     passed = [0] * len(regions)
     for seat in range(len(regions)):
         for chunk in range(chunks):

@@ -14,7 +14,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.round.outcome import Offer
 from swarm.round.settle import settle
-from swarm.vector.kept import Kept
+from swarm.vector.stored import Int8Chunks
 from tests.long import example_count
 from tests.unit.round.crew import (
     BALLOT,
@@ -39,7 +39,7 @@ def own_loss(x_n: np.ndarray) -> np.ndarray:
 
 
 class Exact:
-    """Takes a residual as `Kept` does, but without rounding it."""
+    """Takes a residual as `Int8Chunks` does, but without rounding it."""
 
     def __init__(self) -> None:
         self.values_N = np.zeros(RUN.grid.elements, np.float32)
@@ -47,7 +47,7 @@ class Exact:
     def put(self, chunk: int, values_n: np.ndarray) -> None:
         self.values_N[RUN.grid.bounds(chunk)] = values_n
 
-    def take(self, chunk: int, other: Kept) -> None:
+    def take(self, chunk: int, other: Int8Chunks) -> None:
         self.put(chunk, other.get(chunk))
 
 

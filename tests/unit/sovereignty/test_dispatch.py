@@ -8,12 +8,11 @@ import pytest
 
 from swarm.charter.manifest import Data, Quorum, SecureSum, Training
 from swarm.identity.peer_id import PeerId
-from swarm.sovereignty.decisions import Decision, basis_of, read_decision
 from swarm.sovereignty.dispatch import Request, check_dispatch, protections_of
-from swarm.sovereignty.gate import Denied, Gate, InForce
+from swarm.sovereignty.gate import Gate, InForce
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
-from swarm.sovereignty.permit import Permit
+from swarm.sovereignty.permit import Decision, Denied, Permit, basis_of, read_decision
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.vector.grid import Grid

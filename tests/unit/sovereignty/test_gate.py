@@ -11,15 +11,15 @@ from hypothesis import strategies as st
 
 from swarm.identity.peer_id import PeerId
 from swarm.sandbox.levels import CONFINED
-from swarm.sovereignty.decisions import Decision, read_decision
-from swarm.sovereignty.gate import Border, Denied, Gate, InForce, largest_rms
+from swarm.sovereignty.gate import Border, Gate, InForce
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
-from swarm.sovereignty.permit import PROTOCOL_KINDS, Kind, Permit
+from swarm.sovereignty.permit import PROTOCOL_KINDS, Decision, Denied, Kind, Permit, read_decision
 from swarm.sovereignty.privacy import Budget
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Grid
+from swarm.vector.turns import largest_rms
 
 NEAR, FAR = PeerId("near"), PeerId("far")
 MAX_RMS = 10.0

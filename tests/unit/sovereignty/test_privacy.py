@@ -6,10 +6,10 @@ from msgspec.structs import replace
 
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.attestation import NONCE_BYTES, Attested, Quote, Refused, attest
-from swarm.sovereignty.gate import Denied, Gate, InForce
+from swarm.sovereignty.gate import Gate, InForce
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
-from swarm.sovereignty.permit import Permit
+from swarm.sovereignty.permit import Denied, Permit
 from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.privacy import MAX_ACCOUNTANT_CHARACTERS, Receipt, Spent, budget_of, fault_of
 from swarm.sovereignty.uses import Privacy

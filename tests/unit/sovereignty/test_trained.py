@@ -12,11 +12,11 @@ from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import trained
 from swarm.sovereignty.artefacts import Artefact, DataUsed, is_what_it_says, view
 from swarm.sovereignty.auditing.withdrawal import Base, Round, Trail, impact
-from swarm.sovereignty.decisions import Decision
 from swarm.sovereignty.entry import Tier
 from swarm.sovereignty.files.labelling import label_folder
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
+from swarm.sovereignty.permit import Decision
 from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.trained import TRAINED_NAME, Session, read_sessions

@@ -16,9 +16,9 @@ from swarm.net.server import Server
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
-from swarm.storage.archive import Archive
 from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
+from swarm.storage.stored_chain import Archive
 from swarm.sync.catchup import CatchUp, CaughtUp
 from swarm.sync.donor import Donor
 from swarm.sync.partial import Partials

@@ -13,11 +13,10 @@ from swarm.charter.rules import check_charter
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Ballot
-from swarm.reduce.plan import Owning, Plan
+from swarm.reduce.plan import Owning, ReducePlan
 from swarm.reduce.rounding import Rounding
 from swarm.vector.codec import make_codec
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid
+from swarm.vector.grid import Fragments, Grid
 from tests.simulation import clocked, make_charter
 
 
@@ -70,7 +69,7 @@ def test_service_grows_with_counted_rounds_and_fades_without_them() -> None:
 @pytest.mark.parametrize(("behind_nat", "new", "owned"), [(8, "", 47), (8, "12", 95), (48, "", 95)])
 def test_a_server_owns_half_if_proven_pcs_can_carry_the_rest(behind_nat: int, new: str, owned: int) -> None:
     roster = roster_of("member auxiliary", "", "", *["nat"] * behind_nat)
-    plan = Plan(roster, 95, 2, owning=Owning(frozenset(map(PeerId, new)), 3_500_000, 10**7, 5_250_000))
+    plan = ReducePlan(roster, 95, 2, owning=Owning(frozenset(map(PeerId, new)), 3_500_000, 10**7, 5_250_000))
     assert plan.root.owned[0] == owned and plan.root.owned.total() == 95
 
 
@@ -115,7 +114,7 @@ def test_several_members_have_no_committee() -> None:
 
 
 def test_one_server_sums_for_more_peers_than_a_cohort_holds() -> None:
-    plan = Plan(
+    plan = ReducePlan(
         roster_of("member auxiliary", *["nat"] * 99), 95, 2, owning=Owning(frozenset(), 3_500_000, 10**7, 5_250_000)
     )
     assert plan.summing_groups == (frozenset(range(100)),)

@@ -10,10 +10,10 @@ from swarm.chain.run import Run
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.round.results import complete
-from swarm.storage.archive import Archive
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.placement import IN_FILES
+from swarm.storage.stored_chain import Archive
 from swarm.sync.results import MOST_ASKED, fetch_results
 from tests.simulation import make_charter
 from tests.unit.state.crowd import Crowd, assert_is

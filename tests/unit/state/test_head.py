@@ -17,7 +17,7 @@ from swarm.storage.head import Head, foresee, replay_round
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.storage.resume import resume
 from swarm.storage.store import DiskStore
-from swarm.vector import slots
+from swarm.vector import chunk_store
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid
 from swarm.vector.stored import StoredVector
@@ -69,7 +69,7 @@ def test_a_replay_of_other_results_gives_no_head_and_keeps_no_slot() -> None:
 
 def test_a_disk_that_stands_still_holds_up_no_other_task(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nor may a cancelled step free a slot that its thread still writes to."""
-    is_writing, may_go_on, write_all = threading.Event(), threading.Event(), slots.write_all
+    is_writing, may_go_on, write_all = threading.Event(), threading.Event(), chunk_store.write_all
 
     def write(fd: int, data: memoryview, offset: int) -> None:
         is_writing.set()
@@ -79,7 +79,7 @@ def test_a_disk_that_stands_still_holds_up_no_other_task(tmp_path: Path, monkeyp
     async def main() -> None:
         chunks = ChunkStores(IN_FILES, tmp_path)
         head = await first_head(chunks)
-        monkeypatch.setattr(slots, "write_all", write)
+        monkeypatch.setattr(chunk_store, "write_all", write)
         stepping = asyncio.create_task(foresee(RUN, head, CHAIN[1].results, [3.0] * RUN.grid.chunks))
         await asyncio.to_thread(is_writing.wait, 30)
         for _ in range(2):

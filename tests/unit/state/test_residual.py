@@ -12,10 +12,9 @@ import pytest
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.placement import IN_FILES
 from swarm.storage.residual import ReadAt, Residual, read_left_over, residual_store
-from swarm.vector.fragments import Fragments
-from swarm.vector.grid import Grid
+from swarm.vector.grid import Fragments, Grid
 from swarm.vector.halved import HalvedVector
-from swarm.vector.kept import Kept
+from swarm.vector.stored import Int8Chunks
 
 WHOLE = Grid(1900, 256)
 """Eight chunks, the last one shorter."""
@@ -83,7 +82,7 @@ def test_it_comes_back_from_the_disk_as_it_was_when_it_was_handed_over(count: in
 def test_a_file_of_release_0_5_has_its_fragments_one_after_the_other() -> None:
     fragments = Fragments(WHOLE, 3)
     values = values_of(fragments)
-    kept, all_N = Kept.zeros(WHOLE), np.concatenate(values)
+    kept, all_N = Int8Chunks.zeros(WHOLE), np.concatenate(values)
     for chunk in range(WHOLE.chunks):
         kept.put(chunk, all_N[WHOLE.bounds(chunk)])
     data = struct.pack("<QQ", 7, 0) + b"".join(kept.codes(chunk) for chunk in range(WHOLE.chunks))

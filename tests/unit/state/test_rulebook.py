@@ -2,9 +2,8 @@
 
 from swarm.chain.run import Run
 from swarm.charter.epochs import plus
-from swarm.storage.documents import DocumentStore
+from swarm.storage.documents import DocumentStore, Rulebook
 from swarm.storage.memory_store import MemoryStore
-from swarm.storage.rulebook import Rulebook
 from tests.governing import amendment
 from tests.simulation import MEMBER_KEYS
 from tests.unit.state.samples import small_charter

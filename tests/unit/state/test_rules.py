@@ -12,13 +12,14 @@ from swarm.chain.run import Run
 from swarm.charter import epochs
 from swarm.errors import ProtocolError, RulesApartError
 from swarm.net import wire
-from swarm.sovereignty.gate import Denied, Gate
+from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
-from swarm.storage.archive import Archive
+from swarm.sovereignty.permit import Denied
 from swarm.storage.documents import DocumentStore
 from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.store import DiskStore
+from swarm.storage.stored_chain import Archive
 from tests.governing import amendment, revocation
 from tests.simulation import MEMBER_KEYS, peer_identity
 from tests.unit.state.samples import (

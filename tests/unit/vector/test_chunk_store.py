@@ -10,9 +10,8 @@ import pytest
 
 from swarm.errors import StateError
 from swarm.node.lifecycle.spawn import make_shared_fd
-from swarm.vector.chunk_store import ChunkStore
+from swarm.vector.chunk_store import Backing, ChunkStore
 from swarm.vector.grid import Grid, Vector
-from swarm.vector.slots import Backing
 from swarm.vector.stored import StoredVector, slot_bytes
 
 GRID = Grid(41_000, 3_000)

@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
+from swarm.reduce.delivery import share_in
 from swarm.vector.codec import make_codec
-from swarm.vector.feedback import share_in
 
 CODECS = ("float32", "bfloat16", "int8", "int4")
 

@@ -3,29 +3,29 @@
 import pytest
 import torch
 
-from swarm.vector import staged
+from swarm.vector import flatten
 
 
 @pytest.mark.parametrize("piece", [1, 7, 64, 1000])
 def test_every_element_arrives_however_the_pieces_are_cut(piece: int) -> None:
     there = [torch.randn(5, 13), torch.randn(3), torch.randn(2, 2, 50)]
     here = [torch.empty_like(each) for each in there]
-    staged.download(zip(there, here, strict=True), piece)
+    flatten.download(zip(there, here, strict=True), piece)
     assert all(map(torch.equal, there, here))
     back = [torch.empty_like(each) for each in there]
-    staged.upload(zip(back, here, strict=True), piece)
+    flatten.upload(zip(back, here, strict=True), piece)
     assert all(map(torch.equal, there, back))
 
 
 def test_a_device_of_lower_precision_gets_rounded_weights() -> None:
     weights, there = torch.randn(100), torch.empty(100, dtype=torch.bfloat16)
-    staged.upload([(there, weights)], 30)
+    flatten.upload([(there, weights)], 30)
     assert torch.equal(there, weights.bfloat16())
     found = torch.empty(100)
-    staged.download([(there, found)], 30)
+    flatten.download([(there, found)], 30)
     assert torch.equal(found, weights.bfloat16().float())
 
 
 def test_nothing_to_copy_is_nothing_done() -> None:
-    staged.download([])
-    staged.upload([])
+    flatten.download([])
+    flatten.upload([])

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from peers.machine.accelerator import Device, cpu
 from peers.machine.drivers import AcceleratorError
-from peers.machine.sandbox_level import Chosen
+from peers.machine.sandbox_level import SandboxChoice
 from peers.tools.build.decisions import policies_named
 from peers.tools.build.jobs import TrainStage
 from peers.tools.build.record import read_record, write_record
@@ -199,7 +199,9 @@ def test_a_stage_gets_the_machines_accelerator_and_its_precision(
         raise BuildError("no such card")
 
     monkeypatch.setattr("peers.machine.discovery.find", lambda *_: Device(kind, "a card", 2**33, precisions, count=2))
-    monkeypatch.setattr("peers.machine.sandbox_level.choose_level", lambda _, ranks, *__, **___: Chosen(ranks=ranks))
+    monkeypatch.setattr(
+        "peers.machine.sandbox_level.choose_level", lambda _, ranks, *__, **___: SandboxChoice(ranks=ranks)
+    )
     monkeypatch.setattr("peers.tools.build.stages.run_sandboxed", worker)
     assert "no such card" in tapestry("cpt", begun, "--data", OWN, "--sequence-length", "64", code=1)
     assert given == [wanted]

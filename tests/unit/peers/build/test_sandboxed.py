@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from peers.machine.sandbox_level import Chosen
+from peers.machine.sandbox_level import SandboxChoice
 from peers.tools.build import sandboxed
 from peers.tools.build.jobs import STOP, Confined, Doing, Done, FromWorker, Score, Scoring, Step, Stopped
 from peers.tools.build.sandboxed import BuildError, follow, run_sandboxed, work_folder
@@ -86,7 +86,7 @@ def test_what_cannot_be_saved_is_ended_at_once(
 def test_a_worker_that_does_not_start_is_an_error_and_its_job_is_private(tmp_path: Path) -> None:
     scoring = Scoring(held_out={}, own=frozenset(), window=64, canaries=(), alternatives=1)
     job = Score(base="none", model="none", scoring=scoring, out=str(tmp_path))
-    broken = Chosen(highest="no such level")
+    broken = SandboxChoice(highest="no such level")
     with pytest.raises(BuildError, match="ValueError"):
         run_sandboxed(job, tmp_path / "work", read=[], required="none", show=lambda _: None, sandbox=broken)
     assert (work_folder(tmp_path / "work") / "job.json").stat().st_mode & 0o077 == 0

@@ -51,7 +51,7 @@ def test_pieces_do_not_depend_on_how_a_file_is_read(seed: int, monkeypatch: pyte
     signs = draw.choices(["</s>", "a", " ", "\n", "港", "。", "</"], [1, 9, 3, 1, 9, 1, 1], k=draw.randrange(1, 200))
     whole = "".join(signs)
 
-    def read(size: int) -> list[pieces.Piece]:
+    def read(size: int) -> list[pieces.DocumentPart]:
         parts = [*((whole[at : at + size].encode(), False) for at in range(0, len(whole), size)), (b"\n", True)]
         return list(pieces.pieces_of(TextFile(DataFile(path=b"a.txt"), 0, "", lambda *_: iter(parts)), "</s>", print))
 

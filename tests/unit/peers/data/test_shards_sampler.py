@@ -10,7 +10,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from peers.data.shards.layout import ShardWriter
 from peers.data.shards.order import places
-from peers.data.shards.place import Place
+from peers.data.shards.place import CorpusPosition
 from peers.data.shards.sampler import PackedSampler, held_out
 from peers.models.loss import causal_loss
 from peers.models.packing import positions, within_documents
@@ -80,8 +80,8 @@ def test_a_restart_goes_on_where_it_was(shards: list[Path]) -> None:
 def test_the_place_is_kept_and_only_for_the_same_text(tmp_path: Path) -> None:
     training = Training(batch_size=2, sequence_length=LENGTH)
 
-    def place(seed: int = 1, corpus: str = "a") -> Place:
-        return Place(tmp_path, training, seed, corpus)
+    def place(seed: int = 1, corpus: str = "a") -> CorpusPosition:
+        return CorpusPosition(tmp_path, training, seed, corpus)
 
     assert place().before() == 0
     place().keep(20)

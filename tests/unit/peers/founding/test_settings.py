@@ -11,7 +11,7 @@ from peers.training.learning_rate import LEAST, share_by_tokens
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Genesis, Reduce
 from swarm.charter.rules import check_charter
-from swarm.diloco.token_count import TokenCount
+from swarm.diloco.pace import TokenCount
 from swarm.storage.tokens import counted
 from tests.unit.charter import samples
 

@@ -27,9 +27,9 @@ from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.signed import Receipt
 from swarm.sovereignty.uses import Privacy, Use
-from swarm.storage.archive import Archive
 from swarm.storage.disk import replace_file
 from swarm.storage.policies import keep_policy
+from swarm.storage.stored_chain import Archive
 from swarm.storage.tensors import safetensors_parts
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter, peer_identity
 

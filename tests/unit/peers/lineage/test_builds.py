@@ -34,8 +34,8 @@ from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.verify import verify
 from swarm.errors import LineageError
 from swarm.sovereignty.artefacts import Artefact, DataUsed, is_what_it_says
-from swarm.sovereignty.decisions import Decision
 from swarm.sovereignty.labels import Label
+from swarm.sovereignty.permit import Decision
 from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use

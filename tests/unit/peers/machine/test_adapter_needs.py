@@ -11,7 +11,7 @@ from peers.founding import machines
 from peers.machine.accelerator import Form
 from peers.machine.adapter_memory import frozen_bytes
 from peers.machine.fit import Planned, check_fit
-from peers.machine.needs import Choices, Holding, holding_of, is_cut, needs_of
+from peers.machine.needs import Choices, Holding, holding_of, is_sharded, needs_of
 from peers.machine.resources import Room
 from peers.machine.step_memory import shape_of
 from peers.models.lora.frozen import adapted
@@ -68,7 +68,7 @@ def test_an_8_b_llama_fits_a_gaming_pc(has_bf16: bool) -> None:
     ],
 )
 def test_a_peer_takes_the_best_way_that_fits(choices: Choices, wanted: Holding) -> None:
-    assert holding_of(CHARTER, choices) == wanted and not is_cut(CHARTER, choices)
+    assert holding_of(CHARTER, choices) == wanted and not is_sharded(CHARTER, choices)
 
 
 def test_a_cpu_multiplies_other_checkpoints_in_float32() -> None:

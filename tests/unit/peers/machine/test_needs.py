@@ -11,7 +11,7 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from peers.machine.accelerator import cpu
 from peers.machine.fit import Fit, Planned, check_fit, compare
-from peers.machine.needs import Choices, is_cut, needs_of, part_bytes
+from peers.machine.needs import Choices, is_sharded, needs_of, part_bytes
 from peers.machine.resources import Room, room_here
 from peers.tools.doctor.finding import Verdict
 from peers.tools.doctor.needs import as_typed, planned_here
@@ -84,14 +84,14 @@ def test_needs_are_of_each_device_and_count_only_ranks_that_work() -> None:
     charter = ROWS[-1].charter
     cards = Choices(devices=8, on_accelerator=True, device_bytes=24 * 2**30, rung="float32")
     parts, whole = needs_of(charter, cards), needs_of(charter, replace(cards, device_bytes=200 * 2**30))
-    assert is_cut(charter, cards) and parts.accelerator_bytes < 24e9 < 130e9 < whole.accelerator_bytes
+    assert is_sharded(charter, cards) and parts.accelerator_bytes < 24e9 < 130e9 < whole.accelerator_bytes
     assert whole.trainer_bytes - parts.trainer_bytes == 8 * 4 * parts.parameters, "each rank builds its replica"
     of_four = msgspec.structs.replace(charter, training=msgspec.structs.replace(charter.training, batch_size=4))
     assert needs_of(of_four, cards) == needs_of(of_four, replace(cards, devices=4))
     assert needs_of(of_four, cards).accelerator_bytes > 32e9
     summed = msgspec.structs.replace(charter, training=msgspec.structs.replace(charter.training, mode="gradient"))
     assert needs_of(summed, cards) == needs_of(summed, replace(cards, devices=1))
-    assert not is_cut(charter, replace(cards, devices=1, split="parts"))
+    assert not is_sharded(charter, replace(cards, devices=1, split="parts"))
 
 
 def test_embeddings_keep_full_states() -> None:

@@ -11,10 +11,10 @@ from peers.founding import machines
 from peers.founding.planned import llamas
 from peers.machine import wear
 from peers.machine.accelerator import cpu
-from peers.machine.daily import Company, Place
+from peers.machine.daily import Company, PeerInRun
 from peers.machine.fit import Fit, check_fit, described
 from peers.machine.largest import largest
-from peers.machine.needs import Choices, is_cut, needs_of, rung_of, rungs_below
+from peers.machine.needs import Choices, is_sharded, needs_of, rung_of, rungs_below
 from peers.machine.resources import room_here
 from swarm import events
 from swarm.charter.manifest import Charter
@@ -57,7 +57,7 @@ def test_the_fastest_rung_that_fits(gpu_gb: int, memory_gb: int, rung: str, has_
 def test_several_cards_replicate_then_shard_then_go_lean_then_stream() -> None:
     def way(gpu_gb: float) -> tuple[str, bool]:
         cards = replace(described(gpu_gb, 128).choices, devices=2)
-        return rung_of(BILLION, cards), is_cut(BILLION, cards)
+        return rung_of(BILLION, cards), is_sharded(BILLION, cards)
 
     ways = [way(gpu_gb) for gpu_gb in (24, 12, 9.5, 6)]
     assert ways == [("float32", False), ("float32", True), ("lean", False), ("streamed", False)]
@@ -82,7 +82,7 @@ def test_a_small_server_keeps_a_large_model() -> None:
 def test_a_days_writes_count_the_files() -> None:
     def a_day(memory_gb: int) -> int:
         choices, company = described(16, memory_gb).choices, Company(trainers=8, auxiliary=1, dialable=2)
-        place = Place(charter=SEVEN, company=company, is_dialable=False, choices=choices)
+        place = PeerInRun(charter=SEVEN, company=company, is_dialable=False, choices=choices)
         return place.daily(SEVEN.training.round_seconds).written_bytes
 
     needs, round_s = described(16, 64).needs(SEVEN), SEVEN.training.round_seconds

@@ -10,7 +10,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from peers.data.shards.encoding import InWords
-from peers.data.shards.pieces import Piece
+from peers.data.shards.pieces import DocumentPart
 from peers.data.tokens import TokenSampler, bits_per_byte_of_tokens, boundary_of, read_tokenizer
 from swarm.errors import DataError, ModelError
 from tests.unit.peers.models.architectures import BOS, EOS, make_model
@@ -52,7 +52,7 @@ def test_rows_are_pieces_of_the_texts_between_boundaries(checkpoint: Path, tmp_p
 
 def test_the_string_of_a_special_token_is_text(tmp_path: Path) -> None:
     words, text = read_tokenizer(make_model("llama", tmp_path)), "Close it with </s>, not <s>."
-    packed = InWords(words, EOS).encode([Piece(text.encode(), True, True)]).tokens_T
+    packed = InWords(words, EOS).encode([DocumentPart(text.encode(), True, True)]).tokens_T
     assert packed.tolist() == words.encode(text)
     assert not {BOS, EOS} & set(words.encode(text))
     assert words.tokenizer.decode(words.encode(text)) == text

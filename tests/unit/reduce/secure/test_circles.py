@@ -15,7 +15,7 @@ from swarm.charter.manifest import SecureSum
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce.plan import Plan
+from swarm.reduce.plan import ReducePlan
 from swarm.reduce.secure.circles import circles_of
 from swarm.vector.secure_codes import SecureCodes
 from tests.simulation import Simulation, make_charter
@@ -46,7 +46,7 @@ def roster_of(members: str, regions: str, weights: tuple[int, ...] | None = None
 
 def givers(across: bool, roster: Roster) -> frozenset[int]:
     run = run_of(across)
-    return circles_of(run, roster, Plan(roster, run.grid.chunks, 2, run.least_members), RANGES_K).givers
+    return circles_of(run, roster, ReducePlan(roster, run.grid.chunks, 2, run.least_members), RANGES_K).givers
 
 
 @pytest.mark.parametrize("across", [False, True])

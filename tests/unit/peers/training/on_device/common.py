@@ -49,7 +49,7 @@ def step_on(
 ) -> InnerStep:
     """A step whose model always has the same weights. Its reports go to `said`."""
     config, told = json.dumps(MODEL | model), [] if said is None else said
-    made = model_for(config, is_cut=options.is_cut)
+    made = model_for(config, is_sharded=options.is_sharded)
     step = InnerStep(made, training, device, options, lambda size, reason: told.append(f"{size}: {reason}"))
     scatter(vector_of(build(config)), named_parameters(step.model))
     return step

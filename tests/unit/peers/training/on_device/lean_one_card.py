@@ -18,7 +18,7 @@ from peers.training.lean import make_lean, pieces
 from peers.training.lean.convert import step_down
 from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.inner_steps import InnerSteps
-from swarm.diloco.looking import holding
+from swarm.diloco.scoring import holding
 from swarm.vector.flatten import named_parameters, places
 from tests.unit.diloco.fake_node import vector_of
 from tests.unit.peers.training.lean.common import (

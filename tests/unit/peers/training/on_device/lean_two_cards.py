@@ -47,7 +47,7 @@ def test_lean_replicas_keep_the_same_bits_also_if_one_runs_out_of_memory() -> No
 
 
 def test_states_go_from_lean_replicas_to_parts_and_back(tmp_path: Path) -> None:
-    folder = Path(RANKS.tell(lambda: bytes(tmp_path)).decode())
+    folder = Path(RANKS.broadcast_bytes(lambda: bytes(tmp_path)).decode())
     lean, cut, again = lean_step(TRAINING), step_on(CARDS, replace(PARTS, precision=None)), lean_step(TRAINING)
     lean(OURS_BL)
     right = first_moments_of(lean.model, lean.inner)

@@ -43,7 +43,7 @@ RANKS = come_together("sim", *offered())
 CARDS: Any = start_devices("sim", RANKS)
 OURS_BL = TOKENS_BL[RANKS.number :: 2]
 WHOLE = StepOptions(ranks=RANKS, precision="fp32")
-PARTS = replace(WHOLE, is_cut=True)
+PARTS = replace(WHOLE, is_sharded=True)
 
 
 @pytest.fixture(autouse=True)
@@ -67,7 +67,7 @@ def test_ranks_agree_on_precision_and_memory() -> None:
 
 
 @pytest.mark.parametrize(
-    ("is_cut", "precision", "is_tied", "recipe", "most"),
+    ("is_sharded", "precision", "is_tied", "recipe", "most"),
     [
         (False, "fp16", True, TRAINING.recipe, 3e-3),
         (True, "fp16", True, TRAINING.recipe, 3e-3),
@@ -78,7 +78,7 @@ def test_ranks_agree_on_precision_and_memory() -> None:
     ],
 )
 def test_two_ranks_step_as_one_process(
-    is_cut: bool, precision: Precision, is_tied: bool, recipe: Recipe, most: float, monkeypatch: pytest.MonkeyPatch
+    is_sharded: bool, precision: Precision, is_tied: bool, recipe: Recipe, most: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With documents, and on shards with the loss in pieces."""
     monkeypatch.setattr(torch.sim, "get_amp_supported_dtype", lambda: [torch.bfloat16, torch.float16])
@@ -86,7 +86,7 @@ def test_two_ranks_step_as_one_process(
     model = {"tie_word_embeddings": is_tied, "vocab_size": 5000}
     cards = replace(CARDS, precisions=("fp32", precision))  # Muon multiplies in the quickest of them
     alone = step_on(replace(cpu(), precisions=("fp32",)), StepOptions(boundary=7), training, **model)
-    step = step_on(cards, replace(WHOLE, is_cut=is_cut, precision=precision, boundary=7), training, **model)
+    step = step_on(cards, replace(WHOLE, is_sharded=is_sharded, precision=precision, boundary=7), training, **model)
     before = flat(alone.model.parameters())
     kernels.PRODUCTS.clear()
     for _ in range(2):
@@ -96,7 +96,7 @@ def test_two_ranks_step_as_one_process(
         0.2, 30 * most
     )
     assert DTYPES[precision] in kernels.PRODUCTS and is_same_on_both(step)
-    assert hasattr(step.model.lm_head, "bypass") or not is_cut
+    assert hasattr(step.model.lm_head, "bypass") or not is_sharded
 
 
 @pytest.mark.parametrize("options", [WHOLE, PARTS], ids=["whole", "parts"])
@@ -160,7 +160,7 @@ def test_shards_go_on_with_less_wherever_one_rank_runs_out_of_memory() -> None:
     step.accumulator.micro_batch = 2
     with failing(None) as allocations:
         step.accumulator.backward(OURS_BL)
-    assert RANKS.agree(len(allocations)) == len(allocations)
+    assert RANKS.broadcast(len(allocations)) == len(allocations)
     of_collectives = [number for number, name in enumerate(allocations) if name.endswith("sharding.allocate")]
     of_weights = [number for number, name in enumerate(allocations) if name.endswith("alloc_storage")]
     others = range(1, len(allocations), 11 if IS_THOROUGH else len(allocations) // 3)
@@ -220,7 +220,7 @@ def test_ranks_go_on_together_after_one_optimizer_ran_out_of_memory(options: Ste
 
 
 def test_shards_of_a_kept_state_are_loaded_without_a_second_copy(tmp_path: Path) -> None:
-    folder = Path(RANKS.tell(lambda: bytes(tmp_path)).decode())
+    folder = Path(RANKS.broadcast_bytes(lambda: bytes(tmp_path)).decode())
     step, again = step_on(CARDS, PARTS), step_on(CARDS, PARTS)
     step(OURS_BL)
     assert not InnerParts(folder, step.model, step.inner, "", RANKS).keep(1, 1)

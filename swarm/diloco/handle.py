@@ -1,0 +1,245 @@
+"""`Swarm`, the handle that `swarm.join` returns: it wraps a loop's optimizer, and leaves the run cleanly."""
+
+import json
+import logging
+import os
+import signal
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import cached_property, partial
+from pathlib import Path
+from types import FrameType, TracebackType
+from typing import TYPE_CHECKING, Self
+
+from swarm.charter import files, signing
+from swarm.charter.signing import SignedCharter
+from swarm.diloco.given import FirstRanksNode, GivenNode
+from swarm.diloco.ranks import ALONE, Ranks
+from swarm.errors import ModelError, NetworkError, UsageError
+from swarm.events import AnyEvent, NodeStopped, Note
+from swarm.node.lifecycle.spawn import NodeProcess
+from swarm.sandbox.start import SCRATCH_NAME
+from swarm.storage.disk import read_file
+
+if TYPE_CHECKING:
+    import torch
+
+    from swarm.diloco.optimizer import SwarmOptimizer
+    from swarm.node.training.link import TrainerEnd
+
+_log = logging.getLogger("tapestry")
+_LOOK_EVERY_S = 0.2
+_LEAVING = b"\nleaving the run after this step; Ctrl+C again interrupts at once\n"
+
+
+def log_note(note: Note) -> None:
+    _log.log(logging.WARNING if note.is_warning else logging.INFO, "%s", note.text)
+
+
+class Swarm:
+    """This process's place in a run; `close` (or leaving a `with` block) leaves the swarm cleanly."""
+
+    def __init__(
+        self,
+        node: NodeProcess | GivenNode | FirstRanksNode,
+        signed: SignedCharter,
+        ranks: Ranks = ALONE,
+        state: Path = Path(),
+    ) -> None:
+        self._node = node
+        self.state = state
+        """The peer's state folder."""
+        self._ranks = ranks
+        self._signed = signed
+        self.charter = signed.charter
+        self.run_id = signing.run_id(self.charter)
+        self._score: Callable[[torch.nn.Module], float] | None = None
+        self._optimizer: SwarmOptimizer | None = None
+        self._has_left = False
+        self._happened: list[AnyEvent] = []
+        """Events that were read during a wait or at the end, for the next call of `events`."""
+        self._interrupts = Interrupts(self._end_after_the_step)
+
+    @property
+    def round(self) -> int:
+        """The round that the loop trains for; after the end the last round, before `wrap` 0."""
+        if self._optimizer is None:
+            return 0
+        return self._optimizer.final_round if self._optimizer.is_finished else self._optimizer.round
+
+    def wrap(self, model: "torch.nn.Module", optimizer: "torch.optim.Optimizer") -> "SwarmOptimizer":
+        """Returns an optimizer that also takes part in rounds; `model` holds the Shared Base when this returns.
+
+        Load no weights afterwards: the first step refuses them. The optimizer's own state may be loaded.
+        Frozen parameters stay out of the rounds, unless the charter was made with them.
+
+        Raises:
+            NetworkError: the node process has ended, for example because this model is not the charter's.
+            ModelError: nothing keeps the models of several ranks together; or the model's adapter, frozen weights or
+                trainable parameters are not the charter's.
+        """
+        from swarm.diloco.optimizer import SwarmOptimizer
+        from swarm.diloco.parameters import is_kept_together, unwrapped, vector_in
+        from swarm.diloco.ranked_end import RankedEnd
+        from swarm.diloco.sketch import SKETCH_NAME, check_frozen
+        from swarm.node.training.shared_vectors import SharedVectors
+
+        if self._has_left:
+            raise NetworkError("this loop has left the run: call run.wrap inside `with swarm.join(...)`")
+        if self._ranks.count > 1 and not is_kept_together(model):
+            raise ModelError(
+                f"{self._ranks.count} ranks would train {self._ranks.count} models: put the model into "
+                "DistributedDataParallel, or fully_shard it, before run.wrap"
+            )
+        charter, first = self.charter, self._link
+        named = vector_in(model, charter.model)
+        if charter.model.is_adapter:
+            check_frozen(unwrapped(model), read_file(self.model_files() / SKETCH_NAME) or b"", charter.model.origin)
+        shared = SharedVectors(self._node.shared_fd, self._node.file_fd, self.state)
+        end = RankedEnd(first, self._ranks) if first is None or self._ranks.count > 1 else first
+        self._optimizer = SwarmOptimizer(
+            model, optimizer, end, shared, charter.training, charter.reduce.chunk_elements, self._ranks, named
+        )
+        self._optimizer.score_with = self._score
+        return self._optimizer
+
+    def model_files(self) -> Path:
+        """Waits for the tokenizer, chat template and licence of the run's adopted model. Returns their verified folder.
+
+        Every rank calls this, before `wrap`.
+
+        Raises:
+            UsageError: the run has adopted no model folder.
+            NetworkError: the node process has ended.
+        """
+        from swarm.corpora import (
+            mailbox,  # numpy
+            model_files,  # numpy
+        )
+
+        if not self.charter.model.files_digest:
+            raise UsageError("this run has adopted no model folder, so it has no such files: bring your own")
+        self.wait_until(partial(mailbox.has_model_files, self.state / SCRATCH_NAME))
+        return self.state / model_files.FOLDER_NAME
+
+    def wait_until(self, is_here: Callable[[], bool]) -> None:
+        """Waits for files that the node fetches, and logs its notes on them. Raises NetworkError if it ends first."""
+
+        def wait() -> bytes:
+            assert self._link is not None, "only rank 0 has a link to the node"
+            while not is_here():
+                if self._link.has_word(_LOOK_EVERY_S):
+                    raise NetworkError("the node ended before the model's files were here")
+                while (stamped := self._node.next_event(0.0)) is not None:
+                    self._happened.append(event := stamped.event)
+                    if isinstance(event, Note) and event.holds_up == "files":
+                        log_note(event)
+            return b""
+
+        self._ranks.broadcast_bytes(wait)
+
+    @property
+    def has_own_node(self) -> bool:
+        """Whether this process has started the node. Otherwise a peer or the first rank has."""
+        return isinstance(self._node, NodeProcess)
+
+    @cached_property
+    def _link(self) -> "TrainerEnd | None":
+        """The first rank's end of the socket to the node, behind the node's first message."""
+        from swarm.node.training.link import TrainerEnd
+
+        link = None if self._node.control is None else TrainerEnd(self._node.control)
+        if link is not None and self.has_own_node:
+            link.await_charter()
+        return link
+
+    def score_with(self, score: "Callable[[torch.nn.Module], float]") -> None:
+        """Lets this peer vote on new bases, in runs whose charter asks members for it (`[quality]`).
+
+        Args:
+            score: the model's loss on this peer's own held-out data, the lower the better. It is called with the
+                wrapped model, which holds a candidate base meanwhile, while the loop waits in `optimizer.step()`.
+        """
+        self._score = score
+        if self._optimizer is not None:
+            self._optimizer.score_with = score
+
+    def events(self) -> list[AnyEvent]:
+        """Events since the last call, in order."""
+        happened, self._happened = self._happened, []
+        while (stamped := self._node.next_event(0.0)) is not None:
+            happened.append(stamped.event)
+        return happened
+
+    def where(self) -> bytes:
+        """The process id, descriptors, state folder and charter with which other ranks find this one's node."""
+        words = (
+            os.getpid(),
+            self._node.shared_fd,
+            self._node.file_fd,
+            str(self.state),
+            files.encode_toml(self._signed),
+        )
+        return json.dumps(words).encode()
+
+    def close(self) -> None:
+        """Leaves the swarm; the node saves its state first."""
+        self._has_left = True
+        self._node.close()
+
+    def __enter__(self) -> Self:
+        if not isinstance(self._node, GivenNode):  # the peer that started this script handles Ctrl+C itself
+            self._interrupts.watch()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self._interrupts.release()
+        self.close()
+        if isinstance(self._node, NodeProcess):
+            self._node.outcome()  # waits until its last events are here
+        self._happened = self.events()
+        saved = [event.saved for event in self._happened if isinstance(event, NodeStopped)]
+        was_cut_short = error is not None or (self._optimizer is not None and self._optimizer.is_interrupted)
+        if saved:
+            _log.log(logging.WARNING if was_cut_short else logging.INFO, "left the run; saved: %s", saved[-1])
+
+    def _end_after_the_step(self) -> bool:
+        """Asks the loop for a clean end. Returns False if no loop would notice."""
+        if self._optimizer is None or self._optimizer.is_finished:
+            return False
+        self._optimizer.is_interrupted = True
+        if not isinstance(self._node, NodeProcess):
+            return True  # the first rank is interrupted as well, and asks its node
+        self._node.ask_to_stop()
+        with suppress(OSError):  # not through `print`, which the signal may have interrupted
+            os.write(2, _LEAVING)
+        return True
+
+
+class Interrupts:
+    """Handles Ctrl+C between `watch` and `release`, unless the program has a handler of its own."""
+
+    def __init__(self, ask_to_end: Callable[[], bool]) -> None:
+        """`ask_to_end` returns whether the loop will end by itself; if not, the first Ctrl+C interrupts at once."""
+        self._ask_to_end = ask_to_end
+        self._is_watching = False
+
+    def watch(self) -> None:
+        """Starts to watch, in the main thread only: no other thread gets signals. The program's own handler stays."""
+        is_ours_to_set = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        if is_ours_to_set and threading.current_thread() is threading.main_thread():
+            signal.signal(signal.SIGINT, self._take)
+            self._is_watching = True
+
+    def release(self) -> None:
+        if self._is_watching:
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+            self._is_watching = False
+
+    def _take(self, number: int, frame: FrameType | None) -> None:
+        self.release()
+        if not self._ask_to_end():
+            raise KeyboardInterrupt
