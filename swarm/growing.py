@@ -23,7 +23,7 @@ from swarm.moved import today
 
 FIRST = "0.1"
 """The first release: its fields are always written."""
-THIS = "0.9"
+THIS = "0.10"
 """The release that this code becomes; the same as in pyproject.toml."""
 
 Fields = dict[str, dict[str, Any]]

@@ -127,7 +127,7 @@ class Watcher:
     def _tell_releases(self) -> None:
         """Remarks on different releases while a run is being upgraded."""
         running = Counter(self._releases[peer] for peer in self._heads if peer in self._releases)
-        told = ", ".join(f"{count} on {release}" for release, count in sorted(running.items()))
+        told = ", ".join(f"{running[release]} on {release}" for release in sorted(running, key=_release_order))
         self._remark("releases", f"nodes run different releases: {told}" if len(running) > 1 else "")
 
     def _source(self, peers: Sequence[PeerId], number: int) -> PeerId | None:
@@ -343,6 +343,11 @@ def _refused(reason: str) -> str:
         f"{reason}: without one (--passport and --identity) only the charter and the DHT are shown, that is "
         "regions, peers, phases and tokens/s"
     )
+
+
+def _release_order(release: str) -> list[tuple[int, str]]:
+    """Sorts 0.9 before 0.10. It parses no numbers, because a peer may send any text as its release."""
+    return [(len(part), part) for part in release.split(".")]
 
 
 def _given(*values: float | None) -> list[float]:

@@ -148,3 +148,16 @@ def test_a_run_is_watched_past_its_first_expiry_and_is_over_by_the_charter_in_fo
         assert not any("the run is over" in remark for remark in (await watch.look(1)).remarks)
 
     run_virtual(main())
+
+
+def test_releases_are_listed_in_the_order_of_their_numbers() -> None:
+    async def main() -> None:
+        watch = Watch(MemoryNetwork(0), RUN, b"", asks_documents=False)
+        for number, release in enumerate(("0.10", "any text", "1.0", "0.9", "0.10")):
+            peer = peer_identity(number).peer_id
+            watch.watcher._heads[peer], watch.watcher._releases[peer] = 1, release
+        watch.watcher._tell_releases()
+        (remark,) = view(reduce(apply, watch.told, Facts()), wall_clock()).remarks
+        assert remark.endswith("1 on 0.9, 2 on 0.10, 1 on 1.0, 1 on any text")
+
+    run_virtual(main())
