@@ -67,6 +67,7 @@ gpu: setup ## what only an accelerator can show, as one JSON file (ten minutes a
 
 released: setup ## at a release: stores what it writes, offers and sends, for the tests of later ones (a few minutes)
 	$(BIN)/python -m tests.compat.released
+	$(BIN)/python -m tests.compat.released.write_runs
 	$(BIN)/python -m tests.compat.programs $$(git rev-parse --short=7 HEAD)
 	$(BIN)/python -m tests.compat.growing
 

@@ -1,0 +1,90 @@
+"""Three more small runs of a release, each in runs/COMMIT-KIND.tar.xz. `write_runs.py` makes them.
+
+    found      an open run of `tapestry found`, with rounds by the clock, a corpus, and one `run set`. The bootstrap
+               node `server` is an auxiliary peer. The volunteer `ada` has text of her own, and `bo` takes the corpus.
+    secure     secure sums of three members. `cy` was killed after its vote in a round, and before that round's record.
+    adapter    a LoRA adapter on the frozen weights in `model`, with the auxiliary peer `server` and the volunteer `ada`
+
+Each archive holds the run's documents, keys and text, a state folder for each process, and:
+
+    commands.json    the command of each state folder, with paths relative to the run's folder; `server` comes first
+    export           the release's export of the state folder `ada`, with a signed lineage
+    expected.json    the release's reports on the charter, and on the ledger and the model of each peer
+
+This module knows the product only by its command line and its files.
+"""
+
+import json
+import tarfile
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, chdir, contextmanager
+from pathlib import Path
+from typing import Any
+
+from tests.processes.conftest import LOOPBACK
+from tests.processes.processes import Peer, entrance_of
+
+RUNS = Path(__file__).with_name("runs")
+SUFFIX = ".tar.xz"
+SERVER = "server"
+"""State folder of the bootstrap node."""
+INVITE = "INVITE"
+"""Stands in a stored command for the invite that the bootstrap node prints."""
+CHARTER = "run/charter.toml"
+
+
+def stored_runs() -> list[str]:
+    """Names of all archives, as COMMIT-KIND."""
+    return sorted(path.name.removesuffix(SUFFIX) for path in RUNS.glob(f"*{SUFFIX}"))
+
+
+def relink(folder: Path, target: Callable[[Path], Path | str]) -> None:
+    """Rewrites every symbolic link. A node links frozen weights by absolute paths, which tarfile does not unpack."""
+    for link in [path for path in folder.rglob("*") if path.is_symlink()]:
+        new = target(link)
+        link.unlink()
+        link.symlink_to(new)
+
+
+class StoredRun:
+    """The folder of one run."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self.kind = folder.name
+        self.commands: dict[str, list[str]] = json.loads((folder / "commands.json").read_text())
+        self.peers = [state for state in self.commands if state != SERVER or self.kind != "secure"]
+        """State folders that hold the model. The bootstrap node of the secure run only lets peers in."""
+        self.export_format = "peft" if self.kind == "adapter" else "hf"
+
+    @classmethod
+    def unpack(cls, name: str, into: Path) -> "StoredRun":
+        """Unpacks a run below `into`, with absolute links as the release made them."""
+        with tarfile.open(RUNS / f"{name}{SUFFIX}") as archive:
+            archive.extractall(into, filter="data")
+        folder = into / name.partition("-")[2]
+        relink(folder, Path.resolve)
+        return cls(folder)
+
+    @property
+    def expected(self) -> dict[str, Any]:
+        return json.loads((self.folder / "expected.json").read_text())
+
+    def committed(self, state: str) -> dict[int, str]:
+        """State digests by round, from the events in a state folder."""
+        lines = (self.folder / state / "events.jsonl").read_text().splitlines()
+        told = (json.loads(line)["event"] for line in lines)
+        return {event["round"]: event["state_digest"] for event in told if event["event"] == "RoundCommitted"}
+
+    @contextmanager
+    def running(self, more: Mapping[str, Sequence[str]] | None = None) -> Iterator[dict[str, Peer]]:
+        """Starts every command, on free ports. `more` has further options by state folder."""
+        started: dict[str, Peer] = {}
+        with ExitStack() as stack:
+            stack.enter_context(chdir(self.folder))
+            for state, (command, *words) in self.commands.items():
+                words = [entrance_of(started[SERVER])["invite"] if word == INVITE else word for word in words]
+                words += (more or {}).get(state, ())
+                started[state] = Peer(self.folder / state, *words, "--listen", LOOPBACK, by=command)
+                stack.callback(started[state].kill)
+            yield started

@@ -1,0 +1,84 @@
+"""A release's run of `found`, its secure run and its adapter run verify offline, and go on with the same commands."""
+
+import signal
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+from swarm import events
+from tests.compat.released.stored_runs import CHARTER, SERVER, StoredRun, stored_runs
+from tests.long import LONG, lab_after
+from tests.processes.processes import STAND_IN, digests_of, done
+
+
+@pytest.fixture(params=stored_runs())
+def run(request: pytest.FixtureRequest, tmp_path: Path) -> StoredRun:
+    return StoredRun.unpack(request.param, tmp_path)
+
+
+def assert_same(now: dict[str, Any], then: dict[str, Any], *fields: str) -> None:
+    assert {field: now[field] for field in fields} == {field: then[field] for field in fields}
+
+
+def test_the_charter_and_every_ledger_verify(run: StoredRun) -> None:
+    assert_same(done("charter", "verify", run.folder / CHARTER), run.expected["charter"], "run_id", "signatures")
+    for state, then in run.expected["audit"].items():
+        assert_same(done("audit", "verify", run.folder / state), then, "verdict", "peer", "entries", "bytes")
+
+
+def test_every_state_folder_opens_at_the_recorded_digest(run: StoredRun, tmp_path: Path) -> None:
+    """An export verifies the chain of records from the charter on."""
+    for state in run.peers:
+        made = done("export", run.folder / state, "--out", tmp_path / state, "--format", run.export_format)
+        assert_same(made, run.expected["export"][state], "round", "state_digest")
+        assert made["round"] > 0 and made["state_digest"] == run.committed(state)[made["round"]]
+    (weights,) = (run.folder / "export").glob("*.safetensors")
+    np.testing.assert_equal(load_file(tmp_path / "ada" / weights.name), load_file(weights))
+
+
+@pytest.mark.parametrize("run", [name for name in stored_runs() if name.endswith("-adapter")], indirect=True)
+def test_an_adapter_is_merged_into_the_frozen_weights_of_a_state_folder(run: StoredRun, tmp_path: Path) -> None:
+    """A volunteer has downloaded them, and the bootstrap node has links to them."""
+    for state in run.peers:
+        made = done("export", run.folder / state, "--out", tmp_path / state)
+        assert_same(made, run.expected["export"][state], "round", "state_digest")
+        assert list((tmp_path / state).glob("model*.safetensors"))
+
+
+def test_the_lineage_of_the_stored_export_verifies(run: StoredRun) -> None:
+    found = done("lineage", "verify", run.folder / "export", "--state", run.folder / "ada")
+    assert_same(found, run.expected["lineage"], "valid", "run_id", "round", "state_digest", "frozen_digest", "signer")
+
+
+@LONG
+@pytest.mark.parametrize("trainer", lab_after(1, ("stand-in", "built-in")))
+def test_the_run_goes_on_for_two_rounds(run: StoredRun, trainer: str) -> None:
+    """Only the built-in trainer takes a run's corpus, so a peer without text of its own gets some with the stand-in."""
+    trainers = [state for state in run.commands if state != SERVER]
+    before = [run.committed(state) for state in run.peers]
+    last = max(map(max, before))
+    stand_ins = {
+        state: STAND_IN if "--data" in run.commands[state] else (*STAND_IN, "--data", "text") for state in trainers
+    }
+    with run.running(stand_ins if trainer == "stand-in" else None) as started:
+        peers = [started[state] for state in run.peers]
+        for peer in peers:
+            assert peer.wait_for(events.StateReady).round >= run.expected["export"][peer.state.name]["round"]
+        everyone = {started[state].id for state in trainers}
+        first = peers[0].wait_for(
+            events.RoundCommitted, lambda event: event.round > last and everyone <= set(event.contributors)
+        )
+        for peer in peers:
+            peer.wait_for_round(first.round + 1)
+        for peer in reversed(started.values()):
+            assert peer.end(signal.SIGINT) == 0, peer.stderr
+    digests = digests_of(*peers)
+    for number, digest in (each for committed in before for each in committed.items()):
+        digests.setdefault(number, set()).add(digest)
+    assert all(len(each) == 1 for each in digests.values()), digests
+    for peer in peers:
+        assert not peer.happened(events.FrameRefused) and not peer.happened(events.LedgerForked)
+        assert done("audit", "verify", peer.state)["entries"] > run.expected["audit"][peer.state.name]["entries"]

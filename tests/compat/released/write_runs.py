@@ -1,0 +1,176 @@
+"""Writes the runs that `stored_runs.py` describes, with the commands of this commit: part of `make released`.
+
+python -m tests.compat.released.write_runs [KIND ...]
+"""
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import sys
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+from swarm import events
+from swarm.round.acceptor import Acceptor
+from swarm.state.store import DiskStore
+from tests.compat.released.__main__ import LIMIT_S, MODEL, commit_at_work, pack, run
+from tests.compat.released.stored_runs import CHARTER, INVITE, RUNS, SERVER, SUFFIX, StoredRun, relink
+from tests.processes.papers import write_data
+from tests.processes.processes import ENVIRONMENT, Peer, entrance_of, is_alive, wait_for
+from tests.unit.peers.models.checkpoints import make_checkpoint
+
+DAYS = 36_500
+STEPS = ("--sequence-length", 32, "--batch-size", 2, "--inner-steps", 2)
+FOUND = ("found", "run", "--open", "--days", DAYS, "--round-seconds", 1, *STEPS)
+BOOTSTRAP = ["bootstrap", "--charter", CHARTER, "--json"]
+JOIN = ["join", INVITE, "--yes", "--jurisdiction", "DE"]
+
+
+def main() -> None:
+    commit = commit_at_work()
+    RUNS.mkdir(exist_ok=True)
+    for kind in sys.argv[1:] or WRITERS:
+        archive = RUNS / f"{commit}-{kind}{SUFFIX}"
+        # Peers write the names of their folders into files. This name says nothing about this machine.
+        with tempfile.TemporaryDirectory(dir="/tmp", prefix="release-") as name:
+            ENVIRONMENT["TAPESTRY_RECORD_CACHE"] = str(Path(name, "records"))
+            folder = Path(name, kind)
+            folder.mkdir()
+            with contextlib.chdir(folder):
+                write_reports(WRITERS[kind]())
+            relink(folder, lambda link: os.path.relpath(link.resolve(), link.parent))
+            pack(folder, Path(name, archive.name))
+            shutil.copyfile(Path(name, archive.name), archive)
+        print(f"{archive} has {archive.stat().st_size:,} bytes")
+
+
+def write_found() -> StoredRun:
+    run("corpus", "pack", write_data(Path("text"), "all"), "--out", "corpus", "--vocabulary", 300)
+    Path("model.json").write_text(json.dumps(MODEL))
+    run(*FOUND, "--name", "found", "--config", "model.json", "--corpus", "corpus")
+    write_data(Path("ada-data"), "ada")
+    stored = with_commands(
+        {
+            SERVER: [*BOOTSTRAP, "--corpus", "corpus"],
+            "ada": [*JOIN, "--data", "ada-data"],
+            "bo": [*JOIN, "--name", "bo"],
+        }
+    )
+    with stored.running() as peers:
+        server = peers[SERVER]
+        server.wait_for(events.RoundCommitted, lambda event: len(event.contributors) == 2)
+        server.wait_for(events.VotersChanged, lambda event: len(event.voters) == 3)
+        run("run", "set", entrance_of(server)["invite"], "--identity", "run-founder.key", "--inner-lr", 0.001)
+        for peer in peers.values():
+            peer.wait_for(events.RulesInForce, lambda event: event.epoch == 1)
+        server.wait_for_round(server.round + 2)
+        end(peers["bo"], peers["ada"], server)
+    return stored
+
+
+def write_secure() -> StoredRun:
+    places = {"ada": "DE", "bo": "FR", "cy": "JP"}
+    for folder in ("keys", "run"):
+        Path(folder).mkdir()
+    Path("model.json").write_text(json.dumps(MODEL))
+    words = ["--name", "secure", "--config", "model.json", "--aggregation", "secure_sum", "--mask-across-regions"]
+    ids: dict[str, str] = {}
+    for name, place in places.items():
+        member, ids[name] = (run("keys", "new", f"keys/{key}.key").strip() for key in (f"{name}-member", name))
+        words += ["--region", f"{place.lower()}={place}", "--member", f"{name}={member}"]
+        words += ["--genesis", f"{name}={ids[name]}"]
+    run("charter", "new", CHARTER, *words, *STEPS, "--valid-days", DAYS)
+    for name in places:
+        run("charter", "sign", CHARTER, "--identity", f"keys/{name}-member.key")
+    commands = {SERVER: BOOTSTRAP}
+    for name, place in places.items():
+        whose = ("--identity", f"keys/{name}-member.key", "--peer", ids[name], "--jurisdiction", place)
+        run("passport", "issue", f"keys/{name}.pass", "--charter", CHARTER, *whose)
+        policy = write_data(Path(f"{name}-data"), name) / "policy.toml"
+        policy.write_text(policy.read_text().replace('"DE"', f'"{place}"'))
+        own = ["--identity", f"keys/{name}.key", "--passport", f"keys/{name}.pass", "--data", f"{name}-data"]
+        commands[name] = ["peer", "--join", INVITE, *own]
+    stored = with_commands(commands)
+    with stored.running() as peers:
+        peers["cy"].wait_for_round(3)
+        kill_after_a_vote(peers["cy"])
+        end(peers["bo"], peers["ada"], peers[SERVER])
+    return stored
+
+
+def write_adapter() -> StoredRun:
+    run(*FOUND, "--name", "adapter", "--adopt", make_checkpoint(Path("model")), "--lora", 4)
+    write_data(Path("ada-data"), "ada")
+    stored = with_commands({SERVER: BOOTSTRAP, "ada": [*JOIN, "--data", "ada-data"]})
+    with stored.running() as peers:
+        peers["ada"].wait_for(events.FirstCounted)
+        peers["ada"].wait_for_round(peers["ada"].round + 3)
+        end(peers["ada"], peers[SERVER])
+    return stored
+
+
+WRITERS = {"found": write_found, "secure": write_secure, "adapter": write_adapter}
+
+
+def with_commands(commands: dict[str, list[str]]) -> StoredRun:
+    """Stores the commands of the run in the working directory."""
+    Path("commands.json").write_text(json.dumps(commands, indent=1))
+    return StoredRun(Path.cwd())
+
+
+def end(*peers: Peer) -> None:
+    for peer in peers:
+        assert peer.end(signal.SIGINT) == 0, peer.stderr
+
+
+def kill_after_a_vote(peer: Peer) -> None:
+    """Ends a peer by SIGKILL between its vote and the round's record. That is a few milliseconds, so it looks often."""
+    node, until_s = peer.child("swarm.node"), time.monotonic() + LIMIT_S
+    while True:
+        assert time.monotonic() < until_s, "the peer was never seen between a vote and its record"
+        if has_an_open_vote(peer.state):
+            os.kill(node, signal.SIGSTOP)
+            time.sleep(0.05)  # a write that has begun ends first
+            if has_an_open_vote(peer.state) and not any(peer.state.rglob("*.new")):
+                break
+            os.kill(node, signal.SIGCONT)
+        time.sleep(0.0005)
+    peer.kill()
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(node, signal.SIGKILL)
+    wait_for("the end of the node", lambda: not is_alive(node))
+    assert has_an_open_vote(peer.state)
+
+
+def has_an_open_vote(state: Path) -> bool:
+    """Whether the acceptor file holds a value for a round that has no record here."""
+    voter = Acceptor(DiskStore(state, read_only=True)).state
+    return voter.accepted is not None and not (state / "records" / f"{voter.round:09d}").exists()
+
+
+def write_reports(stored: StoredRun) -> None:
+    """Keeps what the release says about its own files, and one signed export."""
+
+    def report(*words: object) -> dict[str, Any]:
+        return json.loads(run(*words, "--json"))
+
+    expected = {"charter": report("charter", "verify", CHARTER), "audit": {}, "export": {}}
+    for state in stored.peers:
+        expected["audit"][state] = report("audit", "verify", state)
+        expected["export"][state] = report("export", state, "--out", "exported", "--format", stored.export_format)
+        if state == "ada":
+            Path("exported").rename("export")
+        else:
+            shutil.rmtree("exported")
+    key = ("--identity", "keys/ada.key") if stored.kind == "secure" else ()
+    run("lineage", "sign", "export", "--state", "ada", *key)
+    expected["lineage"] = report("lineage", "verify", "export", "--state", "ada")
+    Path("expected.json").write_text(json.dumps(expected, indent=1))
+
+
+if __name__ == "__main__":
+    main()
