@@ -23,6 +23,9 @@ from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.node.discovery.address_book import AddressBook
 from swarm.node.lifecycle.credentials import run_before
+from swarm.net import invite, wire
+from swarm.node.address_book import AddressBook
+from swarm.node.papers import run_before
 from swarm.round.acceptor import Acceptor
 from swarm.sovereignty import statements
 from swarm.sovereignty.artefacts import DataUsed
@@ -51,10 +54,12 @@ from tests.compat.released.stored import PEERS, WITNESS, Stored
 READ_HERE = {
     *("acceptor", "addresses", "charter.toml", "events.jsonl", "fingerprints.json", "governance", "heads.jsonl"),
     *("ledger.jsonl", "ledger.tree", "policies", "receipts", "records", "residual", "results", "shared-base"),
-    *("snapshots", "trained.jsonl", "witness"),
+    *("snapshots", "trained.jsonl", "witness", "invite"),
 }
 OF_PROCESSES = {"download", "given.json", "lock", "rests", "trainer", "trainer.root"}
 """Files that only a running peer uses."""
+OF_OTHER_RUNS = {"frozen", "model-files"}
+"""Folders that are empty in this run. `test_runs.py` opens runs that fill them."""
 
 
 def fail(said: object) -> None:
@@ -69,7 +74,13 @@ def head_of(stored: Stored, state: Path, until: int = wire.MAX_ROUND, placement:
 
 
 def test_every_file_is_read_here(state: Path) -> None:
-    assert {path.name for path in state.iterdir()} <= READ_HERE | OF_PROCESSES
+    assert {path.name for path in state.iterdir()} <= READ_HERE | OF_PROCESSES | OF_OTHER_RUNS
+    assert not [path for name in OF_OTHER_RUNS for path in state.glob(f"{name}/*")]
+
+
+def test_a_kept_invite_leads_to_the_run(stored: Stored) -> None:
+    """Earlier releases keep none."""
+    assert all(invite.decode(path.read_text()).run_id == stored.run.id for path in stored.folder.glob("*/invite"))
 
 
 def test_records_lead_from_the_charter_to_every_round_that_was_committed(stored: Stored, state: Path) -> None:
