@@ -20,12 +20,9 @@ from swarm.chain.position import kept_chain
 from swarm.chain.records import Record, Value
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
-from swarm.net import wire
+from swarm.net import invite, wire
 from swarm.node.discovery.address_book import AddressBook
 from swarm.node.lifecycle.credentials import run_before
-from swarm.net import invite, wire
-from swarm.node.address_book import AddressBook
-from swarm.node.papers import run_before
 from swarm.round.acceptor import Acceptor
 from swarm.sovereignty import statements
 from swarm.sovereignty.artefacts import DataUsed

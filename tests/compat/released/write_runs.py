@@ -16,7 +16,7 @@ from typing import Any
 
 from swarm import events
 from swarm.round.acceptor import Acceptor
-from swarm.state.store import DiskStore
+from swarm.storage.store import DiskStore
 from tests.compat.released.__main__ import LIMIT_S, MODEL, commit_at_work, pack, run
 from tests.compat.released.stored_runs import CHARTER, INVITE, RUNS, SERVER, SUFFIX, StoredRun, relink
 from tests.processes.papers import write_data
