@@ -24,14 +24,12 @@ import torch
 from transformers import TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 import swarm
-from peers.models.files import frozen_of
 from peers.models.lora import adapter
-from peers.running.frozen_search import Search
+from peers.models.lora.frozen_sources import FrozenSearch, frozen_of
 from swarm.charter.manifest import Model
 from swarm.corpora import mailbox
 from swarm.diloco.handle import log_note
 from swarm.errors import UsageError
-from swarm.node.lifecycle.config import NodeConfig
 from swarm.sandbox.start import SCRATCH_NAME
 
 if TYPE_CHECKING:
@@ -57,9 +55,7 @@ def frozen_folder(run: "swarm.Swarm") -> Path:
     """
     model = _adapted(run)
     # A peer searches for the script that it has started.
-    search = (
-        Search(NodeConfig(join=(), state=str(run.state), needs_frozen=True), model, None) if run.has_own_node else None
-    )
+    search = FrozenSearch(run.state, model, None, needs_frozen=True) if run.has_own_node else None
 
     def is_here() -> bool:
         for note in search.news() if search else ():

@@ -29,6 +29,7 @@ from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, ORIGINAL_CARD_NAME, l
 from peers.models.hub import CONFIG_NAME, INDEX_NAME, refuse_only_pickles
 from peers.models.lora.adapter import add_adapter, targets_in
 from peers.models.lora.frozen import forget_after_use, load_frozen
+from peers.models.lora.frozen_sources import contents_in
 from peers.models.lora.options import Lora
 from peers.models.model import (
     BYTE_VALUES,
@@ -43,7 +44,6 @@ from peers.models.model import (
     state_of,
     vector_parameters,
 )
-from peers.models.resolver import contents_in
 from peers.models.weights import buffers_of, generation_settings, load_each, outline_of
 from swarm.charter.manifest import Adapter, Dtype, Outer, Reduce
 from swarm.charter.rules import MAX_CONFIG_BYTES

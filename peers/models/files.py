@@ -11,13 +11,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from peers.data.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, tokenizer_of
-from peers.models.hub import CONFIG_NAME, has_weights, pinned, weight_names
-from peers.models.locate import resolve
-from peers.models.resolver import MISSING, downloaded, fault_of, in_cache, places, require_frozen
+from peers.models.lora.frozen_sources import only_listed
 from swarm.charter.manifest import Model
 from swarm.charter.rules import MAX_ORIGIN_CHARACTERS
 from swarm.corpora import frozen, mailbox, model_files
-from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError
 from swarm.printable import printable
 from swarm.sandbox.start import SCRATCH_NAME
@@ -96,43 +93,13 @@ def await_frozen(node: "TrainerEnd", state: Path, model: Model) -> Path:
     """
     _await(node, mailbox.has_frozen, state, "the frozen weights")
     folder = frozen.folder_in(state, model.adapter)
-    return _closed(folder.path, folder)
+    return only_listed(folder.path, folder)
 
 
 def _await(node: "TrainerEnd", are_here: Callable[[Path], bool], state: Path, what: str) -> None:
     while not are_here(state / SCRATCH_NAME):
         if node.has_word(_LOOK_EVERY_S):
             raise NetworkError(f"the node ended before {what} were here")
-
-
-def frozen_of(state: Path | None, model: Model) -> Path:
-    """The verified folder with the frozen weights: below a state folder, or else in a cache of this user.
-
-    Without a state folder only their digest is known, and they come from the hub if no cache has them.
-
-    Raises:
-        ModelError, UsageError: they are missing or changed.
-    """
-    if state is None:
-        kept = next(filter(has_weights, filter(None, (downloaded(model), in_cache(model)))), None)
-        if kept is None and not pinned(model.origin):
-            raise ModelError(f"{printable(model.origin)} is not on the hub")
-        return require_frozen(kept or resolve(model.origin).folder, model)
-    folder, faults = frozen.folder_in(state, model.adapter), list[str]()
-    for place in places(state, model):
-        if not (fault := next(filter(None, (fault_of(place / file.name, file) for file in folder.files)), "")):
-            return _closed(place, folder)
-        faults.append(fault)
-    if changed := [fault for fault in faults if not fault.endswith(MISSING)]:
-        raise ModelError(f"other frozen weights than the charter's: {changed[0]}. Delete that file, and try again")
-    raise ModelError(f"the frozen weights are not here, since {faults[0]}: start the peer, which fetches them")
-
-
-def _closed(place: Path, folder: CorpusFolder) -> Path:
-    """The place, unless transformers would load a file there that the charter does not name. Raises ModelError."""
-    if other := {CONFIG_NAME, *weight_names(place)} - {file.name for file in folder.files}:
-        raise ModelError(f"{place / min(other)} would be loaded, and is not among the charter's frozen weights")
-    return place
 
 
 def files_of(state: Path, model: Model) -> Path | None:

@@ -1,55 +1,73 @@
-"""Finds the frozen weights on this machine, checks them against the charter, and links them into a peer's folder."""
+"""Finds the frozen weights by their digests: in folders of this machine, at the hub, or at other peers.
+
+`fill` asks sources in order until a folder is whole. The contents that the charter names give each file's size and
+digest, and a file gets its name in the folder only once it has both. So no source needs to be trusted, and each goes on
+where another has stopped. `lora/frozen_sources.py` says who asks which sources.
+"""
 
 import fcntl
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
-from platformdirs.unix import Unix
-
 from peers.models import hub
-from swarm.charter.manifest import Model
+from peers.models.hub import HubId
+from swarm.clock import process_s
 from swarm.corpora import frozen
-from swarm.corpora.contents import CONTENTS_NAME, File, digest_of, file_digest, piece_digests, pieces_of
+from swarm.corpora.contents import (
+    CONTENTS_NAME,
+    Count,
+    File,
+    described,
+    pieces_of,
+    uncounted,
+)
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, StateError
 from swarm.printable import printable
-from swarm.storage.disk import disk_errors
+from swarm.storage.disk import disk_errors, write_at
 
 MISSING = "is missing"
 _FICLONE = 0x40049409
 """Python names it from 3.12 on."""
+QUICK_S, PATIENT_S = 15.0, 600.0
+"""Times over which the hub must keep up `LEAST_BPS`: while peers may be faster, and when they have given nothing."""
+LEAST_BPS = 8e6
+SILENT_S = 5.0
+_SHORTEST_CUT_BYTES = 2**20
+"""A download that breaks off after so many bytes goes on at once."""
+_REFUSALS = {
+    401: "it is gated or private: accept its terms there, then log in with `hf auth login` or set HF_TOKEN",
+    403: "it is gated, or a proxy forbids it: accept its terms there, then log in with `hf auth login` or set HF_TOKEN",
+    404: "it has no such model or commit",
+}
 
-Count = Callable[[int], None]
-"""Gets the number of bytes of each piece that was read."""
-
-
-def contents_in(folder: Path) -> bytes:
-    """The encoded contents of a model folder's config and weights. Raises DataError, ModelError or OSError."""
-    index = [hub.INDEX_NAME] if (folder / hub.INDEX_NAME).is_file() else []
-    return frozen.contents_of(folder, [hub.CONFIG_NAME, *hub.weight_names(folder), *index])
-
-
-def require_frozen(folder: Path, model: Model) -> Path:
-    """A model folder that has the charter's frozen weights. Raises ModelError if it has others."""
-    if not hub.has_weights(folder) or digest_of(contents_in(folder)) != model.adapter.frozen_digest:
-        raise ModelError(f"{folder} has other frozen weights than the charter's")
-    return folder
+Source = Callable[[CorpusFolder], list[str]]
+"""Adds to a folder those of the lacking files that it has. Returns its faults, as sentences."""
 
 
-def fault_of(path: Path, file: File, count: Count = lambda _: None) -> str:
+def fill(folder: CorpusFolder, sources: Iterable[Source], report: Callable[[str], None]) -> bool:
+    """Asks the sources in order, and reports their faults, until the folder is whole. Returns whether it is.
+
+    Raises:
+        StateError: the disk refuses, or is too small.
+    """
+    for source in sources:
+        if not folder.lacking():
+            break
+        for fault in source(folder):
+            report(fault)
+    return not folder.lacking()
+
+
+def fault_of(path: Path, file: File, count: Count = uncounted) -> str:
     """How a file differs from the charter's, as a sentence; empty if it does not."""
-
-    def counted() -> Iterator[bytes]:
-        for piece in pieces_of(path):
-            count(len(piece))
-            yield piece
-
     try:
         if (size := path.stat().st_size) != file.bytes:
             return f"{path} has {size:,} bytes, and the charter's has {file.bytes:,}"
-        is_same = file_digest(piece_digests(counted())) == file.digest
+        is_same = described(file.name, pieces_of(path), count) == file
     except FileNotFoundError:
         return f"{path} {MISSING}"
     except OSError as error:
@@ -57,34 +75,7 @@ def fault_of(path: Path, file: File, count: Count = lambda _: None) -> str:
     return "" if is_same else f"{path} has other content than the charter's"
 
 
-def other_weights(fault: str, model: Model) -> ModelError:
-    """The refusal of a folder that was typed."""
-    return ModelError(
-        f"--adopt has other frozen weights than the charter's: {fault}. Give the folder of {model.origin}, or leave "
-        "--adopt out"
-    )
-
-
-def in_cache(model: Model) -> Path | None:
-    """The snapshot of the charter's commit in the Hugging Face cache, whole or not."""
-    named = hub.pinned(model.origin)
-    return named and hub.snapshot_in(named.cache, named.revision)
-
-
-def places(state: Path, model: Model) -> list[Path]:
-    """The folders in which commands look for the weights. The last one takes their downloads."""
-    own = state / frozen.FOLDER_NAME
-    return [*filter(None, (own, in_cache(model))), downloaded(model) or own]
-
-
-def downloaded(model: Model) -> Path | None:
-    """The place of commands' downloads in this user's cache; None without a home folder."""
-    with suppress(RuntimeError):
-        return Unix("tapestry").user_cache_path / frozen.FOLDER_NAME / model.adapter.frozen_digest
-    return None
-
-
-def check(folder: CorpusFolder, count: Count) -> list[str]:
+def clean(folder: CorpusFolder, count: Count) -> list[str]:
     """Leaves only the charter's files in a peer's folder, and unfinished ones. Returns the faults of removed ones.
 
     Raises:
@@ -109,7 +100,7 @@ def check(folder: CorpusFolder, count: Count) -> list[str]:
 
 
 def _require_own(folder: CorpusFolder) -> None:
-    """A user may link, mount or move a model's folder to this place. `check` would delete its other files."""
+    """A user may link, mount or move a model's folder to this place. `clean` would delete its other files."""
     with disk_errors(folder.path):
         names = {path.name for path in folder.path.glob("[!.]*") if not path.is_dir()}
     other = {name for name in names if not name.startswith(CONTENTS_NAME)} - {file.name for file in folder.files}
@@ -120,17 +111,13 @@ def _require_own(folder: CorpusFolder) -> None:
         )
 
 
-def take(source: Path, folder: CorpusFolder, count: Count) -> list[str]:
-    """Takes the files that a peer's folder lacks from a model folder. Returns the faults of those that it refuses.
-
-    Raises:
-        StateError: the disk refuses, or has no room for a copy.
-    """
-    return _each(source, folder, frozen.lacking(folder), count, _share)
+def from_folder(source: Path, count: Count, folder: CorpusFolder) -> list[str]:
+    """A model folder as a source. Each file becomes a reflink, or else a hard link, or else a copy."""
+    return _each(source, folder, folder.lacking(), count, _share)
 
 
-def point_to(source: Path, folder: CorpusFolder, numbers: Sequence[int], count: Count) -> list[str]:
-    """As `take` for some files, with symbolic links: a bootstrap node has no sandbox, and may lack room for copies."""
+def link_to(source: Path, numbers: Sequence[int], count: Count, folder: CorpusFolder) -> list[str]:
+    """The same for some files, with symbolic links: a bootstrap node has no sandbox, and may lack room for copies."""
     return _each(source, folder, numbers, count, _point)
 
 
@@ -163,7 +150,6 @@ def _each(
 
 
 def _share(source: Path, folder: CorpusFolder, number: int, count: Count) -> None:
-    """Makes a reflink, or else a hard link, or else a copy."""
     target, part = folder.path / folder.files[number].name, folder.part(number)
     with suppress(OSError), source.open("rb") as old, part.open("wb") as new:
         fcntl.ioctl(new, _FICLONE, old.fileno())
@@ -186,15 +172,106 @@ def _point(source: Path, folder: CorpusFolder, number: int, count: Count) -> Non
     link.symlink_to(source.absolute())
 
 
-def here_bytes(state: Path, adopted: Path | None, model: Model) -> tuple[int, int]:
-    """Bytes of the weights that seem to be on this machine, and those of them on the state folder's disk.
+class _OtherWeightsError(ModelError):
+    """The hub has other files than the charter's."""
 
-    This only looks at sizes, for estimates: the contents may not be here yet.
+
+class Hub:
+    """Hugging Face as a source, at the charter's commit.
+
+    The charter may be a stranger's. So only the files of the contents are asked for, and none beyond its size there.
+    `hf_hub_download` knows no such limit, cannot be left when it is slow, and keeps unfinished files to itself.
     """
-    here = linkable = 0
-    for place in filter(None, (state / frozen.FOLDER_NAME, adopted, in_cache(model))):
-        with suppress(OSError):
-            found = [path.stat() for path in place.iterdir() if frozen.is_name(path.name.removesuffix(".part"))]
-            here = max(here, sum(each.st_size for each in found))
-            linkable = max(linkable, sum(each.st_size for each in found if each.st_dev == state.stat().st_dev))
-    return min(here, model.adapter.frozen_bytes), min(linkable, model.adapter.frozen_bytes)
+
+    def __init__(self, origin: str) -> None:
+        self.named = hub.pinned(origin)
+        """The model to ask for. None if it came from a folder, under HF_HUB_OFFLINE, or if the hub has other files."""
+        if self.named is not None:
+            from huggingface_hub import constants
+
+            self.named = None if constants.HF_HUB_OFFLINE else self.named
+
+    def fetch(self, patience_s: float, tell: Callable[[int], None], folder: CorpusFolder) -> list[str]:
+        """Unfinished files stay, for peers or for the next try. `tell` gets the bytes that are here, and may raise."""
+        if (named := self.named) is None:
+            return []
+        frozen.require_room(folder)
+        download = _Download(named, folder, tell, patience_s, process_s())
+        try:
+            for number in folder.lacking():
+                download.fetch(number)
+        except ModelError as error:
+            if isinstance(error, _OtherWeightsError):  # asking again would only download them again
+                self.named = None
+            return [f"Hugging Face does not give {named.repo} ({error})"]
+        return []
+
+
+@dataclass
+class _Download:
+    """One try at the hub. It ends with a ModelError if too little comes within a window of time."""
+
+    named: HubId
+    folder: CorpusFolder
+    tell: Callable[[int], None]
+    window_s: float
+    since_s: float
+    came_bytes: int = 0
+
+    def fetch(self, number: int) -> None:
+        """A damaged beginning shows only at the end, so a resumed file gets a second try from its first byte."""
+        file = self.folder.files[number]
+        for offset in dict.fromkeys((_unbroken_bytes(self.folder.part(number)), 0)):
+            while offset < file.bytes:
+                begun, offset = offset, self._stream(file, self.folder.part(number), offset)
+                if offset < min(file.bytes, begun + _SHORTEST_CUT_BYTES):
+                    raise ModelError(f"{file.name} broke off")
+            checking_s = process_s()
+            if self.folder.try_to_finish(number):
+                self.since_s += process_s() - checking_s
+                return
+        raise _OtherWeightsError(f"its {file.name} has other content than the charter's")
+
+    def _stream(self, file: File, part: Path, offset: int) -> int:
+        """Writes what one request brings. Returns the offset after that."""
+        import httpx2
+        from huggingface_hub import get_session, hf_hub_url
+        from huggingface_hub.utils import build_hf_headers  # pyright: ignore[reportPrivateImportUsage]
+
+        url = hf_hub_url(self.named.repo, file.name, revision=self.named.revision)
+        headers = build_hf_headers() | {"Accept-Encoding": "identity", "Range": f"bytes={offset}-"}
+        has_answered, before_bytes = False, self.folder.whole_bytes()
+        try:
+            with get_session().stream("GET", url, headers=headers, timeout=SILENT_S) as answer:
+                if (status := answer.status_code) not in (200, 206):
+                    raise ModelError(_REFUSALS.get(status, f"it answers {status}"))
+                has_answered, offset = True, offset if status == 206 else 0
+                for data in answer.iter_raw():
+                    if offset + len(data) > file.bytes:
+                        raise _OtherWeightsError(f"its {file.name} is larger than the charter's")
+                    self.tell(before_bytes + offset + len(data))
+                    with disk_errors(part):
+                        write_at(part, data, offset)
+                    offset += len(data)
+                    self._require_pace(len(data))
+        except (httpx2.HTTPError, httpx2.InvalidURL, OSError, ValueError, ImportError):  # the last two: a bad proxy
+            if not has_answered:
+                raise ModelError("it cannot be reached: check the network, or HTTPS_PROXY") from None
+        self._require_pace(0)
+        return offset
+
+    def _require_pace(self, size_bytes: int) -> None:
+        self.came_bytes += size_bytes
+        if (took_s := process_s() - self.since_s) >= self.window_s:
+            if 8 * self.came_bytes < LEAST_BPS * took_s:
+                raise ModelError(f"it sends less than {LEAST_BPS / 1e6:.0f} Mbit/s")
+            self.since_s, self.came_bytes = process_s(), 0
+
+
+def _unbroken_bytes(part: Path) -> int:
+    """The length of an unfinished file up to its first hole. Pieces from peers leave holes."""
+    try:
+        with part.open("rb") as file:
+            return os.lseek(file.fileno(), 0, os.SEEK_HOLE)
+    except OSError:  # missing or empty
+        return 0

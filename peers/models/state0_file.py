@@ -7,7 +7,6 @@ The header comes last, into room that was left for it.
 import json
 import mmap
 import os
-import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Generator
@@ -24,6 +23,7 @@ from swarm.corpora.model_files import Files, as_tensors
 from swarm.errors import StateError, TapestryError
 from swarm.node.lifecycle.heap import importing
 from swarm.node.lifecycle.paths import BROUGHT_NAME
+from swarm.storage.disk import free_bytes
 from swarm.storage.store import snapshot_rounds
 from swarm.vector.chunk_store import write_all
 from swarm.vector.grid import Vector
@@ -44,10 +44,9 @@ class NewState0:
         """The base, float32 [N], to be filled before `finish`."""
         size_bytes = _BASE_AT + 4 * elements
         with _told(self._path):
-            disk = shutil.disk_usage(self._hidden)
-            if disk.total and disk.free < size_bytes:  # some network file systems report no size
+            if (room_bytes := free_bytes(self._hidden)) < size_bytes:
                 raise StateError(
-                    f"state 0 needs {in_bytes(size_bytes)} of disk space, and {in_bytes(disk.free)} are free: "
+                    f"state 0 needs {in_bytes(size_bytes)} of disk space, and {in_bytes(room_bytes)} are free: "
                     "make room, or write it to another disk"
                 )
             os.ftruncate(self._fd, size_bytes)

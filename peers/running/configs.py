@@ -20,7 +20,7 @@ from peers.machine.needs import Choices
 from peers.machine.resources import room_here
 from peers.machine.sandbox_level import HIGHEST, Allowed, choose_level
 from peers.models.locate import resolve
-from peers.models.resolver import here_bytes
+from peers.models.lora.frozen_sources import here_bytes
 from peers.running.checks import script_words
 from peers.running.options import Options, checkpoint_bytes, memory_limit_bytes, sandbox_level
 from peers.running.screen import Screen

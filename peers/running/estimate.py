@@ -7,7 +7,7 @@ from peers.machine.accelerator import Device
 from peers.machine.daily import Company, PeerInRun
 from peers.machine.fit import Planned, frozen_in_words
 from peers.machine.wear import HOME_BPS
-from peers.models.frozen_hub import asked_for
+from peers.models.resolver import Hub
 from peers.running import reachability
 from peers.running.messages import how_to_stop, sentences
 from peers.running.options import Options
@@ -66,7 +66,7 @@ def _frozen(model: Model, found: Found, planned: Planned) -> list[str]:
     if not (size_bytes := model.adapter.frozen_bytes - planned.frozen_here(model)[0]):
         return [f"{weights}, which seem to be on this machine"]
     source = "other peers"
-    if asked_for(model.origin):
+    if Hub(model.origin).named:
         source = "Hugging Face, or else from other peers (HF_HUB_OFFLINE=1 asks only peers)"
     minutes = 8 * size_bytes / max(found.down_bps, _LEAST_BPS) / 60 if found.down_bps else 0.0
     lasting = f"; this link needs at least {minutes:,.0f} minutes" if minutes >= 2 else ""

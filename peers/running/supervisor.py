@@ -21,8 +21,8 @@ from peers.data.handover import Given, ReadSoFar, clear, hand_over, remarks_for_
 from peers.data.tokenizer import keep_tokenizer
 from peers.machine.accelerator import Choice, Frozen, Rung, Split
 from peers.machine.sandbox_level import HIGHEST, SandboxChoice
+from peers.models.lora.frozen_sources import FrozenSearch
 from peers.provenance.subjects import STATEMENT_NAME
-from peers.running.frozen_search import Search
 from peers.terminal.figures import in_bytes
 from peers.training.launcher import NODE_GONE, Launch
 from peers.training.state.files import forget
@@ -142,7 +142,7 @@ class Peer:
         self._output_fd: int | None = None
         self._words: LastWords | None = None
         self._movement: Movement | None = None
-        self._search: Search | None = None
+        self._search: FrozenSearch | None = None
         self.exported: Path | None = None
         """The folder with the exported Shared Base, once the trainer has written it."""
 
@@ -266,7 +266,9 @@ class Peer:
         if model.is_adapter and (adopted or self.settings.needs_frozen):
             if self._search is not None:  # a full disk has made the node start again
                 self._search.end()
-            self._search = Search(self.settings, model, adopted)
+            self._search = FrozenSearch(
+                Path(self.settings.state), model, adopted, needs_frozen=self.settings.needs_frozen
+            )
 
     def _start_trainer(self, node: NodeProcess | ScoutProcess) -> subprocess.Popen[bytes]:
         """Starts the trainer at once: its imports take seconds. Then it waits until the node has the charter."""

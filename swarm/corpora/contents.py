@@ -28,6 +28,13 @@ CONTENTS_NAME = "corpus.pieces"
 """This file lies beside the corpus's files, so that a donor need not read them all again."""
 _NAME = re.compile(r"([A-Za-z0-9_-][A-Za-z0-9._-]{0,99}/)?[A-Za-z0-9_-][A-Za-z0-9._-]{0,99}")
 
+Count = Callable[[int], None]
+"""Gets the number of bytes of each piece that was read."""
+
+
+def uncounted(size_bytes: int) -> None:
+    """The default for `Count`."""
+
 
 class File(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     name: str
@@ -115,38 +122,25 @@ def pieces_of(path: Path) -> Iterator[bytes]:
             yield piece
 
 
+def described(name: str, pieces: Iterable[bytes], count: Count = uncounted) -> File:
+    """Size and digest of a file. Every whole file is checked by comparing this with its entry in the contents."""
+    size_bytes, digests = 0, list[bytes]()
+    for piece in pieces:
+        count(len(piece))
+        size_bytes += len(piece)
+        digests.append(piece_digests([piece]))
+    return File(name=name, bytes=size_bytes, digest=file_digest(b"".join(digests)))
+
+
 def contents_of(
-    folder: Path,
-    common: Sequence[str],
-    shards: Iterable[Sequence[str]],
-    progress: Callable[[int], None] = lambda _: None,
+    folder: Path, common: Sequence[str], shards: Iterable[Sequence[str]], count: Count = uncounted
 ) -> Contents:
-    """Reads the named files of a corpus and returns its contents.
+    """Reads the named files of a corpus and returns its contents. Raises DataError if a file cannot be read."""
 
-    Args:
-        progress: called with the number of bytes of each piece read.
-
-    Raises:
-        DataError: a file cannot be read.
-    """
-
-    def described(name: str) -> File:
-        size = 0
-
-        def told(pieces: Iterator[bytes]) -> Iterator[bytes]:
-            nonlocal size
-            for piece in pieces:
-                size += len(piece)
-                progress(len(piece))
-                yield piece
-
+    def read(name: str) -> File:
         try:
-            digest = file_digest(piece_digests(told(pieces_of(folder / name))))
+            return described(name, pieces_of(folder / name), count)
         except OSError as error:
             raise DataError(f"{folder / name} cannot be read: {error.strerror}") from None
-        return File(name=name, bytes=size, digest=digest)
 
-    return Contents(
-        common=tuple(map(described, common)),
-        shards=tuple(tuple(map(described, names)) for names in shards),
-    )
+    return Contents(common=tuple(map(read, common)), shards=tuple(tuple(map(read, names)) for names in shards))

@@ -25,11 +25,13 @@ Report = Callable[[PeerId, str], None]
 async def fetch_contents(
     caller: Caller, donors: Sequence[PeerId], digest: str, path: Path, report: Report
 ) -> CorpusFolder | None:
-    """Begins the folder of a corpus with the contents from the first honest donor; None if no donor gives them.
+    """The folder of a corpus, with the contents that it has, or else those of the first honest donor; None without.
 
     Raises:
         StateError: the disk refuses.
     """
+    if (begun := await asyncio.to_thread(CorpusFolder.open, path, digest)) is not None:
+        return begun
     for donor in donors:
         try:
             answer = await caller.ask(

@@ -11,19 +11,10 @@ A corpus that `tapestry corpus pack` wrote is such a folder too, with all its sh
 import os
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import accumulate
 from pathlib import Path
 
-from swarm.corpora.contents import (
-    CONTENTS_NAME,
-    PIECE_BYTES,
-    Contents,
-    File,
-    decode,
-    digest_of,
-    file_digest,
-    piece_digests,
-    pieces_of,
-)
+from swarm.corpora.contents import CONTENTS_NAME, PIECE_BYTES, Contents, decode, described, digest_of, pieces_of
 from swarm.errors import DataError, StateError
 from swarm.storage.disk import disk_errors, read_file, replace_file, write_at
 
@@ -40,9 +31,7 @@ class CorpusFolder:
         self.contents = contents
         self.digest = digest_of(encoded)
         self.files = contents.files
-        self._first_of = [len(contents.common)]
-        for shard in contents.shards:
-            self._first_of.append(self._first_of[-1] + len(shard))
+        self._first_of = list(accumulate(map(len, contents.shards), initial=len(contents.common)))
 
     @classmethod
     def open(cls, path: Path, digest: str) -> "CorpusFolder | None":
@@ -86,6 +75,24 @@ class CorpusFolder:
         except OSError:
             return False
 
+    def is_intact(self, number: int) -> bool:
+        """Whether a whole file is here, and still has its digest. Raises StateError."""
+        file = self.files[number]
+        with disk_errors(self.path):
+            return self.has(number) and described(file.name, pieces_of(self.path / file.name)) == file
+
+    def lacking(self) -> list[int]:
+        """The places of the files that are not here."""
+        return [number for number in range(len(self.files)) if not self.has(number)]
+
+    def whole_bytes(self) -> int:
+        """The size of the files that are here."""
+        return self.contents.bytes - sum(self.files[number].bytes for number in self.lacking())
+
+    def missing_bytes(self) -> int:
+        """The bytes that have yet to come."""
+        return sum(self.files[number].bytes - self._begun_bytes(number) for number in self.lacking())
+
     def has_shard(self, shard: int) -> bool:
         return all(map(self.has, self.numbers_of(shard)))
 
@@ -108,21 +115,21 @@ class CorpusFolder:
 
     def drop_shard(self, shard: int) -> None:
         """Deletes a shard. A reader that has one of its files open keeps it until it closes it."""
-        for file in self.contents.shards[shard]:
-            for path in (self.path / file.name, self._part(file)):
+        for number in self.numbers_of(shard):
+            for path in (self.path / self.files[number].name, self.part(number)):
                 with suppress(OSError):  # it is not there, or the disk is broken: then nothing more comes either
                     path.unlink()
 
     def part(self, number: int) -> Path:
         """The place of a file while it is unfinished."""
-        return self._part(self.files[number])
+        return self.path / (self.files[number].name + _PART)
 
     def begun(self, number: int) -> Iterator[bytes]:
         """The pieces of an unfinished file, as they lie on the disk. They are not checked yet."""
         with suppress(OSError):
             yield from pieces_of(self.part(number))
 
-    def begun_bytes(self, number: int) -> int:
+    def _begun_bytes(self, number: int) -> int:
         """The room that an unfinished file takes. It may have holes."""
         try:
             return min(512 * self.part(number).stat().st_blocks, self.files[number].bytes)
@@ -131,8 +138,7 @@ class CorpusFolder:
 
     def put(self, number: int, index: int, data: bytes) -> None:
         """Writes a checked piece of an unfinished file. Raises StateError."""
-        path = self._part(self.files[number])
-        with disk_errors(path):
+        with disk_errors(path := self.part(number)):
             write_at(path, data, index * PIECE_BYTES)
 
     def finish(self, number: int) -> None:
@@ -146,8 +152,7 @@ class CorpusFolder:
 
     def try_to_finish(self, number: int) -> bool:
         """The same for unchecked bytes: removes wrong ones, and returns False. Raises StateError from the disk."""
-        file = self.files[number]
-        part = self._part(file)
+        file, part = self.files[number], self.part(number)
         with disk_errors(part):
             descriptor = os.open(part, os.O_RDWR | os.O_CREAT, 0o644)  # an empty file has no pieces
             try:
@@ -155,7 +160,7 @@ class CorpusFolder:
                 os.fsync(descriptor)
             finally:
                 os.close(descriptor)
-            if file_digest(piece_digests(pieces_of(part))) != file.digest:
+            if described(file.name, pieces_of(part)) != file:
                 part.unlink()
                 return False
             part.rename(self.path / file.name)
@@ -165,7 +170,3 @@ class CorpusFolder:
         """One piece of a whole file. Raises OSError."""
         with (self.path / self.files[number].name).open("rb") as file:
             return os.pread(file.fileno(), PIECE_BYTES, index * PIECE_BYTES)
-
-    def _part(self, file: File) -> Path:
-        path = self.path / file.name
-        return path.with_name(path.name + _PART)

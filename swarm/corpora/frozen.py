@@ -10,8 +10,8 @@ A file may be a hard link to a file of the user's. So it is replaced or removed,
 
 import math
 import re
-import shutil
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from swarm import events
@@ -23,7 +23,7 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.errors import DataError, ModelError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.calls import Caller
-from swarm.storage.disk import disk_errors, read_file
+from swarm.storage.disk import disk_errors, free_bytes, read_file
 
 FOLDER_NAME = "frozen"
 CONTENTS_NAME = "frozen.pieces"
@@ -31,11 +31,6 @@ SEARCHED_NAME = "frozen.searched"
 MAX_FILES = 1024
 _TELL_EVERY_S = 10.0
 _NAME = re.compile(r"config\.json|model\.safetensors\.index\.json|[^/]+\.safetensors")
-
-
-def contents_of(folder: Path, names: Sequence[str], progress: Callable[[int], None] = lambda _: None) -> bytes:
-    """The encoded contents of these files of a model folder. Their digest is the charter's. Raises DataError."""
-    return contents.encode(contents.contents_of(folder, (), [sorted(names)], progress))
 
 
 def folder_in(state: Path, adapter: Adapter) -> CorpusFolder:
@@ -75,30 +70,14 @@ def is_name(name: str) -> bool:
     return _NAME.fullmatch(name) is not None
 
 
-def lacking(folder: CorpusFolder) -> list[int]:
-    """The places of the files that are not here."""
-    return [number for number in range(len(folder.files)) if not folder.has(number)]
-
-
-def whole_bytes(folder: CorpusFolder) -> int:
-    """The size of the files that are here."""
-    return folder.contents.bytes - sum(folder.files[number].bytes for number in lacking(folder))
-
-
-def missing_bytes(folder: CorpusFolder) -> int:
-    """The bytes that have yet to come."""
-    return sum(folder.files[number].bytes - folder.begun_bytes(number) for number in lacking(folder))
-
-
 def require_room(folder: CorpusFolder) -> None:
     """Raises StateError unless the disk can take the rest of the weights."""
-    needed_bytes = missing_bytes(folder)
     with disk_errors(folder.path):
-        disk = shutil.disk_usage(folder.path)
-    if disk.total and disk.free < needed_bytes:
+        needed_bytes, room_bytes = folder.missing_bytes(), free_bytes(folder.path)
+    if room_bytes < needed_bytes:
         raise StateError(
             f"the frozen weights need {needed_bytes / 1e9:,.1f} GB more in {folder.path}, and its disk has "
-            f"{disk.free / 1e9:,.1f} GB free: make room there"
+            f"{room_bytes / 1e9:,.1f} GB free: make room there"
         )
 
 
@@ -120,26 +99,34 @@ async def fetch(
         StateError: the disk refuses, or is too small.
     """
     require_room(folder)
-    for number in lacking(folder):
-        before_bytes = whole_bytes(folder)
+    for number in folder.lacking():
+        before_bytes = folder.whole_bytes()
         fetching = FileFetch(caller, folder, number, liars, report, folder.files[number].name)
         fetching.progress = lambda count: tell(before_bytes + count)  # noqa: B023 - used within the turn
         await fetching.run(donors)  # these donors may have the next file, if not this one
-    return not lacking(folder)
+    return not folder.lacking()
 
 
+@dataclass
 class Progress:
     """Tells how far the weights are: at once, and then now and then."""
 
-    def __init__(self, doing: str, total_bytes: int, sink: Callable[[events.Note], None]) -> None:
-        """`doing` goes on from "the frozen weights"."""
-        self._doing = doing
-        self._total_bytes = total_bytes
-        self._sink = sink
-        self._next_s = -math.inf
+    doing: str
+    """Goes on from "the frozen weights"."""
+    total_bytes: int
+    sink: Callable[[events.Note], None]
+    poll: Callable[[], None] = lambda: None
+    """Is called for every piece. It may raise, to end the work."""
+    _done_bytes: int = 0
+    _next_s: float = -math.inf
 
     def __call__(self, done_bytes: int) -> None:
+        self.poll()
+        self._done_bytes = done_bytes
         if process_s() >= self._next_s:
             self._next_s = process_s() + _TELL_EVERY_S
-            text = f"the frozen weights {self._doing}: {done_bytes / 1e6:,.0f} of {self._total_bytes / 1e6:,.0f} MB"
-            self._sink(events.Note(text=text, holds_up="files"))
+            text = f"the frozen weights {self.doing}: {done_bytes / 1e6:,.0f} of {self.total_bytes / 1e6:,.0f} MB"
+            self.sink(events.Note(text=text, holds_up="files"))
+
+    def add(self, size_bytes: int) -> None:
+        self(self._done_bytes + size_bytes)

@@ -8,7 +8,7 @@ which comes from the run's first corpus.
 """
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -16,13 +16,13 @@ from safetensors import SafetensorError, safe_open
 
 from swarm.charter.manifest import Charter
 from swarm.corpora import contents
-from swarm.corpora.contents import PIECE_BYTES, Contents, File, file_digest, piece_digests, pieces_of
+from swarm.corpora.contents import PIECE_BYTES, Contents
 from swarm.corpora.fetching import FileFetch, Report, fetch_contents
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.calls import Caller
-from swarm.storage.disk import disk_errors, replace_file
+from swarm.storage.disk import replace_file
 
 FOLDER_NAME = "model-files"
 MAX_BYTES = 512 * 10**6
@@ -70,7 +70,7 @@ def unpack(state0: Path, digest: str, state: Path) -> CorpusFolder | None:
 def verified(state: Path, digest: str) -> CorpusFolder | None:
     """An adopted model's files in a state folder; None if one is missing or changed. Raises StateError."""
     folder = CorpusFolder.open(state / FOLDER_NAME, digest)
-    if folder is None or not all(_is_intact(folder, number) for number in range(len(folder.files))):
+    if folder is None or not all(map(folder.is_intact, range(len(folder.files)))):
         return None
     return folder
 
@@ -84,8 +84,7 @@ async def fetch(
         ModelError: the files are larger than `MAX_BYTES`.
         StateError: the disk refuses.
     """
-    digest, path = digest_of(charter), state / FOLDER_NAME
-    folder = CorpusFolder.open(path, digest) or await fetch_contents(caller, donors, digest, path, report)
+    folder = await fetch_contents(caller, donors, digest_of(charter), state / FOLDER_NAME, report)
     if folder is None:
         return None
     wanted = range(len(folder.files)) if charter.model.files_digest else folder.common
@@ -93,23 +92,16 @@ async def fetch(
         raise ModelError(f"the files beside this run's weights take more than {MAX_BYTES / 1e6:.0f} MB")
     liars = set[PeerId]()
     for number in wanted:
-        if await asyncio.to_thread(_is_intact, folder, number):
+        if await asyncio.to_thread(folder.is_intact, number):
             continue
         if not await FileFetch(caller, folder, number, liars, report).run(donors):
             return None
     return folder
 
 
-def _is_intact(folder: CorpusFolder, number: int) -> bool:
-    file = folder.files[number]
-    with disk_errors(folder.path):
-        return folder.has(number) and file_digest(piece_digests(pieces_of(folder.path / file.name))) == file.digest
-
-
 def _contents(files: Files) -> bytes:
-    def described(name: str) -> File:
-        data = files[name]
-        pieces = (data[at : at + PIECE_BYTES] for at in range(0, len(data), PIECE_BYTES))
-        return File(name=name, bytes=len(data), digest=file_digest(piece_digests(pieces)))
+    def pieces(data: bytes) -> Iterator[bytes]:
+        return (data[at : at + PIECE_BYTES] for at in range(0, len(data), PIECE_BYTES))
 
-    return contents.encode(Contents(common=(), shards=(tuple(map(described, sorted(files))),)))
+    shard = tuple(contents.described(name, pieces(files[name])) for name in sorted(files))
+    return contents.encode(Contents(common=(), shards=(shard,)))

@@ -11,6 +11,7 @@ import shutil
 from collections.abc import Callable, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import filterfalse
 from pathlib import Path
 from random import Random
 from typing import Literal
@@ -67,7 +68,7 @@ class Supply:
         run_id: str,
         caller: Caller,
         giver: Giver,
-        around: NodeView,
+        node: NodeView,
         folder: Path,
         scratch: Path,
         limit_bytes: int,
@@ -89,7 +90,7 @@ class Supply:
         self._scored = scored
         self._caller = caller
         self._giver = giver
-        self._around = around
+        self._node = node
         self._folder = folder
         self._scratch = scratch
         self._limit_bytes = limit_bytes
@@ -125,7 +126,7 @@ class Supply:
             StateError: the disk refuses.
             DataError: two shards do not fit into the allowed room.
         """
-        corpora = self._around.corpora()
+        corpora = self._node.corpora()
         await asyncio.to_thread(self._forget, {corpus.digest for corpus in corpora})
         if not corpora:
             self._say("the charter names no corpus any more: this peer needs --data to train on", holds_up="files")
@@ -161,7 +162,7 @@ class Supply:
     def _coming(self, trained: Trained, most: int) -> list[Turn]:
         """This peer's next turns, each with another shard."""
         shards = [(digest, n) for digest, folder in self._folders.items() for n in range(len(folder.contents.shards))]
-        self._dealer.deal(shards, self._around.roster(), trained)
+        self._dealer.deal(shards, self._node.roster(), trained)
         found: dict[ShardId, Turn] = {}
         for epoch in range(trained.epoch, trained.epoch + _EPOCHS_AHEAD):
             done = set(trained.done) if epoch == trained.epoch else set[ShardId]()
@@ -204,7 +205,7 @@ class Supply:
         return self._folders[shard[0]].has_shard(shard[1])
 
     def _name(self, shard: ShardId) -> str:
-        return next((corpus.name for corpus in self._around.corpora() if corpus.digest == shard[0]), shard[0][:16])
+        return next((corpus.name for corpus in self._node.corpora() if corpus.digest == shard[0]), shard[0][:16])
 
     def _forget(self, named: Set[str]) -> None:
         """Deletes corpora that the charter does not name, since the members that withdrew them want all copies gone."""
@@ -260,15 +261,9 @@ class Supply:
             return False
         self._again_s[corpus.digest] = monotonic_s() + _TRY_AGAIN_S
         path = self._folder / corpus.digest
-        folder = await asyncio.to_thread(CorpusFolder.open, path, corpus.digest)
-        if folder is None:
-            donors = self._around.donors()
-            folder = await fetch_contents(self._caller, donors, corpus.digest, path, self._report)
-        if folder is None:
+        folder = await fetch_contents(self._caller, self._node.donors(), corpus.digest, path, self._report)
+        if folder is None or not await self._fetch_files(folder, folder.common, self._node.donors()):
             return False
-        for number in folder.common:
-            if not folder.has(number) and not await self._fetch_file(folder, number, self._around.donors()):
-                return False
         self._folders[corpus.digest] = folder
         self._giver.offer(folder)
         return True
@@ -276,10 +271,8 @@ class Supply:
     async def _fetch(self, turn: Turn) -> bool:
         folder = self._folders[turn.shard[0]]
         began_s = monotonic_s()
-        donors = self._donors_of(turn)
-        for number in folder.numbers_of(turn.shard[1]):
-            if not folder.has(number) and not await self._fetch_file(folder, number, donors):
-                return False
+        if not await self._fetch_files(folder, folder.numbers_of(turn.shard[1]), self._donors_of(turn)):
+            return False
         self._since_s, self._said = monotonic_s(), ""
         size = folder.shard_bytes(turn.shard[1])
         self._sink(
@@ -293,13 +286,16 @@ class Supply:
         )
         return True
 
-    async def _fetch_file(self, folder: CorpusFolder, number: int, donors: Sequence[PeerId]) -> bool:
-        async with self._around.downloading:
-            return await FileFetch(self._caller, folder, number, self._liars, self._report).run(donors)
+    async def _fetch_files(self, folder: CorpusFolder, numbers: range, donors: Sequence[PeerId]) -> bool:
+        for number in filterfalse(folder.has, numbers):
+            async with self._node.downloading:
+                if not await FileFetch(self._caller, folder, number, self._liars, self._report).run(donors):
+                    return False
+        return True
 
     def _donors_of(self, turn: Turn) -> list[PeerId]:
         """The peers that owned the shard in earlier epochs, and some others."""
-        peers, known = self._around.roster(), list(self._around.donors())
+        peers, known = self._node.roster(), list(self._node.donors())
         earlier = range(max(0, turn.epoch - _EARLIER_EPOCHS), turn.epoch)
         likely = [owner(self._run_id, epoch, turn.shard, peers) for epoch in earlier] if peers else []
         first, others = known[: _MOST_DONORS // 2], known[_MOST_DONORS // 2 :]
@@ -312,7 +308,7 @@ class Supply:
 
     def _wait_for(self, what: str) -> None:
         if monotonic_s() - self._since_s >= PATIENCE_S:
-            asked = len(self._around.donors())
+            asked = len(self._node.donors())
             self._say(
                 f"nobody gives {what} so far ({asked} peers known): start `tapestry bootstrap --corpus` with it; this "
                 "peer keeps asking",

@@ -27,7 +27,7 @@ from swarm.net.transport import StreamLostError
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.permit import Denied
-from swarm.storage.disk import disk_errors
+from swarm.storage.disk import disk_errors, free_bytes
 
 HOSTED_NAME = "hosted"
 _STALL_S = 120.0
@@ -155,14 +155,14 @@ class Hosted:
     def _begin(self, entry: Corpus, contents: bytes) -> tuple[CorpusFolder, tuple[int, ...]]:
         """The corpus's folder, and the files that it lacks. Raises StateError if they do not fit."""
         folder = CorpusFolder.begin(self._folder / entry.digest, contents)
-        wanted = tuple(number for number in range(len(folder.files)) if not folder.has(number))
+        wanted = tuple(folder.lacking())
         needed_bytes = sum(folder.files[number].bytes for number in wanted)
         spare_bytes = _SPARE_STATES * 8 * self._rules().charter.model.parameters  # base and momentum in float32
         with disk_errors(folder.path):
-            disk = shutil.disk_usage(folder.path)
-        if wanted and disk.total and disk.free < needed_bytes + spare_bytes:
+            room_bytes = free_bytes(folder.path)
+        if wanted and room_bytes < needed_bytes + spare_bytes:
             raise StateError(
-                f"its disk has {disk.free / 1e9:,.1f} GB free, and the text and some checkpoints take "
+                f"its disk has {room_bytes / 1e9:,.1f} GB free, and the text and some checkpoints take "
                 f"{(needed_bytes + spare_bytes) / 1e9:,.1f} GB: make room there"
             )
         self._giver.offer(folder)

@@ -6,7 +6,8 @@ Such a peer trains under a policy that is made from the charter.
 import asyncio
 import math
 from collections.abc import Callable, Coroutine, Sequence
-from functools import lru_cache, partial
+from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 
 import msgspec
@@ -16,12 +17,11 @@ from swarm import events
 from swarm.chain.electorate import few_of
 from swarm.charter.manifest import Charter, Corpus
 from swarm.clock import monotonic_s
-from swarm.corpora import mailbox, model_files
+from swarm.corpora import frozen, mailbox, model_files
 from swarm.corpora.supply import PATIENCE_S, NodeView, Supply
 from swarm.errors import UnlabelledDataError
 from swarm.identity.peer_id import PeerId
 from swarm.net.tasks import all_of, first_of
-from swarm.node import frozen_weights
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import CORPORA_NAME
@@ -36,7 +36,9 @@ from swarm.storage.policies import keep_policy
 
 _ASK_AGAIN_S = 5.0
 _LOOK_EVERY_S = 2.0
+_TURN_EVERY_S = 0.2
 _MOST_DONORS = 8
+_NOBODY = "start a peer that has them, or give `--adopt FOLDER` to this peer or to the bootstrap node"
 
 
 def labelled(config: NodeConfig, charter: Charter) -> NodeConfig:
@@ -93,7 +95,8 @@ def begin(config: NodeConfig, charter: Charter) -> None:
     if model_files.digest_of(charter):
         mailbox.offer_model_files(Path(config.state) / SCRATCH_NAME, are_whole=False)
     if charter.model.is_adapter:
-        frozen_weights.begin(Path(config.state))
+        mailbox.offer_frozen(Path(config.state) / SCRATCH_NAME, are_whole=False)
+        _end_turn(Path(config.state))
 
 
 def works(
@@ -108,11 +111,11 @@ def works(
     Args:
         relabel: gets the new settings when an amendment has added a corpus, before the trainer sees any of it.
     """
-    downloading = asyncio.Lock()
+    downloads = Downloads(config, engine, seeds, sink)
 
     async def supply(config: NodeConfig) -> None:
         while True:
-            supplies = _supplies(config, engine, seeds, sink, downloading)
+            supplies = _supplies(config, engine, downloads)
             await first_of(all_of(*(each.run() for each in supplies)), _until_more_text(config, engine))
             charter = engine.head.rules.charter
             config = labelled(config, charter)
@@ -120,10 +123,7 @@ def works(
             named = ", ".join(f"{corpus.name} ({' AND '.join(corpus.licences)})" for corpus in charter.data.corpora)
             sink(events.Note(text=f"the run has changed its text: this peer now trains on {named}", is_warning=True))
 
-    return [
-        _keep_model_files(config, engine, seeds, sink, downloading),
-        *([supply(config)] if config.corpora_bytes else []),
-    ]
+    return [downloads.run(), *([supply(config)] if config.corpora_bytes else [])]
 
 
 async def _until_more_text(config: NodeConfig, engine: Engine) -> None:
@@ -139,18 +139,11 @@ async def _until_more_text(config: NodeConfig, engine: Engine) -> None:
             return
 
 
-def _supplies(
-    config: NodeConfig,
-    engine: Engine,
-    seeds: Sequence[PeerId],
-    sink: Callable[[events.AnyEvent], None],
-    downloading: asyncio.Lock,
-) -> list[Supply]:
+def _supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -> list[Supply]:
     """Makes the supplies of this peer's trainer, one for each share, and reports that it waits for the first shard.
 
     Args:
         config: as `labelled` returns it.
-        seeds: peers that this one joined through.
     """
     digests, state = {used.digest for used in config.data}, Path(config.state)
 
@@ -167,12 +160,9 @@ def _supplies(
 
     named = ", ".join(f"{corpus.name}, {corpus.bytes / 1e6:,.1f} MB" for corpus in corpora())
     text = f"this peer trains on text that the run provides ({named}): it waits for the first shard"
-    sink(events.Note(text=text))
-    around = NodeView(
-        corpora=corpora,
-        roster=lambda: roster(engine.head.round),
-        donors=partial(_donors, engine, seeds),
-        downloading=downloading,
+    downloads.sink(events.Note(text=text))
+    node = NodeView(
+        corpora=corpora, roster=lambda: roster(engine.head.round), donors=downloads.donors, downloading=downloads.lock
     )
     scratch = state / SCRATCH_NAME
     digest_at = {mailbox.folder_of(scratch, digest): digest for digest in digests}
@@ -184,11 +174,11 @@ def _supplies(
             run_id=engine.run_info.id,
             caller=engine.caller,
             giver=engine.giver,
-            around=around,
+            node=node,
             folder=state / CORPORA_NAME,
             scratch=folder,
             limit_bytes=config.corpora_bytes // len(folders),
-            sink=sink,
+            sink=downloads.sink,
             only=digest_at.get(folder),
             scored=main.digest if main is not None and engine.run_info.charter.is_clocked else "",
         )
@@ -196,44 +186,106 @@ def _supplies(
     ]
 
 
-async def _keep_model_files(
-    config: NodeConfig,
-    engine: Engine,
-    seeds: Sequence[PeerId],
-    sink: Callable[[events.AnyEvent], None],
-    downloading: asyncio.Lock,
-) -> None:
-    """Asks for the model's files and frozen weights until they are here, then gives them to others for ever.
+@dataclass
+class Downloads:
+    """Fetches the model's files and the frozen weights from other peers, and gives them on."""
 
-    Raises as `model_files.fetch`.
-    """
-    charter, warn_s = engine.run_now.charter, monotonic_s() + PATIENCE_S
-    if not model_files.digest_of(charter):
-        charter = engine.run_info.charter  # the trainer knows no amendment, and waits by this charter
-    comes_with_shards = config.corpora_bytes and not charter.model.files_digest
-    refusals: dict[PeerId, str] = {}
+    config: NodeConfig
+    engine: Engine
+    seeds: Sequence[PeerId]
+    """Peers that this one joined through."""
+    sink: Callable[[events.AnyEvent], None]
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """See `NodeView.downloading`."""
 
-    def donors() -> Sequence[PeerId]:
-        return few_of(_donors(engine, seeds), _MOST_DONORS, f"{engine.caller.peer_id}/{monotonic_s()}")
+    def donors(self) -> list[PeerId]:
+        """All peers that may be asked, the likeliest first."""
+        announced, me = self.engine.announced(), self.engine.caller.peer_id
+        hosts = (peer for peer, entry in announced.items() if entry.phase == "auxiliary")  # they have added corpora
+        return [peer for peer in dict.fromkeys((*self.seeds, *hosts, *announced)) if peer != me]
 
-    while model_files.digest_of(charter) and not comes_with_shards:
-        async with downloading:
-            folder = await model_files.fetch(engine.caller, donors(), charter, Path(config.state), refusals.__setitem__)
-        if folder is not None:
-            engine.giver.offer(folder)
-            mailbox.offer_model_files(Path(config.state) / SCRATCH_NAME, are_whole=True)
-            break
-        if monotonic_s() >= warn_s:
-            warn_s, why = math.inf, next(iter(refusals.values()), "no peer has it")
-            text = f"nobody gives the model's tokenizer so far ({why}): start its bootstrap node, or use `peer --adopt`"
-            sink(events.Note(text=text, is_warning=True, holds_up="files" if config.has_trainer else ""))
-        await asyncio.sleep(_ASK_AGAIN_S)
-    if charter.model.is_adapter:
-        await frozen_weights.keep(config, engine, donors, downloading, sink)
-    await asyncio.Event().wait()  # the end of one of its tasks ends the node
+    async def run(self) -> None:
+        """Lasts as long as the node. Raises as `model_files.fetch` and `frozen_weights`."""
+        charter = self.engine.run_now.charter
+        if not model_files.digest_of(charter):
+            charter = self.engine.run_info.charter  # the trainer knows no amendment, and waits by this charter
+        comes_with_shards = self.config.corpora_bytes and not charter.model.files_digest
+        if model_files.digest_of(charter) and not comes_with_shards:
+            await self._model_files(charter)
+        if charter.model.is_adapter:
+            await self.frozen_weights()
+        await asyncio.Event().wait()  # the end of one of its tasks ends the node
+
+    async def _model_files(self, charter: Charter) -> None:
+        state, caller, warn_s = Path(self.config.state), self.engine.caller, monotonic_s() + PATIENCE_S
+        faults: dict[PeerId, str] = {}
+        while True:
+            async with self.lock:
+                if folder := await model_files.fetch(caller, self._few_donors(), charter, state, faults.__setitem__):
+                    break
+            if monotonic_s() >= warn_s:
+                warn_s, why = math.inf, next(iter(faults.values()), "no peer has it")
+                remedy = "start its bootstrap node, or use `peer --adopt`"
+                text = f"nobody gives the model's tokenizer so far ({why}): {remedy}"
+                self.sink(events.Note(text=text, is_warning=True, holds_up="files" if self.config.has_trainer else ""))
+            await asyncio.sleep(_ASK_AGAIN_S)
+        self.engine.giver.offer(folder)
+        mailbox.offer_model_files(state / SCRATCH_NAME, are_whole=True)
+
+    async def frozen_weights(self) -> None:
+        """Gives each whole file from now on, and returns once the trainer has all. The model's files must be here.
+
+        The node takes turns with the supervisor, which looks on this machine and at the hub (`peers.models.resolver`).
+
+        Raises:
+            ModelError: the contents name other files than a model has.
+            StateError: the disk refuses, or is too small.
+        """
+        state = Path(self.config.state)
+        folder = frozen.folder_in(state, self.engine.run_info.charter.model.adapter)
+        self.engine.giver.offer(folder)
+        if not self.config.needs_frozen:
+            return
+        liars, named, why, warn_s = set[PeerId](), set[PeerId](), "no peer has it", monotonic_s() + PATIENCE_S
+        progress = frozen.Progress("come from other peers", folder.contents.bytes, self.sink)
+
+        def tell(done_bytes: int) -> None:
+            nonlocal warn_s
+            warn_s = monotonic_s() + PATIENCE_S
+            progress(done_bytes)
+
+        def report(donor: PeerId, fault: str) -> None:
+            nonlocal why
+            why = fault
+            if donor in liars - named:
+                named.add(donor)
+                text = f"{donor} gives other frozen weights than the charter's ({fault}): this peer asks the others"
+                self.sink(events.Note(text=text, is_warning=True))
+
+        await _own_turn(state)
+        while folder.lacking():
+            async with self.lock:
+                if await frozen.fetch(self.engine.caller, self._few_donors(), folder, liars, report, tell):
+                    break
+            if monotonic_s() >= warn_s:
+                warn_s, name = math.inf, folder.files[folder.lacking()[0]].name
+                text = f"nobody gives {name} of the frozen weights so far ({why}): {_NOBODY}"
+                self.sink(events.Note(text=text, is_warning=True, holds_up="files"))
+            _end_turn(state)
+            await asyncio.sleep(_ASK_AGAIN_S)
+            await _own_turn(state)
+        self.sink(events.Note(text="the frozen weights are here, checked against the charter", holds_up="files"))
+        mailbox.offer_frozen(state / SCRATCH_NAME, are_whole=True)
+
+    def _few_donors(self) -> Sequence[PeerId]:
+        return few_of(self.donors(), _MOST_DONORS, f"{self.engine.caller.peer_id}/{monotonic_s()}")
 
 
-def _donors(engine: Engine, seeds: Sequence[PeerId]) -> list[PeerId]:
-    announced = engine.announced()
-    auxiliary = (peer for peer, entry in announced.items() if entry.phase == "auxiliary")  # they host added corpora
-    return [peer for peer in dict.fromkeys((*seeds, *auxiliary, *announced)) if peer != engine.caller.peer_id]
+async def _own_turn(state: Path) -> None:
+    while not (state / frozen.SEARCHED_NAME).exists():  # noqa: ASYNC110 - another process writes it
+        await asyncio.sleep(_TURN_EVERY_S)
+
+
+def _end_turn(state: Path) -> None:
+    with disk_errors(state):
+        (state / frozen.SEARCHED_NAME).unlink(missing_ok=True)

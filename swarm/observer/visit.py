@@ -110,7 +110,7 @@ async def fetch_frozen(invite: Invite, visitor: Visitor, folder: CorpusFolder, t
             donors = list(dict.fromkeys([*entrance.seeds, *some]))
             if await frozen.fetch(entrance.caller, donors, folder, liars, faults.__setitem__, tell):
                 return
-        name, why = folder.files[frozen.lacking(folder)[0]].name, next(iter(faults.values()), "none has it")
+        name, why = folder.files[folder.lacking()[0]].name, next(iter(faults.values()), "none has it")
         raise NetworkError(f"no peer gave {name} ({why}): try again while a peer that trains is online")
 
     await from_outside(visitor.key, over)

@@ -6,6 +6,7 @@ disk is a StateError of one sentence that names the file.
 
 import asyncio
 import errno
+import math
 import mmap
 import os
 import shutil
@@ -57,11 +58,16 @@ def map_file(path: Path) -> memoryview | None:
         raise StateError(f"cannot read {path}: {error.strerror}") from None
 
 
+def free_bytes(path: Path) -> float:
+    """The room on a path's disk. It is infinite on network file systems that report no sizes. Raises OSError."""
+    usage = shutil.disk_usage(path)
+    return usage.free if usage.total else math.inf
+
+
 def require_room(path: Path, size_bytes: int) -> None:
     """Raises StateError if a file cannot fit. Trying would fill the disk for a moment, and the ledger would fail."""
     with suppress(OSError):  # the write then names the cause
-        usage = shutil.disk_usage(path.parent)
-        if usage.total and usage.free < size_bytes:  # some network file systems report no sizes
+        if free_bytes(path.parent) < size_bytes:
             full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             raise StateError(f"cannot write {path}: {full.strerror}") from full
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from peers.models.files import frozen_of
 from peers.models.lora.adapter_folder import is_adapter_of
+from peers.models.lora.frozen_sources import frozen_of
 from peers.running.supervisor import OUTPUT
 from peers.tools.lineage.base import verify_base
 from swarm import events

@@ -85,10 +85,10 @@ def bootstrap(
     import uvloop
 
     from bootstrap.node import BootstrapNode, Entrance
-    from peers.cli.bootstrap.frozen import point_to_frozen
     from peers.cli.bootstrap.role import Start, has_lost_state, is_auxiliary
     from peers.cli.bootstrap.state_folder import place_of
     from peers.cli.invite import invite_to
+    from peers.models.lora.frozen_sources import point_to_frozen
     from swarm import events
     from swarm.chain.run import Run
     from swarm.charter import files

@@ -20,13 +20,13 @@ from transformers.utils import logging as transformers_logging
 from peers.data.tokenizer import tokenizer_files
 from peers.models import hub, locate
 from peers.models.card import CHARTER_COPY, hub_repository, read_place
-from peers.models.files import ADAPTER_CONFIG_NAME, files_of, frozen_of
+from peers.models.files import ADAPTER_CONFIG_NAME, files_of
 from peers.models.locate import resolve
 from peers.models.lora.adapter_folder import frozen_named_in, on_frozen, read_adapter
 from peers.models.lora.frozen import load_frozen
+from peers.models.lora.frozen_sources import frozen_of, require_frozen
 from peers.models.model import initial_state, load_vector, new_base
 from peers.models.reading import write_tokenizer
-from peers.models.resolver import require_frozen
 from peers.models.state0_file import new_state0
 from peers.models.weights import load_each, load_model, model_with, outline_of, with_settings
 from peers.tools.export.source import Fetcher, read_source

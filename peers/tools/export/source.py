@@ -16,9 +16,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from peers.models.lora.frozen_sources import provide
 from peers.running import state_folders
 from peers.running.visiting import new_passport, run_until_signal
-from peers.tools.export.frozen_source import provide
 from peers.tools.lineage.base import Verified, verify_base
 from peers.tools.lineage.history import read_run, require_state
 from swarm.chain.run import Run

@@ -20,7 +20,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Dtype
 from swarm.errors import ModelError, StateError, TapestryError
 from swarm.node.lifecycle.paths import CHARTER_NAME
-from swarm.storage.disk import sync_folder
+from swarm.storage.disk import free_bytes, sync_folder
 from swarm.storage.shared_base import set_aside
 
 _NO_ROOM = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)))
@@ -56,9 +56,8 @@ class Export:
                 raise ModelError("this run's members bring the model themselves, so it has no GGUF: leave --format out")
             require_convertible(model.config_json)
             needed_bytes *= 2  # the GGUF is made from a folder for transformers
-        disk = shutil.disk_usage(self.out.parent)
-        if disk.total and disk.free < needed_bytes:  # some network file systems report no size
-            raise self._no_room(f"it needs {in_bytes(needed_bytes)} of disk space, and {in_bytes(disk.free)} are free")
+        if (free := free_bytes(self.out.parent)) < needed_bytes:
+            raise self._no_room(f"it needs {in_bytes(needed_bytes)} of disk space, and {in_bytes(free)} are free")
 
     def write(self, verified: Verified, scratch: Path, say: Callable[[str], None]) -> None:
         """Makes the folder in `scratch`, which is on the same disk, and then gives it its name."""

@@ -12,7 +12,8 @@ from pathlib import Path
 import msgspec
 
 from peers.data.digests import refuse_pickles, weights_digest
-from peers.models.files import files_of, frozen_of
+from peers.models.files import files_of
+from peers.models.lora.frozen_sources import frozen_of
 from peers.tools.lineage.history import CHARTER_NAME, Step, last_record, read_run, walk
 from peers.tools.lineage.replay import restore
 from peers.tools.lineage.weights import holds_base, write_model

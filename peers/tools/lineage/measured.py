@@ -88,8 +88,8 @@ def held_out(
     from peers.data.gather import DataFile
     from peers.data.shards.chat_files import has_conversations
     from peers.models.chat_scoring import bits_per_answer_byte, first_answers
-    from peers.models.files import frozen_of
     from peers.models.lora.adapter_folder import on_frozen
+    from peers.models.lora.frozen_sources import frozen_of
     from peers.models.reading import read_as
     from peers.models.weights import around, buffers_in
 

@@ -8,7 +8,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from peers.models.files import ADAPTER_CONFIG_NAME, files_of, frozen_of, put_files
+from peers.models.files import ADAPTER_CONFIG_NAME, files_of, put_files
+from peers.models.lora.frozen_sources import frozen_of
 from peers.provenance.statement import FrozenRelation
 from swarm.chain.run import Run
 from swarm.charter.manifest import Dtype

@@ -19,9 +19,9 @@ from swarm.corpora.contents import PIECE_BYTES
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, StateError
 from swarm.identity.peer_id import PeerId
-from swarm.node import frozen_weights
 from swarm.node.engine import Engine
 from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.provided import Downloads
 from tests.unit.corpora.town import Town
 from tests.unit.corpora.weights import FIRST, SECOND, files_in, flip, make_state, make_weights
 
@@ -46,12 +46,14 @@ class Download:
                 await asyncio.sleep(1)
 
         run = SimpleNamespace(charter=SimpleNamespace(model=self.model))
-        engine = SimpleNamespace(run_info=run, giver=SimpleNamespace(offer=id), caller=self.town.caller())
+        engine = SimpleNamespace(
+            run_info=run, giver=SimpleNamespace(offer=id), caller=self.town.caller(), announced=dict
+        )
         config, supervisor = (
             NodeConfig(join=(), state=str(self.state), needs_frozen=True),
             asyncio.create_task(leave_turns()),
         )
-        await frozen_weights.keep(config, cast(Engine, engine), lambda: donors, asyncio.Lock(), self.notes.append)
+        await Downloads(config, cast(Engine, engine), donors, self.notes.append).frozen_weights()
         supervisor.cancel()
         assert files_in(self.folder.path) == files_in(self.weights) and mailbox.has_frozen(self.state / "trainer")
 

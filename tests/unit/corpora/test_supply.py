@@ -52,7 +52,7 @@ class Home:
             run_id=town.run.id,
             caller=town.caller(),
             giver=Giver(town.gate(), free_upload(), town.said.append),
-            around=NodeView(lambda: self.corpora, lambda: roster, lambda: donors),
+            node=NodeView(lambda: self.corpora, lambda: roster, lambda: donors),
             folder=self.folder,
             scratch=self.scratch,
             limit_bytes=room * (SHARD_BYTES + 50),

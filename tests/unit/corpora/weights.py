@@ -25,7 +25,7 @@ def make_weights(folder: Path, first_bytes: int = FIRST_BYTES) -> Path:
 
 def make_state(state: Path, weights: Path) -> tuple[Model, CorpusFolder]:
     """The run's model, which is the stand-in hub's, and the peer's empty folder."""
-    encoded = frozen.contents_of(weights, [path.name for path in weights.iterdir()])
+    encoded = contents.encode(contents.contents_of(weights, (), [sorted(path.name for path in weights.iterdir())]))
     adapter = Adapter(rank=4, frozen_digest=contents.digest_of(encoded), frozen_bytes=contents.decode(encoded).bytes)
     (state / "model-files").mkdir(parents=True)
     (state / "model-files" / frozen.CONTENTS_NAME).write_bytes(encoded)

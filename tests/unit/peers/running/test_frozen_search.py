@@ -11,16 +11,12 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
-from peers.cli.bootstrap.frozen import point_to_frozen
-from peers.models import frozen_hub, resolver
-from peers.models.files import frozen_of
-from peers.running.frozen_search import Search
-from peers.tools.export.frozen_source import provide
+from peers.models import resolver
+from peers.models.lora.frozen_sources import FrozenSearch, frozen_of, here_bytes, point_to_frozen, provide
 from swarm.corpora import frozen, mailbox, model_files
 from swarm.corpora.contents import PIECE_BYTES
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError, StateError
-from swarm.node.lifecycle.config import NodeConfig
 from tests.unit.corpora.weights import FIRST, FIRST_BYTES, SECOND, files_in, flip, make_state, make_weights
 from tests.unit.peers.models.stand_in_hub import COMMIT, REPO, Hub, stand_in_hub
 
@@ -31,7 +27,7 @@ class Machine:
         self.snapshot = place / "hub" / f"models--{REPO.replace('/', '--')}" / "snapshots" / COMMIT
         self.model, self.folder = make_state(self.state, self.weights)
         self.turn = self.state / frozen.SEARCHED_NAME
-        self.searches: list[Search] = []
+        self.searches: list[FrozenSearch] = []
         hub.files = files_in(self.weights)
         mailbox.offer_model_files(self.state / "trainer", are_whole=True)
 
@@ -39,8 +35,7 @@ class Machine:
         """Searches until it is the node's turn. Returns the warnings."""
         self.end()
         self.turn.unlink(missing_ok=True)
-        config = NodeConfig(join=(), state=str(self.state), needs_frozen=trains)
-        self.searches.append(Search(config, self.model, adopted))
+        self.searches.append(FrozenSearch(self.state, self.model, adopted, needs_frozen=trains))
         return self.until(self.turn.exists if trains else lambda: self.is_whole)
 
     def until(self, is_done: Callable[[], bool]) -> str:
@@ -62,7 +57,7 @@ class Machine:
 
     @property
     def is_whole(self) -> bool:
-        return not frozen.lacking(self.folder) and files_in(self.folder.path) == files_in(self.weights)
+        return not self.folder.lacking() and files_in(self.folder.path) == files_in(self.weights)
 
 
 @pytest.fixture
@@ -118,7 +113,7 @@ def test_a_changed_file_is_replaced_and_the_cache_is_never_written(machine: Mach
 def test_an_index_cannot_name_other_files(machine: Machine, tmp_path: Path) -> None:
     (machine.weights / SECOND).unlink()
     model, folder = make_state(tmp_path / "other", machine.weights)
-    resolver.take(machine.weights, folder, id)
+    resolver.from_folder(machine.weights, id, folder)
     with pytest.raises(ModelError, match=f"{SECOND} would be loaded"):
         frozen_of(tmp_path / "other", model)
 
@@ -160,7 +155,7 @@ def test_the_hub_cannot_send_more_than_the_charter_names(machine: Machine) -> No
 
 
 def test_a_silent_hub_is_left(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(frozen_hub, "SILENT_S", 0.05)
+    monkeypatch.setattr(resolver, "SILENT_S", 0.05)
     machine.hub.shutdown()  # its port still takes connections
     assert "it cannot be reached: check the network, or HTTPS_PROXY" in machine.start()
 
@@ -168,8 +163,8 @@ def test_a_silent_hub_is_left(machine: Machine, monkeypatch: pytest.MonkeyPatch)
 def test_a_slow_hub_is_left_and_asked_again_when_peers_have_nothing(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(frozen_hub, "QUICK_S", 1e-9)
-    monkeypatch.setattr(frozen_hub, "LEAST_BPS", 1e15)
+    monkeypatch.setattr(resolver, "QUICK_S", 1e-9)
+    monkeypatch.setattr(resolver, "LEAST_BPS", 1e15)
     assert "it sends less than" in machine.start() and not machine.is_whole
     machine.turn.unlink()
     assert not machine.until(machine.turn.exists) and machine.is_whole
@@ -186,7 +181,7 @@ def test_a_command_downloads_once(machine: Machine, tmp_path: Path, fault: str) 
 
     def from_peers(folder: CorpusFolder, tell: Callable[[int], None]) -> None:
         asked.append(folder)
-        resolver.take(machine.weights, folder, tell)
+        resolver.from_folder(machine.weights, tell, folder)
 
     machine.hub.fault = fault
     for _ in range(2):
@@ -205,9 +200,9 @@ def test_a_command_names_why_each_source_failed(machine: Machine) -> None:
 
 
 def test_estimates_leave_out_what_the_machine_has(machine: Machine) -> None:
-    assert resolver.here_bytes(machine.state, None, machine.model) == (0, 0)
+    assert here_bytes(machine.state, None, machine.model) == (0, 0)
     machine.fill_cache()
-    assert resolver.here_bytes(machine.state, None, machine.model) == (machine.model.adapter.frozen_bytes,) * 2
+    assert here_bytes(machine.state, None, machine.model) == (machine.model.adapter.frozen_bytes,) * 2
 
 
 def test_a_model_folder_in_place_of_the_peers_own_is_left_as_it_is(machine: Machine) -> None:
