@@ -1,4 +1,4 @@
-"""Trains and scores with an adopted checkpoint's own tokens: batches, and bits per byte.
+"""Reads an adopted checkpoint's tokenizer, and draws batches in its tokens.
 
 The `tokenizers` library reads the tokenizer from `tokenizer.json`, so that no code of a checkpoint runs. Texts are
 tokenized as they are drawn. Nothing is kept between rounds, and a batch is the same for the same seed and round.
@@ -7,7 +7,6 @@ Shapes: B sequences of L tokens each, plus the token to predict.
 """
 
 import json
-import math
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
@@ -21,7 +20,6 @@ from numpy.typing import NDArray
 from peers.data.batches import as_one
 from peers.data.text import Text
 from peers.data.tokenizer import TOKENIZER_NAME
-from peers.machine.compute_device import compute_device
 from swarm.errors import DataError, ModelError
 
 if TYPE_CHECKING:
@@ -30,8 +28,6 @@ if TYPE_CHECKING:
 _PIECE_BYTES_PER_TOKEN = 8
 """Bytes read at a time for each wanted token. If a language needs more, another piece gives the rest."""
 _MAX_EMPTY_PIECES = 100
-_MAX_LOGITS = 2**24
-"""Logits of one scored batch: 64 MiB."""
 _LEADS = "a0(|"
 """One is put before the rest of a text that was cut, since many tokenizers add a space at the beginning of a text."""
 
@@ -217,52 +213,3 @@ class TokenSampler:
             kept = ids[:-1] if goes_on else ids  # the last token of a cut document may be half a word
             found += [*kept, self._boundary] if kept else []
         return found
-
-
-def bits_per_byte_of_tokens(
-    model: Any, words: TextTokenizer, boundary: int, text: bytes, window: int, at_once: int = _MAX_LOGITS
-) -> float:
-    """The bits that a model needs per byte of UTF-8 text. The figure is comparable between models with different
-    tokens.
-
-    The text's tokens are cut into consecutive windows of `window`. Each token is predicted from `boundary` and the
-    tokens before it in its window. So every token costs bits, and the sum covers the whole text. Characters that are
-    cut off at either end of `text` are left out and not counted.
-
-    Raises:
-        ValueError: the text has no token.
-    """
-    import torch
-    from torch.nn import functional
-
-    whole = text.decode("utf-8", "ignore")
-    ids = words.encode(whole)
-    if not ids:
-        raise ValueError("the text is too short: it has no token")
-    rows = max(1, min(at_once, _MAX_LOGITS // (window * max(1, words.size))))
-    device = compute_device(model)
-    was_training = model.training
-    model.eval()
-    nats = 0.0
-    try:
-        with torch.no_grad():
-            for batch in _windows(ids, boundary, window, rows):
-                ids_BL = torch.tensor(batch, device=device)
-                logits_BLV = model(input_ids=ids_BL[:, :-1]).logits
-                losses = functional.cross_entropy(
-                    logits_BLV.float().flatten(0, 1), ids_BL[:, 1:].flatten(), reduction="none"
-                )
-                nats += float(losses.cpu().double().sum())  # Apple's GPUs have no float64
-    finally:
-        model.train(was_training)
-    return nats / math.log(2) / len(whole.encode())
-
-
-def _windows(ids: Sequence[int], boundary: int, window: int, rows: int) -> Iterator[list[list[int]]]:
-    """Windows with `boundary` before each, `rows` at a time. A shorter last window comes alone."""
-    cut = [[boundary, *ids[at : at + window]] for at in range(0, len(ids), window)]
-    last = [] if len(cut[-1]) == window + 1 else [cut.pop()]
-    for at in range(0, len(cut), rows):
-        yield cut[at : at + rows]
-    if last:
-        yield last

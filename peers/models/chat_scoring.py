@@ -17,11 +17,10 @@ from peers.data.masks import count_targets, ids_of, is_target, masked, sequence_
 from peers.data.shards.chat_files import rows_of
 from peers.data.shards.conversations import fill
 from peers.data.tokens import TextTokenizer
-from peers.machine.compute_device import compute_device
 from peers.models.loss import causal_loss
 from peers.models.packing import within_documents
 from peers.models.reading import Reading
-from peers.models.scoring import MAX_SCORED_BYTES, MOST_PIECES
+from peers.models.scoring import MAX_SCORED_BYTES, MOST_PIECES, evaluating
 
 
 class Answers(NamedTuple):
@@ -59,15 +58,9 @@ def first_answers(files: Sequence[DataFile], reading: Reading, length: int) -> l
 
 def bits_per_answer_byte(model: Any, answers: Answers) -> float:
     """One sequence at a time, in evaluation mode. The model's mode is restored."""
-    loss, device = within_documents(model, causal_loss, boundary=0), compute_device(model)
-    was_training = model.training
-    model.eval()
-    try:
-        with torch.no_grad():
-            rows = torch.from_numpy(answers.tokens_bL).split(1)
-            nats = sum(float(loss(model, row_1L.to(device))) * int(count_targets(row_1L)) for row_1L in rows)
-    finally:
-        model.train(was_training)
+    loss, rows = within_documents(model, causal_loss, boundary=0), torch.from_numpy(answers.tokens_bL).split(1)
+    with evaluating(model) as device:
+        nats = sum(float(loss(model, row_1L.to(device))) * int(count_targets(row_1L)) for row_1L in rows)
     return nats / math.log(2) / answers.size_bytes
 
 

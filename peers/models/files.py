@@ -8,7 +8,7 @@ import re
 import shutil
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from peers.data.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, tokenizer_of
 from peers.models.lora.frozen_sources import only_listed
@@ -58,17 +58,21 @@ def require_size(size_bytes: int, folder: Path) -> None:
         raise ModelError(f"tokenizer, licence and buffers in {folder} take more than {most}: adopt another model")
 
 
-def licence_in(card: bytes) -> str:
-    """The licence that the front matter of a model card names; empty if it names none."""
+def front_matter(card: bytes) -> dict[str, Any]:
+    """The fields at the top of a model card; none if they cannot be read."""
     import yaml
 
     found = re.match(r"\s*---\s*\n(.*?)\n---", card.decode("utf-8-sig", "replace"), re.DOTALL)
     try:
         fields = None if found is None else yaml.safe_load(found[1])
     except (yaml.YAMLError, ValueError, RecursionError):
-        return ""
-    if not isinstance(fields, dict):
-        return ""
+        return {}
+    return fields if isinstance(fields, dict) else {}
+
+
+def licence_in(card: bytes) -> str:
+    """The licence that the front matter of a model card names; empty if it names none."""
+    fields = front_matter(card)
     named = fields.get("license_name") or fields.get("license")
     names = [name for name in (named if isinstance(named, list) else [named]) if isinstance(name, str)]
     return printable(" AND ".join(names))[:MAX_ORIGIN_CHARACTERS]

@@ -20,8 +20,8 @@ from peers.data.byte_tokens import CHAT_TEMPLATE, END, PAD, byte_tokenizer, byte
 from peers.data.shards.encoding import Encoding, InBytes, InWords
 from peers.data.text import Text
 from peers.data.tokenizer import tokenizer_digest_of
-from peers.data.tokens import TextTokenizer, TokenSampler, bits_per_byte_of_tokens, boundary_of, read_tokenizer
-from peers.models.scoring import MAX_SCORED_BYTES, WINDOWS_AT_ONCE, bits_per_byte, pieces_of
+from peers.data.tokens import TextTokenizer, TokenSampler, boundary_of, read_tokenizer
+from peers.models.scoring import MAX_SCORED_BYTES, WINDOWS_AT_ONCE, bits_per_byte, bits_per_byte_of_tokens, pieces_of
 from swarm.charter.manifest import Model, Training
 from swarm.errors import ModelError
 

@@ -1,22 +1,37 @@
 """Held-out scoring: bits per byte, one metric for every model and language."""
 
 import math
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from peers.data.tokens import TextTokenizer
 from peers.machine.compute_device import compute_device
 from peers.machine.device import is_out_of_memory, release_memory
 
 WINDOWS_AT_ONCE = 16
 MAX_SCORED_BYTES = 65_536
 """Bytes of held-out text scored for each new base: enough for a figure, without a long wait for the other peers."""
-
-
 MOST_PIECES = 16
 """The spread over these pieces tells how certain a loss is."""
+_MAX_LOGITS = 2**24
+"""Logits of one scored batch: 64 MiB."""
+
+
+@contextmanager
+def evaluating(model: nn.Module) -> Generator[Any]:
+    """Evaluation mode without gradients, until the model's mode is restored. Yields the device for its tokens."""
+    was_training = model.training
+    model.eval()
+    try:
+        with torch.no_grad():
+            yield compute_device(model)
+    finally:
+        model.train(was_training)
 
 
 def pieces_of(text: bytes, window: int) -> list[bytes]:
@@ -49,19 +64,11 @@ def bits_per_byte(
     data = torch.tensor(list(text[:limit_bytes]), dtype=torch.uint8)
     if len(data) < 2:
         raise ValueError("the text is too short: at least 2 bytes are needed to predict one")
-    device = compute_device(model)
-    was_training = model.training
-    model.eval()
-    nats = 0.0
-    predicted = 0
-    try:
-        with torch.no_grad():
-            for ids_BL in _batches(data, window, at_once):
-                ids_BL = ids_BL.to(device=device, dtype=torch.int64)
-                nats += _nats_in_memory(model, ids_BL)
-                predicted += ids_BL[:, 1:].numel()
-    finally:
-        model.train(was_training)
+    nats, predicted = 0.0, 0
+    with evaluating(model) as device:
+        for ids_BL in _batches(data, window, at_once):
+            nats += _nats_in_memory(model, ids_BL.to(device=device, dtype=torch.int64))
+            predicted += ids_BL[:, 1:].numel()
     return nats / math.log(2) / predicted
 
 
@@ -76,7 +83,7 @@ def _batches(data: Tensor, window: int, at_once: int) -> Iterator[Tensor]:
 def _nats_in_memory(model: nn.Module, ids_BL: Tensor) -> float:
     """Sum of -ln p over the predicted bytes. If the windows do not fit into memory, they are scored in halves."""
     try:
-        return _nats(model(input_ids=ids_BL).logits, ids_BL)
+        return _nats(model(input_ids=ids_BL).logits[:, :-1], ids_BL[:, 1:])
     except (RuntimeError, MemoryError) as error:
         if len(ids_BL) == 1 or not is_out_of_memory(error):
             raise
@@ -85,9 +92,43 @@ def _nats_in_memory(model: nn.Module, ids_BL: Tensor) -> float:
     return sum(_nats_in_memory(model, half_bL) for half_bL in ids_BL.tensor_split(2))
 
 
-def _nats(logits_BLV: Tensor, ids_BL: Tensor) -> float:
-    """Sum of -ln p over the predicted bytes."""
-    losses = functional.cross_entropy(
-        logits_BLV[:, :-1].float().flatten(0, 1), ids_BL[:, 1:].flatten(), reduction="none"
-    )
+def _nats(logits_BLV: Tensor, targets_BL: Tensor) -> float:
+    """Sum of -ln p over the targets."""
+    losses = functional.cross_entropy(logits_BLV.float().flatten(0, 1), targets_BL.flatten(), reduction="none")
     return float(losses.cpu().double().sum())  # Apple's GPUs have no float64
+
+
+def bits_per_byte_of_tokens(
+    model: Any, words: TextTokenizer, boundary: int, text: bytes, window: int, at_once: int = _MAX_LOGITS
+) -> float:
+    """The bits that a model needs per byte of UTF-8 text. The figure is comparable between models with different
+    tokens.
+
+    The text's tokens are cut into consecutive windows of `window`. Each token is predicted from `boundary` and the
+    tokens before it in its window. So every token costs bits, and the sum covers the whole text. Characters that are
+    cut off at either end of `text` are left out and not counted.
+
+    Raises:
+        ValueError: the text has no token.
+    """
+    whole = text.decode("utf-8", "ignore")
+    ids = words.encode(whole)
+    if not ids:
+        raise ValueError("the text is too short: it has no token")
+    rows = max(1, min(at_once, _MAX_LOGITS // (window * max(1, words.size))))
+    nats = 0.0
+    with evaluating(model) as device:
+        for batch in _windows(ids, boundary, window, rows):
+            ids_BL = torch.tensor(batch, device=device)
+            nats += _nats(model(input_ids=ids_BL[:, :-1]).logits, ids_BL[:, 1:])
+    return nats / math.log(2) / len(whole.encode())
+
+
+def _windows(ids: Sequence[int], boundary: int, window: int, rows: int) -> Iterator[list[list[int]]]:
+    """Windows with `boundary` before each, `rows` at a time. A shorter last window comes alone."""
+    cut = [[boundary, *ids[at : at + window]] for at in range(0, len(ids), window)]
+    last = [] if len(cut[-1]) == window + 1 else [cut.pop()]
+    for at in range(0, len(cut), rows):
+        yield cut[at : at + rows]
+    if last:
+        yield last

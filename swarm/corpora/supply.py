@@ -59,7 +59,7 @@ class NodeView:
     """Held by the node's one download of a file: a donor ends a peer's earlier stream when that peer asks again."""
 
 
-class Supply:
+class ShardSupply:
     """The shards of one peer. `run` lasts as long as the node."""
 
     def __init__(

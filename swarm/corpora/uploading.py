@@ -78,7 +78,7 @@ async def _answer(stream: AuditedStream) -> wire.Missing | wire.FilesWanted:
     return answer
 
 
-class Hosted:
+class HostedCorpora:
     """The corpora that members have handed to this peer."""
 
     def __init__(self, folder: Path, giver: Giver, rules: Callable[[], Rules], say: Callable[[str], None]) -> None:

@@ -16,7 +16,7 @@ from swarm.charter.passport import Passport, SignedPassport
 from swarm.charter.renewal import OwnPassport
 from swarm.clock import WallClock
 from swarm.corpora.giving import Giver
-from swarm.corpora.uploading import Hosted
+from swarm.corpora.uploading import HostedCorpora
 from swarm.errors import UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -139,7 +139,7 @@ class Engine:
         self._donor = Donor(run, store, self._upload)
         self.giver = Giver(gate, self._upload, self._say)
         """Gives shards to other peers. `swarm.corpora.supply` offers it those that this peer keeps."""
-        self.hosted: Hosted | None = None
+        self.hosted: HostedCorpora | None = None
         """Takes corpora from members, in a member's auxiliary peer."""
         self._evidence = evidence
         self._partials = Partials(run, downloads, self._say, store.chunks)

@@ -18,7 +18,7 @@ from swarm.chain.electorate import few_of
 from swarm.charter.manifest import Charter, Corpus
 from swarm.clock import monotonic_s
 from swarm.corpora import frozen, mailbox, model_files
-from swarm.corpora.supply import PATIENCE_S, NodeView, Supply
+from swarm.corpora.supply import PATIENCE_S, NodeView, ShardSupply
 from swarm.errors import UnlabelledDataError
 from swarm.identity.peer_id import PeerId
 from swarm.net.tasks import all_of, first_of
@@ -139,7 +139,7 @@ async def _until_more_text(config: NodeConfig, engine: Engine) -> None:
             return
 
 
-def _supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -> list[Supply]:
+def _supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -> list[ShardSupply]:
     """Makes the supplies of this peer's trainer, one for each share, and reports that it waits for the first shard.
 
     Args:
@@ -170,7 +170,7 @@ def _supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -> lis
     # By the founding charter, so that the held-out loss of all rounds is of one text.
     main = max(engine.run_info.charter.data.corpora, key=lambda corpus: corpus.share, default=None)
     return [
-        Supply(
+        ShardSupply(
             run_id=engine.run_info.id,
             caller=engine.caller,
             giver=engine.giver,

@@ -28,13 +28,7 @@ from swarm import events
 from swarm.charter.manifest import Model
 from swarm.clock import process_s
 from swarm.corpora import frozen, mailbox, model_files
-from swarm.corpora.contents import (
-    Count,
-    contents_of,
-    digest_of,
-    encode,
-    uncounted,
-)
+from swarm.corpora.contents import Count, contents_of, digest_of, encode, uncounted
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, NetworkError, UsageError
 from swarm.printable import printable

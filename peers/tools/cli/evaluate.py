@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from peers.tools.eval_tasks.scoring import Asking, Result
     from peers.tools.export.eval_loss import HeldOut, Score
     from peers.tools.export.loading import LoadedModel
-    from peers.tools.export.source import Fetcher
+    from peers.tools.export.source import BaseFetcher
 
 _CONTEXT = 1024
 _TASKS = "Tasks"
@@ -104,11 +104,11 @@ def evaluate(
         from peers.models.reading import reading_of
         from peers.tools.export.eval_loss import held_out
         from peers.tools.export.loading import open_model
-        from peers.tools.export.source import Fetcher
+        from peers.tools.export.source import BaseFetcher
 
         # Tasks come first: a wrong one must not cost the download of a model.
         loaded = [] if wanted is None else load_tasks(wanted, Path(scratch), doing.say, allows_code=allow_code)
-        fetcher = Fetcher(scratch=Path(scratch), identity=identity, say=doing.say, warn=warn)
+        fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, say=doing.say, warn=warn)
         opened = open_model(model, round_number, fetcher)
         context, held, asking = _context(opened, sequence_length, _CONTEXT), None, None
         if accounting is not None:
@@ -215,7 +215,7 @@ def _scorer(
 
 
 def _scores(
-    opened: "LoadedModel", scored: Callable[[str], _Scores], round0: str | None, fetcher: "Fetcher"
+    opened: "LoadedModel", scored: Callable[[str], _Scores], round0: str | None, fetcher: "BaseFetcher"
 ) -> tuple[_Scores, _Scores | None]:
     """The scores of the model and of round 0. The model holds the weights of round 0 afterwards."""
     from peers.tools.export.loading import way_to_round_zero

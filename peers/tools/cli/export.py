@@ -57,7 +57,7 @@ def export(
 
     from peers.machine.scratch import hidden_beside
     from peers.terminal.figures import in_bytes
-    from peers.tools.export.source import Fetcher, read_source
+    from peers.tools.export.source import BaseFetcher, read_source
     from peers.tools.export.write import Export
 
     found = read_source(source)
@@ -69,7 +69,7 @@ def export(
     wanted, warn = Export(out=out, form=form, dtype=dtype), Warnings()
     try:
         with ended_by_signals(), wanted.disk_errors(), Doing() as doing, hidden_beside(out, "tapestry export") as new:
-            fetcher = Fetcher(scratch=new, identity=identity, say=doing.say, warn=warn, check=wanted.check)
+            fetcher = BaseFetcher(scratch=new, identity=identity, say=doing.say, warn=warn, check=wanted.check)
             verified = fetcher.base(found, round_number)
             if form != "peft":
                 fetcher.frozen(found, verified)

@@ -53,9 +53,9 @@ def sample(
     with ended_by_signals(), Doing() as doing, temporary_folder("tapestry-sample-") as scratch:
         from peers.tools.export.loading import open_model
         from peers.tools.export.sampling import Sampling, write_text
-        from peers.tools.export.source import Fetcher
+        from peers.tools.export.source import BaseFetcher
 
-        fetcher = Fetcher(scratch=Path(scratch), identity=identity, say=doing.say, warn=warn)
+        fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, say=doing.say, warn=warn)
         opened = open_model(model, round_number, fetcher)
         doing.say(f"writing up to {max_tokens:,} tokens")
         sampling = Sampling(chat=chat, temperature=0 if greedy else temperature, max_tokens=max_tokens, seed=seed)

@@ -29,7 +29,7 @@ from peers.models.model import initial_state, load_vector, new_base
 from peers.models.reading import write_tokenizer
 from peers.models.state0_file import new_state0
 from peers.models.weights import load_each, load_model, model_with, outline_of, with_settings
-from peers.tools.export.source import Fetcher, read_source
+from peers.tools.export.source import BaseFetcher, read_source
 from peers.tools.lineage.base import longest_in
 from peers.tools.lineage.history import read_run, run_in
 from swarm.chain.run import Run
@@ -68,7 +68,7 @@ class LoadedModel:
         return longest_in(self.model.config.get_text_config().to_dict())
 
 
-def open_model(text: str, round_number: int | None, fetcher: Fetcher) -> LoadedModel:
+def open_model(text: str, round_number: int | None, fetcher: BaseFetcher) -> LoadedModel:
     """The model that a word names. Raises a TapestryError that names the remedy."""
     transformers_logging.set_verbosity_error()
     transformers_logging.disable_progress_bar()
@@ -148,7 +148,9 @@ def _require_config(run: Run) -> None:
         raise ModelError("this run's members bring the model themselves: `tapestry export` writes its weights for them")
 
 
-def way_to_round_zero(opened: LoadedModel, run: Run, given: str | None, fetcher: Fetcher) -> Callable[[], None] | str:
+def way_to_round_zero(
+    opened: LoadedModel, run: Run, given: str | None, fetcher: BaseFetcher
+) -> Callable[[], None] | str:
     """A function that makes `opened.model` the model of round 0, or a sentence that says why that cannot be had.
 
     Args:
@@ -170,7 +172,7 @@ def _load_base(opened: LoadedModel, base_N: Readable) -> None:
         raise ModelError("the model is not that of the charter beside it: export it again") from None
 
 
-def _way_to_frozen(opened: LoadedModel, run: Run, given: str | None, fetcher: Fetcher) -> Callable[[], None] | str:
+def _way_to_frozen(opened: LoadedModel, run: Run, given: str | None, fetcher: BaseFetcher) -> Callable[[], None] | str:
     """Round 0 of an adapter run is its frozen model, which an adapter of zeros leaves as it is."""
     model = run.charter.model
     zero_N = np.zeros(model.parameters, np.float32)
@@ -197,7 +199,7 @@ def _way_to_frozen(opened: LoadedModel, run: Run, given: str | None, fetcher: Fe
     return load
 
 
-def _find(run: Run, source: Path | Invite | None, fetcher: Fetcher) -> Readable | str:
+def _find(run: Run, source: Path | Invite | None, fetcher: BaseFetcher) -> Readable | str:
     """The base of round 0, float32 [N], or a sentence that says why it cannot be had."""
     causes: list[str] = []
     for place, get in _places(run, source, fetcher):
@@ -210,7 +212,7 @@ def _find(run: Run, source: Path | Invite | None, fetcher: Fetcher) -> Readable 
     return f"round 0 is not scored ({cause}): {REMEDY}"
 
 
-def _given(run: Run, text: str, fetcher: Fetcher) -> Readable:
+def _given(run: Run, text: str, fetcher: BaseFetcher) -> Readable:
     """The base of round 0 from the place that the user names, float32 [N]. Raises TapestryError."""
     file = next(filter(os.path.isfile, (Path(text), Path(text, _STATE0_NAME))), None)
     source = read_source(text)
@@ -223,7 +225,9 @@ def _given(run: Run, text: str, fetcher: Fetcher) -> Readable:
     return _verified(run, base_N, f"--round0 {text}")
 
 
-def _places(run: Run, source: Path | Invite | None, fetcher: Fetcher) -> Iterator[tuple[str, Callable[[], Readable]]]:
+def _places(
+    run: Run, source: Path | Invite | None, fetcher: BaseFetcher
+) -> Iterator[tuple[str, Callable[[], Readable]]]:
     """Ways to round 0 with their names, those without a download first."""
     model = run.charter.model
     if isinstance(source, Path) and 0 in snapshot_rounds(source):
@@ -239,17 +243,17 @@ def _places(run: Run, source: Path | Invite | None, fetcher: Fetcher) -> Iterato
     if is_on_hub and cached is None:
         yield model.origin, lambda: _adopted(locate.resolve(model.origin).folder, fetcher)
     if isinstance(source, Path) and (met := _peers_met(run, source)).addresses:
-        yield "the run's peers", lambda: fetcher.as_stranger(met, 0).base_N
+        yield "the run's peers", lambda: fetcher.visit(met, 0).base_N
 
 
-def _seeded(run: Run, fetcher: Fetcher) -> Readable:
+def _seeded(run: Run, fetcher: BaseFetcher) -> Readable:
     """In a file that loses its name at once: the model that is scored takes the memory."""
     charter = run.charter
     with new_state0(fetcher.scratch / _STATE0_NAME) as file:
         return initial_state(charter.model.config_json, 0, charter.outer, charter.reduce, file.room, fetcher.say).base
 
 
-def _adopted(folder: Path, fetcher: Fetcher) -> Readable:
+def _adopted(folder: Path, fetcher: BaseFetcher) -> Readable:
     """In a file, as `_seeded`."""
     outline = outline_of(folder)
     with new_state0(fetcher.scratch / _STATE0_NAME) as file:

@@ -10,7 +10,7 @@ A visit by invite needs a passport. The first of these gives one:
 
 import os
 from collections.abc import Callable, Generator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -55,7 +55,7 @@ def read_source(text: str) -> Path | Invite | None:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Fetcher:
+class BaseFetcher:
     """Gets bases for one command."""
 
     scratch: Path
@@ -75,12 +75,9 @@ class Fetcher:
             self.say("verifying the run's records and the model, from the charter on")
             return verify_base(source, round_number, self.say)
         self.say("looking for the run")
-        joined = None if self.identity is not None else _joined(source.run_id)
-        if joined is None:
-            return self.as_stranger(source, round_number)
-        if not state_folders.is_held(joined):
-            with state_folders.lock(joined):
-                return self._visit(source, self._peer(joined), round_number)
+        joined = self._joined(source)
+        if joined is None or not state_folders.is_held(joined):
+            return self.visit(source, round_number, joined)
         self.warn(f"this machine's peer is using its passport: the model comes from {joined}, as far as that peer is")
         return self.base(joined, round_number)
 
@@ -95,34 +92,36 @@ class Fetcher:
     def _frozen_from_peers(self, source: Path | Invite, folder: CorpusFolder, tell: Callable[[int], None]) -> None:
         from swarm.observer.visit import fetch_frozen
 
-        joined = None if self.identity is not None or isinstance(source, Path) else _joined(source.run_id)
+        joined = None if isinstance(source, Path) else self._joined(source)
         if isinstance(source, Path) or (joined is not None and state_folders.is_held(joined)):
             raise NetworkError("other peers give them through the run's invite, while this machine's peer is stopped")
-        with ExitStack() as stack:
-            if joined is not None:
-                stack.enter_context(state_folders.lock(joined))
-            visitor = stack.enter_context(self._stranger()) if joined is None else self._peer(joined)
+        with self._visitor(joined) as visitor:
             run_until_signal(fetch_frozen(source, visitor, folder, tell))
 
-    def as_stranger(self, invite: Invite, round_number: int | None) -> Verified:
-        """Visits a run with a throw-away key."""
-        with self._stranger() as visitor:
-            return self._visit(invite, visitor, round_number)
+    def _joined(self, invite: Invite) -> Path | None:
+        """The state folder in which `tapestry join` keeps a passport for this run; None without, or with a key file."""
+        try:
+            state = state_folders.place_of(invite.run_id)
+        except UsageError:  # no home folder
+            return None
+        if self.identity or not all((state / name).is_file() for name in (PASSPORT_NAME, IDENTITY_NAME, CHARTER_NAME)):
+            return None
+        read_run(state, invite.run_id)  # the folder's name has only the beginning of the id
+        return state
 
     @contextmanager
-    def _stranger(self) -> Generator["Visitor"]:
+    def _visitor(self, joined: Path | None) -> Generator["Visitor"]:
         from swarm.node.discovery.client_network import fresh_identity
         from swarm.observer.entrance import Visitor
 
-        member = None if self.identity is None else Identity.load(self.identity)
-        with fresh_identity() as key:
-            yield Visitor(key, lambda run: self._admitted(run, new_passport(run, Identity.load(key), member)))
-
-    def _peer(self, state: Path) -> "Visitor":
-        from swarm.observer.entrance import Visitor
-
-        kept = passports.decode(read_document(state / PASSPORT_NAME, passports.MAX_PASSPORT_BYTES, PassportError))
-        return Visitor(state / IDENTITY_NAME, lambda run: self._admitted(run, kept), state / LEDGER_NAME)
+        if joined is None:
+            member = None if self.identity is None else Identity.load(self.identity)
+            with fresh_identity() as key:
+                yield Visitor(key, lambda run: self._admitted(run, new_passport(run, Identity.load(key), member)))
+            return
+        with state_folders.lock(joined):
+            kept = passports.decode(read_document(joined / PASSPORT_NAME, passports.MAX_PASSPORT_BYTES, PassportError))
+            yield Visitor(joined / IDENTITY_NAME, lambda run: self._admitted(run, kept), joined / LEDGER_NAME)
 
     def _admitted(self, run: Run, signed: SignedPassport) -> SignedPassport:
         self.check(run)
@@ -134,24 +133,14 @@ class Fetcher:
             )
         return signed
 
-    def _visit(self, invite: Invite, visitor: "Visitor", round_number: int | None) -> Verified:
+    def visit(self, invite: Invite, round_number: int | None, joined: Path | None = None) -> Verified:
+        """Downloads a base with the key of a state folder, or else with a throw-away key."""
         from swarm.observer.visit import Visit
 
         folder = self.scratch / invite.run_id
         folder.mkdir(exist_ok=True)
-        run, taken = run_until_signal(Visit(invite, visitor, folder, self.say).take(round_number))
+        with self._visitor(joined) as visitor:
+            run, taken = run_until_signal(Visit(invite, visitor, folder, self.say).take(round_number))
         if taken.doubt:
             self.warn(taken.doubt)
         return Verified(run, taken.mark, taken.base_N, folder)
-
-
-def _joined(run_id: str) -> Path | None:
-    """The state folder in which `tapestry join` keeps a passport for this run; None if there is none."""
-    try:
-        state = state_folders.place_of(run_id)
-    except UsageError:  # no home folder
-        return None
-    if not all((state / name).is_file() for name in (PASSPORT_NAME, IDENTITY_NAME, CHARTER_NAME)):
-        return None
-    read_run(state, run_id)  # the folder's name has only the beginning of the id
-    return state

@@ -50,11 +50,11 @@ class Export:
         parameters = model.adapter.frozen_parameters if is_merged else model.parameters
         needed_bytes = parameters * (4 if self.dtype_of(run) == "float32" else 2)
         if self.form == "gguf":
-            from peers.tools.export.gguf_file import require_convertible
+            from peers.tools.export.gguf_model import read_config
 
             if not model.config_json:
                 raise ModelError("this run's members bring the model themselves, so it has no GGUF: leave --format out")
-            require_convertible(model.config_json)
+            read_config(model.config_json)  # refuses what llama.cpp would compute differently
             needed_bytes *= 2  # the GGUF is made from a folder for transformers
         if (free := free_bytes(self.out.parent)) < needed_bytes:
             raise self._no_room(f"it needs {in_bytes(needed_bytes)} of disk space, and {in_bytes(free)} are free")

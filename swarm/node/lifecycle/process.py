@@ -26,7 +26,7 @@ from swarm.charter.documents import read_document
 from swarm.charter.passport import Passport, SignedPassport
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import process_began_s, process_s, unix_s
-from swarm.corpora.uploading import HOSTED_NAME, Hosted
+from swarm.corpora.uploading import HOSTED_NAME, HostedCorpora
 from swarm.errors import CharterError, ProtocolError
 from swarm.identity.key import Identity
 from swarm.net import wire
@@ -323,7 +323,7 @@ class Node:
                 self._config, engine, seeds, self._sink, partial(self._relabel, gate, store, payload)
             )
         if not self._config.has_trainer and payload.member != OPEN_MEMBER:
-            engine.hosted = Hosted(self._state / HOSTED_NAME, engine.giver, lambda: run_now().rules, self._say)
+            engine.hosted = HostedCorpora(self._state / HOSTED_NAME, engine.giver, lambda: run_now().rules, self._say)
             works.append(engine.hosted.keep())
         for work in works:
             self._keeping.append(asyncio.create_task(work))

@@ -11,7 +11,8 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from peers.data.tokenizer import tokenizer_digest_of
-from peers.data.tokens import bits_per_byte_of_tokens, boundary_of, read_tokenizer
+from peers.data.tokens import boundary_of, read_tokenizer
+from peers.models.scoring import bits_per_byte_of_tokens
 from swarm import events
 from tests.lab.ecosystem.pair import NAMES, Pair
 from tests.processes.processes import tapestry

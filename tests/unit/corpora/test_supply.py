@@ -14,7 +14,7 @@ from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
 from swarm.corpora.mailbox import Trained
 from swarm.corpora.shares import owned
-from swarm.corpora.supply import PATIENCE_S, NodeView, Supply
+from swarm.corpora.supply import PATIENCE_S, NodeView, ShardSupply
 from swarm.errors import DataError
 from swarm.identity.peer_id import PeerId
 from swarm.sync.upload import free_upload
@@ -48,7 +48,7 @@ class Home:
         self.folder = place / "corpora"
         self.seen: list[events.AnyEvent] = []
         self.corpora = list(town.run.charter.data.corpora)
-        self.supply = Supply(
+        self.supply = ShardSupply(
             run_id=town.run.id,
             caller=town.caller(),
             giver=Giver(town.gate(), free_upload(), town.said.append),

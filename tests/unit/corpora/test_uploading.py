@@ -14,7 +14,7 @@ from swarm.charter import epochs
 from swarm.charter.manifest import Data
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
-from swarm.corpora.uploading import Hosted, upload
+from swarm.corpora.uploading import HostedCorpora, upload
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
@@ -34,7 +34,7 @@ class Host:
         (old,) = self.rules.charter.data.corpora
         self.data = Data(corpora=(old, replace(old, name="new", digest=self.new.digest, bytes=self.new.contents.bytes)))
         giver = Giver(self.town.gate(), free_upload(), self.town.said.append)
-        self.hosted = Hosted(tmp_path / "hosted", giver, lambda: self.rules, self.town.said.append)
+        self.hosted = HostedCorpora(tmp_path / "hosted", giver, lambda: self.rules, self.town.said.append)
 
     def run(self, work: Callable[[Callable[[bytes], Awaitable[list[int]]]], Awaitable[None]]) -> None:
         async def answer(stream: AuditedStream, request: wire.Request) -> bool:

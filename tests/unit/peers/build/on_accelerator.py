@@ -10,10 +10,11 @@ import numpy as np
 import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from peers.data.tokens import bits_per_byte_of_tokens, read_tokenizer
+from peers.data.tokens import read_tokenizer
 from peers.models.loss import loss_for, loss_of_one
 from peers.models.model import build
 from peers.models.packing import within_documents
+from peers.models.scoring import bits_per_byte_of_tokens
 from peers.privacy.gradients import PerSample
 from peers.tools.build.jobs import Done, TrainStage
 from peers.tools.build.worker import load, run

@@ -78,7 +78,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     # A bootstrap node runs a peer's code, with its papers at hand and without a trainer.
     "peers.running.messages._skipped": ("bootstrap",),
     "peers.running.messages.sentences": ("bootstrap",),
-    "swarm.corpora.supply.Supply": ("bootstrap",),
+    "swarm.corpora.supply.ShardSupply": ("bootstrap",),
     "swarm.node.auxiliary.require_clock": ("bootstrap",),
     "swarm.node.lifecycle.credentials.Papers": ("bootstrap",),
     "swarm.node.lifecycle.credentials._only_jurisdiction": ("bootstrap",),

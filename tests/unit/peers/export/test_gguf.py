@@ -18,7 +18,8 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.models.locate import resolve
-from peers.tools.export.gguf_file import require_convertible, write_gguf
+from peers.tools.export.gguf_file import write_gguf
+from peers.tools.export.gguf_model import read_config
 from swarm.errors import ModelError
 from tests import llama_cpp
 from tests.long import LONG
@@ -210,7 +211,7 @@ def test_the_context_ends_with_a_sliding_window(tmp_path: Path) -> None:
 )
 def test_other_models_are_refused(config: dict[str, Any], said: str) -> None:
     with pytest.raises(ModelError, match=f"{said}.*--format hf"):
-        require_convertible(json.dumps(config))
+        read_config(json.dumps(config))
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,8 @@ from transformers import AutoModelForCausalLM
 
 from peers.data.shards.encoding import InWords
 from peers.data.shards.pieces import DocumentPart
-from peers.data.tokens import TokenSampler, bits_per_byte_of_tokens, boundary_of, read_tokenizer
+from peers.data.tokens import TokenSampler, boundary_of, read_tokenizer
+from peers.models.scoring import bits_per_byte_of_tokens
 from swarm.errors import DataError, ModelError
 from tests.unit.peers.models.architectures import BOS, EOS, make_model
 
