@@ -16,14 +16,7 @@ from peers.models import hub
 from peers.models.hub import HubId
 from swarm.clock import process_s
 from swarm.corpora import frozen
-from swarm.corpora.contents import (
-    CONTENTS_NAME,
-    Count,
-    File,
-    described,
-    pieces_of,
-    uncounted,
-)
+from swarm.corpora.contents import CONTENTS_NAME, Count, File, described, pieces_of, uncounted
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import ModelError, StateError
 from swarm.printable import printable

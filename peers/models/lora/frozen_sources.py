@@ -130,9 +130,8 @@ def provide(
         return []
 
     nearby = (*paths[:-1], *(other / frozen.FOLDER_NAME for other in others))
-    quick, patient = (
-        partial(at_hub.fetch, each_s, progress("Hugging Face")) for each_s in (resolver.QUICK_S, math.inf)
-    )
+    quick = partial(at_hub.fetch, resolver.QUICK_S, progress("Hugging Face"))
+    patient = partial(at_hub.fetch, math.inf, progress("Hugging Face"))
     with disk_errors(folder.path):
         folder.path.mkdir(mode=0o700, parents=True, exist_ok=True)
         lock = folder.path.with_suffix(".lock").open("a")
@@ -184,7 +183,7 @@ class _EndedError(Exception):
 
 
 class FrozenSearch:
-    """A peer's search, for one start of its node, which may read neither the user's folders nor the hub.
+    """A peer's search, for one start of its node: it looks where the node may not.
 
     It runs in a thread of the supervisor, so the peer can be stopped meanwhile.
     """
@@ -232,11 +231,8 @@ class FrozenSearch:
             nonlocal patience_s, pause_s, next_s
             if at_hub.named is None or process_s() < next_s:
                 return []
-            text, before_bytes = (
-                f"asking Hugging Face for the frozen weights of {at_hub.named.repo}",
-                folder.missing_bytes(),
-            )
-            self._say(events.Note(text=text, holds_up="files"))
+            repo, before_bytes = at_hub.named.repo, folder.missing_bytes()
+            self._say(events.Note(text=f"asking Hugging Face for the frozen weights of {repo}", holds_up="files"))
             faults = at_hub.fetch(patience_s, self._progress("come from Hugging Face"), folder)
             longer_s = min(max(2 * pause_s, _PAUSES_S[0]), _PAUSES_S[1])
             pause_s = 0.0 if folder.missing_bytes() < before_bytes else longer_s
