@@ -5,7 +5,7 @@ process. This module knows no formats.
 """
 
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Self
 
@@ -97,19 +97,6 @@ class Text:
             start = stop
             number += 1
         return b"".join(found)
-
-    def documents(self, start: int, size: int) -> Iterator[tuple[bytes, bool]]:
-        """The documents in a part of the text, cut at its ends, each with whether it goes on behind the part."""
-        part = self.read(start, size)
-        end = start + len(part)
-        at = int(np.searchsorted(self.document_ends_D, start, side="right"))
-        begin = start
-        while begin < end:
-            document_end = int(self.document_ends_D[at])
-            cut = min(end, document_end)
-            yield part[begin - start : cut - start], cut < document_end
-            begin = cut
-            at += 1
 
 
 def open_piece(path: Path, name: str) -> OpenFile:

@@ -1,33 +1,22 @@
-"""Reads an adopted checkpoint's tokenizer, and draws batches in its tokens.
+"""Reads an adopted checkpoint's tokenizer.
 
-The `tokenizers` library reads the tokenizer from `tokenizer.json`, so that no code of a checkpoint runs. Texts are
-tokenized as they are drawn. Nothing is kept between rounds, and a batch is the same for the same seed and round.
-
-Shapes: B sequences of L tokens each, plus the token to predict.
+The `tokenizers` library reads the tokenizer from `tokenizer.json`, so that no code of a checkpoint runs.
 """
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import chain, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
-from numpy.typing import NDArray
-
-from peers.data.batches import as_one
-from peers.data.text import Text
 from peers.data.tokenizer import TOKENIZER_NAME
-from swarm.errors import DataError, ModelError
+from swarm.errors import ModelError
 
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
 
-_PIECE_BYTES_PER_TOKEN = 8
-"""Bytes read at a time for each wanted token. If a language needs more, another piece gives the rest."""
-_MAX_EMPTY_PIECES = 100
 _LEADS = "a0(|"
 """One is put before the rest of a text that was cut, since many tokenizers add a space at the beginning of a text."""
 
@@ -151,65 +140,3 @@ def boundary_of(config: Any) -> int:
         if isinstance(first, int) and first >= 0:
             return first
     return 0
-
-
-class TokenSampler:
-    """Draws sequences of tokens from anywhere in the texts. A file counts by its size."""
-
-    def __init__(
-        self,
-        texts: Text | Sequence[Path],
-        words: TextTokenizer,
-        boundary: int,
-        batch_size: int,
-        sequence_length: int,
-        seed: int,
-    ) -> None:
-        """
-        Args:
-            texts: UTF-8 text to draw from; files are read unchanged. Damaged characters are left out.
-            boundary: the token put after the end of a document, and between pieces.
-            batch_size: B.
-            sequence_length: L, in tokens.
-            seed: any non-negative number; `own_seed` makes peers differ in it.
-
-        Raises:
-            DataError: there is no file, a file is unreadable, or all files are empty.
-        """
-        self._text = as_one(texts, 1)
-        self._words = words.reserving(boundary)
-        self._boundary = boundary
-        self._batch_size = batch_size
-        self._row_tokens = sequence_length + 1
-        self._seed = seed
-
-    def batches(self, round_number: int) -> Iterator[NDArray[np.int64]]:
-        """An endless stream of [B, L+1] arrays of tokens for one round. Raises DataError if the texts have none."""
-        random = np.random.default_rng((self._seed, round_number))
-        while True:
-            batch_BL = np.empty((self._batch_size, self._row_tokens), dtype=np.int64)
-            for row_L in batch_BL:
-                row_L[:] = self._row(random)
-            yield batch_BL
-
-    def _row(self, random: np.random.Generator) -> list[int]:
-        row: list[int] = []
-        empty = 0
-        while len(row) < self._row_tokens:
-            piece = self._piece(self._row_tokens - len(row), random)
-            empty = 0 if piece else empty + 1
-            if empty > _MAX_EMPTY_PIECES:
-                raise DataError("the tokenizer finds no token in the text files")
-            row += piece
-        return row[: self._row_tokens]
-
-    def _piece(self, wanted: int, random: np.random.Generator) -> list[int]:
-        """Tokens from a random place on, with the boundary behind each document."""
-        size = wanted * _PIECE_BYTES_PER_TOKEN
-        start = int(random.integers(max(1, len(self._text) - size // 2)))
-        found: list[int] = []
-        for document, goes_on in self._text.documents(start, size):
-            ids = self._words.encode(document.decode("utf-8", "ignore"))
-            kept = ids[:-1] if goes_on else ids  # the last token of a cut document may be half a word
-            found += [*kept, self._boundary] if kept else []
-        return found

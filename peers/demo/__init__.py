@@ -1,5 +1,5 @@
-"""The three-region pilot on one machine: its orchestration, its result document and its report.
+"""`tapestry demo`: a script over the product's own commands, in which three regions train one model on this machine.
 
-`pilot` runs the processes. `result` is the document that `demo --json` prints. `summary` draws conclusions from the
-document; `plots` and `report` show them. A saved document is enough to make the report again.
+Read `pilot.py` first. `result.py` is the document that `demo --json` prints, and that document is enough to make the
+report again.
 """

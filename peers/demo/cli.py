@@ -10,7 +10,7 @@ from peers.cli.output import JsonFlag, show
 
 def demo(
     rounds: Annotated[
-        int, typer.Option(min=1, max=1000, help="Rounds to commit; 5 or more kill a peer and add one.")
+        int, typer.Option(min=1, max=1000, help="Rounds to commit; with 5 or more a peer joins and one is killed.")
     ] = 25,
     out: Annotated[Path, typer.Option(help="Folder for the report and everything behind it.")] = Path("tapestry-demo"),
     seed: Annotated[int, typer.Option(min=0, help="Seed of the initial weights and of the order of data.")] = 0,
@@ -23,8 +23,8 @@ def demo(
     privacy: Annotated[
         Literal["dp", "secagg"] | None,
         typer.Option(
-            help="A privacy tier for all text: dp trains under differential privacy, secagg uses secure aggregation, "
-            "with three members per region."
+            help="A privacy tier for all text: dp trains under differential privacy, secagg masks inside each region, "
+            "among three members."
         ),
     ] = None,
     build: Annotated[
@@ -37,18 +37,18 @@ def demo(
 ) -> None:
     """Run the pilot: three regions train one shared model on their own languages, with no coordinator.
 
-    Fetches real text once, starts a bootstrap node and three peers on loopback, kills one with SIGKILL, lets a fresh
-    one join, and compares the Shared Base with each region training alone. The report is OUT/report.html.
+    Fetches real text once, and starts a bootstrap node and three peers on loopback, under secure aggregation. Lets a
+    fresh peer join, steers the run with `tapestry run set`, kills a peer with SIGKILL, and compares the Shared Base
+    with each region training alone. The report is OUT/report.html.
     """
     import signal
     import sys
 
     from rich.console import Console
 
-    from peers.demo.pilot import Pilot
-    from peers.demo.screen import Screen
+    from peers.demo.pilot import run_pilot
+    from peers.demo.screen import Screen, result_tables
     from peers.demo.settings import Settings
-    from peers.demo.table import score_table
 
     def stop(*_: object) -> None:
         raise KeyboardInterrupt
@@ -57,8 +57,8 @@ def demo(
     console = Console(stderr=as_json)
     settings = Settings(rounds=rounds, out=out.absolute(), seed=seed, data=data, privacy=privacy, build=build)
     with Screen(console, rounds) as screen:
-        document = Pilot(settings, screen).run()
+        document = run_pilot(settings, screen)
     if not as_json:
-        console.print(score_table(document))
+        console.print(result_tables(document))
     show(document, f"report: {document['report']}", as_json=as_json)
     sys.stdout.flush()

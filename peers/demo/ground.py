@@ -7,12 +7,12 @@ contains that part.
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 
 from peers.data.accounting import Accounting
-from peers.demo.own_text import OwnText, require_readable_everywhere, set_apart, write_own_folder
+from peers.demo.own_text import KEPT, OwnText, require_readable_everywhere, write_own_folder
 from peers.demo.settings import Settings
-from peers.demo.terms import Terms
 from peers.demo.text.corpus import default_cache, prepare
 from peers.demo.text.folder import FolderText, read_folder
 from peers.demo.text.regions import COMMONS, REGIONS, PilotRegion, write_region_folder
@@ -28,7 +28,7 @@ _Bound = dict[str, tuple[Restrictions, DpRules | None]]
 
 @dataclass(frozen=True)
 class PilotMember:
-    """A member, with one peer in one region."""
+    """A member, whose peers stand in one region."""
 
     name: str
     region: PilotRegion
@@ -42,10 +42,6 @@ class PilotMember:
         """The jurisdiction where the member's machines stand."""
         return sorted(self.region.jurisdictions.values())[0]
 
-    @property
-    def files(self) -> tuple[Path, ...]:
-        return tuple(self.data / f"{language}.txt" for language in self.region.jurisdictions)
-
 
 @dataclass(frozen=True)
 class Ground:
@@ -57,23 +53,20 @@ class Ground:
     accountings: Mapping[str, Accounting] = field(default_factory=dict[str, Accounting])
     """By region, for the text of `--data`."""
 
-    def files_of(self, region: str) -> tuple[Path, ...]:
-        """All text of a region's members."""
-        return tuple(path for member in self.members if member.region.name == region for path in member.files)
 
-
-def lay_out(settings: Settings, terms: Terms, say: Callable[[str], None]) -> Ground:
+def lay_out(settings: Settings, say: Callable[[str], None]) -> Ground:
     """Gets the text and writes every member's folder under `settings.out`.
 
     Raises:
         TapestryError: there is no text, or a policy forbids the pilot's uses or the privacy tier.
     """
     text, bound = _text(settings, say)
-    corpus, regions = text.corpus, text.regions
+    corpus, regions, terms, shares = text.corpus, text.regions, settings.terms, settings.out / "shares"
     kept: Corpus | None = None
     if settings.build:
         require_readable_everywhere({name: binding for name, (binding, _) in bound.items()})
-        corpus, kept = set_apart(corpus, settings.out / "shares")
+        kept = part_of(corpus, shares / "kept", lambda lines: slice(lines - lines // KEPT, None))
+        corpus = part_of(corpus, shares / "shared", lambda lines: slice(lines - lines // KEPT))
     members: list[PilotMember] = []
     for region in regions:
         binding, dp = bound[region.name]
@@ -84,7 +77,8 @@ def lay_out(settings: Settings, terms: Terms, say: Callable[[str], None]) -> Gro
             folder = settings.out / "data" / name
             share = corpus
             if terms.members_per_region > 1:
-                share = _share(corpus, region, number, terms.members_per_region, settings.out / "shares" / name)
+                own_languages = replace(corpus, train={each: corpus.train[each] for each in region.jurisdictions})
+                share = part_of(own_languages, shares / name, partial(_share, number, terms.members_per_region))
             write_region_folder(share, region, folder, binding, dp or terms.dp)
             member = PilotMember(name, region, folder)
             if kept is not None and number == 1:
@@ -120,13 +114,14 @@ def _text(settings: Settings, say: Callable[[str], None]) -> tuple[FolderText, _
     return text, bound
 
 
-def _share(corpus: Corpus, region: PilotRegion, number: int, shares: int, folder: Path) -> Corpus:
-    """The corpus, with the region's text replaced by one of its `shares` equal parts, cut between two lines."""
+def part_of(corpus: Corpus, folder: Path, chosen: Callable[[int], slice]) -> Corpus:
+    """The corpus with some lines of each training text, written to `folder`. `chosen` gets the number of lines."""
     folder.mkdir(parents=True)
-    train: dict[str, Path] = {}
-    for language in region.jurisdictions:
-        lines = corpus.train[language].read_bytes().splitlines(keepends=True)
-        begin, end = len(lines) * (number - 1) // shares, len(lines) * number // shares
-        train[language] = folder / f"{language}.txt"
-        train[language].write_bytes(b"".join(lines[begin:end]))
-    return replace(corpus, train=train)
+    for language, path in corpus.train.items():
+        lines = path.read_bytes().splitlines(keepends=True)
+        (folder / f"{language}.txt").write_bytes(b"".join(lines[chosen(len(lines))]))
+    return replace(corpus, train={language: folder / f"{language}.txt" for language in corpus.train})
+
+
+def _share(number: int, shares: int, lines: int) -> slice:
+    return slice(lines * (number - 1) // shares, lines * number // shares)

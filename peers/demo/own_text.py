@@ -13,20 +13,20 @@ wrote them as answers.
 
 import random
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import msgspec
-import tomli_w
 
 from peers.demo.terms import HELD_OUT_BYTES
-from peers.demo.text.regions import PilotRegion
+from peers.demo.text.regions import PilotRegion, write_policy
 from peers.demo.text.store import Corpus
 from swarm.errors import PolicyError
 from swarm.sandbox.levels import LADDER
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
-from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, DpRules
+from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.uses import Privacy, Use
 
 KEPT = 4
@@ -35,6 +35,13 @@ PROMPT_BYTES, ANSWER_BYTES = 64, 160
 """An example and its end mark fit into a sequence of 256 tokens."""
 _MOST_EXAMPLES = 1000
 """Limit for each language."""
+_STAGES = (
+    ("cpt", "private", {"steps": 60, "batch_size": 8, "learning_rate": 2.5e-4}),
+    ("sft", "instructions", {"steps": 30, "batch_size": 8, "learning_rate": 3e-4}),
+    ("dpo", "preferences", {"steps": 20, "batch_size": 4, "learning_rate": 1e-4}),
+)
+"""The rates are low because a small model forgets fast. On a base of few rounds, continued pre-training at 7e-4 made
+another language worse than the gate allows, and preferences at 5e-4 undid the gain of the pre-training."""
 
 Example = dict[str, str]
 
@@ -48,26 +55,6 @@ class OwnText:
     bound: Mapping[str, Restrictions]
     """By language, the restrictions on the text that the member's files are made from."""
     dp: DpRules | None
-
-
-def set_apart(corpus: Corpus, folder: Path) -> tuple[Corpus, Corpus]:
-    """Splits each language's training text: the corpus without the last part, and the corpus with that part alone.
-
-    No line is in both.
-
-    Args:
-        folder: where both are written; made if absent.
-    """
-    parts: tuple[dict[str, Path], dict[str, Path]] = {}, {}
-    for name, train in zip(("shared", "kept"), parts, strict=True):
-        (folder / name).mkdir(parents=True)
-        train.update({language: folder / name / f"{language}.txt" for language in corpus.train})
-    for language, path in corpus.train.items():
-        lines = path.read_bytes().splitlines(keepends=True)
-        cut = len(lines) - len(lines) // KEPT
-        parts[0][language].write_bytes(b"".join(lines[:cut]))
-        parts[1][language].write_bytes(b"".join(lines[cut:]))
-    return replace(corpus, train=parts[0]), replace(corpus, train=parts[1])
 
 
 def require_readable_everywhere(bound: Mapping[str, Restrictions]) -> None:
@@ -98,11 +85,16 @@ def write_own_folder(kept: Corpus, region: PilotRegion, own: OwnText, folder: Pa
         _write(folder / "held-out" / f"{language}.txt", scored_text(path))
         label = own.bound[language].label
         datasets.append(_dataset(kept, own, language, "held-out", "txt", label, Use.EVALUATION))
-    isolation = max((each.isolation for each in own.bound.values()), key=LADDER.index)
-    policy: dict[str, object] = {"version": POLICY_VERSION, "isolation": isolation, "dataset": datasets}
-    if own.dp is not None:
-        policy["dp"] = msgspec.to_builtins(own.dp)
-    (folder / POLICY_NAME).write_text(tomli_w.dumps(policy), encoding="utf-8")
+    write_policy(folder, datasets, max((each.isolation for each in own.bound.values()), key=LADDER.index), own.dp)
+
+
+def recipe(languages: Sequence[str]) -> dict[str, Any]:
+    """The content of a member's recipe file: three short stages, each an adapter, so that all can be rebased."""
+    stages = [
+        {"stage": name, "data": [name_of(data, language) for language in languages], "method": "lora", **settings}
+        for name, data, settings in _STAGES
+    ]
+    return {"version": 1, "stage": stages}
 
 
 def scored_text(path: Path) -> bytes:

@@ -7,22 +7,18 @@ every plot; the Shared Base has the colour of the text. A plot without data is n
 import io
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from itertools import chain, cycle, repeat
+from typing import Any, cast
 
 import matplotlib as mpl
+import numpy as np
 from matplotlib.axes import Axes
+from matplotlib.container import BarContainer
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
+from peers.demo import findings
 from peers.demo.result import Result
-from peers.demo.summary import (
-    LANGUAGE_NAMES,
-    averages,
-    joined_in_round,
-    killed_before_round,
-    peer_names,
-    region_names,
-)
 
 _WIDTH_IN = 5.0
 _DPI = 220
@@ -61,7 +57,7 @@ DARK = Theme(
 def draw(result: Result, theme: Theme) -> dict[str, bytes]:
     """PNG files by name without suffix: `bits_per_byte`, `loss`, `rounds`, `bytes_sent`."""
     painters: dict[str, tuple[bool, Callable[[Result, Theme], Figure]]] = {
-        "bits_per_byte": (averages(result) is not None, _bits_per_byte),
+        "bits_per_byte": (findings.average(result) is not None, _bits_per_byte),
         "loss": (any(result.loss.values()), _loss),
         "rounds": (bool(result.rounds), _rounds),
         "bytes_sent": (any(map(bool, result.bytes_sent.values())), _bytes_sent),
@@ -88,10 +84,7 @@ def _style(theme: Theme) -> dict[Any, Any]:
         "ytick.color": theme.muted,
         "xtick.major.size": 0,
         "ytick.major.size": 0,
-        "font.size": 9.5,
-        "axes.labelsize": 9,
-        "xtick.labelsize": 9,
-        "ytick.labelsize": 9,
+        "font.size": 9,
         "legend.fontsize": 8.5,
         "legend.frameon": False,
         "text.parse_math": False,
@@ -105,203 +98,122 @@ def _png(figure: Figure) -> bytes:
     return out.getvalue()
 
 
-def _figure(height_in: float) -> Figure:
-    return Figure(figsize=(_WIDTH_IN, height_in), layout="constrained")
+def colours(result: Result, theme: Theme) -> dict[str, str]:
+    """Region to colour, in the document's order of regions."""
+    return dict(zip(dict.fromkeys(result.regions.values()), cycle(theme.series)))
 
 
-def _legend(figure: Figure, axes: Axes, columns: int) -> None:
+def _axes(height_in: float) -> tuple[Figure, Axes]:
+    figure = Figure(figsize=(_WIDTH_IN, height_in), layout="constrained")
+    return figure, figure.subplots()
+
+
+def _with_legend(figure: Figure, columns: int) -> Figure:
     """One legend above the plot, where it covers nothing."""
-    handles, labels = axes.get_legend_handles_labels()
-    figure.legend(handles, labels, loc="outside upper left", ncols=columns, handlelength=1.2, columnspacing=1.4)
+    figure.legend(loc="outside upper left", ncols=columns, handlelength=1.2, columnspacing=1.4)
+    return figure
 
 
-def _colours(result: Result, theme: Theme) -> dict[str, str]:
-    """Region to colour."""
-    return {region: theme.series[number % len(theme.series)] for number, region in enumerate(region_names(result))}
+def _name_rows(axes: Axes, places: Sequence[float], names: Sequence[str], theme: Theme) -> None:
+    """For horizontal bars, which are read from the top."""
+    axes.set_yticks(places, names, color=theme.ink)
+    axes.invert_yaxis()
+    axes.grid(axis="y", visible=False)
+    axes.spines["left"].set_visible(False)
 
 
 def _bits_per_byte(result: Result, theme: Theme) -> Figure:
     """Groups of horizontal bars: one for the average and one per language. The best region alone is outlined."""
-    mean = averages(result)
+    mean, of_region = findings.average(result), colours(result, theme)
     assert mean is not None
-    colours = _colours(result, theme)
-    groups = [("Average", mean.untrained, mean.alone, mean.shared)]
-    for language, score in result.bits_per_byte.items():
-        groups.append((LANGUAGE_NAMES.get(language, language), score.untrained, score.alone, score.shared))
-    names = ["untrained", *(f"{region} alone" for region in mean.alone), "Shared Base"]
-    fills = [theme.neutral, *(colours.get(region, theme.muted) for region in mean.alone), theme.ink]
+    groups = {"Average": mean} | {findings.language_name(code): score for code, score in result.bits_per_byte.items()}
+    names = ["untrained", *findings.alone_names(mean), "Shared Base"]
+    fills = [theme.neutral, *(of_region.get(region, theme.muted) for region in mean.alone), theme.ink]
     pitch = len(names) + 1.2
-
-    figure = _figure(1.0 + 0.15 * pitch * len(groups))
-    axes = figure.subplots()
-    for place, (name, fill) in enumerate(zip(names, fills, strict=True)):
-        values = [[untrained, *alone.values(), shared][place] for _, untrained, alone, shared in groups]
-        heights = [group * pitch + place for group in range(len(groups))]
-        bars = axes.barh(heights, values, height=0.86, color=fill, label=name)
-        for bar, value, (_, _, alone, _) in zip(bars, values, groups, strict=True):
-            is_shared = place == len(names) - 1
-            is_best = 0 < place < len(names) - 1 and value == min(alone.values())
-            middle = bar.get_y() + bar.get_height() / 2
-            if is_best:
-                # The outline is a second bar, so that the legend's patch stays without one.
-                axes.barh(middle, value, height=0.86, fill=False, edgecolor=theme.ink, linewidth=1.2)
-            axes.annotate(
-                f"{value:.2f}",
-                (value, middle),
-                xytext=(3, 0),
-                textcoords="offset points",
-                va="center_baseline",
-                fontsize=7.5,
-                fontweight="bold" if is_shared else "normal",
-                color=theme.ink if is_shared or is_best else theme.muted,
-            )
-    centre = (len(names) - 1) / 2
-    axes.set_yticks([group * pitch + centre for group in range(len(groups))], [name for name, *_ in groups])
-    for label in axes.get_yticklabels():
-        label.set_color(theme.ink)
+    figure, axes = _axes(1.0 + 0.15 * pitch * len(groups))
+    for number, score in enumerate(groups.values()):
+        values = [score.untrained, *score.alone.values(), score.shared]
+        places = [number * pitch + place for place in range(len(values))]
+        bars = axes.barh(places, values, height=0.86, color=fills, label=None if number else names)
+        labels = axes.bar_label(bars, fmt="{:.2f}", padding=3, fontsize=7.5, color=theme.muted)
+        best = 1 + list(score.alone).index(findings.best_alone(score)[0])
+        # The outline is a second bar, so that the legend's patch stays without one.
+        axes.barh(places[best], values[best], height=0.86, fill=False, edgecolor=theme.ink, linewidth=1.2)
+        labels[best].set_color(theme.ink)
+        labels[-1].set(color=theme.ink, fontweight="bold")
+    _name_rows(axes, [number * pitch + (len(names) - 1) / 2 for number in range(len(groups))], list(groups), theme)
     axes.get_yticklabels()[0].set_fontweight("bold")
     axes.axhline(pitch - 1.1, color=theme.muted, linewidth=0.8)
-    axes.invert_yaxis()
     axes.margins(x=0.09, y=0.01)
-    axes.grid(axis="y", visible=False)
-    axes.spines["left"].set_visible(False)
     axes.set_xlabel("held-out bits per byte; lower is better\n(outlined: best region alone)")
-    _legend(figure, axes, columns=3)
-    return figure
+    return _with_legend(figure, columns=3)
 
 
 def _loss(result: Result, theme: Theme) -> Figure:
-    """Training loss of every peer over the rounds; below it the Shared Base's held-out curve, if any."""
-    curve = result.held_out_curve
-    figure = _figure(4.6 if curve else 3.1)
-    panels = figure.subplots(2 if curve else 1, 1, sharex=True, squeeze=False)[:, 0]
-    axes = panels[0]
-    colours = _colours(result, theme)
-    for peer, name in peer_names(result).items():
-        points = result.loss.get(peer, ())
-        if not points:
+    """Training loss of every peer over the rounds."""
+    (figure, axes), of_region = _axes(3.1), colours(result, theme)
+    for peer, name in findings.peer_names(result).items():
+        if not (points := result.loss.get(peer, ())):
             continue
         rounds, losses = zip(*points, strict=True)
-        colour = colours[result.regions[peer]]
-        late = peer == result.joined
-        axes.plot(
-            rounds,
-            losses,
-            color=colour,
-            linewidth=1.8,
-            linestyle=(0, (4, 1.5)) if late else "-",
-            marker="o" if len(points) == 1 or late else "",
-            markersize=3.5,
-            label=name + (" (killed)" if peer == result.killed else " (joined late)" if late else ""),
-        )
+        colour, is_late = of_region[result.regions[peer]], peer == result.joined
+        style = "o--" if is_late else "o-" if len(points) == 1 else "-"
+        axes.plot(rounds, losses, style, color=colour, lw=1.8, markersize=3.5, label=name + findings.fate(result, peer))
         if peer == result.killed:
-            axes.plot(
-                rounds[-1],
-                losses[-1],
-                marker="X",
-                markersize=9,
-                color=colour,
-                markeredgecolor=theme.background,
-            )
-    axes.set_ylabel("training loss\n(nats per byte)")
-    if curve:
-        rounds, bits = zip(*curve, strict=True)
-        panels[1].plot(rounds, bits, color=theme.ink, linewidth=1.8, marker="o", markersize=3)
-        panels[1].set_ylabel("Shared Base, held-out\n(mean bits per byte)")
-    panels[-1].set_xlabel("round")
-    panels[-1].xaxis.set_major_locator(MaxNLocator(integer=True))
-    _legend(figure, axes, columns=2)
-    return figure
+            axes.plot(rounds[-1], losses[-1], "X", markersize=9, color=colour, markeredgecolor=theme.background)
+    axes.set(xlabel="round", ylabel="training loss\n(nats per byte)")
+    axes.xaxis.set_major_locator(MaxNLocator(integer=True))
+    return _with_legend(figure, columns=2)
 
 
 def _rounds(result: Result, theme: Theme) -> Figure:
-    """Seconds per round by phase, the number of averaged updates above, and lines for the kill and the join."""
-    records = result.rounds
-    figure = _figure(3.1)
-    axes = figure.subplots()
+    """Seconds per round by phase, the number of averaged updates above, and a line for each of the run's events."""
+    (figure, axes), records = _axes(3.1), result.rounds
     numbers = [record.round for record in records]
-    forming = [record.form_s for record in records]
-    reducing = [record.reduce_s for record in records]
-    rest = [max(0.0, record.seconds - record.form_s - record.reduce_s) for record in records]
-    starts_of_reduce = [a + b for a, b in zip(rest, forming, strict=True)]
-    axes.bar(numbers, rest, width=0.8, color=theme.neutral, label="vote, outer step, save")
-    axes.bar(numbers, forming, bottom=rest, width=0.8, color=theme.series[4], label="finding each other")
-    axes.bar(numbers, reducing, bottom=starts_of_reduce, width=0.8, color=theme.series[0], label="all-reduce")
-    tops = [max(record.seconds, record.form_s + record.reduce_s) for record in records]
-    step = max(1, len(records) // 24)
-    for record, top in list(zip(records, tops, strict=True))[::step]:
-        retry = f"\n(try {record.attempt})" if record.attempt > 1 else ""
-        axes.annotate(
-            f"{len(record.contributors)}{retry}",
-            (record.round, top),
-            xytext=(0, 2),
-            textcoords="offset points",
-            ha="center",
-            fontsize=7.5,
-            color=theme.muted,
-        )
-    ceiling = max(tops) * 1.35 or 1.0
-    for number, text, aside in (
-        (killed_before_round(result), "peer killed", "right"),
-        (joined_in_round(result), "peer joined", "left"),
-    ):
+    rest = np.array([max(0.0, record.seconds - record.form_s - record.reduce_s) for record in records])
+    forming, reducing = np.array([(record.form_s, record.reduce_s) for record in records]).T
+    axes.bar(numbers, rest, color=theme.neutral, label="vote, outer step, save")
+    axes.bar(numbers, forming, bottom=rest, color=theme.series[4], label="finding each other")
+    bars = axes.bar(numbers, reducing, bottom=rest + forming, color=theme.series[0], label="all-reduce")
+    counts = [f"{len(each.contributors)}" + f"\n(try {each.attempt})" * (each.attempt > 1) for each in records]
+    every = max(1, len(records) // 24)
+    shown = ["" if place % every else count for place, count in enumerate(counts)]
+    axes.bar_label(bars, shown, padding=2, fontsize=7.5, color=theme.muted)
+    happened = {
+        "peer joined": findings.joined_in_round(result),
+        "run steered": result.steering and result.steering.from_round,
+        "peer killed": findings.killed_before_round(result),
+    }
+    for place, (text, number) in enumerate(happened.items()):
         if number is not None:
             axes.axvline(number - 0.5, color=theme.ink, linewidth=1.2, linestyle=(0, (3, 2)))
-            axes.annotate(
-                text,
-                (number - 0.5, ceiling),
-                xytext=(-4 if aside == "right" else 4, -9),
-                textcoords="offset points",
-                ha=aside,
-                fontsize=8.5,
-                fontweight="bold",
-            )
-    axes.set_ylim(0, ceiling)
-    axes.set_xlim(min(numbers) - 0.7, max(numbers) + 0.7)
+            # Each has a height of its own, since these rounds may be close together.
+            behind = {"facecolor": theme.background, "linewidth": 0, "pad": 1}
+            at = axes.get_xaxis_transform()
+            axes.text(number - 0.5, 0.94 - 0.08 * place, text, transform=at, ha="center", weight="bold", bbox=behind)
+    axes.set_ylim(0, 1.7 * max(rest + forming + reducing) or 1.0)
+    axes.set_xlim(numbers[0] - 0.7, numbers[-1] + 0.7)
+    axes.set(xlabel="round (above each bar: how many updates were averaged)", ylabel="seconds")
     axes.xaxis.set_major_locator(MaxNLocator(integer=True))
     axes.grid(axis="x", visible=False)
-    axes.set_xlabel("round (above each bar: how many updates were averaged)")
-    axes.set_ylabel("seconds")
-    _legend(figure, axes, columns=3)
-    return figure
+    return _with_legend(figure, columns=3)
 
 
 def _bytes_sent(result: Result, theme: Theme) -> Figure:
     """One bar per peer, stacked by kind, largest kind first."""
-    names = peer_names(result)
-    peers = list(result.bytes_sent)
-    totals: dict[str, int] = {}
-    for kinds in result.bytes_sent.values():
-        for kind, size in kinds.items():
-            totals[kind] = totals.get(kind, 0) + size
-    figure = _figure(1.2 + 0.42 * len(peers))
-    axes = figure.subplots()
-    left = [0.0] * len(peers)
-    for number, kind in enumerate(sorted(totals, key=totals.__getitem__, reverse=True)):
-        sizes = [result.bytes_sent[peer].get(kind, 0) / 1e6 for peer in peers]
-        colour = theme.series[number] if number < len(theme.series) else theme.neutral
-        axes.barh(range(len(peers)), sizes, left=left, height=0.62, color=colour, label=kind)
-        left = [a + b for a, b in zip(left, sizes, strict=True)]
-    for row, total in enumerate(left):
-        axes.annotate(
-            f"{total:.1f} MB",
-            (total, row),
-            xytext=(4, 0),
-            textcoords="offset points",
-            va="center_baseline",
-            fontsize=8.5,
-        )
-    labels: Sequence[str] = [
-        names.get(peer, f"…{peer[-6:]}").replace(" …", "\n…") + (" (killed)" if peer == result.killed else "")
-        for peer in peers
-    ]
-    axes.set_yticks(range(len(peers)), labels)
-    for label in axes.get_yticklabels():
-        label.set_color(theme.ink)
-    axes.invert_yaxis()
-    axes.margins(x=0.2)
-    axes.grid(axis="y", visible=False)
-    axes.spines["left"].set_visible(False)
+    names, rows = findings.peer_names(result), range(len(result.bytes_sent))
+    figure, axes = _axes(1.2 + 0.42 * len(rows))
+    left = np.zeros(len(rows))
+    fills = chain(theme.series, repeat(theme.neutral))
+    for (kind, _), fill in zip(findings.bytes_by_kind(result).most_common(), fills, strict=False):
+        sizes = np.array([sent.get(kind, 0) / 1e6 for sent in result.bytes_sent.values()])
+        axes.barh(rows, sizes, left=left, height=0.62, color=fill, label=kind)
+        left += sizes
+    axes.bar_label(
+        cast(BarContainer, axes.containers[-1]), [f"{total:.1f} MB" for total in left], padding=4, fontsize=8.5
+    )
+    labels = [names.get(peer, f"…{peer[-6:]}") + findings.fate(result, peer) for peer in result.bytes_sent]
+    _name_rows(axes, rows, [label.replace(" …", "\n…") for label in labels], theme)
+    axes.set_xlim(0, 1.25 * left.max())
     axes.set_xlabel("megabytes sent, by kind of message")
-    _legend(figure, axes, columns=4)
-    return figure
+    return _with_legend(figure, columns=4)

@@ -2,8 +2,6 @@
 
 import msgspec
 
-from peers.demo.sovereign_result import Sovereign
-
 
 class LanguageScore(msgspec.Struct, frozen=True, kw_only=True):
     """Held-out bits per byte in one language; lower is better."""
@@ -74,7 +72,7 @@ class MaskedWire(msgspec.Struct, frozen=True, kw_only=True):
     self_masks: int
     """Frames that reveal a self-mask or pass one on."""
     circles: dict[str, tuple[int, ...]]
-    """By region, the number of members in the region's sum, for each committed round."""
+    """By region, or for "all regions" if they mask together: the members in the sum, for each committed round."""
     ended: dict[str, int]
     """Sums that came to nothing, as the peers saw them, counted by error code."""
 
@@ -84,6 +82,142 @@ class PrivacyOfRun(msgspec.Struct, frozen=True, kw_only=True):
     """Protection that all members' policies demand; a name of `swarm.sovereignty.uses.Privacy`."""
     peers: dict[str, PeerPrivacy]
     masked: MaskedWire | None = None
+
+
+class Steering(msgspec.Struct, frozen=True, kw_only=True):
+    """The command with which a founder changed the run while it went on."""
+
+    command: str
+    from_round: int | None
+    """The round whose record carries the change; None if the run ended before that."""
+
+
+class OwnScore(msgspec.Struct, frozen=True, kw_only=True):
+    """Held-out bits per byte in one language; lower is better."""
+
+    base: float
+    """Score of the untrained base, state 0."""
+    shared: float
+    sovereign: dict[str, float]
+    """Scores of the regions' own models, by region."""
+
+
+class OwnStage(msgspec.Struct, frozen=True, kw_only=True):
+    """One stage of a build, from the build's record."""
+
+    name: str
+    method: str
+    steps: int
+    data: tuple[str, ...]
+    label: str
+    """The strictest label of the stage's data sets."""
+    verdict: str
+    reasons: tuple[str, ...]
+    isolation: str
+    """Isolation level that the trainer reached, as the trainer itself says."""
+    loss: float | None
+    """Training loss at the end, in nats per token; for `dpo` the preference loss, which begins at ln 2."""
+    exposure_bits: float
+    """Exposure of the canary that the model remembers best."""
+    before: dict[str, float]
+    """Held-out bits per byte by language, of the model that the stage began with."""
+    after: dict[str, float]
+    seconds: float
+
+
+class LineageStage(msgspec.Struct, frozen=True, kw_only=True):
+    """A stage, as the model's statement names it."""
+
+    name: str
+    method: str
+    result: str
+    """Hex digest of the stage's weights."""
+    labels: tuple[str, ...]
+    """One label per data set. The statement leaves out the sets' names and digests."""
+
+
+class OwnLineage(msgspec.Struct, frozen=True, kw_only=True):
+    """A model's signed statement, and the coverage of its check."""
+
+    signer: str
+    signer_is: str
+    """The signer's role in the run, by the run's chain."""
+    run_id: str
+    round: int
+    state: str
+    """Hex digest of the Shared Base's state."""
+    contributed: dict[str, int]
+    """By region, the number of updates in the Shared Base, from all peers of the region."""
+    members: dict[str, tuple[str, ...]]
+    """Members by region."""
+    stages: tuple[LineageStage, ...]
+    records: int
+    """Number of verified commit records, out of `round`."""
+    means: int
+    """Number of rounds replayed from the committed means."""
+    is_base: bool
+    """Whether the build began from exactly the Shared Base, bit for bit."""
+
+
+class Model(msgspec.Struct, frozen=True, kw_only=True):
+    """One region's own model."""
+
+    member: str
+    jurisdiction: str
+    build: str
+    """Path of the build's folder."""
+    own: tuple[str, ...]
+    """Languages that the model was trained on."""
+    digest: str | None
+    """Digest of BUILD/model; None if the gate accepted no stage."""
+    stages: tuple[OwnStage, ...]
+    lineage: OwnLineage | None
+    has_network: bool
+    """Whether the training command ran with this machine's network; False if it ran in an empty network namespace."""
+
+    @property
+    def accepted(self) -> tuple[OwnStage, ...]:
+        return tuple(stage for stage in self.stages if stage.verdict == "accepted")
+
+
+class LedgerDuring(msgspec.Struct, frozen=True, kw_only=True):
+    """One peer's ledger, before and after the builds."""
+
+    entries: int
+    root: str
+    """Hex Merkle root after the builds."""
+    verdict: str
+    """Verdict of the audit against the heads that the other peers hold."""
+    before: str
+    after: str
+    """Hex SHA-256 of the ledger file, before the builds and after them."""
+
+    @property
+    def is_unchanged(self) -> bool:
+        return self.before == self.after
+
+
+class Left(msgspec.Struct, frozen=True, kw_only=True):
+    """Bytes that left a region, by the ledgers of its peers."""
+
+    by_kind: dict[str, int]
+    by_place: dict[str, int]
+    """Bytes by destination: a name of `peers.demo.ledgers.Place`."""
+    ledgers: dict[str, LedgerDuring]
+    """Ledgers by peer."""
+
+
+class Sovereign(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of the builds."""
+
+    state_zero: str
+    """Hex digest of the state 0 that the charter names."""
+    bits_per_byte: dict[str, OwnScore]
+    models: dict[str, Model]
+    """Models by region."""
+    left: dict[str, Left]
+    """Bytes that left, by region."""
+    seconds: float
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
@@ -112,3 +246,4 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     """(round, held-out bits per byte of the Shared Base, averaged over the languages); may be empty."""
     sovereign: Sovereign | None = None
     """The regions' own models, made with `--build`."""
+    steering: Steering | None = None

@@ -7,31 +7,20 @@ That adds no token to the model's vocabulary, so an adapter fits every later Sha
 """
 
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
-import numpy as np
-from numpy.typing import NDArray
-
-from peers.data.batches import ByteSampler
 from peers.data.byte_tokens import CHAT_TEMPLATE, END, PAD, byte_tokenizer, byte_vocabulary
 from peers.data.shards.encoding import Encoding, InBytes, InWords
-from peers.data.text import Text
 from peers.data.tokenizer import tokenizer_digest_of
-from peers.data.tokens import TextTokenizer, TokenSampler, boundary_of, read_tokenizer
+from peers.data.tokens import TextTokenizer, boundary_of, read_tokenizer
 from peers.models.scoring import MAX_SCORED_BYTES, WINDOWS_AT_ONCE, bits_per_byte, bits_per_byte_of_tokens, pieces_of
-from swarm.charter.manifest import Model, Training
+from swarm.charter.manifest import Model
 from swarm.errors import ModelError
 
 Encode = Callable[[bytes], Sequence[int]]
-
-
-class Sampler(Protocol):
-    """Batches of tokens, the same for the same round."""
-
-    def batches(self, round_number: int) -> Iterator[NDArray[np.int64]]: ...
 
 
 @dataclass(frozen=True)
@@ -44,12 +33,6 @@ class Reading:
     boundary: int
     bos: int | None = None
     """The token before every document, if the charter asks for it."""
-
-    def sampler(self, texts: Text | Sequence[Path], training: Training, seed: int) -> Sampler:
-        """Batches of these texts. Raises DataError."""
-        if self.words is None:
-            return ByteSampler(texts, training.batch_size, training.sequence_length, seed)
-        return TokenSampler(texts, self.words, self.boundary, training.batch_size, training.sequence_length, seed)
 
     @property
     def encoding(self) -> Encoding:

@@ -14,7 +14,8 @@ import pytest
 from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, SelfComposedDpEvent
 from dp_accounting.rdp import RdpAccountant
 
-from peers.demo.privacy_evidence import masked_wire, peer_privacy
+from peers.demo.ledgers import masked_wire
+from peers.demo.peer import peer_privacy
 from peers.privacy.accounting import Charge, epsilon_of
 from peers.privacy.records import find_records, sample_rate
 from swarm import events
@@ -145,7 +146,7 @@ def test_bases_are_equal_and_no_update_goes_in_the_clear(mixed: tuple[Crew, Boot
     assert digests and all(len(found) == 1 for found in digests.values())
     ledgers = {peer.id: peer.state / "ledger.jsonl" for peer in peers}
     regions = dict.fromkeys(ledgers, "world")
-    seen = masked_wire(ledgers, regions, Grid(crew.papers.charter.model.parameters, CHUNK_ELEMENTS), (), ())
+    seen = masked_wire(ledgers, regions, Grid(crew.papers.charter.model.parameters, CHUNK_ELEMENTS), {}, ())
     assert seen.masked_parts and seen.self_masks
     assert (seen.other_parts, seen.parts_abroad) == (0, 0)
     assert not any(read_totals(path).get("sum") for path in ledgers.values()), "one region: nothing but masked parts"

@@ -1,6 +1,7 @@
 """`prepare`: gets the pilot's text from the first source that works, and keeps it in a cache."""
 
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
@@ -54,10 +55,4 @@ def prepare(cache: Path, say: Callable[[str], None], prefer: SourceName | None =
 
 def _with_notes(corpus: Corpus, failures: list[str]) -> Corpus:
     sizes = ", ".join(f"{language} {path.stat().st_size / 1e6:.2f} MB" for language, path in corpus.train.items())
-    return Corpus(
-        source=corpus.source,
-        train=corpus.train,
-        held_out=corpus.held_out,
-        notes=(*failures, *corpus.notes, f"Training text: {sizes}."),
-        licences=corpus.licences,
-    )
+    return replace(corpus, notes=(*failures, *corpus.notes, f"Training text: {sizes}."))

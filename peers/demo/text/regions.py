@@ -1,7 +1,7 @@
 """The pilot's three regions, and the labelled folder on which a region's peer trains."""
 
 import shutil
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -11,7 +11,7 @@ import tomli_w
 from peers.demo.text.store import Corpus
 from swarm.errors import PolicyError
 from swarm.sovereignty.lattice import Restrictions
-from swarm.sovereignty.policy import POLICY_VERSION, DpRules
+from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, DpRules
 from swarm.sovereignty.uses import Privacy, Use
 
 
@@ -66,10 +66,14 @@ def write_region_folder(
         }
         for language, jurisdiction in region.jurisdictions.items()
     ]
-    policy: dict[str, object] = {"version": POLICY_VERSION, "isolation": bound.isolation, "dataset": datasets}
+    write_policy(folder, datasets, bound.isolation, dp)
+
+
+def write_policy(folder: Path, datasets: Sequence[Mapping[str, object]], isolation: str, dp: DpRules | None) -> None:
+    policy: dict[str, object] = {"version": POLICY_VERSION, "isolation": isolation, "dataset": datasets}
     if dp is not None:
         policy["dp"] = msgspec.to_builtins(dp)
-    (folder / "policy.toml").write_text(tomli_w.dumps(policy), encoding="utf-8")
+    (folder / POLICY_NAME).write_text(tomli_w.dumps(policy), encoding="utf-8")
 
 
 def _home(bound: Restrictions) -> str | None:

@@ -110,7 +110,7 @@ def check(document: dict[str, Any], folder: Path) -> None:
 def look(browser: chromium.Browser, path: Path, width: int, *, dark: bool) -> bytes:
     """Checks that the page is legible; returns a picture of all of it."""
     browser.open(path.as_uri(), width, HEIGHT, dark=dark)
-    browser.wait_for("document.readyState === 'complete' && document.querySelector('svg.lineage')")
+    browser.wait_for("document.readyState === 'complete' && document.querySelector('.lineage')")
     browser.read("document.querySelectorAll('details').forEach(each => { each.open = true })")
     assert browser.read("document.documentElement.scrollWidth") <= width
     assert browser.read(SIDEWAYS) == []
@@ -121,14 +121,9 @@ def look(browser: chromium.Browser, path: Path, width: int, *, dark: bool) -> by
     return browser.picture(whole=True)
 
 
-OVERFLOWING = """(() => {
-  const boxes = [...document.querySelectorAll('svg.lineage rect')].map(each => each.getBBox());
-  return [...document.querySelectorAll('svg.lineage text')].filter(text => {
-    const a = text.getBBox();
-    return !boxes.some(b => a.x >= b.x && a.x + a.width <= b.x + b.width && a.y >= b.y && a.y <= b.y + b.height);
-  }).map(text => text.textContent);
-})()"""
-"""Words of the drawing that are in no box."""
+OVERFLOWING = """[...document.querySelectorAll('.lineage .box')].filter(box => box.scrollWidth > box.clientWidth)
+  .map(box => box.textContent)"""
+"""Boxes of the drawing whose words stick out."""
 
 
 if __name__ == "__main__":

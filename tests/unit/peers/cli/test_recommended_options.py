@@ -22,7 +22,8 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.cli.charter.draft._model": ("found",),  # `found` shares exactly the corpora that it is given
     "peers.cli.charter.draft._shared": ("found",),
     "peers.cli.charter.draft.draft": ("found",),  # `found` names its founders
-    "peers.data.shards.chat_files.ConversationsError": ("join", "peer"),  # they only catch it
+    "peers.data.shards.chat_files.ConversationsError": ("join", "peer", "demo"),  # caught, or plain text only
+    "peers.data.shards.own.packed_text": ("demo",),  # it leaves the remedy out
     "peers.founding.secure.refuse_contradictions": ("found",),  # it has no secure sums
     "peers.machine.accelerator.devices_to_use": ("build evaluate", "build rebase"),  # they ask for one rank
     "peers.machine.sandbox_level._for_ranks": ("build evaluate", "build rebase"),
@@ -75,9 +76,11 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "exit verify",
         "exit restore",
     ),  # they name the peer
+    # The demo shows only a few kinds of events.
+    "peers.running.reachability.sentence": ("demo",),
     # A bootstrap node runs a peer's code, with its papers at hand and without a trainer.
-    "peers.running.messages._skipped": ("bootstrap",),
-    "peers.running.messages.sentences": ("bootstrap",),
+    "peers.running.messages._skipped": ("bootstrap", "demo"),
+    "peers.running.messages.sentences": ("bootstrap", "demo"),
     "swarm.corpora.supply.ShardSupply": ("bootstrap",),
     "swarm.node.auxiliary.require_clock": ("bootstrap",),
     "swarm.node.lifecycle.credentials.Papers": ("bootstrap",),

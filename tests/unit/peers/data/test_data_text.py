@@ -32,7 +32,6 @@ def test_documents_follow_each_other_and_their_ends_are_known(tmp_path: Path) ->
     assert whole(text) == b"one\ntwo\nthree\nfour\n"
     assert list(text.document_ends_D) == [8, 14, 19]
     assert list(text.file_ends_F) == [8, 8, 19]
-    assert list(text.documents(4, 12)) == [(b"two\n", False), (b"three\n", False), (b"fo", True)]
     assert text.read(17, 100) == b"r\n" and text.read(19, 1) == b""
 
 

@@ -8,21 +8,19 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from peers.demo.lineage_drawing import draw
-from peers.demo.own_lineage import lineage_of
+from peers.demo.builds import lineage_of, own_scores
+from peers.demo.findings import on_own_models
+from peers.demo.ledgers import Place, ledger_digests, what_left
 from peers.demo.report import write_report
-from peers.demo.result import Result
-from peers.demo.sovereign import own_scores
-from peers.demo.sovereign_report import own_sentences, sovereign_section
-from peers.demo.sovereign_result import LedgerDuring, Left, LineageStage, Model, OwnLineage, OwnStage, Sovereign
-from peers.demo.table import score_table
-from peers.demo.what_left import PeerFolder, Place, ledger_digests, what_left
+from peers.demo.result import LedgerDuring, Left, LineageStage, Model, OwnLineage, OwnStage, Result, Sovereign
+from peers.demo.screen import result_tables
 from swarm.errors import StateError
 from swarm.identity.key import Identity
 from swarm.net.audited import DIRECTORY
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
-from tests.unit.peers.demo.test_report import ASIA, EU, LATE, SEA, Outline, document, made_up, readable
+from tests.unit.peers.demo.peers import peer_of
+from tests.unit.peers.demo.test_report import ASIA, EU, LATE, SEA, Outline, document, made_up
 
 LANGUAGES = {"eu": ("de", "fr"), "east-asia": ("ja", "ko"), "southeast-asia": ("vi", "id")}
 EVERY = [language for languages in LANGUAGES.values() for language in languages]
@@ -111,9 +109,10 @@ def with_models(models: Mapping[str, Model] | None = None, sea: str = "aa") -> R
     return msgspec.structs.replace(made_up(), sovereign=own)
 
 
-def section(result: Result) -> str:
-    """The page's part about own models, from the document as it is written and read again."""
-    return "\n".join(sovereign_section(msgspec.convert(document(result), Result)))
+def page(result: Result, folder: Path) -> str:
+    """The page without its plots, which take long to draw."""
+    bare = msgspec.structs.replace(result, rounds=(), loss={}, bytes_sent={}, bits_per_byte={})
+    return write_report(document(bare), folder).read_text("utf-8")
 
 
 def test_scores_are_those_of_the_last_stage_that_the_gate_let_pass() -> None:
@@ -128,10 +127,8 @@ def test_scores_are_those_of_the_last_stage_that_the_gate_let_pass() -> None:
 
 
 def test_the_page_shows_base_shared_base_and_own_models_per_language(tmp_path: Path) -> None:
-    path = write_report(
-        document(msgspec.structs.replace(with_models(), rounds=(), loss={}, bytes_sent={}, bits_per_byte={})), tmp_path
-    )
-    html, text = path.read_text("utf-8"), readable(path)
+    html = page(with_models(), tmp_path)
+    text = Outline(html).text
     for fact in (
         "fewer bits per byte, own models in their own languages7.1 %",
         "What each region takes home",
@@ -155,31 +152,29 @@ def test_the_page_shows_base_shared_base_and_own_models_per_language(tmp_path: P
     assert Outline(html).open == []
 
 
-def test_the_drawing_has_every_stage_and_every_signature() -> None:
-    result = with_models()
-    assert result.sovereign is not None
-    drawing = draw(result.sovereign, list(LANGUAGES))
+def test_the_drawing_has_every_stage_and_every_signature(tmp_path: Path) -> None:
+    drawing = page(with_models(), tmp_path).partition("<figure>")[2].partition("</figure>")[0]
     seen = Outline(drawing)
     assert seen.open == []
     assert seen.addresses == []
     for fact in ("State 0", "Shared Base of round 12", "12 of 12 commit records verified", "9 updates"):
         assert fact in seen.text
-    for name in ("Private CPT", "SFT", "DPO", "Sovereign Model", "\nverified\n"):
-        assert seen.text.count(name) == 3
+    for name in ("Private CPT", "SFT", "DPO", "Sovereign Model", "verified"):
+        assert drawing.count(f">{name}<") == 3
     assert seen.text.count("2 private sets") == 9
     for region in LANGUAGES:
         assert all(each.result[:12] in seen.text for each in lineage(region).stages)
     assert "script" not in drawing and "http" not in drawing
 
 
-def test_a_refused_stage_and_a_changed_ledger_are_said() -> None:
+def test_a_refused_stage_and_a_changed_ledger_are_said(tmp_path: Path) -> None:
     models = {
         "eu": model("eu", (stage("cpt", "eu", -0.5), stage("sft", "eu", 1.0, refused="ko: forgotten"))),
         "east-asia": model("east-asia", (stage("cpt", "east-asia", 1.0, refused="a canary"),)),
         "southeast-asia": model("southeast-asia", (stage("cpt", "southeast-asia", 0.5),), has_network=True),
     }
     result = with_models(models, sea="bb")
-    text = Outline(section(result)).text
+    text = Outline(page(result, tmp_path)).text
     assert "eu's own model needs 4.000 bits per byte in German and French, the Shared Base 3.500: 14.3 % more." in text
     assert "The gate refused stage sft: ko: forgotten." in text
     assert "east-asia has no model of its own. The gate refused stage cpt: a canary." in text
@@ -187,26 +182,24 @@ def test_a_refused_stage_and_a_changed_ledger_are_said() -> None:
     assert "1 of 4 ledgers changed after the builds had begun." in text
     assert "so the commands had its network" in text
     assert text.count("unchanged") == 3 and "see the ledgers" in text
-    assert own_sentences(result)[0] in text
+    assert next(on_own_models(result)) in text
 
 
-def test_everything_from_the_document_is_escaped() -> None:
+def test_everything_from_the_document_is_escaped(tmp_path: Path) -> None:
     evil = '<script>"&'
     bad = msgspec.structs.replace(stage("cpt", "eu", 0.5), data=(evil,), isolation=evil)
     made = msgspec.structs.replace(
         model("eu", (bad,)),
         lineage=msgspec.structs.replace(lineage("eu"), signer=evil, signer_is=evil, members={evil: (evil,)}),
     )
-    html = section(with_models({"eu": made}))
+    html = page(with_models({"eu": made}), tmp_path)
     assert "<script" not in html
     assert Outline(html).text.count(evil) == 3
 
 
 def test_the_terminal_marks_the_languages_of_a_model() -> None:
-    # The privacy figures that a plain run prints as well are left out here.
-    shown = document(with_models()) | {"privacy": {"peers": {}}}
     console = Console(width=160, record=True, file=io.StringIO())
-    console.print(score_table(shown))
+    console.print(result_tables(document(with_models())))
     text = console.export_text()
     line = next(line for line in text.splitlines() if line.startswith("│ de") and "*" in line)
     assert [cell.strip() for cell in line.strip("│").split("│")] == ["de", "8.000", "3.500", "3.250*", "3.625", "3.625"]
@@ -255,7 +248,7 @@ def test_what_left_is_counted_by_kind_and_place(tmp_path: Path) -> None:
     ids = [Identity.generate().peer_id for _ in range(4)]
     first, second, abroad, bootstrap = ids
     peers = [
-        PeerFolder(peer, region, tmp_path / peer) for peer, region in ((first, "eu"), (second, "eu"), (abroad, "sea"))
+        peer_of(peer, region, tmp_path / peer) for peer, region in ((first, "eu"), (second, "eu"), (abroad, "sea"))
     ]
     sent = {
         first: [
@@ -270,7 +263,7 @@ def test_what_left_is_counted_by_kind_and_place(tmp_path: Path) -> None:
     for peer in peers:
         peer.state.mkdir()
         with Ledger(peer.ledger, lambda: 0.0) as ledger:
-            for to, kind, size in sent[peer.peer]:
+            for to, kind, size in sent[peer.id]:
                 ledger.record(to, kind, b"x" * size, "permit")
             ledger.note(b"decided", "permit")
     with peers[1].ledger.open("ab") as file:
@@ -295,6 +288,6 @@ def test_what_left_is_counted_by_kind_and_place(tmp_path: Path) -> None:
 
 
 def test_a_ledger_that_is_gone_is_an_error_with_its_name(tmp_path: Path) -> None:
-    peer = PeerFolder(EU, "eu", tmp_path)
+    peer = peer_of(EU, "eu", tmp_path)
     with pytest.raises(StateError, match="cannot read the ledger"):
         ledger_digests([peer])

@@ -9,10 +9,9 @@ from peers.data.chat import conversations
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile
 from peers.demo.ground import Ground, lay_out
-from peers.demo.own_recipe import recipe
-from peers.demo.own_text import PROMPT_BYTES, beginning, instructions_of, name_of, preferences_of, scored_text
+from peers.demo.own_text import PROMPT_BYTES, beginning, instructions_of, name_of, preferences_of, recipe, scored_text
 from peers.demo.settings import Settings
-from peers.demo.terms import HELD_OUT_BYTES, PLAIN
+from peers.demo.terms import HELD_OUT_BYTES
 from peers.tools.build.examples import read_preferences
 from peers.tools.build.recipe import read_recipe
 from peers.tools.build.record import Base, BuildRecord
@@ -53,7 +52,7 @@ def ground(tmp_path_factory: pytest.TempPathFactory) -> Ground:
     folder = tmp_path_factory.mktemp("pilot")
     (folder / "out").mkdir()
     settings = Settings(rounds=2, out=folder / "out", seed=0, data=texts(folder / "data", ALL_USES), build=True)
-    return lay_out(settings, PLAIN, lambda _: None)
+    return lay_out(settings, lambda _: None)
 
 
 def test_no_line_is_both_shared_and_kept_and_none_is_lost(ground: Ground) -> None:
@@ -170,19 +169,19 @@ def test_text_that_may_not_be_used_for_a_build_is_refused(tmp_path: Path) -> Non
     data = texts(tmp_path / "data", '"shared-base", "evaluation"')
     settings = Settings(rounds=2, out=tmp_path, seed=0, data=data, build=True)
     with pytest.raises(PolicyError, match="not for sovereign-build"):
-        lay_out(settings, PLAIN, lambda _: None)
+        lay_out(settings, lambda _: None)
 
 
 def test_held_out_text_that_others_may_not_read_is_refused(tmp_path: Path) -> None:
     data = texts(tmp_path / "data", ALL_USES, label="sovereign")
     settings = Settings(rounds=2, out=tmp_path, seed=0, data=data, build=True)
     with pytest.raises(PolicyError, match="that of eu is sovereign, and bound to DE"):
-        lay_out(settings, PLAIN, lambda _: None)
+        lay_out(settings, lambda _: None)
 
 
 def test_without_build_nothing_is_kept(tmp_path: Path) -> None:
     data = texts(tmp_path / "data", '"shared-base", "evaluation"')
-    ground = lay_out(Settings(rounds=2, out=tmp_path, seed=0, data=data), PLAIN, lambda _: None)
+    ground = lay_out(Settings(rounds=2, out=tmp_path, seed=0, data=data), lambda _: None)
     assert all(member.own is None for member in ground.members)
     assert not (tmp_path / "sovereign").exists() and not (tmp_path / "shares").exists()
 

@@ -7,9 +7,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from peers.demo import plots, summary
-from peers.demo.report import headline, write_report
-from peers.demo.result import LanguageScore, PrivacyOfRun, Result, RoundRecord
+from peers.demo import findings, plots
+from peers.demo.findings import headline
+from peers.demo.report import write_report
+from peers.demo.result import LanguageScore, PrivacyOfRun, Result, RoundRecord, Steering
 
 EU, ASIA, SEA, LATE = (f"12D3KooW{name * 11}" for name in ("EuEu", "JpKr", "ViId", "Late"))
 DIGEST = "ab" * 32
@@ -84,7 +85,7 @@ def made_up(rounds: int = 12) -> Result:
             )
             for number in range(1, rounds + 1)
         ),
-        held_out_curve=tuple((number, 8.05 / (1 + 0.1 * number)) for number in range(rounds + 1)),
+        steering=Steering(command="tapestry run set INVITE --inner-lr 0.003", from_round=6),
     )
 
 
@@ -101,6 +102,7 @@ class Outline(HTMLParser):
         self.addresses: list[str] = []
         self.open: list[str] = []
         self.feed(html)
+        self.text = " ".join(self.text.split())  # as a browser shows it
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         self.addresses += [value or "" for name, value in attrs if name in {"src", "srcset", "href"}]
@@ -117,7 +119,7 @@ class Outline(HTMLParser):
 
 def readable(path: Path) -> str:
     """The page's text with plain spaces."""
-    return Outline(path.read_text("utf-8")).text.replace("\N{NO-BREAK SPACE}", " ")
+    return Outline(path.read_text("utf-8")).text
 
 
 @pytest.fixture(scope="module")
@@ -141,14 +143,15 @@ def test_the_page_is_whole_and_self_contained(written: Path) -> None:
 
 def test_the_page_says_what_happened(written: Path) -> None:
     text = readable(written)
-    mean = summary.averages(made_up())
+    mean = findings.average(made_up())
     assert mean is not None
     assert "The Shared Base beats every region alone" in text
     assert f"{mean.shared:.2f}" in text
-    assert f"{mean.best_alone:.2f}" in text
+    assert f"{findings.best_alone(mean)[1]:.2f}" in text
     for fact in (
         "was killed before round 5",
         "first contributed in round 8",
+        "A founder typed tapestry run set INVITE --inner-lr 0.003 during the run, and the record of round 6 carries it",
         "min_contributors = 1: single updates crossed borders.",
         "German",
         "Indonesian",
@@ -168,9 +171,9 @@ def test_averages_and_headline() -> None:
         "ja": LanguageScore(untrained=8, shared=3, alone={"eu": 6, "asia": 5}),
     }
     result = msgspec.structs.replace(made_up(), bits_per_byte=scores)
-    mean = summary.averages(result)
+    mean = findings.average(result)
     assert mean is not None
-    assert (mean.best_region, mean.best_alone, mean.shared, mean.saved_percent) == ("eu", 4, 3, 25)
+    assert (*findings.best_alone(mean), mean.shared) == ("eu", 4, 3)
     assert headline(result).replace("\N{NO-BREAK SPACE}", " ") == (
         "The Shared Base beats every region alone: 25 % fewer bits per byte than the best of them"
     )
@@ -198,10 +201,11 @@ def test_everything_from_the_document_is_escaped(tmp_path: Path) -> None:
         regions={EU: evil, ASIA: "east-asia", SEA: "southeast-asia", LATE: "southeast-asia"},
         bytes_sent={evil: {evil: 5}},
         base_digests={evil: evil},
+        steering=Steering(command=evil, from_round=None),
     )
     html = write_report(document(result), tmp_path).read_text("utf-8")
     assert "<script" not in html
-    assert Outline(html).text.count(evil) == 6
+    assert Outline(html).text.count(evil) == 7
 
 
 def test_a_run_with_nothing_to_show_still_has_a_report(tmp_path: Path) -> None:
@@ -223,11 +227,11 @@ def test_a_run_with_nothing_to_show_still_has_a_report(tmp_path: Path) -> None:
 
 
 def test_a_short_run_without_kill_and_join_is_drawn() -> None:
-    result = msgspec.structs.replace(made_up(2), killed=None, joined=None, held_out_curve=())
+    result = msgspec.structs.replace(made_up(2), killed=None, joined=None, steering=None)
     drawn = plots.draw(result, plots.DARK)
     assert set(drawn) == {"bits_per_byte", "loss", "rounds", "bytes_sent"}
-    assert summary.killed_before_round(result) is None
-    assert summary.joined_in_round(result) is None
+    assert findings.killed_before_round(result) is None
+    assert findings.joined_in_round(result) is None
 
 
 def test_a_document_of_another_shape_is_refused(tmp_path: Path) -> None:

@@ -1,15 +1,17 @@
 """The commands that make the regions' own models, on made-up answers: order, two at a time, refusals, failures."""
 
-import json
-from collections.abc import Sequence
+import threading
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 
-from peers.demo import builders
-from peers.demo.builders import Builder, make_models, require_libraries
+from peers.demo import builds
+from peers.demo.builds import make_models, require_libraries
+from peers.demo.result import Model
+from peers.demo.settings import Settings as PilotSettings
 from peers.tools.build.record import (
     Base,
     BuildRecord,
@@ -26,6 +28,7 @@ from swarm.errors import TapestryError, UsageError
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.uses import Privacy, Use
+from tests.unit.peers.demo.peers import peer_of
 
 REGIONS = ("eu", "east-asia", "southeast-asia")
 
@@ -92,82 +95,54 @@ VERIFIED = {"signer_is": "known", "coverage": {"records": 3, "means": 2, "weight
 
 
 class Answers:
-    """Stands in for the commands: gives made-up output, and remembers which command started when."""
+    """Stands in for the commands: gives made-up output, and remembers which command ran when."""
 
     def __init__(self, ran: dict[str, Any]) -> None:
         self.ran = ran
-        """For each region the document of `build run`, or a sentence if the command fails."""
+        """For each region the document of `build run`; a sentence if it fails; None if it runs until it is stopped."""
         self.said: list[tuple[str, ...]] = []
-        self.most_at_once = 0
-        self.running: list[Answer] = []
+        self.threads: set[int] = set()
+        self._second_began, self.stopped = threading.Event(), threading.Event()
 
-    def start(self, module: str, words: Sequence[str], before: Sequence[str] = ()) -> "Answer":
-        assert module == "peers" and words[-1] == "--json"
-        region = next(name for name in reversed(REGIONS) if f"/{name}/" in words[2])
+    def __enter__(self) -> "Answers":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stopped.set()
+
+    def run(self, *words: Any, before: Sequence[str] = ()) -> dict[str, Any]:
+        region = words[2].parent.name
         self.said.append((region, *words[:2], *(["apart"] if before else [])))
-        answer = Answer(self, {"run": self.ran[region], "verify": VERIFIED, "show": SHOWN}.get(words[1], {}))
-        self.running.append(answer)
-        self.most_at_once = max(self.most_at_once, len(self.running))
-        return answer
+        self.threads.add(threading.get_ident())
+        if region == REGIONS[1]:
+            self._second_began.set()
+        assert self._second_began.wait(60), "the second region begins before the first has ended"
+        answer = {"run": self.ran[region], "verify": VERIFIED, "show": SHOWN}.get(words[1], {})
+        if answer is None:
+            assert self.stopped.wait(60)
+            answer = "stopped"
+        if isinstance(answer, str):
+            raise TapestryError(answer)
+        return dict(answer)
 
-    def of(self, region: str) -> list[tuple[str, ...]]:
+    def of(self, region: str) -> list[list[str]]:
         return [words for name, *words in self.said if name == region]
 
 
-class Answer:
-    def __init__(self, among: Answers, document: Any) -> None:
-        self._among, self._document = among, document
-        self._looks = 2
-        self.is_stopped = False
-
-    @property
-    def is_running(self) -> bool:
-        self._looks -= 1
-        return self._looks > 0
-
-    @property
-    def output(self) -> str:
-        return "" if isinstance(self._document, str) else json.dumps(self._document)
-
-    def result(self) -> object:
-        self._among.running.remove(self)
-        if isinstance(self._document, str):
-            raise TapestryError(self._document)
-        if any(each["verdict"] == "refused" for each in self._document.get("stages", ())):
-            raise TapestryError("stage 2-sft is refused: too much")
-        return self._document
-
-    def stop(self) -> None:
-        self.is_stopped = True
-
-
-@pytest.fixture
-def three(tmp_path: Path) -> list[Builder]:
-    def builder(region: str) -> Builder:
-        folder = tmp_path / region
-        folder.mkdir()
-        return Builder(
-            region=region,
-            member=region,
-            jurisdiction="DE",
-            languages=("de",),
-            state=tmp_path / "state",
-            identity=tmp_path / "key",
-            data=tmp_path / "data",
-            folder=folder,
-            state0=tmp_path / "state0",
-        )
-
-    return [builder(region) for region in REGIONS]
+def made(out: Path, say: Callable[[str], None] = lambda _: None) -> dict[str, Model]:
+    settings = PilotSettings(rounds=2, out=out, seed=0, build=True)
+    for region in REGIONS:
+        (settings.sovereign / region).mkdir(parents=True)
+    peers = [peer_of(region, region, out / "state", own=out / "data") for region in REGIONS]
+    return make_models(settings, peers, out / "state0", say)
 
 
 def answered(monkeypatch: pytest.MonkeyPatch, *, apart: bool = True, **ran: Any) -> Answers:
     """Every region's answer is a whole build, except for the regions named in `ran`."""
     good = record(stage(1, "accepted", 3.5))
     answers = Answers({name: ran.get(name.replace("-", "_"), good) for name in REGIONS})
-    monkeypatch.setattr(builders, "Command", answers.start)
-    monkeypatch.setattr(builders, "can_be_apart", lambda: apart)
-    monkeypatch.setattr(builders, "pause_s", lambda _: None)
+    monkeypatch.setattr(builds, "Commands", lambda: answers)
+    monkeypatch.setattr(builds, "has_namespaces", lambda: apart)
     return answers
 
 
@@ -175,63 +150,60 @@ WHOLE = [["build", "new"], ["build", "run", "apart"], ["lineage", "verify"], ["l
 
 
 def test_every_region_gives_its_commands_in_order_and_two_work_at_a_time(
-    three: list[Builder], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answers, said = answered(monkeypatch), list[str]()
-    models = make_models(three, said.append)
+    models = made(tmp_path, said.append)
     assert list(models) == list(REGIONS)
     assert [answers.of(region) for region in REGIONS] == [WHOLE] * 3
-    assert answers.most_at_once == 2
-    assert not answers.running
-    assert said[0] == "eu: own model made in 1 stages, -0.500 bits per byte in its own languages"
+    assert len(answers.threads) == 2
+    assert "eu: own model made in 1 stages, -0.500 bits per byte in its own languages" in said
     for region, model in models.items():
         assert (model.member, model.digest, model.has_network) == (region, "ef", False)
         assert model.lineage is not None and model.lineage.means == 2
         (only,) = model.stages
         assert (only.steps, only.data, only.label) == (7, ("private text, de",), "private")
         assert (only.exposure_bits, only.seconds, only.before, only.after) == (2.0, 2.5, {"de": 4.0}, {"de": 3.5})
-    assert all((builder.folder / "recipe.toml").is_file() for builder in three)
+    assert all((tmp_path / "sovereign" / region / "recipe.toml").is_file() for region in REGIONS)
 
 
 def test_a_refused_stage_leaves_the_model_before_it_which_is_signed(
-    three: list[Builder], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     refused = record(stage(1, "accepted", 3.5), stage(2, "refused", 9.0))
     answers, said = answered(monkeypatch, east_asia=refused), list[str]()
-    models = make_models(three, said.append)
+    models = made(tmp_path, said.append)
     assert answers.of("east-asia") == [*WHOLE[:2], ["lineage", "sign"], *WHOLE[2:]]
     assert "east-asia: the gate refuses stage sft: too much" in said
     assert [each.verdict for each in models["east-asia"].stages] == ["accepted", "refused"]
     assert models["east-asia"].digest == "ef"
 
 
-def test_a_region_whose_first_stage_is_refused_has_no_model(
-    three: list[Builder], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_region_whose_first_stage_is_refused_has_no_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     answers = answered(monkeypatch, eu=record(stage(1, "refused", 9.0)))
-    models = make_models(three, lambda _: None)
+    models = made(tmp_path)
     assert answers.of("eu") == WHOLE[:2]
     assert (models["eu"].digest, models["eu"].lineage, models["eu"].accepted) == (None, None, ())
 
 
-def test_a_failure_names_the_region_and_ends_the_others(three: list[Builder], monkeypatch: pytest.MonkeyPatch) -> None:
-    answers = answered(monkeypatch, eu="the disk is full")
+def test_a_failure_names_the_region_and_ends_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    answers = answered(monkeypatch, eu="the disk is full", east_asia=None)
     with pytest.raises(TapestryError, match="eu's own model: the disk is full"):
-        make_models(three, lambda _: None)
-    assert answers.running and all(each.is_stopped for each in answers.running)
+        made(tmp_path)
+    assert answers.stopped.is_set() and answers.of("east-asia") == WHOLE[:2]
 
 
 def test_without_namespaces_the_commands_have_the_network_and_it_is_said(
-    three: list[Builder], monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answers = answered(monkeypatch, apart=False)
-    models = make_models(three, lambda _: None)
+    models = made(tmp_path)
     assert ["build", "run"] in answers.of("eu")
     assert all(model.has_network for model in models.values())
 
 
 def test_lacking_libraries_are_named_before_anything_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
     require_libraries()
-    monkeypatch.setattr(builders, "find_spec", lambda name: None if name == "trl" else object())
+    monkeypatch.setattr(builds, "find_spec", lambda name: None if name == "trl" else object())
     with pytest.raises(UsageError, match=r'own models need trl: pip install "tapestry-swarm\[build\]"'):
         require_libraries()

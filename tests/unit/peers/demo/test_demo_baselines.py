@@ -1,0 +1,61 @@
+"""The models that the pilot's Shared Base is compared with: their inner steps are those of the built-in trainer."""
+
+import threading
+from pathlib import Path
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from peers.data.shards.sampler import PackedSampler
+from peers.demo.baselines import Replay
+from peers.models.model import build
+from peers.training.step import StepOptions
+from swarm.charter.manifest import Nesterov
+from tests.unit.charter import samples
+from tests.unit.diloco.fake_node import vector_of
+from tests.unit.peers.training.test_trainer_steps import CONFIG, DECAY, NEW, sampler_of, shard, trained
+
+__all__ = ["shard"]
+
+
+def replay(shard: Path, outer_lr: float = 1.0) -> Replay:
+    """Ada draws the batches of `trained`, and Bo draws others."""
+    model, charter = build(CONFIG, seed=2), samples.charter()
+    charter = replace(
+        charter,
+        model=replace(charter.model, parameters=vector_of(model).size),
+        training=NEW,
+        lr_decay=DECAY,
+        outer=Nesterov(lr=outer_lr, momentum=0.0),
+    )
+    batches = {
+        "ada": lambda: sampler_of(shard).batches(),
+        "bo": lambda: PackedSampler([shard], NEW.batch_size, NEW.sequence_length, seed=6).batches(),
+    }
+    return Replay(charter, model, StepOptions(), batches, threading.Event())
+
+
+def test_a_replay_makes_the_steps_of_the_built_in_trainer(shard: Path, tmp_path: Path) -> None:
+    updates, _ = trained(NEW, shard, tmp_path)
+    again = replay(shard, outer_lr=0.5)  # as the node of `trained`
+    moved_N = vector_of(again.untrained) - vector_of(again.together({1: ["ada"], 2: ["ada"]}))
+    np.testing.assert_allclose(moved_N, 0.5 * sum(updates), rtol=1e-4, atol=1e-6)
+
+
+def test_one_peer_in_the_clear_is_that_peer_training_alone(shard: Path) -> None:
+    alone = replay(shard).alone([(1, "ada", NEW.inner_steps), (2, "ada", NEW.inner_steps)])
+    np.testing.assert_allclose(vector_of(replay(shard).together({1: ["ada"], 2: ["ada"]})), vector_of(alone), atol=1e-6)
+
+
+def test_two_peers_in_the_clear_move_the_base_by_their_mean(shard: Path) -> None:
+    ada_N, bo_N = (vector_of(replay(shard).alone([(1, peer, NEW.inner_steps)])) for peer in ("ada", "bo"))
+    assert np.abs(ada_N - bo_N).max() > 1e-4
+    np.testing.assert_allclose(vector_of(replay(shard).together({1: ["ada", "bo"]})), (ada_N + bo_N) / 2, atol=1e-6)
+
+
+def test_a_replay_ends_when_it_is_told_to(shard: Path) -> None:
+    again = replay(shard)
+    again.stopped.set()
+    with pytest.raises(InterruptedError):
+        again.alone([(1, "ada", 10**9)])

@@ -1,0 +1,88 @@
+"""The pilot's commands: real ones write its charter, and made-up ones show when a peer joins and one is killed."""
+
+import io
+from pathlib import Path
+from unittest.mock import Mock, PropertyMock, patch
+
+import numpy as np
+import pytest
+from rich.console import Console
+
+from peers.demo.commands import Commands, typed
+from peers.demo.consortium import Consortium
+from peers.demo.ground import lay_out
+from peers.demo.own_text import scored_text
+from peers.demo.screen import Screen
+from peers.demo.settings import Settings
+from peers.demo.terms import Terms
+from peers.demo.training import SharedRounds
+from peers.models.model import build
+from peers.models.reading import read_as
+from swarm import events
+from swarm.charter import files, manifest
+from swarm.charter.signing import verify_charter
+from swarm.errors import TapestryError
+from tests.unit.peers.demo.peers import peer_of
+from tests.unit.peers.demo.test_demo_privacy import texts
+
+
+def test_options_become_words() -> None:
+    options = {"--flag": True, "--no": False, "--none": None, "--zero": 0, "--each": ["a", Path("b")]}
+    assert typed(options) == ["--flag", "--zero", "0", "--each", "a", "--each", "b"]
+
+
+def test_a_failure_gives_the_commands_own_cause_and_nothing_starts_after_the_end(tmp_path: Path) -> None:
+    with Commands() as commands:
+        with pytest.raises(TapestryError, match=r"^(?!tapestry).*absent\.key"):
+            commands.run("keys", "show", tmp_path / "absent.key")
+        running = commands.start("keys", "new", tmp_path / "new.key")
+    assert not running.is_running
+    with pytest.raises(TapestryError, match="has stopped"):
+        commands.start("keys", "new", tmp_path / "late.key")
+
+
+def test_the_charter_masks_across_regions_and_one_tokenizer_serves_all(tmp_path: Path) -> None:
+    settings = Settings(rounds=2, out=tmp_path / "out", seed=0, data=texts(tmp_path / "data"))
+    with patch.object(Settings, "terms", PropertyMock(return_value=Terms(vocabulary=300))), Commands() as commands:
+        ground = lay_out(settings, lambda _: None)
+        consortium = Consortium(settings, ground, commands)
+    charter = verify_charter(files.read(consortium.charter_path))
+    assert isinstance(charter.aggregation, manifest.SecureSum) and charter.aggregation.across_regions
+    assert not charter.reduce.single_update_may_cross
+    assert charter.outer == manifest.Nesterov(lr=1.0, momentum=0.0)
+
+    model = build(charter.model.config_json)
+    assert model.config.vocab_size == 300
+    reading = read_as(charter.model, model.config, str(consortium.tokenizer))
+    for region in ground.regions:
+        (language,), size = region.jurisdictions, consortium.bytes_per_token[region.name]
+        assert 1.2 < size < 3, "pairs of letters have become tokens"
+        bits = reading.scorer_of(scored_text(ground.corpus.held_out[language]), 64)(model)
+        # A model that knows nothing needs as many bits for a token as its vocabulary has.
+        assert bits == pytest.approx(np.log2(300) / size, rel=0.05)
+
+
+@pytest.mark.parametrize(("counted_from", "killed_after"), [(9, 9), (20, 16)])
+def test_the_kill_waits_for_the_second_peer_but_not_for_ever(
+    counted_from: int, killed_after: int, tmp_path: Path
+) -> None:
+    members = [peer_of(name, name, tmp_path).member for name in ("eu", "asia", "sea")]
+    consortium = Mock(members=members, peer_id=str, key=Path)
+    shown, commands = io.StringIO(), Mock(start=Mock(side_effect=lambda *_: Mock()))
+    run = SharedRounds(Settings(rounds=25, out=tmp_path, seed=0), consortium, commands, Screen(Console(file=shown), 25))
+    for member in members:
+        run._start_peer(member, member.name)
+    for number in range(1, 25):
+        counted = ("sea-fresh",) if number >= counted_from else ()
+        commit = events.RoundCommitted(
+            round=number, attempt=1, peers=(), contributors=counted, voters=4, state_digest="", seconds=1.0
+        )
+        run.peers[0].seen.append(Mock(event=commit))
+        run._intervene(number)
+    joined, steered, killed = shown.getvalue().splitlines()
+    assert joined.startswith("round 3: sea starts a second peer")
+    assert steered.startswith("round 8: a founder types `tapestry run set INVITE")
+    assert killed.startswith(f"round {killed_after}: SIGKILL")
+    assert ("needs three members" in killed) == (killed_after < counted_from)
+    assert [peer.id for peer in run.peers if peer.command.process.kill.called] == ["sea"]
+    assert [call.args[0] for call in commands.start.call_args_list] == ["peer"] * 4 + ["run"]
