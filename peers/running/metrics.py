@@ -11,22 +11,38 @@ from prometheus_client import CollectorRegistry, start_http_server
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from swarm import events
+from peers.machine.listening import host_and_port
 from swarm.clock import unix_s
 from swarm.errors import NetworkError, UsageError
+from swarm.observer.reporting import PeerEvents
 from swarm.telemetry.facts import Facts, apply
-from swarm.telemetry.seen import Logged
+from swarm.telemetry.seen import Seen
 from swarm.telemetry.view import View, view
 
-_LOOPBACK = "127.0.0.1"
+_OF_A_PEER = (
+    (GaugeMetricFamily, "tapestry_round", "round", "The last committed round."),
+    (GaugeMetricFamily, "tapestry_tokens_per_second", "tokens_per_s", "How fast this peer trains."),
+    (GaugeMetricFamily, "tapestry_loss", "loss", "The trainer's last loss."),
+    (
+        GaugeMetricFamily,
+        "tapestry_held_out_loss",
+        "held_out",
+        "The latest base's loss on text that this peer never trains on.",
+    ),
+    (GaugeMetricFamily, "tapestry_epsilon", "epsilon", "Differential privacy spent so far."),
+    (CounterMetricFamily, "tapestry_frames_refused", "refused", "Frames that broke the protocol."),
+    (CounterMetricFamily, "tapestry_updates_denied", "denied", "Updates the gate kept back."),
+    (CounterMetricFamily, "tapestry_attempts_aborted", "aborted", "Attempts that ended without result."),
+    (CounterMetricFamily, "tapestry_peers_lost", "lost", "Other peers that were counted on in vain."),
+)
+"""Each metric's type, its name, the field of `PeerRow` that it shows, and its help."""
 
 
 def parse_endpoint(text: str) -> tuple[str, int]:
     """Host and port from `HOST:PORT`, or from a port alone, which means loopback. Raises UsageError."""
-    host, _, port = text.rpartition(":")
-    if not port.isascii() or not port.isdigit() or not 0 < int(port) < 65_536:
+    if (address := host_and_port(text)) is None or not address[1]:
         raise UsageError(f"--metrics: {text!r} is not of the form 127.0.0.1:9100")
-    return host.strip("[]") or _LOOPBACK, int(port)
+    return address
 
 
 class Metrics:
@@ -35,8 +51,7 @@ class Metrics:
     def __init__(self, endpoint: tuple[str, int]) -> None:
         """Raises NetworkError if the port cannot be opened."""
         self._facts = Facts()
-        self._peer = ""
-        self._before: list[events.Stamped] = []
+        self.see = PeerEvents(self._take).see
         registry = CollectorRegistry()
         registry.register(_Figures(lambda: view(self._facts, unix_s())))
         host, port = endpoint
@@ -45,15 +60,8 @@ class Metrics:
         except OSError as error:
             raise NetworkError(f"cannot serve metrics on {host}:{port}: {error.strerror}") from None
 
-    def see(self, stamped: events.Stamped) -> None:
-        """Takes one event of the peer's node."""
-        if isinstance(stamped.event, events.NodeStarted):
-            self._peer = stamped.event.peer
-        self._before.append(stamped)
-        if self._peer:
-            for each in self._before:
-                self._facts = apply(self._facts, Logged(peer=self._peer, at=each.at, event=each.event))
-            self._before.clear()
+    def _take(self, seen: Seen) -> None:
+        self._facts = apply(self._facts, seen)
 
     def __enter__(self) -> Self:
         return self
@@ -74,33 +82,12 @@ class _Figures(Collector):
 
     def collect(self) -> Iterator[Metric]:
         view = self._view()
-        labels = ["peer", "region", "member"]
-        round_number = GaugeMetricFamily("tapestry_round", "The last committed round.", labels=labels)
-        tokens = GaugeMetricFamily("tapestry_tokens_per_second", "How fast this peer trains.", labels=labels)
-        loss = GaugeMetricFamily("tapestry_loss", "The trainer's last loss.", labels=labels)
-        held_out = GaugeMetricFamily(
-            "tapestry_held_out_loss", "The latest base's loss on text that this peer never trains on.", labels=labels
-        )
-        epsilon = GaugeMetricFamily("tapestry_epsilon", "Differential privacy spent so far.", labels=labels)
-        refused = CounterMetricFamily("tapestry_frames_refused", "Frames that broke the protocol.", labels=labels)
-        denied = CounterMetricFamily("tapestry_updates_denied", "Updates the gate kept back.", labels=labels)
-        aborted = CounterMetricFamily("tapestry_attempts_aborted", "Attempts that ended without result.", labels=labels)
-        lost = CounterMetricFamily("tapestry_peers_lost", "Other peers that were counted on in vain.", labels=labels)
-        for row in view.peers:
-            values = [row.peer, row.region, row.member]
-            round_number.add_metric(values, row.round)
-            tokens.add_metric(values, row.tokens_per_s)
-            refused.add_metric(values, row.refused)
-            denied.add_metric(values, row.denied)
-            aborted.add_metric(values, row.aborted)
-            lost.add_metric(values, row.lost)
-            if row.loss is not None:
-                loss.add_metric(values, row.loss)
-            if row.held_out is not None:
-                held_out.add_metric(values, row.held_out)
-            if row.epsilon is not None:
-                epsilon.add_metric(values, row.epsilon)
-        yield from (round_number, tokens, loss, held_out, epsilon, refused, denied, aborted, lost)
+        for family, name, field, text in _OF_A_PEER:
+            metric = family(name, text, labels=["peer", "region", "member"])
+            for row in view.peers:
+                if (value := getattr(row, field)) is not None:
+                    metric.add_metric([row.peer, row.region, row.member], value)
+            yield metric
         sent = CounterMetricFamily("tapestry_sent_bytes", "Payload bytes that left, by kind.", labels=["kind"])
         for kind, count in view.totals.by_kind.items():
             sent.add_metric([kind], count)

@@ -154,12 +154,8 @@ class Recovery:
     def _rank(self, peer: PeerId, mark: ChainPosition) -> tuple[bool, bool, int, PeerId]:
         """Admitted peers come first, then holders, then those with the longer service."""
         is_behind = self._chain.donors[peer].head != mark.round
-        return (
-            self._entrance.member(peer) in ("", OPEN_MEMBER),
-            is_behind,
-            -dict(mark.electorate.service).get(peer, 0),
-            peer,
-        )
+        is_volunteer = self._entrance.member(peer) in ("", OPEN_MEMBER)
+        return is_volunteer, is_behind, -dict(mark.electorate.service).get(peer, 0), peer
 
     async def _offers(self, peer: PeerId, mark: ChainPosition) -> bool:
         """Whether a peer shows the leaves of a state, or is busy giving its state to others."""

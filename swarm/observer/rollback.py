@@ -6,14 +6,19 @@ names the next voters. `swarm.node.rollbacks` has the peers' side.
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
+from dataclasses import dataclass
 from typing import NoReturn
 
 from msgspec.structs import replace
 
 from swarm.chain.electorate import few_of
+from swarm.chain.held_out import loss_near
+from swarm.chain.position import kept_digest
 from swarm.chain.records import Decided
 from swarm.chain.restarts import ballot_term, next_term, read_restart, read_restarts
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.restart import Restart, new_restart
@@ -24,15 +29,45 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.node.discovery.charters import governed
-from swarm.observer.entrance import Entrance
-from swarm.observer.restorable import Figures, Past, figures, past_states, restore_limit_s
+from swarm.observer.entrance import ASK_LIMIT_S, Entrance
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
 from swarm.storage.memory_store import MemoryStore
+from swarm.storage.stored_chain import Archive
+from swarm.storage.tokens import TokensOnRecord
 from swarm.sync.records import fetch_records
+from swarm.vector.digest import root_of_state
 
+_MOST_OFFERS = 100_000
+_PASSES = 4
+"""A peer reads and hashes a checkpoint and the results after it, and may meet a damaged one first."""
 _MOST_ASKED, _MOST_HOLDERS = 32, 8
 _PAUSE_S = 1.0
 _COMMIT_S = 120.0
+
+
+@dataclass(frozen=True)
+class Past:
+    """A state of the verified chain that can be restored."""
+
+    round: int
+    holder: PeerId
+    age_s: float | None
+    """By the holder's files; None if it does not know."""
+
+
+@dataclass(frozen=True)
+class Figures:
+    """The tokens and the held-out loss of a state, by the records."""
+
+    tokens: int
+    held_out: float | None
+    held_out_round: int | None
+    """The nearest round whose loss was measured."""
+
+
+def restore_limit_s(run: Run) -> float:
+    """The longest time in which a peer restores one state."""
+    return 3 * ASK_LIMIT_S + (_PASSES + run.kept_rounds / run.fragments.count) * run.pass_s
 
 
 class GoneError(StateError):
@@ -92,7 +127,10 @@ class Rollback:
         self._run, self._documents = found if valid.load_documents() else self._run, tuple(valid.load_documents())
 
     async def states(self, newest_until: int | None = None) -> list[Past]:
-        """The states that can be restored, oldest first. Raises NetworkError if no peer could vote on one."""
+        """The states that can be restored, oldest first. Raises NetworkError if no peer could vote on one.
+
+        With `newest_until`, a holder is asked only for its newest state up to that round, which spares it much reading.
+        """
         holders = sorted(filter(self._may_vote, self._chain.donors), key=self._rank)[:_MOST_HOLDERS]
         if not holders:
             await self._refuse_if_overtaken()
@@ -100,12 +138,30 @@ class Rollback:
                 "no peer that others can dial answers with the model: start the run's auxiliary peer, or another one "
                 "with an open port"
             )
-        caller = self._entrance.caller
-        return await past_states(self._run, caller, self._chain, holders, self._say, newest_until=newest_until)
+        last = self.head - 1 if newest_until is None else min(newest_until, self.head - 1)
+        if last < 0:
+            return []
+        self._say("peers check their checkpoints against the records")
+        most = _MOST_OFFERS if newest_until is None else 1
+        answers = await asyncio.gather(*(self._offers_of(holder, last, most) for holder in holders))
+        by_round = {past.round: past for found in reversed(answers) for past in found}  # the first holder wins
+        if 0 not in by_round and await self._has_state_zero():
+            by_round[0] = Past(0, holders[0], None)
+        return [by_round[number] for number in sorted(by_round)]
 
     def figures(self, rounds: Sequence[int]) -> dict[int, Figures]:
         self._say("counting the tokens on record")
-        return figures(self._run, self._chain, rounds)
+        chain, archive = self._chain, Archive(self._run.genesis, self._chain.stored.store)
+        tokens, found = TokensOnRecord(self._run.genesis.charter, chain.record), dict[int, Figures]()
+
+        def roster_of(number: int) -> Roster | None:
+            decided = None if chain.record(number) is None else archive.committed(number)
+            return decided and decided.roster
+
+        for number in sorted(rounds):  # upwards, so that each record is counted once
+            measured, loss = loss_near(roster_of, number) or (None, None)
+            found[number] = Figures(tokens.at(number, kept_digest(chain.record, number) or b""), loss, measured)
+        return found
 
     async def plan(self, wanted: int, *, or_earlier: bool = False) -> Restart:
         """The unsigned restart from round `wanted`, or from the newest state up to it.
@@ -160,6 +216,33 @@ class Rollback:
         push = wire.PushRestarts((document,))
         await asyncio.gather(*(entrance.ask(peer, push, wire.Missing) for peer in self._chain.donors))
         return await self._committed(restart, document)
+
+    async def _offers_of(self, holder: PeerId, last: int, most: int) -> list[Past]:
+        """The states of the verified chain that a peer can restore, from round `last` downwards."""
+        found, below = list[Past](), last + 1
+        with suppress(StreamLostError, ProtocolError, TimeoutError):
+            stream = await self._entrance.caller.open(holder, wire.GetRestorable(last), ASK_LIMIT_S)
+            with closing(stream):
+                for _ in range(most):
+                    async with asyncio.timeout(restore_limit_s(self._run)):
+                        offer = await stream.receive(wire.Restorable | wire.Missing, wire.MAX_REQUEST_BYTES)
+                    if isinstance(offer, wire.Missing) or not 0 <= offer.round < below:
+                        break
+                    below = offer.round
+                    self._say(f"peers check their checkpoints against the records: round {below}")
+                    if offer.record == kept_digest(self._chain.record, below):
+                        is_age = offer.age_s is not None and 0 <= offer.age_s < wire.MAX_ROUND
+                        found.append(Past(below, holder, offer.age_s if is_age else None))
+        return found
+
+    async def _has_state_zero(self) -> bool:
+        """Whether a bootstrap node that does not vote shows state 0. Any voter can fetch it there."""
+        run = self._run
+        for node in (peer for peer, status in self._chain.donors.items() if status.phase == BOOTSTRAP):
+            shown = await self._entrance.ask(node, wire.GetState(0, ()), wire.StateIs, restore_limit_s(run))
+            if shown and shown.leaves and root_of_state(shown.leaves).hex() == run.charter.model.state_digest:
+                return True
+        return False
 
     async def _committed(self, restart: Restart, document: bytes) -> int:
         self._say(f"waiting for the first record after round {restart.round}; the rollback stays if you press Ctrl+C")

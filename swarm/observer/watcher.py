@@ -19,7 +19,6 @@ from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
 from swarm.charter.holdings import in_force_now
-from swarm.charter.manifest import Charter
 from swarm.clock import WallClock
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -30,6 +29,7 @@ from swarm.net.transport import DHT, StreamLostError
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.reporting.observatory import MAX_SUMMARY_BYTES, MOST_RECORDS, TOO_OFTEN
 from swarm.observer.observed_chain import ObservedChain
+from swarm.observer.reporting import remarker, run_seen
 from swarm.printable import printable
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
@@ -86,10 +86,10 @@ class Watcher:
         """The release that each answering peer runs."""
         self._known: dict[PeerId, wire.Announcement] = {}
         self._dialled: dict[PeerId, tuple[str, ...]] = {}
-        self._said: dict[str, str] = {}
+        self._remark = remarker(take, wall_clock)
         self._rules = run.rules
         """The rules under which the known entries were read."""
-        self._tell(run.charter, float(run.charter.run.created))
+        take(run_seen(run.id, run.charter, float(run.charter.run.created)))
 
     @property
     def run_now(self) -> Run:
@@ -161,27 +161,13 @@ class Watcher:
         if run.rules == self._rules:
             return
         if run.charter != self._rules.charter:
-            self._tell(run.charter, now_s)
+            self._take(run_seen(run.id, run.charter, now_s))
         self._rules = run.rules
         for peer, entry in [*self._known.items()]:
             signed = passports.decode(entry.passport)
             if not isinstance(run.rules.admit(signed, peer, signed.payload.not_before), Admitted):
                 del self._known[peer]
                 self._heads.pop(peer, None)
-
-    def _tell(self, charter: Charter, at: float) -> None:
-        self._take(
-            seen.RunSeen(
-                at=at,
-                run_id=self._run.id,
-                name=charter.run.name,
-                admission=charter.admission.kind,
-                min_contributors=charter.reduce.least_members,
-                parameters=charter.model.parameters,
-                frozen_parameters=charter.model.adapter.frozen_parameters,
-                regions={region.name: region.jurisdictions for region in charter.regions},
-            )
-        )
 
     # --- the DHT ------------------------------------------------------------------------------------------------------
 
@@ -282,11 +268,6 @@ class Watcher:
         self._remark(f"hardware {peer}", warnings.hardware_fault(peer, "by its own report", *fault) if fault else "")
         self._remark(f"slow {peer}", warnings.too_slow(f"…{peer[-8:]}", *slow_s) if slow_s else "")
         return told
-
-    def _remark(self, subject: str, text: str) -> None:
-        if self._said.get(subject, "") != text:
-            self._said[subject] = text
-            self._take(seen.Remark(subject=subject, at=self._wall_clock(), text=text))
 
 
 def told_by(peer: PeerId, summary: wire.Summary, now_s: float) -> seen.Told:

@@ -1,4 +1,4 @@
-"""Catching up: peers fetch records, results and states with this package, and donors give them.
+"""Follows the chain of records, and catches up with its state. Donors give both with this package too.
 
-Read `catchup.py` first.
+Read `client.py` first, then `catchup.py`.
 """

@@ -31,21 +31,17 @@ from peers.tools.build.sources import Ground, require_allowed
 from peers.tools.lineage.code import code
 from peers.tools.lineage.history import (
     CHARTER_NAME,
-    Step,
     base_at,
     check_parents,
-    last_record,
     read_run,
     require_state,
     round_with,
     spans_of,
-    walk,
 )
 from peers.tools.lineage.replay import replay
 from peers.tools.lineage.sign import Signed, write_statement
 from peers.tools.lineage.weights import frozen_relation, holds_base
 from swarm import growing
-from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
 from swarm.errors import LineageError, ModelError, StateError, UsageError
 from swarm.identity.key import Identity
@@ -55,6 +51,7 @@ from swarm.sovereignty.entry import SALT_BYTES, Tier
 from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.policy import read_policy
 from swarm.storage.disk import read_file, replace_file
+from swarm.sync.folder import Step, end_of, last_record, walk
 
 ARTEFACTS_NAME = "artefacts.json"
 _OWNER_ONLY = 0o600
@@ -82,7 +79,7 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
     highest = max((place.base.round for place, _ in record.moves), default=0)
     rounds = list(walk(run, folder, max(record.base.round, min(highest, last_record(folder)))))
     steps = rounds[: record.base.round]
-    base = base_at(run, steps[-1].after if steps else ChainPosition.genesis(run))
+    base = base_at(run, end_of(run, steps))
     held = replay(run, folder, steps).base_N
     is_other = held is not None and not holds_base(build / BASE_FOLDER, run, held, folder)
     if is_other or (base.state, base.record) != (record.base.state, record.base.record):

@@ -36,10 +36,11 @@ from peers.tools.build.sandboxed import BuildError, Ended, remove, run_sandboxed
 from peers.tools.build.scored_on import readable, scoring_of
 from peers.tools.build.sources import read_ground, require_allowed
 from peers.tools.lineage.base import Verified, verify_base
-from peers.tools.lineage.history import last_record, round_with, walk
+from peers.tools.lineage.history import round_with
 from swarm.clock import unix_s
 from swarm.storage.disk import read_file, replace_file
 from swarm.storage.policies import POLICIES_NAME
+from swarm.sync.folder import last_record, walk
 
 _OWNER_ONLY = 0o600
 

@@ -22,8 +22,8 @@ from starlette.responses import PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from peers.machine.listening import LOOPBACK, listen
 from peers.tools.watch.scene import Scene
-from swarm.errors import NetworkError
 
 HEADERS = {
     "Content-Security-Policy": (
@@ -38,7 +38,6 @@ HEADERS = {
 }
 _OWN_SITES = ("", "same-origin", "none")
 """Allowed values of `Sec-Fetch-Site`: none (no browser, or an old one), this page, or an address the user typed."""
-HOST = "127.0.0.1"
 LEAST_BETWEEN_S = 0.5
 """Seconds between two views on a stream."""
 REFRESH_S = 5.0
@@ -65,7 +64,7 @@ def refusal(headers: Mapping[str, str], hosts: frozenset[str]) -> str | None:
     """The reason for refusing a request, in a sentence; None if it may be answered. Header names are in lower case."""
     host = headers.get("host", "").lower()
     if host not in hosts:
-        return f"This dashboard answers as {_listed(hosts)} only, and this request is for {_quoted(host)}."
+        return f"This dashboard answers as {', '.join(sorted(hosts))} only, and this request is for {_quoted(host)}."
     origin = headers.get("origin")
     if origin is not None and origin.lower() not in {f"http://{each}" for each in hosts}:
         return f"This dashboard answers its own page only, and this request comes from {_quoted(origin)}."
@@ -73,10 +72,6 @@ def refusal(headers: Mapping[str, str], hosts: frozenset[str]) -> str | None:
     if site not in _OWN_SITES:
         return f"This dashboard answers its own page only, and this request is {_quoted(site)}."
     return None
-
-
-def _listed(hosts: frozenset[str]) -> str:
-    return ", ".join(sorted(hosts))
 
 
 def _quoted(text: str) -> str:
@@ -155,15 +150,7 @@ def _asset(name: str) -> Response:
 
 def open_port(port: int) -> socket.socket:
     """A listening socket on loopback; 0 is any free port. Raises NetworkError."""
-    listening = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-    listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    try:
-        listening.bind((HOST, port))
-        listening.listen()
-    except OSError as error:
-        listening.close()
-        raise NetworkError(f"cannot serve on {HOST}:{port}: {error.strerror}; choose another --port") from None
-    return listening
+    return listen(LOOPBACK, port, "choose another --port")
 
 
 async def serve(scene: Scene, listening: socket.socket, watching: Callable[[], Awaitable[None]]) -> None:

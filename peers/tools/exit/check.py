@@ -30,9 +30,8 @@ from peers.tools.exit import manifest as manifests
 from peers.tools.exit import tarball
 from peers.tools.exit.manifest import Key, Manifest
 from peers.tools.lineage import verify
-from peers.tools.lineage.history import Step, base_at, last_record, read_run, walk
+from peers.tools.lineage.history import base_at, read_run
 from peers.tools.lineage.replay import replay
-from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Refused, admit
@@ -49,6 +48,7 @@ from swarm.sovereignty.witness import WITNESS_NAME
 from swarm.storage.past_rounds import read_trail
 from swarm.storage.policies import kept_policies, policies_of
 from swarm.storage.shared_base import EXPORT
+from swarm.sync.folder import Step, end_of, last_record, walk
 
 
 @dataclass(frozen=True)
@@ -123,7 +123,7 @@ def _check(bundle: Path, run_id: str, witnesses: Sequence[Path], into: Path) -> 
     except UsageError:
         raise LineageError(f"{bundle} holds no charter") from None
     steps = list(walk(run, state, last_record(state)))
-    mark = steps[-1].after if steps else ChainPosition.genesis(run)
+    mark = end_of(run, steps)
     if base_at(run, mark) != leaving.base:
         raise LineageError(f"{manifests.MANIFEST_NAME} names another head than the records lead to")
     replayed = replay(run, state, steps)

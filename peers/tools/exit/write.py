@@ -31,11 +31,10 @@ from peers.tools.exit.contents import (
 from peers.tools.exit.guide import guide
 from peers.tools.exit.manifest import Leaving, Manifest
 from peers.tools.lineage.code import code
-from peers.tools.lineage.history import Step, base_at, last_record, read_run, require_state, walk
+from peers.tools.lineage.history import base_at, read_run, require_state
 from peers.tools.lineage.sign import sign_state
 from peers.tools.lineage.verify import verify
 from swarm import growing
-from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
 from swarm.charter.documents import read_document
 from swarm.charter.passport import MAX_PASSPORT_BYTES
@@ -46,6 +45,7 @@ from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.sovereignty.policy import read_policy
 from swarm.storage.policies import policy_path
 from swarm.storage.shared_base import EXPORT
+from swarm.sync.folder import Step, end_of, last_record, walk
 
 _TRIES = 3
 """A peer at work may remove an old checkpoint during the copy, so the copy is tried several times."""
@@ -111,7 +111,7 @@ def _written(
     taken = scratch / manifests.STATE_FOLDER
     run = read_run(taken, None)
     steps = _walked(run, taken, say)
-    head = base_at(run, steps[-1].after if steps else ChainPosition.genesis(run))
+    head = base_at(run, end_of(run, steps))
     say(f"signing the Shared Base of round {head.round}")
     pieces += shared_base_pieces(_shared_base(state, run, head, scratch, identity, at))
     pieces += _extra_pieces(extras, {piece.name for piece in pieces})

@@ -14,7 +14,7 @@ import msgspec
 from peers.data.digests import refuse_pickles, weights_digest
 from peers.models.files import files_of
 from peers.models.lora.frozen_sources import frozen_of
-from peers.tools.lineage.history import CHARTER_NAME, Step, last_record, read_run, walk
+from peers.tools.lineage.history import CHARTER_NAME, read_run
 from peers.tools.lineage.replay import restore
 from peers.tools.lineage.weights import holds_base, write_model
 from swarm.chain.position import ChainPosition
@@ -23,6 +23,7 @@ from swarm.charter.manifest import Dtype
 from swarm.errors import LineageError, ModelError, StateError, UsageError
 from swarm.storage.shared_base import EXPORT
 from swarm.storage.store import snapshot_rounds
+from swarm.sync.folder import Step, end_of, last_record, walk
 from swarm.vector.grid import Readable
 
 _TRIES = 20
@@ -65,7 +66,7 @@ def verify_base(source: Path, round_number: int | None, say: Callable[[str], Non
         )
     run = read_run(state, None)
     steps, base_N = proven_base(run, state, round_number, say)
-    mark = steps[-1].after if steps else ChainPosition.genesis(run)
+    mark = end_of(run, steps)
     if is_export and not holds_base(source, run, base_N, state):
         raise ModelError(
             f"the weights in {source} are not the Shared Base of round {mark.round}: build on {state} instead"

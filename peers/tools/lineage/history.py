@@ -1,16 +1,9 @@
-"""A run's past from a state folder: the charter, and all signed records in their order.
-
-Reads only, also while the folder's peer runs. A starting peer takes the records that verify and asks the swarm for the
-rest. A verifier is stricter: it stops with an error at the first record that is missing or lacks its quorum's
-signatures.
-"""
+"""A run's past as statements name it: its charter, its bases and the seats of its rounds."""
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
-from hashlib import sha256
 from pathlib import Path
-from weakref import WeakValueDictionary
 
 from peers.provenance.statement import STATE_DIGEST, Base, Counted, Parent, Span
 from swarm.chain.position import ChainPosition
@@ -18,24 +11,11 @@ from swarm.chain.records import Decided
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.signing import run_id, verify_charter
-from swarm.errors import CharterError, LineageError, ProtocolError, UsageError
+from swarm.errors import CharterError, LineageError, UsageError
 from swarm.identity.peer_id import PeerId
-from swarm.storage.past_rounds import record_reader
+from swarm.sync.folder import Step
 
 CHARTER_NAME = "charter.toml"
-
-
-@dataclass(frozen=True)
-class Step:
-    """One round of the verified chain."""
-
-    decided: Decided
-    before: ChainPosition
-    after: ChainPosition
-
-
-_STILL_HELD: WeakValueDictionary[bytes, Step] = WeakValueDictionary()
-"""Steps still in use, by a hash over the run and all records up to theirs: equal bytes are verified once."""
 
 
 def read_run(state: Path, expected_run_id: str | None) -> Run:
@@ -57,36 +37,6 @@ def run_in(path: Path, expected_run_id: str | None) -> Run:
         return Run(verify_charter(signed))
     except CharterError as error:
         raise LineageError(f"{path}: {error}") from None
-
-
-def walk(run: Run, state: Path, until: int) -> Iterator[Step]:
-    """The rounds from 1 to `until`, each verified from the one before.
-
-    Raises:
-        LineageError: a record is missing, or its quorum did not sign it.
-    """
-    load, mark, trail = record_reader(state), ChainPosition.genesis(run), sha256(run.id.encode()).digest()
-    while mark.round < until:
-        data = load(mark.round + 1)
-        if data is None:
-            raise LineageError(f"the record of round {mark.round + 1} is missing in {state / 'records'}")
-        trail = sha256(trail + data).digest()
-        step = _STILL_HELD.get(trail)
-        if step is None:
-            try:
-                decided = mark.verify(run, data)
-            except ProtocolError as error:
-                raise LineageError(f"{state / 'records'}, round {mark.round + 1}: {error}") from None
-            step = _STILL_HELD[trail] = Step(decided, mark, ChainPosition.after(run, decided))
-        yield step
-        mark = step.after
-
-
-def last_record(state: Path) -> int:
-    """The highest round with a record in a state folder; 0 if there is none."""
-    folder = state / "records"
-    names = [path.name for path in folder.iterdir()] if folder.is_dir() else []
-    return max((int(name) for name in names if name.isdecimal()), default=0)
 
 
 def base_at(run: Run, mark: ChainPosition) -> Base:

@@ -14,7 +14,6 @@ from tempfile import TemporaryDirectory
 from peers.data.accounting import Accounting, accounting_of
 from peers.data.formats.remarks import Remarks
 from peers.provenance.statement import Measure
-from peers.tools.lineage.history import Step
 from swarm.chain.quality import tally_of
 from swarm.chain.run import Run
 from swarm.charter.manifest import NoFloor
@@ -24,6 +23,7 @@ from swarm.sovereignty.files.labelling import LabelledFile, survey
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.policy import Dataset, Quoting, find_policy, read_policy
 from swarm.sovereignty.uses import Privacy, Use
+from swarm.sync.folder import Step
 from swarm.vector.grid import Readable
 
 ACCEPTING = "members that accepted it on held-out data of their own"

@@ -15,7 +15,6 @@ from pathlib import Path
 
 from peers.machine.temporary import folder_on_disk
 from peers.terminal.figures import in_bytes
-from peers.tools.lineage.history import Step
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
 from swarm.errors import LineageError, StateError
@@ -26,6 +25,7 @@ from swarm.storage.placement import Placement
 from swarm.storage.resume import leaves_of_zero, outer_zeros, read_state_zero
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import Archive
+from swarm.sync.folder import Step, end_of
 from swarm.vector.digest import root_of_state, state_leaves
 from swarm.vector.grid import Readable
 
@@ -70,7 +70,7 @@ def restore(run: Run, state: Path, steps: Sequence[Step], say: Callable[[str], N
     """
     store = DiskStore(state, read_only=True)
     nearest = next((number for number in store.snapshots() if number <= len(steps)), 0)
-    first = _checkpoint(run, store, steps[nearest - 1].after if nearest else ChainPosition.genesis(run))
+    first = _checkpoint(run, store, end_of(run, steps[:nearest]))
     return None if first is None else asyncio.run(_replay(run, store, steps[nearest:], first, say)).base_N
 
 

@@ -30,11 +30,10 @@ from peers.provenance.statement import (
 from peers.provenance.subjects import STATEMENT_NAME, subjects_of
 from peers.tools.lineage.base import proven_base
 from peers.tools.lineage.code import code
-from peers.tools.lineage.history import Step, base_at, last_record, read_run, require_state, spans_of, walk
+from peers.tools.lineage.history import base_at, read_run, require_state, spans_of
 from peers.tools.lineage.measured import voted
 from peers.tools.lineage.replay import replay
 from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base, write_model
-from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
 from swarm.errors import LineageError, StateError, UsageError
 from swarm.identity.key import Identity
@@ -44,6 +43,7 @@ from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.storage.disk import read_file, replace_file
 from swarm.storage.past_rounds import read_trail
 from swarm.storage.shared_base import EXPORT, set_aside
+from swarm.sync.folder import Step, end_of, last_record, walk
 from swarm.vector.grid import Readable
 
 Measuring = Callable[[Run, Readable, Path], tuple[Measure, ...]]
@@ -114,7 +114,7 @@ def _lineage(
     run: Run, state: Path, folder: Path, steps: list[Step], measured: tuple[Measure, ...], tier: Tier, at: float
 ) -> Lineage:
     """The checked lineage of the base that these rounds lead to."""
-    mark = steps[-1].after if steps else ChainPosition.genesis(run)
+    mark = end_of(run, steps)
     lineage = Lineage(
         kind="shared-base",
         made_at=at,

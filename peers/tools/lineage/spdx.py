@@ -10,7 +10,6 @@ the data existed already. A comment in the document says so.
 """
 
 import json
-from collections.abc import Mapping
 from io import BytesIO
 from typing import Any
 
@@ -77,16 +76,8 @@ class _Document:
         self._place = f"urn:tapestry-swarm:spdx:{words.fingerprint(statement)}"
         self._created = words.made_at(self._lineage)
         self._info = spdx.CreationInfo(specVersion=SPEC_VERSION, created=self._created)
-        self._signer = self._element(
-            spdx.Agent,
-            "signer",
-            {"name": signer},
-        )
-        tool = self._element(
-            spdx.Tool,
-            "tool",
-            {"name": f"{DISTRIBUTION} {self._lineage.code.version}"},
-        )
+        self._signer = self._element(spdx.Agent, "signer", name=signer)
+        tool = self._element(spdx.Tool, "tool", name=f"{DISTRIBUTION} {self._lineage.code.version}")
         self._info.createdBy = [self._signer]
         self._info.createdUsing = [tool]
         self._elements = [self._signer, tool]
@@ -96,22 +87,17 @@ class _Document:
         model = self._keep(
             spdx.ai_AIPackage,
             "model",
-            {
-                "name": words.model_name(lineage),
-                "description": words.training(lineage),
-                "suppliedBy": self._signer,
-                "originatedBy": [self._signer],
-                "releaseTime": self._created,
-                "software_packageVersion": words.model_version(lineage),
-                # The model has no address on the web. Peers of the run serve it by this digest.
-                "software_downloadLocation": f"urn:tapestry-swarm:model:{words.fingerprint(self._statement)}",
-                "software_primaryPurpose": spdx.software_SoftwarePurpose.model,
-                "ai_informationAboutTraining": words.training(lineage),
-                "ai_typeOfModel": ["causal language model"],
-                "ai_metric": [
-                    spdx.DictionaryEntry(key=each.name, value=f"{each.value:.9g}") for each in lineage.evaluation
-                ],
-            },
+            name=words.model_name(lineage),
+            description=words.training(lineage),
+            suppliedBy=self._signer,
+            originatedBy=[self._signer],
+            releaseTime=self._created,
+            software_packageVersion=words.model_version(lineage),
+            software_downloadLocation=f"urn:tapestry-swarm:model:{words.fingerprint(self._statement)}",
+            software_primaryPurpose=spdx.software_SoftwarePurpose.model,
+            ai_informationAboutTraining=words.training(lineage),
+            ai_typeOfModel=["causal language model"],
+            ai_metric=[spdx.DictionaryEntry(key=each.name, value=f"{each.value:.9g}") for each in lineage.evaluation],
         )
         for kind in ("hasConcludedLicense", "hasDeclaredLicense"):  # the AI profile asks for both
             self._relate(kind, model, kind, [_NO_LICENCE_STATED])
@@ -119,24 +105,17 @@ class _Document:
         self._add_parents(model)
         self._add_data(model)
         profiles = spdx.ProfileIdentifierType
+        claimed = [profiles.core, profiles.software, profiles.ai, profiles.simpleLicensing]
         bom = self._keep(
-            spdx.software_Sbom,
-            "bom",
-            {
-                "rootElement": [model],
-                "element": list(self._elements),
-                "profileConformance": [profiles.core, profiles.software, profiles.ai, profiles.simpleLicensing],
-            },
+            spdx.software_Sbom, "bom", rootElement=[model], element=list(self._elements), profileConformance=claimed
         )
         self._keep(
             spdx.SpdxDocument,
             "document",
-            {
-                "name": words.model_name(lineage),
-                "rootElement": [bom],
-                "element": list(self._elements),
-                "profileConformance": [profiles.core, profiles.software, profiles.ai, profiles.simpleLicensing],
-            },
+            name=words.model_name(lineage),
+            rootElement=[bom],
+            element=list(self._elements),
+            profileConformance=claimed,
         )
         objects = spdx.SHACLObjectSet()
         objects.add(self._info)
@@ -147,9 +126,7 @@ class _Document:
     def _add_files(self, model: Any) -> None:
         files = [
             self._keep(
-                self._spdx.software_File,
-                f"file-{n}",
-                {"name": subject.name, "verifiedUsing": self._hashes(subject.digest)},
+                self._spdx.software_File, f"file-{n}", name=subject.name, verifiedUsing=self._hashes(subject.digest)
             )
             for n, subject in enumerate(self._statement.subject)
         ]
@@ -160,12 +137,9 @@ class _Document:
             self._keep(
                 self._spdx.software_Package,
                 f"parent-{n}",
-                {
-                    "name": parent.name,
-                    "software_primaryPurpose": self._spdx.software_SoftwarePurpose.model,
-                    "comment": f"{parent.relation}; "
-                    + ", ".join(f"{key} {value}" for key, value in parent.digest.items()),
-                },
+                name=parent.name,
+                software_primaryPurpose=self._spdx.software_SoftwarePurpose.model,
+                comment=f"{parent.relation}; " + ", ".join(f"{key} {value}" for key, value in parent.digest.items()),
             )
             for n, parent in enumerate(self._lineage.parents)
         ]
@@ -178,11 +152,9 @@ class _Document:
         package = self._keep(
             self._spdx.software_Package,
             "frozen",
-            {
-                "name": base.origin,
-                "software_primaryPurpose": self._spdx.software_SoftwarePurpose.model,
-                "comment": f"{relation}; {FROZEN_DIGEST} {base.frozen}",
-            },
+            name=base.origin,
+            software_primaryPurpose=self._spdx.software_SoftwarePurpose.model,
+            comment=f"{relation}; {FROZEN_DIGEST} {base.frozen}",
         )
         # An adapter is of no use without the frozen weights, and a merge has them in it.
         self._relate("frozen", model, "dependsOn" if relation == "adapter" else "descendantOf", [package])
@@ -199,22 +171,19 @@ class _Document:
             package = self._keep(
                 spdx.dataset_DatasetPackage,
                 f"data-{n}",
-                {
-                    "name": words.source_name(source),
-                    "comment": f"known by the salted commitment {source.artifact_id}; label {source.visibility}; built "
-                    "and released no later than the dates here, which are the statement's",
-                    "builtTime": self._created,
-                    "releaseTime": self._created,
-                    "originatedBy": [self._owner(source, owners)],
-                    # The data has no address on the web either: it stays with its owner.
-                    "software_downloadLocation": f"urn:tapestry-swarm:data:{source.artifact_id}",
-                    "dataset_datasetType": [spdx.dataset_DatasetType.text],
-                    "dataset_confidentialityLevel": getattr(
-                        spdx.dataset_ConfidentialityLevelType, _CONFIDENTIALITY[source.visibility]
-                    ),
-                    "dataset_intendedUse": ", ".join(source.use_constraints),
-                    "software_primaryPurpose": spdx.software_SoftwarePurpose.data,
-                },
+                name=words.source_name(source),
+                comment=f"known by the salted commitment {source.artifact_id}; label {source.visibility}; built "
+                "and released no later than the dates here, which are the statement's",
+                builtTime=self._created,
+                releaseTime=self._created,
+                originatedBy=[self._owner(source, owners)],
+                software_downloadLocation=f"urn:tapestry-swarm:data:{source.artifact_id}",
+                dataset_datasetType=[spdx.dataset_DatasetType.text],
+                dataset_confidentialityLevel=getattr(
+                    spdx.dataset_ConfidentialityLevelType, _CONFIDENTIALITY[source.visibility]
+                ),
+                dataset_intendedUse=", ".join(source.use_constraints),
+                software_primaryPurpose=spdx.software_SoftwarePurpose.data,
             )
             self._add_licence(n, package, source)
             packages.append(package)
@@ -226,7 +195,7 @@ class _Document:
         if not source.owner:
             return self._signer
         if source.owner not in known:
-            known[source.owner] = self._keep(self._spdx.Agent, f"owner-{len(known)}", {"name": source.owner})
+            known[source.owner] = self._keep(self._spdx.Agent, f"owner-{len(known)}", name=source.owner)
         return known[source.owner]
 
     def _add_licence(self, n: int, package: Any, source: DataSource) -> None:
@@ -239,13 +208,13 @@ class _Document:
         fields: dict[str, Any] = {"simplelicensing_licenseExpression": spdx_expression(text)}
         if fields["simplelicensing_licenseExpression"] is None:
             kind = self._spdx.simplelicensing_SimpleLicensingText
-            told = self._keep(kind, f"{place}-text", {"name": text, "simplelicensing_licenseText": text})
+            told = self._keep(kind, f"{place}-text", name=text, simplelicensing_licenseText=text)
             name = f"LicenseRef-{place}"
             fields = {
                 "simplelicensing_licenseExpression": name,
                 "simplelicensing_customIdToUri": [self._spdx.DictionaryEntry(key=name, value=told.spdxId)],
             }
-        return self._keep(self._spdx.simplelicensing_LicenseExpression, place, {"name": text, **fields})
+        return self._keep(self._spdx.simplelicensing_LicenseExpression, place, name=text, **fields)
 
     def _hashes(self, digests: dict[str, str]) -> list[Any]:
         algorithms = self._spdx.HashAlgorithm
@@ -256,21 +225,15 @@ class _Document:
     def _relate(self, name: str, start: Any, kind: str, to: list[Any]) -> None:
         kinds = self._spdx.RelationshipType
         self._keep(
-            self._spdx.Relationship,
-            f"relation-{name}",
-            {
-                "from_": start,
-                "relationshipType": getattr(kinds, kind),
-                "to": to,
-            },
+            self._spdx.Relationship, f"relation-{name}", from_=start, relationshipType=getattr(kinds, kind), to=to
         )
 
-    def _keep(self, kind: Any, place: str, fields: Mapping[str, Any]) -> Any:
-        element = self._element(kind, place, fields)
+    def _keep(self, kind: Any, place: str, **fields: Any) -> Any:
+        element = self._element(kind, place, **fields)
         self._elements.append(element)
         return element
 
-    def _element(self, kind: Any, place: str, fields: Mapping[str, Any]) -> Any:
+    def _element(self, kind: Any, place: str, **fields: Any) -> Any:
         element = kind(spdxId=f"{self._place}:{place}")
         element.creationInfo = self._info
         for field, value in fields.items():

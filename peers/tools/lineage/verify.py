@@ -23,24 +23,15 @@ from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
 from peers.provenance.statement import Lineage, Statement
 from peers.provenance.subjects import STATEMENT_NAME, check_folder
 from peers.tools.lineage import words
-from peers.tools.lineage.history import (
-    Step,
-    base_at,
-    check_parents,
-    last_record,
-    read_run,
-    require_state,
-    spans_of,
-    walk,
-)
+from peers.tools.lineage.history import base_at, check_parents, read_run, require_state, spans_of
 from peers.tools.lineage.measured import check_voted
 from peers.tools.lineage.replay import Replayed, replay
 from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base
-from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
 from swarm.errors import LineageError, ModelError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.storage.shared_base import EXPORT
+from swarm.sync.folder import Step, end_of, last_record, walk
 
 
 @dataclass(frozen=True)
@@ -146,7 +137,7 @@ def walk_base(run: Run, state: Path, lineage: Lineage, zero: Path | None) -> tup
             f"a missing parent: the records in {state} end at round {last_record(state)}, the base is of {base.round}"
         )
     steps = list(walk(run, state, base.round))
-    mark = steps[-1].after if steps else ChainPosition.genesis(run)
+    mark = end_of(run, steps)
     if base_at(run, mark) != base:
         raise LineageError(f"the base is not the state of round {base.round} in the chain of {state}")
     if spans_of(run, steps) != lineage.rounds:

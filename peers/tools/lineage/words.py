@@ -2,8 +2,6 @@
 
 from datetime import UTC, datetime
 
-from packaging.licenses import InvalidLicenseExpression, canonicalize_license_expression
-
 from peers.provenance.statement import DataSource, Lineage, Statement
 from swarm.errors import UsageError
 from swarm.printable import printable
@@ -81,6 +79,8 @@ def needs(package: str) -> UsageError:
 
 def spdx_expression(text: str) -> str | None:
     """The expression in its canonical spelling, such as "CC0-1.0" for "cc0-1.0"; None if the text is no expression."""
+    from packaging.licenses import InvalidLicenseExpression, canonicalize_license_expression  # an optional package
+
     try:
         return str(canonicalize_license_expression(text))
     except InvalidLicenseExpression:

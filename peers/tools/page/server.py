@@ -14,10 +14,10 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NoReturn
 
+from peers.machine.listening import host_and_port, listen
 from peers.tools.page.markup import INDEX, POLICY
-from swarm.errors import NetworkError, UsageError
+from swarm.errors import UsageError
 
-LOOPBACK = "127.0.0.1"
 MAX_HEAD_BYTES = 16 * 1024
 HEAD_LIMIT_S = 10.0
 ANSWER_LIMIT_S = 120.0
@@ -43,15 +43,9 @@ class _File:
 
 def open_port(text: str) -> socket.socket:
     """A listening socket for `[HOST:]PORT`; port 0 is any free one. Raises UsageError or NetworkError."""
-    host, _, port = text.rpartition(":")
-    if "/" in host or not (port.isascii() and port.isdigit() and len(port) <= 5 and int(port) < 65_536):
+    if (address := host_and_port(text)) is None:
         raise UsageError(f"--serve: {text!r} is neither a port such as 8471, nor of the form 0.0.0.0:8471")
-    host = host.strip("[]") or LOOPBACK
-    try:
-        return socket.create_server((host, int(port)), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
-    except (OSError, TypeError, UnicodeError) as error:
-        cause = getattr(error, "strerror", None) or error
-        raise NetworkError(f"cannot serve on {text}: {cause}; give --serve another address or port") from None
+    return listen(*address, "give --serve another address or port")
 
 
 def url_of(listening: socket.socket) -> str:

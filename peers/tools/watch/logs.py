@@ -15,7 +15,8 @@ from swarm.charter import files, signing
 from swarm.clock import unix_s
 from swarm.errors import CharterError, StateError, UsageError
 from swarm.events.tail import LOG_NAME, Tail
-from swarm.telemetry.seen import Logged, Remark, RunSeen, Seen
+from swarm.observer.reporting import PeerEvents, remarker, run_seen
+from swarm.telemetry.seen import Seen
 
 if TYPE_CHECKING:
     from peers.tools.watch.kept import KeptRecords
@@ -35,10 +36,10 @@ class Logs:
             raise UsageError(f"{path} does not exist")
         self._path = path
         self._take = take
-        self._logs: dict[Path, _Log] = {}
+        self._logs: dict[Path, tuple[Tail, PeerEvents]] = {}
         self._records: KeptRecords | None = None
         self._bad_lines = 0
-        self._said: dict[str, str] = {}
+        self._remark = remarker(take, unix_s)
 
     async def keep_reading(self) -> NoReturn:
         """Reads until cancelled. Raises StateError if the disk refuses."""
@@ -51,7 +52,7 @@ class Logs:
         found = sorted(self._find())[:_MOST_LOGS]
         for path in found:
             if path not in self._logs:
-                self._logs[path] = _Log(path)
+                self._logs[path] = Tail(path), PeerEvents(self._take)
                 self._tell_run(path.with_name("charter.toml"))
                 self._look_for_records(path.parent)
         if not found:
@@ -62,14 +63,18 @@ class Logs:
         if self._records is not None:
             has_more = self._records.read()
             self._remark("records", self._records.fault)
-        for log in self._logs.values():
-            for seen in log.new():
-                if seen is None:
+        for path, (tail, peer) in self._logs.items():
+            try:
+                lines = tail.lines()
+            except OSError as error:
+                raise StateError(f"cannot read {path}: {error.strerror}") from None
+            for line in lines:
+                try:
+                    peer.see(events.decode_line(line))
+                except msgspec.DecodeError:
                     self._bad_lines += 1
                     self._remark("lines", f"{self._bad_lines} lines are no events and are passed over")
-                else:
-                    self._take(seen)
-            has_more |= log.tail.has_more
+            has_more |= tail.has_more
         return has_more
 
     def _look_for_records(self, folder: Path) -> None:
@@ -94,52 +99,4 @@ class Logs:
             charter = files.read(path).charter
         except (CharterError, UsageError):
             return
-        self._take(
-            RunSeen(
-                at=float(charter.run.created),
-                run_id=signing.run_id(charter),
-                name=charter.run.name,
-                admission=charter.admission.kind,
-                min_contributors=charter.reduce.least_members,
-                parameters=charter.model.parameters,
-                frozen_parameters=charter.model.adapter.frozen_parameters,
-                regions={region.name: region.jurisdictions for region in charter.regions},
-            )
-        )
-
-    def _remark(self, subject: str, text: str) -> None:
-        if self._said.get(subject, "") != text:
-            self._said[subject] = text
-            self._take(Remark(subject=subject, at=unix_s(), text=text))
-
-
-class _Log:
-    """One log file, and the place up to which it was read."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        self.tail = Tail(path)
-        self._peer = ""
-        self._before: list[events.Stamped] = []
-        """Events before the log named its peer."""
-
-    def new(self) -> Iterator[Logged | None]:
-        """Events written since the last call; None for a line that is no event. Raises StateError."""
-        try:
-            lines = self.tail.lines()
-        except OSError as error:
-            raise StateError(f"cannot read {self._path}: {error.strerror}") from None
-        for line in lines:
-            try:
-                stamped = events.decode_line(line)
-            except msgspec.DecodeError:
-                yield None
-                continue
-            if isinstance(stamped.event, events.NodeStarted):
-                self._peer = stamped.event.peer
-            if not self._peer:
-                self._before.append(stamped)
-                continue
-            for each in (*self._before, stamped):
-                yield Logged(peer=self._peer, at=each.at, event=each.event)
-            self._before.clear()
+        self._take(run_seen(signing.run_id(charter), charter, float(charter.run.created)))

@@ -11,7 +11,8 @@ from swarm.errors import UsageError
 from swarm.identity.key import Identity
 from swarm.net.addresses import parse_join_address
 from swarm.net.invite import ways_in
-from swarm.telemetry.seen import Announced, Remark, RunSeen, Seen
+from swarm.observer.reporting import remarker
+from swarm.telemetry.seen import Announced, RunSeen, Seen
 
 OWN_KEY = (
     "this is the key of a peer that takes part, which cannot answer itself: watch with a key of its own and "
@@ -43,7 +44,7 @@ class Source:
         self._own = None if passport is None or identity is None else Identity.load(identity).peer_id
         self.scene = Scene(unix_s, is_replay=log is not None)
         self._logs = None if log is None else Logs(log, self.scene.take)
-        self._said: dict[str, str] = {}
+        self._remark = remarker(self.scene.take, unix_s)
         self.name = str(log) if address is None else ways.addresses[0]
 
     async def watch(self) -> None:
@@ -64,11 +65,11 @@ class Source:
     async def _observe(self, looks: int | None = None) -> None:
         """Looks at the swarm so many times, or until cancelled."""
         assert self._joins, "there are no logs"
-        self._doing("loading")
+        self._remark("doing", "loading")
         await asyncio.to_thread(import_module, "swarm.observer.observer")  # takes seconds; the screen is drawn
         from swarm.observer.observer import observe
 
-        self._doing(f"looking for {self.name}: this takes some seconds, on a busy machine a minute")
+        self._remark("doing", f"looking for {self.name}: this takes some seconds, on a busy machine a minute")
         await observe(
             self._joins,
             self._take,
@@ -81,15 +82,7 @@ class Source:
     def _take(self, seen: Seen) -> None:
         """Hands a fact on. Adds a remark if the user should know more about it."""
         if isinstance(seen, RunSeen):
-            self._doing("")
+            self._remark("doing", "")
         self.scene.take(seen)
         if isinstance(seen, Announced) and seen.peer == self._own:
-            self._say("own key", OWN_KEY)
-
-    def _doing(self, text: str) -> None:
-        self._say("doing", text)
-
-    def _say(self, subject: str, text: str) -> None:
-        if self._said.get(subject, "") != text:
-            self._said[subject] = text
-            self.scene.take(Remark(subject=subject, at=unix_s(), text=text))
+            self._remark("own key", OWN_KEY)

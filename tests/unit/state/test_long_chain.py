@@ -30,6 +30,7 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.storage.store import DiskStore, Store
 from swarm.storage.stored_chain import StoredChain, load_restarts
 from swarm.storage.tokens import TokensOnRecord
+from swarm.sync.client import ChainClient, survey
 from swarm.sync.records import RECENT
 from tests.governing import amendment, revocation
 from tests.simulation import MEMBER_KEYS, peer_identity
@@ -270,6 +271,24 @@ def test_a_newcomer_reads_nothing_of_a_chain_that_founders_gave_up() -> None:
         assert load_restarts(crowd.store) == other[BACK_TO].before.electorate.restarts
 
     run_virtual(main())
+
+
+@pytest.mark.parametrize(("floor", "is_left"), [(BACK_TO, True), (BACK_TO + 1, False)])
+def test_a_client_leaves_a_lost_chain_but_no_record_up_to_its_floor(floor: int, is_left: bool) -> None:
+    async def main() -> None:
+        other, crowd, stored = await rolled_back(10), crowd_of(chain()), StoredChain(RUN, Counting(chain()))
+        answers = await survey(crowd.caller(), [await crowd.add(50), await crowd.add(51, chain=other)])
+        await ChainClient(stored, crowd.caller()).sync(answers.statuses, floor)
+        assert stored.mark == StoredChain(RUN, stored.store).mark == (other if is_left else chain())[-1].after.mark
+
+    run_virtual(main())
+
+
+def test_a_fork_is_not_taken_if_the_chain_has_moved_meanwhile() -> None:
+    stored = StoredChain(RUN, Counting(chain()[:2]))
+    compared = stored.mark
+    asyncio.run(stored.advance(chain()[2].record))
+    assert not asyncio.run(stored.exchange(stored.start, compared, ())) and stored.record(3) == chain()[2].record
 
 
 # --- visitors ---------------------------------------------------------------------------------------------------------

@@ -5,7 +5,8 @@ from pathlib import Path
 
 from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.base import verify_base
-from peers.tools.lineage.history import spans_of, walk
+from peers.tools.lineage.history import spans_of
+from swarm.sync.folder import walk
 from tests.simulated.home import counted, more_rounds, voters
 from tests.simulation import Simulation, clocked, make_charter, peer_identity
 from tests.unit.peers.leaving.test_bundle import MADE_AT, check, tapestry
