@@ -19,8 +19,10 @@ def went(old: str, new: str, modules: str) -> dict[str, str]:
 
 MOVED = {
     **went("swarm", "swarm", "isolation:sandbox node.walls:node.lifecycle.sandbox"),
-    **went("swarm.net", "swarm.net.dht", "kademlia keeper:node nearest room:capacity"),
-    **went("swarm.node", "swarm.diloco", "given inner_steps interrupts:handle library optimizer ranked_end ranks"),
+    **went("swarm.net", "swarm.net.dht", "kademlia keeper:node nearest:kademlia room:capacity"),
+    **went(
+        "swarm.node", "swarm.diloco", "given:handle inner_steps interrupts:handle library optimizer ranked_end ranks"
+    ),
     **went("swarm.node", "swarm.observer", "observed_chain observer watcher"),
     **went("swarm.node", "swarm.node.discovery", "address_book"),
     **went("swarm.node", "swarm.node.lifecycle", "heap process"),
@@ -41,11 +43,11 @@ MOVED = {
     **went("peers", "peers.machine", "accelerator device fit inside:sandboxed needs room:resources scratch"),
     **went("peers", "peers.models", "loss model scoring shards.training:packing"),
     **went("peers", "peers.privacy", "checkpoint_score extraction"),
-    **went("peers", "peers.running", "live:messages sinks supervisor taking_part:configs"),
-    **went("peers.joining", "peers.running", "arrival:by_invite control:pausing given:totals outlook:estimate"),
+    **went("peers", "peers.running", "live:messages sinks:configs supervisor taking_part:configs"),
+    **went("peers.joining", "peers.running", "arrival:by_invite control:pausing given:totals outlook:by_invite"),
     **went("peers.joining", "peers.running", "place:state_folders shift:schedule"),
     **went("peers", "peers.training", "accumulation compiling feed foreman:launcher held_out joint:parallel trainer"),
-    **went("peers", "peers.training", "inner_loop inner_optimizer learning_rate skipped_steps"),
+    **went("peers", "peers.training", "inner_loop inner_optimizer learning_rate skipped_steps:inner_loop"),
     **went("peers", "peers.training.state", "inner_state"),
 }
 

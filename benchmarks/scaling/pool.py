@@ -38,7 +38,7 @@ STEP_SOURCES = (
     "benchmarks/scaling/training.py",
     "peers/training/inner_optimizer.py",
     "peers/training/muon.py",
-    "peers/training/newton_schulz.py",
+    "peers/training/muon.py",
     "peers/training/side_by_side.py",
     "peers/training/learning_rate.py",
     "peers/models/loss.py",

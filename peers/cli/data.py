@@ -160,7 +160,7 @@ def _read_as_text(files: "Sequence[LabelledFile]") -> list[str]:
     """A sentence on conversations that are learnt as text, with their prompts."""
     from peers.data.chat_census import hides_conversations
     from peers.data.gather import DataFile
-    from swarm.sovereignty.files.left_out import counted
+    from swarm.sovereignty.files.data_folder import counted
 
     hiding = [file.path for file in files if hides_conversations(DataFile.of(file))]
     remedy = 'to learn only the answers, set field = "messages" in the policy'

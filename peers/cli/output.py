@@ -9,18 +9,24 @@ above it. With `--json` a command prints exactly one JSON document on stdout. Ev
 """
 
 import os
+import re
 import sys
 from collections.abc import Mapping, Sequence
+from itertools import groupby
 from typing import Annotated, Any, NoReturn
 
 import typer
 from typer.core import TyperGroup
 from typer.exceptions import Abort, TyperException
 
-from peers.cli.pasted import has_split_invite, with_whole_invites
 from swarm.errors import TapestryError, UsageError
 from swarm.printable import printable
 
+_PIECE = re.compile(r"(?:--[a-z-]+=|(?!-))[\W_]*[0-9A-Za-z]+[\W_]*")
+"""A word that may be a part of an invite, also behind `--option=`."""
+_FEWEST_LETTERS = 100
+"""Every invite has more."""
+_MOST_WORDS = 64
 JsonFlag = Annotated[bool, typer.Option("--json", help="Print one JSON document on stdout; logs go to stderr.")]
 
 FAILED = 1
@@ -32,6 +38,47 @@ _NO_NUMBER = {
     "Input should be a valid integer": "write a whole number in digits alone, such as 1200",
 }
 """Typer's words for `0,5` or `10m`, and the remedy."""
+
+
+def with_whole_invites(words: Sequence[str]) -> list[str]:
+    """The words of a command line, with each invite as one. Its checksum tells which words belong to it."""
+    whole: list[str] = []
+    for may_be_invite, group in groupby(words, _is_piece):
+        left = list(group)
+        while left:
+            count = _words_of_invite(left) if may_be_invite else 1
+            whole.append(" ".join(left[:count]))
+            del left[:count]
+    return whole
+
+
+def has_split_invite(words: Sequence[str]) -> bool:
+    """Whether neighbouring words look like the parts of an invite."""
+    return any(is_piece and _is_long(list(group)) for is_piece, group in groupby(words, _is_piece))
+
+
+def _is_piece(word: str) -> bool:
+    return "/" not in word and _PIECE.fullmatch(word) is not None
+
+
+def _is_long(words: Sequence[str]) -> bool:
+    return len(words) > 1 and sum(map(len, words)) > _FEWEST_LETTERS
+
+
+def _words_of_invite(words: Sequence[str]) -> int:
+    """The number of words of the invite that begins with the first one; 1 if none begins there."""
+    if not _is_long(words):
+        return 1
+    from swarm.net.invite import decode  # multiaddr loads slowly
+
+    first = words[0].partition("=")[2] if words[0].startswith("--") else words[0]
+    for count in range(1, min(len(words), _MOST_WORDS) + 1):
+        try:
+            decode(" ".join((first, *words[1:count])))
+        except UsageError:
+            continue
+        return count
+    return 1
 
 
 class TapestryGroup(TyperGroup):

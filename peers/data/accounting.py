@@ -11,8 +11,8 @@ from peers.data.chat.tally import Tally
 from peers.data.formats.remarks import Remarks
 from peers.terminal.figures import in_bytes
 from swarm.printable import printable
+from swarm.sovereignty.files.data_folder import LeftOut, by_cause, causes, counted
 from swarm.sovereignty.files.labelling import LabelledFile, Survey
-from swarm.sovereignty.files.left_out import LeftOut, by_cause, causes, counted
 
 _LISTED = 100
 """Files that a JSON document names for each cause."""

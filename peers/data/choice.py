@@ -12,6 +12,7 @@ from peers.data.shards.manifest import MANIFEST_NAME, TOKENIZER_FOLDER
 from peers.terminal.figures import in_bytes
 from swarm.errors import UnlabelledDataError, UsageError
 from swarm.printable import printable
+from swarm.sovereignty.files.data_folder import HIDDEN, LeftOut, counted
 from swarm.sovereignty.files.labelling import (
     ALWAYS_DATA,
     LabelledFile,
@@ -21,7 +22,6 @@ from swarm.sovereignty.files.labelling import (
     names_hidden,
     survey,
 )
-from swarm.sovereignty.files.left_out import HIDDEN, LeftOut, counted
 from swarm.sovereignty.policy import Policy, find_policy, read_policy
 from swarm.sovereignty.uses import Use
 

@@ -7,9 +7,8 @@ from typing import Any, cast
 import msgspec
 
 from swarm.errors import DataError, PolicyError, TapestryError, UnlabelledDataError, UsageError
-from swarm.sovereignty.files.data_folder import list_folder
+from swarm.sovereignty.files.data_folder import ABOUT_DATA, LeftOut, card_word, causes, list_folder
 from swarm.sovereignty.files.formats import DATA_SUFFIXES, pattern_for
-from swarm.sovereignty.files.left_out import ABOUT_DATA, LeftOut, card_word, causes
 from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, Dataset, read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.written import NotTextError, as_text

@@ -6,10 +6,12 @@ import re
 from collections.abc import Generator, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+import msgspec
 from huggingface_hub import HfApi, constants, errors, hf_hub_url, parse_hf_uri
 from huggingface_hub.hf_api import RepoFile
 from huggingface_hub.utils import build_hf_headers, hf_raise_for_status, http_backoff  # pyright: ignore[reportPrivateImportUsage]
@@ -20,14 +22,107 @@ from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, parts_in
 from peers.data.shards.chat_files import ConversationsError, Row, has_conversations_in, rows_in
 from peers.data.shards.pieces import Parts, TextFile, Told
-from peers.founding import hub_choice
 from peers.models.hub import MAIN, is_commit
 from peers.models.hub_download import ANSWER_S, HTTP_ERROR, quietly
 from swarm.errors import DataError, TapestryError, UsageError
-from swarm.sovereignty.files.left_out import causes
+from swarm.sovereignty.files.data_folder import ABOUT_DATA, HIDDEN, LeftOut, card_word, causes, unknown_format
+from swarm.sovereignty.files.formats import Kind, format_of
+from swarm.sovereignty.files.patterns import Patterns
 from swarm.sovereignty.policy import Dataset
 
+_SPLIT = re.compile(r"(?<![a-z])(train|training|test|testing|validation|valid|val|dev|eval)(?![a-z])")
+_TRAIN = {"train", "training"}
+_NAMED = 8
 _FORM = "hf://datasets/OWNER/NAME[@REVISION][/PATH]"
+
+
+class _Split(msgspec.Struct, frozen=True):
+    split: str
+    path: str | list[str]
+
+
+class Config(msgspec.Struct, frozen=True):
+    """An entry of `configs` in a data set's card."""
+
+    config_name: str = "default"
+    default: bool = False
+    data_dir: str = ""
+    data_files: str | list[str | _Split] = "**"
+
+    @property
+    def patterns(self) -> list[str]:
+        """Those of the training split, or of all splits if none is called so."""
+        entries = [self.data_files] if isinstance(self.data_files, str) else self.data_files
+        entries = [each for each in entries if isinstance(each, _Split) and each.split == "train"] or entries
+        paths = [each.path if isinstance(each, _Split) else each for each in entries]
+        found = [each for path in paths for each in ([path] if isinstance(path, str) else path)]
+        return [Path(self.data_dir, each).as_posix() for each in found]
+
+    def covers(self, name: str) -> bool:
+        # Unlike a policy's patterns, these have brackets, and a star of fnmatch crosses folders.
+        return any(
+            fnmatchcase(name, each.replace("**/", "*")) and ("**" in each or name.count("/") == each.count("/"))
+            for each in self.patterns
+        )
+
+
+def config_for(path: str, card: Mapping[str, Any], address: str) -> Config | None:
+    """The config that a typed path names, or the default one for an empty path. None for a folder or a pattern.
+
+    Raises:
+        UsageError: the card has several configs, and no default.
+    """
+    try:
+        configs = msgspec.convert(card.get("configs") or [], list[Config], strict=False)
+    except msgspec.ValidationError:
+        return None
+    if path or not configs:
+        return next((config for config in configs if config.config_name == path), None)
+    usual = [each for each in configs if each.default or each.config_name == "default" or len(configs) == 1]
+    if not usual:
+        names = [config.config_name for config in configs]
+        raise UsageError(
+            f"{address} has {len(names):,} configs ({listed(names)}): name one, as in {address}/{names[0]}"
+        )
+    return usual[0]
+
+
+def folder_of(patterns: list[str]) -> str:
+    """The deepest folder that holds all files that the patterns can match; empty for the whole data set."""
+    common: list[str] = []
+    for parts in zip(*(pattern.split("/") for pattern in patterns), strict=False):
+        if len(set(parts)) > 1 or re.search(r"[*?\[]", parts[0]) or format_of(parts[0]):
+            break
+        common.append(parts[0])
+    return "/".join(common)
+
+
+def chosen(sizes: Mapping[str, int], path: str, config: Config | None) -> tuple[list[str], list[LeftOut]]:
+    """The files to pack in order, and those that are left out although the path or the config covers them."""
+    if config is not None:
+        covered = sorted(filter(config.covers, sizes))
+    else:
+        matching = Patterns([[path or "**"]]).assign(sizes).matching
+        covered = sorted(name for name in sizes if matching[name])
+    left_out = {name: why for name in covered if name != path and (why := _no_text(name, sizes[name]))}
+    splits = {name: set(_SPLIT.findall(name.lower())) for name in covered if name not in left_out}
+    if any(_TRAIN & named for named in splits.values()):
+        why = "a test or validation split, which a pattern of its own takes"
+        left_out |= {name: LeftOut(Path(name), why) for name, named in splits.items() if named and not _TRAIN & named}
+    return [name for name in covered if name not in left_out and format_of(name)], list(left_out.values())
+
+
+def listed(names: list[str]) -> str:
+    return ", ".join(names[:_NAMED]) + (", ..." if len(names) > _NAMED else "")
+
+
+def _no_text(name: str, size_bytes: int) -> LeftOut | None:
+    path, form = Path(name), format_of(name)
+    if any(part.startswith(".") for part in path.parts):
+        return LeftOut(path, HIDDEN)
+    if form is None or form.kind is Kind.TOKENS:
+        return unknown_format(path, size_bytes)
+    return LeftOut(path, ABOUT_DATA) if card_word(path.name) else None
 
 
 if TYPE_CHECKING:
@@ -188,11 +283,11 @@ def find(typed: str) -> HubText:
             raise ValueError("another server has answered")
     dataset = HubDataset(named.repo, info.sha)
     address = f"hf://datasets/{named.repo}" + ("" if named.revision == MAIN else f"@{named.revision}")
-    config = hub_choice.config_for(path, card, address)
-    entries = _entries(dataset, hub_choice.folder_of(config.patterns if config else [path]))
-    names, left_out = hub_choice.chosen({name: entry.size for name, entry in entries.items()}, path, config)
+    config = config_for(path, card, address)
+    entries = _entries(dataset, folder_of(config.patterns if config else [path]))
+    names, left_out = chosen({name: entry.size for name, entry in entries.items()}, path, config)
     if not names and not left_out and path:
-        there = hub_choice.listed(sorted({file.rfilename.partition("/")[0] for file in info.siblings or ()}))
+        there = listed(sorted({file.rfilename.partition("/")[0] for file in info.siblings or ()}))
         raise UsageError(f"{address} has no config, folder or file {path}" + (f", but {there}" if there else ""))
     if not names:
         raise DataError(

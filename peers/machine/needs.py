@@ -9,9 +9,17 @@ from dataclasses import dataclass
 
 from peers.machine import trainer_memory
 from peers.machine.accelerator import Form, Rung
-from peers.machine.choices import Choices, Holding, ranks_of, shared_sequences
 from peers.machine.step_memory import shape_of
-from peers.machine.trainer_memory import DRIVER_BYTES, Taken, cpu_micro_batch, inner_state_bytes
+from peers.machine.trainer_memory import (
+    DRIVER_BYTES,
+    Choices,
+    Holding,
+    Taken,
+    cpu_micro_batch,
+    inner_state_bytes,
+    ranks_of,
+    shared_sequences,
+)
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.sizes import FLOAT_BYTES, part_bytes, result_bytes, state_bytes
 from swarm.storage import write_budget

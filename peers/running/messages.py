@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from peers.running import pausing, reachability
+from peers.running import pausing
 from peers.terminal.figures import counted, in_bytes
 from swarm import events
 from swarm.telemetry import warnings
@@ -10,6 +10,24 @@ from swarm.telemetry import warnings
 _VOTERS_THAT_SURVIVE_NO_DEATH = 2
 MANY_SKIPPED = 10
 """Inner steps skipped in a row: too many for chance."""
+
+
+def sentence(event: events.Reachable) -> tuple[str, str]:
+    """The text and its style."""
+    where = f" at {event.host}" if event.host else ""
+    match event.how:
+        case "unknown":
+            return f"reachable: unknown, no other machine has dialled TCP port {event.port} yet", "dim"
+        case "behind NAT":
+            return (
+                f"reachable: behind NAT or a firewall{where}; it takes part, and other peers do the averaging. To help "
+                f"them, open TCP port {event.port} in router and firewall; --forward-port asks the router",
+                "yellow",
+            )
+        case "through a proxy":
+            return f"reachable: through the proxy {event.proxy}; it takes part, and other peers do the averaging", ""
+        case _:
+            return f"reachable: direct{where}, listening on TCP port {event.port}", ""
 
 
 def how_to_stop(state: Path | None) -> str:
@@ -31,7 +49,7 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
             }[event.trust]
             return [(f"run {event.run_id} ({how})", "")]
         case events.Reachable():
-            return [reachability.sentence(event)]
+            return [sentence(event)]
         case events.StateReady():
             size = f", {event.bytes_received / 1e6:.1f} MB" if event.bytes_received else ""
             how = {"disk": "from disk", "replay": "replayed", "download": "downloaded"}[event.source]

@@ -10,8 +10,8 @@ from peers.machine.fit import check_fit
 from peers.models.hub import has_weights
 from peers.models.state0_file import state0_from_weights
 from peers.running import by_invite, configs, consent, pausing, public_name, state_folders, supervisor
-from peers.running.hours import parse_hours
 from peers.running.options import Options
+from peers.running.pausing import parse_hours
 from peers.running.schedule import Schedule
 from peers.running.screen import Screen
 from swarm import events

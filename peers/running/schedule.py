@@ -6,7 +6,7 @@ from datetime import datetime
 from pathlib import Path
 
 from peers.running import pausing
-from peers.running.hours import Hours
+from peers.running.pausing import Hours
 from peers.running.supervisor import Peer
 from swarm.clock import pause_s, unix_s
 

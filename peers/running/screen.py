@@ -2,33 +2,116 @@
 
 A detailed screen also prints every message. A brief one prints only warnings that a volunteer can act on. Without a
 terminal it adds the steps on the way in, the rounds, changes in the number of peers, and the totals once a minute.
-While the peer waits, the cause stands in place of its work (`waits.py`).
+While the peer waits, the cause stands in place of its work (`Waits`).
 """
 
 import sys
 from collections.abc import Iterable, Iterator
 from math import isfinite
 from pathlib import Path
+from typing import Self
 
-from rich.console import Console, Group
+from rich.console import Console, Group, RenderableType
+from rich.live import Live
 from rich.text import Text
 
 from peers.data.choice import Choice
 from peers.machine.sandbox_level import SandboxChoice
-from peers.running import reachability
+from peers.running import messages
 from peers.running.messages import activity, as_seen_by, how_to_stop, sentences
 from peers.running.totals import Totals
-from peers.running.waits import Waits
 from peers.terminal.figures import in_bytes
-from peers.terminal.in_place import InPlace
 from swarm import events
 from swarm.net.invite import Invite, encode
 from swarm.printable import printable
 from swarm.sandbox.levels import NONE
+from swarm.telemetry import warnings
 
 _STATUS_EVERY_S = 60.0
 _FOR_OPERATORS = (events.NodeStarted, events.Reachable, events.PeerLost, events.FrameRefused, events.UpdateLate)
 _MILESTONES = (events.CharterReady, events.StateReady, events.TrainerReady, events.IslandBegan, events.QuorumMissing)
+
+
+class InPlace:
+    """Use as a context manager around everything that is shown."""
+
+    def __init__(self, console: Console, first: RenderableType) -> None:
+        self.console = console
+        self._live = Live(first, console=console, refresh_per_second=4, transient=True)
+
+    def __enter__(self) -> Self:
+        if self.console.is_terminal:
+            self._live.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self.console.is_terminal:
+            self._live.stop()
+
+    def _draw(self, lines: RenderableType) -> None:
+        self._live.update(lines)
+
+    def say(self, text: str, style: str = "") -> None:
+        """Prints neither markup nor control characters, since the text may quote other peers."""
+        self.console.print(Text(printable(text), style), soft_wrap=True)
+
+
+class Waits:
+    """A cause stays until an event proves that the wait is over, or until a newer one of its kind comes."""
+
+    def __init__(self) -> None:
+        self._causes: dict[str, str] = {}
+        self._is_in = False
+        """Whether this peer has the Shared Base."""
+
+    def instead_of(self, work: str) -> str:
+        """The causes, or else the work."""
+        causes = self._causes
+        # The node knows why files do not come, while the trainer only knows that it waits for them.
+        of_trainer = causes.get("budget") or causes.get("files") or causes.get("trainer")
+        of_peer = causes.get("quorum") or causes.get("peer")
+        # A clock may be off by minutes without harm, so it is named only beside another wait for peers.
+        clock = causes.get("clock") if of_peer or not self._is_in else None
+        return "; ".join(filter(None, (of_peer or (None if of_trainer else work), of_trainer, clock)))
+
+    def see(self, event: events.AnyEvent) -> None:
+        match event:
+            case events.Note(text=warnings.CLOCK_AGREES):
+                self._end("clock")
+            case events.Note() if event.holds_up:
+                self._causes[event.holds_up] = event.text
+            case events.ClockWrong():
+                self._causes["clock"] = warnings.clock_error(event.ahead_s)
+            case events.PrivacyBudgetSpent():
+                self._causes["budget"] = "trains no more: the privacy budget is spent"
+            case events.QuorumMissing() | events.IslandBegan():
+                missing = ", ".join(f"…{peer[-8:]}" for peer in event.missing)
+                self._causes["quorum"] = f"round {event.round}: no quorum, waiting for voters to come back: {missing}"
+            case events.RoundAborted():
+                self._causes["peer"] = f"round {event.round}: trying again, attempt {event.attempt}: {event.reason}"
+            case events.TrainerSetUp() | events.TrainerReady() | events.TrainingProgress():
+                self._end("files", "trainer")
+            case events.UpdateReady() if event.steps:
+                self._end("files", "trainer")
+            case events.ShardReady():
+                self._end("files")
+            case events.StateProgress():
+                self._end("peer")
+            case events.StateReady() | events.CaughtUp() | events.ChainSwitched() | events.Restarted():
+                self._is_in = True
+                self._end("peer", "quorum")
+            case events.RosterReady() | events.IslandEnded():
+                self._end("peer", "quorum")
+            case events.RoundCommitted() | events.RoundRejected() | events.RoundEmpty():
+                self._end("peer", "quorum")
+            case events.HandOverBegan() | events.NodeStopped():
+                self._causes.clear()
+            case _:
+                pass
+
+    def _end(self, *kinds: str) -> None:
+        for kind in kinds:
+            self._causes.pop(kind, None)
 
 
 class Screen(InPlace):
@@ -118,7 +201,7 @@ class Screen(InPlace):
                     self._figures["pace"] = f"{event.tokens_per_s:,.0f} tokens/s"
             case events.Reachable() if event.how != self.reach and not self._is_detailed:
                 self.reach = event.how
-                self.say(*reachability.sentence(event))
+                self.say(*messages.sentence(event))
             case events.TrainerSetUp() if self.rung not in ("", event.rung) and not self._is_detailed:
                 self.rung = event.rung
                 self.say(f"the trainer is now {event.reason}", "yellow")

@@ -11,7 +11,6 @@ from typing import Protocol
 from torch import Tensor
 
 from peers.training.learning_rate import set_rate
-from peers.training.skipped_steps import SkippedSteps
 from peers.training.step import InnerStep
 from peers.training.waiting import Waiting
 from swarm.charter.manifest import Training
@@ -22,6 +21,26 @@ from swarm.node.training.messages import Skipped, Warned
 
 _LOOKED_EVERY_S = 0.5
 """Seconds between checks whether the device skipped steps."""
+
+
+class SkippedSteps:
+    """Reports the first, second, fourth, eighth skipped step and so on, so that reports stay rare."""
+
+    def __init__(self, say: Callable[[int, int], None]) -> None:
+        """`say` is called with the number of skipped steps, and the number in a row."""
+        self._say = say
+        self._total = 0
+        self._in_a_row = 0
+
+    def see(self, *, was_made: bool) -> None:
+        """Call it after each inner step."""
+        if was_made:
+            self._in_a_row = 0
+            return
+        self._total += 1
+        self._in_a_row += 1
+        if self._total & (self._total - 1) == 0:
+            self._say(self._total, self._in_a_row)
 
 
 class Tokens(Protocol):

@@ -11,7 +11,7 @@ import numpy as np
 
 from peers.data.handover import ReadSoFar
 from peers.data.shards.own import packed_text
-from peers.data.shards.place import CorpusPosition
+from peers.data.shards.provided import CorpusPosition
 from peers.data.shards.sampler import PackedSampler
 from peers.machine.device import NoMemoryError
 from peers.machine.needs import Choices, inner_state_bytes

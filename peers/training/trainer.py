@@ -204,7 +204,7 @@ def train(config: TrainerConfig) -> None:
     if config.dp is None:
         base_N = train_on_tokens(run, Path(config.packed), config.seed, config.inner_state)
     else:
-        from peers.training.private_run import train_on_records
+        from peers.training.private_loop import train_on_records
 
         base_N = train_on_records(run, config.dp, config.inner_state)
     if ranks.is_first:

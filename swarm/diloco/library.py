@@ -23,8 +23,7 @@ from pathlib import Path
 
 from swarm.charter import files
 from swarm.clock import process_s
-from swarm.diloco.given import FirstRanksNode, GivenNode, is_given
-from swarm.diloco.handle import Swarm
+from swarm.diloco.handle import FirstRanksNode, GivenNode, Swarm, is_given
 from swarm.diloco.ranks import Ranks, ranks_here
 from swarm.errors import NetworkError, PolicyError, TapestryError, UnlabelledDataError, UsageError
 from swarm.net.invite import ways_in

@@ -9,13 +9,16 @@ from types import UnionType
 from typing import Any, TypeVar, overload
 
 from swarm import growing
+from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.throttle import Throttle
 from swarm.net.transport import DHT, Some, Stream, StreamHandler, StreamLostError, Transport
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind, Permit
 
+_WAITS_FROM_BYTES = 16 * 1024
+_BURST_S = 0.5
+"""Seconds of an idle link that may be made up for at once."""
 F = TypeVar("F")
 
 DIRECTORY = "directory"
@@ -104,6 +107,36 @@ _KIND_OF: dict[type[wire.Frame], Kind] = {
     wire.ProveHead: Kind.EVIDENCE,
     wire.HeadProof: Kind.EVIDENCE,
 }
+
+
+class Throttle:
+    """The limit of one node.
+
+    Only large frames wait for their turn. Votes and questions go at once, and the next large frame waits longer for
+    them.
+    """
+
+    def __init__(self, limit_bps: int) -> None:
+        self._limit_bps = limit_bps
+        self._free_s = 0.0
+        """When the limit allows for all bytes sent so far."""
+
+    async def turn(self, size_bytes: int) -> None:
+        """Waits until `size_bytes` may be sent."""
+        now_s, cost_s = monotonic_s(), 8 * size_bytes / self._limit_bps
+        self._free_s = max(now_s - _BURST_S, self._free_s) + cost_s
+        if size_bytes < _WAITS_FROM_BYTES or self._free_s <= now_s:
+            return
+        try:
+            await asyncio.sleep(self._free_s - now_s)
+        except asyncio.CancelledError:
+            self._free_s -= cost_s  # nothing was sent
+            raise
+
+    def capped(self, rates_bps: tuple[int, int]) -> tuple[int, int]:
+        """The rates that a peer reports: up at most the limit, and the limit for a direction without a measurement."""
+        up_bps, down_bps = rates_bps
+        return min(up_bps or self._limit_bps, self._limit_bps), down_bps or self._limit_bps
 
 
 class PermitViolationError(AssertionError):

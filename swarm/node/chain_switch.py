@@ -28,7 +28,7 @@ from swarm.round.context import SHORT_CALL_S, Context
 from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
-from swarm.storage.restorer import Restorer
+from swarm.storage.resume import Restorer
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import encode_restarts, load_restarts
 from swarm.sync.catchup import CatchUp, Choose

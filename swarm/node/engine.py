@@ -21,12 +21,11 @@ from swarm.errors import UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.audited import AuditedDHT, AuditedStream, AuditedTransport
+from swarm.net.audited import AuditedDHT, AuditedStream, AuditedTransport, Throttle
 from swarm.net.calls import Caller
 from swarm.net.nat import relay
 from swarm.net.server import Server
 from swarm.net.tasks import first_of
-from swarm.net.throttle import Throttle
 from swarm.net.transport import DHT, Transport
 from swarm.node import lost_votes
 from swarm.node.chain_switch import ChainSwitch
@@ -58,7 +57,7 @@ from swarm.storage.documents import DocumentStore, Rulebook
 from swarm.storage.head import Head
 from swarm.storage.history import History
 from swarm.storage.residual import LeftOver, Residual
-from swarm.storage.restorer import Restorer
+from swarm.storage.resume import Restorer
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import load_restarts
 from swarm.sync.donor import Donor

@@ -19,7 +19,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.round.context import Context
-from swarm.storage.restorer import Restorer
+from swarm.storage.resume import Restorer
 from swarm.storage.stored_chain import load_restarts
 from swarm.sync.client import survey
 

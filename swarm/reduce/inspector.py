@@ -22,9 +22,9 @@ from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.reduce.delivery import Rounding
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.plan import ReducePlan
-from swarm.reduce.rounding import Rounding
 from swarm.vector.bounds import Buffer, squares
 from swarm.vector.codec import Codec
 from swarm.vector.grid import Vector

@@ -25,9 +25,9 @@ from swarm.net import wire
 from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
+from swarm.reduce.delivery import Rounding
 from swarm.reduce.judge import Judge
 from swarm.reduce.reduction import Reduction
-from swarm.reduce.rounding import Rounding
 from swarm.reduce.secure.standing import Standing
 from swarm.round.acceptor import Acceptor
 from swarm.round.attendance import Attendance

@@ -5,7 +5,7 @@ leave. The ledger counts payload bytes that are handed to the transport. Transpo
 DHT's own upkeep come on top.
 
     STATE/ledger.jsonl    the lines (swarm.sovereignty.entry)
-    STATE/ledger.tree     the log's nodes (swarm.sovereignty.tree_file)
+    STATE/ledger.tree     the log's nodes (swarm.sovereignty.ledger)
 
 Writing a line takes only the hash of its payload. Before a head is signed, `grow` takes the new lines into the tree,
 with O(log n) hashes each. Frames that arrive are noted here too, for receipts (swarm.sovereignty.receipts).
@@ -25,10 +25,10 @@ from swarm.errors import StateError
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.entry import SALT_BYTES, Entry, Line, decode_line, encode_line, event_of, to_the_millisecond
 from swarm.sovereignty.inbox import Buffer, Inbox
-from swarm.sovereignty.merkle import Frontier, consistency_proof, peaks_of, root_of
+from swarm.sovereignty.merkle import HASH_BYTES, Frontier, consistency_proof, peaks_of, root_of
 from swarm.sovereignty.permit import Kind
-from swarm.sovereignty.tree_file import TreeFile
 
+_FLUSH_BYTES = 64 * 1024
 LEDGER_NAME = "ledger.jsonl"
 DECIDED_BY = "gate"
 """Stands for the recipient in entries that are decisions."""
@@ -37,6 +37,76 @@ _NEAR_BYTES = 4 * 1024 * 1024
 """The end of the ledger that is searched for the tree's last entry. After a crash the tree lacks far less."""
 _LINES_AT_ONCE = 64
 """Lines taken into the tree before other tasks get a turn."""
+
+
+def stored_nodes(size: int) -> int:
+    """Nodes kept for a log of `size` entries.
+
+    The file is derived from the ledger, and made anew if it is missing, short or of another ledger. Only the peer that
+    wrote it trusts it. Each leaf is followed by the nodes that it completes, so the file only ever grows.
+    """
+    return 2 * size - size.bit_count()
+
+
+def position(level: int, index: int) -> int:
+    """Where a node lies, in nodes: after the last leaf under it and the smaller nodes that leaf completes."""
+    return stored_nodes((index + 1 << level) - 1) + level
+
+
+class TreeFile:
+    """The nodes of one log. A crash loses nodes that were not flushed; they are made anew from the ledger."""
+
+    def __init__(self, path: Path) -> None:
+        """Opens or makes the file. Raises OSError."""
+        path.touch()
+        self._file: BinaryIO = path.open("rb+", buffering=0)
+        self._flushed = self._file.seek(0, 2) // HASH_BYTES
+        self._fresh = bytearray()
+
+    @property
+    def size(self) -> int:
+        """Entries of the log whose nodes are all here."""
+        nodes = self._flushed + len(self._fresh) // HASH_BYTES
+        size = nodes // 2
+        while stored_nodes(size + 1) <= nodes:
+            size += 1
+        return size
+
+    def cut(self, size: int) -> None:
+        """Forgets every node that the first `size` entries do not complete."""
+        self.flush()
+        self._flushed = stored_nodes(size)
+        self._file.truncate(self._flushed * HASH_BYTES)
+        self._file.seek(self._flushed * HASH_BYTES)
+
+    def add(self, nodes: list[bytes]) -> None:
+        """Appends the nodes that one leaf completes. Raises OSError."""
+        for node in nodes:
+            self._fresh += node
+        if len(self._fresh) >= _FLUSH_BYTES:
+            self.flush()
+
+    def node(self, level: int, index: int) -> bytes:
+        """A complete node. Raises OSError."""
+        at = position(level, index)
+        if at >= self._flushed:
+            first = (at - self._flushed) * HASH_BYTES
+            return bytes(self._fresh[first : first + HASH_BYTES])
+        self._file.seek(at * HASH_BYTES)
+        return self._file.read(HASH_BYTES)
+
+    def flush(self) -> None:
+        """Hands new nodes to the system. Raises OSError."""
+        while self._fresh:
+            self._file.seek(self._flushed * HASH_BYTES)
+            written = self._file.write(self._fresh) // HASH_BYTES
+            if not written:  # a part of a node: it is written again, whole
+                continue
+            del self._fresh[: written * HASH_BYTES]
+            self._flushed += written
+
+    def close(self) -> None:
+        self._file.close()
 
 
 class Ledger:

@@ -1,4 +1,4 @@
-"""Keeps an auxiliary peer's older checkpoints for rollbacks, within a disk budget. `retention.py` ranks them.
+"""Keeps an auxiliary peer's older checkpoints for rollbacks, the most useful ones that fit a disk budget.
 
 They lie in STATE/snapshots with the newest ones, so a restart, a donor and an export find them there. The newest
 `--checkpoints` and state 0 are outside the budget. On a disk that fills up, the others go before anything else fails.
@@ -7,8 +7,9 @@ They lie in STATE/snapshots with the newest ones, so a restart, a donor and an e
 import asyncio
 import math
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from itertools import chain, pairwise, zip_longest
 
 from swarm import events
 from swarm.chain.held_out import loss_near
@@ -16,16 +17,65 @@ from swarm.chain.position import kept_digest
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError
-from swarm.storage import retention
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import Archive
 
+HOUR_S, HOURS_A_DAY = 3600.0, 24
+_BY_LOSS = 2
+_LEAST_RISE = 0.02
+"""A smaller share is the noise of held-out losses."""
+_NARROWEST_ROUNDS, _OF_EACH_WIDTH = 4, 6
 DISK_SHARE = 1 / 3
 """The default budget, of the disk's free space. Records and the ledger grow beside it."""
 _RECENT_S, _RECENT_SHARE = 600.0, 0.1
 """Results of quick rounds stay this long, within this share of the budget: a founder needs time to choose a round."""
 _SMALL_FILES_BYTES = 4 * 2**20
 _LOOK_EVERY_S = 5.0
+
+
+def hour_rounds(round_s: float) -> int:
+    """Ranks an auxiliary peer's checkpoints by their worth for a rollback. Pure.
+
+        1. the one with the lowest held-out loss, and the one before the largest rise of that loss
+        2. in turns, newest first: the first of each day, and the first of each of the last 24 hours
+        3. a few within the last hour, the denser the newer
+
+    So a small disk keeps both recent hours and older days, and the state before a damage goes last. Hours and days are
+    counted in rounds of `round_seconds`. A run that rests for a week loses no checkpoint by that.
+    """
+    return max(1, round(HOUR_S / round_s))
+
+
+def by_worth(rounds: Sequence[int], round_s: float, losses: Mapping[int, float]) -> list[int]:
+    """The rounds whose checkpoints are worth keeping, the most valuable first. Some rounds have no loss."""
+    hour = hour_rounds(round_s)
+    day = hour * max(1, round(HOURS_A_DAY * HOUR_S / (hour * round_s)))
+    in_turns = zip_longest(_firsts(rounds, day), _firsts(rounds, hour)[: HOURS_A_DAY + 1])
+    widths = [_NARROWEST_ROUNDS << power for power in range((hour // _NARROWEST_ROUNDS).bit_length())]
+    dense = zip_longest(*(_firsts(rounds, width)[:_OF_EACH_WIDTH] for width in widths))
+    ranked = chain[int | None](_before_damage(rounds, losses), *in_turns, *dense)
+    return list(dict.fromkeys(number for number in ranked if number is not None))
+
+
+def reach(count: int) -> tuple[int, int]:
+    """The hours of hourly checkpoints, and the days of daily ones, that so many checkpoints cover at least."""
+    free = max(0, count - _BY_LOSS)
+    hours = min(HOURS_A_DAY, free // 2)
+    return hours, max(0, free - hours - 1)
+
+
+def _firsts(rounds: Sequence[int], width: int) -> list[int]:
+    """The first round of each span, newest first. No later checkpoint takes its place, so the choice is stable."""
+    return list({number // width: number for number in sorted(rounds, reverse=True)}.values())
+
+
+def _before_damage(rounds: Sequence[int], losses: Mapping[int, float]) -> list[int]:
+    known = sorted(number for number in rounds if number in losses)
+    if not known:
+        return []
+    rises = [(losses[after] - (1 + _LEAST_RISE) * losses[number], number) for number, after in pairwise(known)]
+    rise, before = max(rises, default=(0.0, 0))
+    return [min(reversed(known), key=losses.__getitem__), *([before] if rise > 0 else [])]
 
 
 def state_bytes(run: Run) -> int:
@@ -67,7 +117,7 @@ class History:
     @property
     def budget(self) -> events.CheckpointBudget:
         """Says how far back a rollback can go."""
-        hours, days = retention.reach(self._count)
+        hours, days = reach(self._count)
         run_days = (self._run.charter.run.expires - self._run.charter.run.created) / 86_400
         return events.CheckpointBudget(
             bytes=self._budget_bytes,
@@ -79,7 +129,7 @@ class History:
 
     def is_due(self, head_round: int) -> bool:
         """Whether the current hour has no checkpoint yet."""
-        hour = retention.hour_rounds(self._round_s)
+        hour = hour_rounds(self._round_s)
         return self._count > 0 and head_round // hour > next(iter(self._store.snapshots()), 0) // hour
 
     async def keep(self, run_now: Callable[[], Run]) -> None:
@@ -131,7 +181,7 @@ class History:
             await asyncio.sleep(0)
         # The newest checkpoint's own loss may not be on record yet.
         self._losses = {digests[number]: losses[number] for number in rounds[1:] if number in losses}
-        return [number for number in retention.by_worth(rounds, self._round_s, losses) if number in older]
+        return [number for number in by_worth(rounds, self._round_s, losses) if number in older]
 
     def _roster(self, round_number: int) -> Roster | None:
         with suppress(ProtocolError):  # a damaged record

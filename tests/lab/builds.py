@@ -23,7 +23,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from transformers.utils import logging as transformers_logging
 
 from peers.data.digests import refuse_pickles
-from peers.tools.build.decisions import policies_named
+from peers.tools.build.sources import policies_named
 from swarm.sandbox.levels import NETWORK_NAMESPACE
 from swarm.storage.policies import kept_policies
 from tests.processes.processes import Running, command_line, descendants, is_alive, tapestry, wait_for

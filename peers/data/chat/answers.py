@@ -1,12 +1,13 @@
 """Finds the answers in a rendered conversation.
 
-A template with generation marks says where they are, and `conventions.py` does for some others. For any other, each
+A template with generation marks says where they are, and TRL's conventions do for some others. For any other, each
 answer is rendered as the last turn. It begins behind the generation prompt, and ends with the token that ends the turn.
 
 Some templates rewrite earlier answers, such as by dropping their reasoning. Each answer then stands as the model writes
 it.
 """
 
+import hashlib
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -14,7 +15,6 @@ from os.path import commonprefix
 from typing import Any
 
 from peers.data.chat.controls import Piece
-from peers.data.chat.conventions import convention_of
 from peers.data.chat.conversation import Turn
 from peers.data.chat.rendering import RefusedError, Renderer
 from swarm.errors import ModelError
@@ -24,6 +24,77 @@ _STAND_IN = "\ufdd1x\ufdd1"
 """Content that shows where a template puts a turn."""
 _ASKED: Turn = {"role": "user", "content": "a"}
 _ANSWERED: Turn = {"role": "assistant", "content": _STAND_IN}
+
+
+@dataclass(frozen=True)
+class Convention:
+    """The targets that TRL takes with some well-known chat templates, so that a peer needs no TRL to take the same.
+
+    TRL puts a training template with generation marks in place of each of these. The marks enclose a little more than
+    the answer, such as the line end behind it. A pattern finds the same characters: a user's text cannot hold its
+    tokens. Other templates that TRL replaces get its targets from their prefixes. `test_chat_trl.py` compares all with
+    TRL itself.
+    """
+
+    pattern: str
+    """Matches the targets of one of the assistant's turns."""
+    as_written: bool = False
+    """Whether each answer stands as it does when it is the last turn, with its reasoning."""
+    hidden: str = ""
+    """The end of the reasoning, if the template drops all before it from every answer."""
+
+    def spans(self, text: str) -> list[tuple[int, int]]:
+        return [found.span() for found in re.finditer(self.pattern, text, re.DOTALL)]
+
+
+_CHATML = Convention(r"(?<=<\|im_start\|>assistant\n).*?<\|im_end\|>\n")
+_CHATML_AS_WRITTEN = Convention(_CHATML.pattern, as_written=True)
+_QWEN2 = Convention(r"(?<=<\|im_start\|>assistant).*?<\|im_end\|>\n")
+_GEMMA = Convention(r"(?<=<start_of_turn>model\n).*?<end_of_turn>\n")
+_DIFFUSION_GEMMA = Convention(r"(?<=<\|turn>model\n).*?(?:<turn\|>\n|(?=<\|tool_response>))")
+_PHI = Convention(r"(?<=<\|assistant\|>\n).*?<\|end\|>\n(?:<[^<>]+>\Z)?")
+_DEEPSEEK = Convention(
+    r"<\uff5c(?:Assistant|tool\u2581outputs\u2581end)\uff5c>.*?"
+    r"(?:<\uff5cend\u2581of\u2581sentence\uff5c>|(?=<\uff5ctool\u2581outputs\u2581begin\uff5c>)|\Z)"
+)
+_DEEPSEEK_R1 = Convention(_DEEPSEEK.pattern, hidden="</think>")
+_GLM = Convention(r"(?<=<\|assistant\|>).*?<\|(?:user|observation)\|>")
+_GPT_OSS = Convention(
+    r"(?:<\|start\|>assistant<\|channel\|>analysis.*?<\|end\|>)?<\|start\|>assistant.*?<\|(?:end|return|call)\|>"
+)
+_MUSE = Convention(r"<\|start\|>assistant.*?<\|eot\|>")
+_BY_DIGEST = {
+    "cef187400d62a595": _CHATML,  # lfm2
+    "5504d163d879bfb6": _CHATML,  # lfm2_v2
+    "a0bc6f6fc7a29a80": _CHATML,  # qwen2_5_vl
+    "64f85b198065d0fb": _CHATML,  # qwen3_instruct_2507
+    "3636d0f0bd6bef02": _CHATML,  # qwen3_vl
+    "ab7813c3abdd9cb6": _CHATML,  # nemotron_3_nano
+    "575fb74f54ed264d": _CHATML,  # nemotron_3_super
+    "82753bef5cedc493": _CHATML,  # nemotron_3_ultra
+    "58933db77d3099b4": _CHATML,  # nemotron_3_5_lightning
+    "a55ee1b1660128b7": _CHATML_AS_WRITTEN,  # qwen3
+    "273d8e0e683b8850": _CHATML_AS_WRITTEN,  # qwen3_5_nothink
+    "a4aee8afcf2e0711": _CHATML_AS_WRITTEN,  # qwen3_5_think
+    "e84f32a23fdda276": _CHATML_AS_WRITTEN,  # qwen3_6
+    "c3cf9e34abf4f9e3": _CHATML_AS_WRITTEN,  # qwen3_8
+    "cd8e9439f0570856": _QWEN2,  # qwen2_5
+    "ecd6ae513fe103f0": _GEMMA,  # gemma
+    "7de1c58e208eda46": _GEMMA,  # gemma3
+    "9aeb7eac68ad87bb": _DIFFUSION_GEMMA,  # diffusion_gemma
+    "dcaee66df77bfbb7": _PHI,  # phi3
+    "78d976a442bcde2f": _PHI,  # phi3_5
+    "563b1ce7d61d50a9": _DEEPSEEK,  # deepseekv3
+    "56a1447ad31926fd": _DEEPSEEK_R1,  # deepseek_r1_distill
+    "44f815868bf02fa4": _GLM,  # glm4moe
+    "a4c9919cbbd4acdd": _GPT_OSS,  # gptoss
+    "cfc67e5f349f3769": _MUSE,  # muse_glimmer
+}
+"""By the beginning of the template's SHA-256, with its name in TRL 1.16. TRL, too, knows only the exact text."""
+
+
+def convention_of(template: str) -> Convention | None:
+    return _BY_DIGEST.get(hashlib.sha256(template.encode("utf-8", "replace")).hexdigest()[:16])
 
 
 @dataclass(frozen=True)

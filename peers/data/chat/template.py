@@ -4,15 +4,17 @@ A conversation that is longer than the context is cut behind its last whole answ
 inside the first. If no token of an answer remains, it is skipped.
 """
 
+import json
 import re
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 from peers.data.byte_tokens import CHAT_TEMPLATE, END, byte_tokenizer, byte_vocabulary
 from peers.data.chat.answers import Answers
-from peers.data.chat.calls import Calling, calling_of
 from peers.data.chat.controls import Controls, Piece, escaped, pattern_of
 from peers.data.chat.conversation import Conversation, Tokens, Turn
 from peers.data.chat.rendering import RefusedError, Renderer
@@ -22,6 +24,9 @@ from peers.data.shards.vocabulary import read_vocabulary
 from peers.data.tokens import TextTokenizer
 from swarm.errors import ModelError
 
+_NAME = "a_function_to_look_for"
+_CALL = {"id": "123456789", "type": "function", "function": {"name": _NAME, "arguments": {"a": 1}}}
+"""Mistral's templates want an id of nine characters."""
 _REMEDY = (
     "write the rows as two texts, prompt and completion, which need none, or begin a run with "
     "`tapestry found --adopt MODEL --chat-template FILE_OR_MODEL`"
@@ -30,6 +35,37 @@ MOST_ANSWERS = 500
 """A conversation is cut behind so many: each is rendered with all turns before it."""
 _CHARACTERS_A_TOKEN = 64
 """More than any text has on average. Text beyond so many for each token of the context is not encoded."""
+
+
+@dataclass(frozen=True)
+class Calling:
+    """DeepSeek's templates want OpenAI's spelling, and most others that of `transformers`."""
+
+    no_content: str | None
+    """The content of a turn that holds only calls."""
+    as_json: bool
+    """Whether the arguments are JSON in a text."""
+
+    def spelled(self, turns: Sequence[Turn]) -> list[Turn]:
+        return [self._turn(turn) if "tool_calls" in turn else turn for turn in turns]
+
+    def _turn(self, turn: Turn) -> Turn:
+        calls = [self._call(call) for call in turn["tool_calls"]] if self.as_json else turn["tool_calls"]
+        return {**turn, "content": turn["content"] or self.no_content, "tool_calls": calls}
+
+    def _call(self, call: dict[str, Any]) -> dict[str, Any]:
+        arguments = json.dumps(call["function"]["arguments"], ensure_ascii=False)
+        return {**call, "function": {**call["function"], "arguments": arguments}}
+
+
+def calling_of(renderer: Renderer) -> Calling | None:
+    """None if the template leaves calls out or fails on them. Raises ModelError for a template beyond its limits."""
+    turns = [{"role": "user", "content": "a"}, {"role": "assistant", "content": "", "tool_calls": [_CALL]}]
+    for calling in (Calling(no_content, as_json) for no_content in ("", None) for as_json in (False, True)):
+        with suppress(RefusedError):
+            if _NAME in renderer.render(calling.spelled(turns)).text:
+                return calling
+    return None
 
 
 @dataclass(frozen=True)

@@ -3,7 +3,7 @@
 from pathlib import PurePath
 
 from swarm.printable import printable
-from swarm.sovereignty.files.left_out import counted
+from swarm.sovereignty.files.data_folder import counted
 
 
 class Remarks:

@@ -11,29 +11,101 @@ import os
 import re
 from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO
+from xml.sax.saxutils import unescape
 
 import blake3
 import msgspec
 
 from peers.data.formats.columns import arrow_rows, parquet_rows
-from peers.data.formats.fields import no_text_in, value_at
+from peers.data.formats.fields import Row, no_text_in, value_at
 from peers.data.formats.json_rows import json_lines, json_values
-from peers.data.formats.lines import lines_of, text_parts
+from peers.data.formats.lines import MAX_CHARACTERS, lines_of, text_parts
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.tables import csv_rows
-from peers.data.formats.wiki import wiki_rows
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import DATA_SUFFIXES, Format, Kind, format_of
 from swarm.sovereignty.policy import Quoting
 from swarm.written import LFS_POINTER, mark_of, pointed_bytes
 
+_OPENS = "<doc "
+_CLOSES = "</doc>"
 TEXT_FIELD = "text"
 _FOLDER = "texts"
 _SEPARATOR = b"\n"
 _OURS = re.compile(r"[0-9a-f]{64}\.(txt|part)")
 _NONE: Mapping[str, Any] = {}
+
+
+def wiki_rows(lines: Iterator[str], name: str) -> Iterator[tuple[str, Row]]:
+    """A row with "text" for each article, with its place. Raises DataError.
+
+    <doc id="1" url="..." title="..."> the default: title, empty line, text, </doc> {"id": "1", "title": ..., "text":
+    ...} with --json bare text with --text: two empty lines end an article
+    """
+    empty = 0
+    for first in lines:
+        if not first.isspace():
+            break
+        empty += 1
+    else:
+        return
+    read = _tagged if first.startswith(_OPENS) else json_lines if first.startswith('{"') else _bare
+    for where, row in read(chain(("\n" for _ in range(empty)), [first], lines), name):
+        text = row.get("text")
+        # wikiextractor writes &, < and > as entities, in every form.
+        yield where, {**row, "text": unescape(text)} if isinstance(text, str) else row
+
+
+def _tagged(lines: Iterator[str], name: str) -> Iterator[tuple[str, Row]]:
+    article: _Article | None = None
+    for number, line in enumerate(lines, 1):
+        if article is None:
+            if line.startswith(_OPENS):
+                article = _Article(f"{name}, line {number}")
+            elif not line.isspace():
+                raise DataError(f"{name}, line {number}: text outside of <doc> and </doc>: extract the dump again")
+        elif line.rstrip() == _CLOSES:
+            text = article.text
+            is_title_alone = "\n" not in text and article.lines[1:2] in (["\n"], ["\r\n"])  # such as a redirect
+            yield article.where, {"text": "" if is_title_alone else text}
+            article = None
+        elif line.startswith(f"{_OPENS}id="):
+            break
+        else:
+            article.add(line)
+    if article is not None:
+        raise DataError(f"{article.where}: an article without </doc>: the file is cut off, so extract the dump again")
+
+
+def _bare(lines: Iterator[str], name: str) -> Iterator[tuple[str, Row]]:
+    article = _Article(f"{name}, line 1")
+    for number, line in enumerate(chain(lines, "\n\n"), 1):
+        if line.isspace() and article.lines and article.lines[-1].isspace():
+            if text := article.text:
+                yield article.where, {"text": text}
+            article = _Article(f"{name}, line {number + 1}")
+        else:
+            article.add(line)
+
+
+class _Article:
+    def __init__(self, where: str) -> None:
+        self.where = where
+        self.lines: list[str] = []
+        self._size = 0
+
+    def add(self, line: str) -> None:
+        self.lines.append(line)
+        self._size += len(line)
+        if self._size > MAX_CHARACTERS:
+            raise DataError(f"{self.where}: an article longer than {MAX_CHARACTERS:,} characters")
+
+    @property
+    def text(self) -> str:
+        return "".join(self.lines).strip("\r\n")
 
 
 def documents(

@@ -9,12 +9,12 @@ from contextlib import suppress
 from pathlib import Path
 from threading import Event
 
+import msgspec
 import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from peers.data.shards.layout import Shard
-from peers.data.shards.place import CorpusPosition
 from peers.data.shards.sampler import PackedSampler, TooShortError
 from peers.data.shards.text import shard_path
 from swarm.charter.manifest import Training
@@ -22,7 +22,9 @@ from swarm.corpora import mailbox
 from swarm.corpora.mailbox import Trained, Turn
 from swarm.errors import DataError, NetworkError, StateError
 from swarm.node.training.link import TrainerEnd
+from swarm.storage.disk import read_file, replace_file
 
+NAME = "drawn.json"
 _LOOK_EVERY_S = 0.5
 _LOOK_EVERY_BATCHES = 64
 """Batches between two looks for new shards, while the trainer draws from old ones again."""
@@ -30,6 +32,38 @@ _AGAIN = 2**32
 _MOST_SHORT = 20
 """Shards may be shorter than a sequence so many times in a row."""
 NO_TEXT = "the run provides no text any more: give --data, a folder of text of your own"
+
+
+class _Drawn(msgspec.Struct, frozen=True, kw_only=True):
+    corpus: str
+    seed: int
+    sequence_length: int
+    sequences: int
+
+
+class CorpusPosition:
+    """One peer's place in one corpus."""
+
+    def __init__(self, folder: Path, training: Training, seed: int, corpus: str) -> None:
+        """`corpus` is the digest of the text."""
+        self._path = folder / NAME
+        self._now = _Drawn(corpus=corpus, seed=seed, sequence_length=training.sequence_length, sequences=0)
+
+    def before(self) -> int:
+        """Sequences that an earlier trainer drew; 0 if it had another text, seed or sequence length."""
+        try:
+            before = msgspec.json.decode(read_file(self._path) or b"{}", type=_Drawn)
+        except (StateError, msgspec.DecodeError):
+            return 0
+        return before.sequences if msgspec.structs.replace(before, sequences=0) == self._now else 0
+
+    def keep(self, sequences: int) -> None:
+        """Notes the number of drawn sequences. If the disk refuses, a restart repeats some text."""
+        now = msgspec.structs.replace(self._now, sequences=sequences)
+        try:
+            replace_file(self._path, [msgspec.json.encode(now)], mode=0o600)
+        except StateError:
+            return
 
 
 class NoShardError(DataError):

@@ -1,4 +1,4 @@
-"""Decides by the member's policy which data a build may train on and is scored on. Reads no data.
+"""Decides by the member's policy which data a build may train on and is scored on, and records each decision.
 
 A stage names data sets of the policy. Four rules are checked in this order. The data set has a label. Its `uses` name
 `sovereign-build`. It needs no attested enclave. It may be used in the machine's jurisdiction. The data of all earlier
@@ -9,21 +9,75 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import msgspec
+
 from peers.data.accounting import Accounting, accounting_of
-from peers.tools.build.decisions import note
 from peers.tools.build.jobs import DataFile
-from peers.tools.build.record import BuildRecord, Stage, StageName
-from swarm.errors import DataError, PolicyError, UnlabelledDataError
+from peers.tools.build.record import DECISIONS_NAME, BuildRecord, Stage, StageName, read_record
+from swarm.clock import unix_s
+from swarm.errors import DataError, PolicyError, StateError, UnlabelledDataError
 from swarm.sovereignty.files.formats import format_of
 from swarm.sovereignty.files.labelling import LabelledFile, label_folder, survey
 from swarm.sovereignty.lattice import Labelled, restrictions_of
-from swarm.sovereignty.permit import Decision
+from swarm.sovereignty.permit import Decision, read_decision
 from swarm.sovereignty.policy import Dataset, Policy, read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
+from swarm.storage.disk import read_file, replace_file
+from swarm.storage.policies import keep_policy
 
+_OWNER_ONLY = 0o600
 SUBJECT = "build"
 """The subject of these decisions; the gate's decisions are about updates."""
+
+
+class _Noted(msgspec.Struct, frozen=True, kw_only=True):
+    """One line."""
+
+    at: float
+    """Unix seconds."""
+    stage: str
+    data: tuple[str, ...]
+    decision: str
+    """The text of `Decision.line`."""
+    reason: str
+
+
+def note(build: Path, policy: Policy, what: str, names: Sequence[str], decision: Decision) -> None:
+    """Keeps the policy, and adds its decision to the build's file.
+
+    BUILD/decisions.jsonl each decision names its policy by digest BUILD/policies/DIGEST.toml that policy as it was: the
+    member's own file may have changed since
+
+    Args:
+        what: the action: a stage by its name, "rebase" or "sign".
+        names: the data sets that the decision is about.
+
+    Raises:
+        StateError: the disk refuses.
+    """
+    keep_policy(build, policy)
+    path = build / DECISIONS_NAME
+    line = _Noted(at=unix_s(), stage=what, data=tuple(names), decision=decision.line, reason=decision.reason)
+    replace_file(path, [read_file(path) or b"", msgspec.json.encode(line) + b"\n"], mode=_OWNER_ONLY)
+
+
+def policies_named(build: Path) -> frozenset[str]:
+    """Digests of the policy under which a build began, and of all policies that decided later.
+
+    Raises:
+        StateError: the build's record or its decisions cannot be read.
+    """
+    path, named = build / DECISIONS_NAME, {read_record(build).policy_digest}
+    for number, line in enumerate((read_file(path) or b"").splitlines(), 1):
+        try:
+            decision = read_decision(msgspec.json.decode(line, type=_Noted).decision)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            decision = None
+        if decision is None:
+            raise StateError(f"{path} is damaged: line {number} is no decision")
+        named.add(decision.policy)
+    return frozenset(named)
 
 
 @dataclass(frozen=True)

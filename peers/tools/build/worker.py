@@ -5,12 +5,14 @@ only the files of its job, its scratch folder, and a socket on which it reports 
 parent.
 """
 
+import math
 import os
+import random
 import select
 import socket
 import sys
 import warnings
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from importlib import import_module
 from pathlib import Path
@@ -21,9 +23,10 @@ import msgspec
 from peers.data.digests import is_whole, weights_digest
 from peers.data.formats.rows import as_text
 from peers.models.files import put_licences
-from peers.models.reading import reading_of
+from peers.models.reading import Reading, encoder, reading_of
+from peers.models.scoring import MAX_SCORED_BYTES
+from peers.privacy.extraction import causal_score, measure
 from peers.provenance.mark import DOMAIN_KEY, SOVEREIGN, mark_weights
-from peers.tools.build.evaluate import evaluate
 from peers.tools.build.jobs import (
     ADAPTER_FOLDER,
     WEIGHTS_FOLDER,
@@ -34,16 +37,93 @@ from peers.tools.build.jobs import (
     Job,
     Rebase,
     Score,
+    Scoring,
     Stopped,
     TrainStage,
 )
-from swarm.errors import ModelError, TapestryError
+from peers.tools.build.record import CanaryScore, Evaluation, LanguageScore
+from swarm.errors import DataError, ModelError, TapestryError
 from swarm.net.lifeline import ignore_stop_signals
 from swarm.node.lifecycle.heap import importing
 from swarm.node.lifecycle.spawn import write_cause
 from swarm.sandbox.start import CONTROL_VARIABLE
 from swarm.sovereignty.policy import Quoting
 from swarm.storage.disk import read_file, replace_file, sync_folder
+
+if TYPE_CHECKING:
+    from peers.tools.build.tasks import GateTasks
+
+HeldOut = Mapping[str, Sequence[Path]]
+"""Files of plain text by language."""
+_SEED = 0
+"""Seed of the secrets that canaries are ranked among, so that a model always gets the same score."""
+
+
+def evaluate(
+    load: Callable[[str], Any],
+    base: str,
+    before: str,
+    after: str,
+    held_out: HeldOut,
+    scoring: Scoring,
+    tasks: "GateTasks | None" = None,
+) -> Evaluation:
+    """Scores three model folders on text and tasks, and the last one on canaries. One is in memory at a time.
+
+    A result that is not finite is left out, so the gate finds it missing.
+    """
+    known: dict[str, Mapping[str, float]] = {}
+    canaries: tuple[CanaryScore, ...] = ()
+    for folder in dict.fromkeys((base, before, after)):
+        model = load(folder)
+        reading = reading_of(Path(folder), model.config)
+        known[folder] = language_scores(model, reading, held_out, scoring.window)
+        if tasks is not None:
+            tasks.score(folder, model)
+        if folder == after:
+            canaries = canary_scores(model, reading, scoring)
+    languages = tuple(
+        LanguageScore(
+            language=language,
+            is_own=language in scoring.own,
+            base=known[base][language],
+            before=known[before][language],
+            after=known[after][language],
+            scored_bytes=sum(min(path.stat().st_size, MAX_SCORED_BYTES // len(paths)) for path in paths),
+        )
+        for language, paths in held_out.items()
+        if all(language in scores for scores in known.values())
+    )
+    return Evaluation(languages=languages, canaries=canaries, tasks=tasks.scores(base, before, after) if tasks else ())
+
+
+def language_scores(model: Any, reading: Reading, held_out: HeldOut, window: int) -> dict[str, float]:
+    """Bits per byte by language, without languages that cannot be measured."""
+    found: dict[str, float] = {}
+    for language, paths in held_out.items():
+        score = reading.scorer(paths, window)
+        try:
+            value = math.nan if score is None else score(model)
+        except ValueError:  # the text is too short to be scored
+            value = math.nan
+        if math.isfinite(value):
+            found[language] = value
+    return found
+
+
+def canary_scores(model: Any, reading: Reading, scoring: Scoring) -> tuple[CanaryScore, ...]:
+    """The exposure (peers.privacy.extraction) of every canary that can be measured."""
+    encode = encoder(reading)
+    likelihood = causal_score(model, lambda text: encode(text.encode()))
+    found: list[CanaryScore] = []
+    for canary in scoring.canaries:
+        try:
+            (exposure,) = measure(likelihood, [canary], scoring.alternatives, random.Random(_SEED))
+        except DataError:
+            continue  # the model gives a NaN
+        found.append(CanaryScore(rank=exposure.rank, alternatives=scoring.alternatives, exposure_bits=exposure.bits))
+    return tuple(found)
+
 
 if TYPE_CHECKING:
     from peers.tools.build.tasks import GateTasks

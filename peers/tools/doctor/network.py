@@ -11,26 +11,74 @@ from functools import partial
 from multiaddr import Multiaddr
 
 from peers.machine.daily import Company
-from peers.tools.doctor.answers import clock, reachability
-from peers.tools.doctor.charters import charter_of, run_at
 from peers.tools.doctor.days import others_in
 from peers.tools.doctor.finding import Finding, good, note, wrong
 from swarm import events
+from swarm.chain.run import Run
 from swarm.charter.manifest import Charter
+from swarm.charter.signing import check_not_expired
 from swarm.clock import unix_s
 from swarm.errors import CharterError, NetworkError
 from swarm.net.addresses import peer_of
 from swarm.net.calls import Caller
+from swarm.node.discovery.charters import ask_charter, ask_documents, governed
 from swarm.node.discovery.client_network import fresh_identity, from_outside, strangers_door
-from swarm.node.discovery.clocks import ClockCheck
+from swarm.node.discovery.clocks import MAX_ERROR_S, ClockCheck
 from swarm.node.discovery.entry import by_peer, connects
 from swarm.node.discovery.network import Network
 from swarm.node.discovery.reachability import Reaching
 from swarm.sovereignty.ledger import Ledger
+from swarm.storage.memory_store import MemoryStore
 
 Say = Callable[[Finding], None]
 Days = Callable[[Charter, Company], Sequence[Finding]]
 """Findings about a day in a run among these peers."""
+
+
+async def run_at(caller: Caller, address: Multiaddr) -> Run:
+    """The node's run under its newest amendment. Raises NetworkError or CharterError."""
+    _, founding = await ask_charter(caller, [address])
+    return await governed(Run(founding), await ask_documents(caller, [address]), MemoryStore())
+
+
+async def charter_of(caller: Caller, address: Multiaddr) -> Finding:
+    """Whether the node at this address serves a valid charter of a run that has not expired by its newest amendment."""
+    try:
+        run = await run_at(caller, address)
+        charter = run.charter
+        check_not_expired(charter, unix_s())
+    except (NetworkError, CharterError) as error:
+        return wrong("charter", f"{address}: {error}", "ask whoever runs it")
+    return good(
+        "charter", f'"{charter.run.name}", {charter.admission.kind} admission; pin it with `peer --run-id {run.id}`'
+    )
+
+
+def clock(heard: Sequence[events.AnyEvent], answers: int) -> Finding:
+    """The finding from a `ClockCheck`'s events. `answers` is the number of peers that answered."""
+    if not answers:
+        return note("clock", "nobody said what time it is", "join through a peer of this version")
+    for event in heard:
+        if isinstance(event, events.ClockWrong):
+            which = "ahead of" if event.ahead_s > 0 else "behind"
+            found = f"{abs(event.ahead_s):.0f} s {which} {'theirs' if answers > 1 else 'theirs, or theirs is wrong'}"
+            return wrong("clock", found, "`timedatectl set-ntp true`, or set it by hand (`date -s`)")
+    return good("clock", f"within {MAX_ERROR_S:.0f} s of theirs")
+
+
+def reachability(heard: Sequence[events.AnyEvent]) -> Finding:
+    """The finding from the events of a `Reaching`."""
+    for event in heard:
+        if isinstance(event, events.Reachable):
+            if event.how == "direct":
+                return good("reachability", f"others can dial this machine at {event.host}")
+            if event.proxy:
+                remedy = "it takes part through an auxiliary peer that the proxy lets it reach, and owns no chunk"
+                return note("reachability", f"this machine goes through the proxy {event.proxy}", remedy)
+            if event.how == "behind NAT":
+                remedy = "it takes part, and owns no chunk; `tapestry join` names the TCP port to open in the router"
+                return note("reachability", f"others cannot dial {event.host}", remedy)
+    return note("reachability", "no other machine dialled back", "--join a peer on another machine")
 
 
 async def check(listen: Sequence[Multiaddr], joins: Sequence[Multiaddr], say: Say, days_of: Days) -> None:

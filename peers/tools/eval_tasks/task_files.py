@@ -1,6 +1,6 @@
 """Finds a member's own tasks and their data files. Reads no data, and runs no code of a task.
 
-A task is a YAML file of the harness, or a file of questions (`questions.py`).
+A task is a YAML file of the harness, or a file of questions (`loading.py`).
 """
 
 import glob

@@ -25,7 +25,7 @@ from peers.data.tokenizer import TOKENIZER_FOLDER, has_tokenizer
 from peers.provenance.dsse import MAX_ENVELOPE_BYTES, unseal
 from peers.provenance.mark import RECORD_NAME
 from peers.provenance.subjects import STATEMENT_NAME, Subject, digests
-from peers.tools.build.decisions import policies_named
+from peers.tools.build.sources import policies_named
 from peers.tools.exit import manifest as manifests
 from peers.tools.exit import tarball
 from peers.tools.exit.manifest import Key, Manifest

@@ -16,10 +16,9 @@ from swarm.charter.countries import code_of, named
 from swarm.errors import DataError, PolicyError, UsageError
 from swarm.printable import printable
 from swarm.sandbox.levels import NONE
-from swarm.sovereignty.files.data_folder import list_folder
+from swarm.sovereignty.files.data_folder import ABOUT_DATA, LeftOut, card_word, causes, list_folder, unknown_format
 from swarm.sovereignty.files.formats import DATA_SUFFIXES, format_of
 from swarm.sovereignty.files.labelling import LabelledFile, survey
-from swarm.sovereignty.files.left_out import ABOUT_DATA, LeftOut, card_word, causes, unknown_format
 from swarm.sovereignty.files.patterns import Patterns
 from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.policy import POLICY_NAME, Quoting, read_policy

@@ -12,9 +12,8 @@ import torch
 from torch import Tensor
 
 from peers.training.lean.moments import Moment, read_adamw, write_adamw
-from peers.training.lean.pieces import TensorWork, work_through
 from peers.training.lean.rounding import Seed
-from peers.training.lean.stepping import Stepping, in_blocks, state_of
+from peers.training.lean.stepping import Stepping, TensorWork, in_blocks, state_of, work_through
 
 _EPSILON = 1e-8
 

@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from peers.machine.accelerator import Device
-from peers.training.lean.pieces import piece_elements
 from peers.training.lean.rounding import Noise, write_bfloat16
+from peers.training.lean.stepping import piece_elements
 
 PLAIN_TERMS = 64
 

@@ -7,8 +7,7 @@ from torch import Tensor
 
 from peers.training.lean.adamw import LeanAdamW
 from peers.training.lean.muon import LeanMuon
-from peers.training.lean.pieces import TensorWork, piece_elements, work_through
-from peers.training.lean.stepping import Stepping, state_of
+from peers.training.lean.stepping import Stepping, TensorWork, piece_elements, state_of, work_through
 from peers.training.lean.weights import is_corrected
 from peers.training.side_by_side import SideBySide
 

@@ -3,17 +3,83 @@
 Shapes: B blocks of K values (moments.py).
 """
 
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from peers.machine.accelerator import Device
+from peers.training.copies import Copies
 from peers.training.lean.moments import block_of, new_state
-from peers.training.lean.pieces import copies_for, parts, piece_elements
 from peers.training.lean.rounding import Noise, Seed, write_corrected
 from swarm.vector import corrected
+
+CPU_ELEMENTS = 2**16
+"""Of a piece on a processor: its float32 copies stay in the cache."""
+MOST_ELEMENTS = 2**23
+"""Of a piece on an accelerator: a kernel then takes much longer than its launch."""
+SCRATCH_BYTES = 48
+"""For each element of a piece: its float32 copies, the noise, and the pieces on their way."""
+_SHARE_OF_MEMORY = 1 / 16
+_STAGED_BYTES = 4
+"""For each element of a piece, at least. `Copies` rounds that up to 8 for the largest piece, which has 7."""
+
+
+def piece_elements(device: Device) -> int:
+    """Cuts tensors into pieces of bounded size, and brings each to the device that computes.
+
+    Tensors that lie there already are worked on in place. Others are uploaded one piece ahead, and downloaded while the
+    next one is computed.
+
+    Shapes: B blocks of K values (moments.py).
+    """
+    if device.kind == "cpu":
+        return CPU_ELEMENTS
+    return min(MOST_ELEMENTS, int(_SHARE_OF_MEMORY * device.memory_bytes / SCRATCH_BYTES))
+
+
+def parts(blocks_BK: Tensor, elements: int) -> Iterator[slice]:
+    """Runs of blocks with at most so many elements, or single blocks."""
+    count = max(1, elements // blocks_BK.shape[1])
+    return (slice(first, first + count) for first in range(0, len(blocks_BK), count))
+
+
+class TensorWork(NamedTuple):
+    """Work on some tensors."""
+
+    work: Callable[..., object]
+    """Gets the tensors on the device: first those that it reads, then those that it changes."""
+    read: Sequence[Tensor]
+    changed: Sequence[Tensor] = ()
+
+
+def copies_for(device: Device) -> Copies:
+    """For tensors in host memory. It stages one piece each way, so it keeps little of the device's memory in use."""
+    return Copies(device.kind, _STAGED_BYTES * piece_elements(device))
+
+
+def work_through(pieces: Iterable[TensorWork], copies: Copies | None) -> None:
+    """Does the work of all pieces in turn. If one fails, those before it are done. No tensor may be in two pieces.
+
+    Args:
+        copies: None if the tensors lie on the device that computes.
+    """
+    if copies is None:
+        for piece in pieces:
+            piece.work(*piece.read, *piece.changed)
+        return
+    sent = ((piece, copies.upload((*piece.read, *piece.changed))) for piece in pieces)
+    try:
+        ahead = next(sent, None)
+        while ahead is not None:
+            piece, tensors = ahead[0], ahead[1].wait()
+            ahead = next(sent, None)
+            piece.work(*tensors)
+            for place, home in enumerate(piece.changed, len(piece.read)):
+                copies.download(tensors[place], home)
+    finally:
+        copies.finish()
 
 
 class Stepping:

@@ -6,7 +6,9 @@ to host memory as far as its budget allows, and beyond that the batch takes more
 Shapes: B sequences of L tokens each, plus the token to predict.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -17,19 +19,106 @@ from peers.machine.accelerator import Device, Precision
 from peers.machine.compute_device import set_compute_device
 from peers.training.accumulation import Accumulator, Loss
 from peers.training.attempts import require
-from peers.training.copies import Copies
-from peers.training.streamed.fetching import Fetching
+from peers.training.copies import Copies, Upload
 from peers.training.streamed.gradients import Gradients
-from peers.training.streamed.parts import parts_of
+from peers.training.streamed.parts import Parts, parts_of
 from peers.training.streamed.passage import MicroBatch, Passage
-from peers.training.streamed.plan import StreamingPlan, plan
 from peers.training.streamed.trial import try_chain
 from swarm.diloco.ranks import ALONE
 
+IN_USE = 3
+"""Hidden states that every sequence of a passage has on the device: a layer's input, the next one's, and a gradient."""
 _MOST_TOKENS = 4096
 """Of a micro-batch. They keep a GPU busy, and more would take the room of other micro-batches."""
 _FOR_INPUTS = 2 / 3
 """A share of the device's memory beside weights and gradients. The rest is for one micro-batch's activations."""
+
+
+class Fetching:
+    """The hooks of one model. They stay on it."""
+
+    def __init__(self, parts: Parts, copies: Copies) -> None:
+        model = parts.model
+        self._copies = copies
+        self._rest = parts.rest
+        self._order = [parts.embedding, *parts.layers, parts.head]
+        self._is_on, self._is_called = True, False
+        self._whole_call, self._one_part = ExitStack(), ExitStack()
+        self._ahead: dict[int, Upload] = {}
+        modules = (model.get_input_embeddings(), *parts.layer_modules, model.get_output_embeddings())
+        before = {model: self._begin} | {each: partial(self._fetch, place) for place, each in enumerate(modules)}
+        self._hooks = [
+            *(module.register_forward_pre_hook(hook, prepend=True) for module, hook in before.items()),
+            # The head stays until here, since a loss in pieces reads it in an earlier hook.
+            model.register_forward_hook(self._end, always_call=True),
+        ]
+
+    @contextmanager
+    def paused(self) -> Generator[None]:
+        """For a caller that fetches the parts itself."""
+        self._is_on = False
+        try:
+            yield
+        finally:
+            self._is_on = True
+
+    def remove(self) -> None:
+        for hook in self._hooks:
+            hook.remove()
+
+    def _begin(self, *_: Any) -> None:
+        if self._is_on:
+            self._is_called = True
+            self._whole_call.enter_context(self._rest.using(self._copies.upload(self._rest.parameters).wait()))
+
+    def _fetch(self, place: int, *_: Any) -> None:
+        if not self._is_called:
+            return
+        self._one_part.close()
+        part = self._order[place]
+        upload = self._ahead.pop(place, None) or self._copies.upload(part.parameters)
+        self._one_part.enter_context(part.using(upload.wait()))
+        if place + 1 < len(self._order) and not self._ahead:
+            self._ahead[place + 1] = self._copies.upload(self._order[place + 1].parameters)
+
+    def _end(self, *_: Any) -> None:
+        if self._is_called:
+            self._is_called = False
+            self._copies.finish()
+            self._ahead.clear()
+            self._one_part.close()
+            self._whole_call.close()
+
+
+@dataclass(frozen=True)
+class StreamingPlan:
+    """Plans a batch's passages: as few as have room for the layers' inputs, which the backward pass needs again."""
+
+    at_once: int
+    """The micro-batches of one passage."""
+    on_host: int
+    """The layers whose inputs wait in host memory: the first ones, which wait longest."""
+
+
+def plan(micro_batches: int, layers: int, input_bytes: int, device_bytes: int, host_bytes: int) -> StreamingPlan:
+    """Passages of about equal size. One micro-batch is planned even if it has no room.
+
+    Args:
+        input_bytes: one micro-batch's input of one layer.
+        device_bytes: the room for inputs on the device.
+        host_bytes: the room for those that the device cannot keep.
+    """
+
+    def beyond_device(at_once: int) -> int:
+        return max(0, layers + IN_USE - device_bytes // (at_once * input_bytes))
+
+    def most_on_host(at_once: int) -> int:
+        return min(layers, host_bytes // (at_once * input_bytes))
+
+    most = next((each for each in range(micro_batches, 1, -1) if beyond_device(each) <= most_on_host(each)), 1)
+    passages = -(-micro_batches // most)
+    at_once = -(-micro_batches // passages)
+    return StreamingPlan(at_once, min(beyond_device(at_once), most_on_host(at_once)))
 
 
 class StreamedAccumulator(Accumulator):

@@ -2,17 +2,23 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence, Set
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
 from functools import partial
 from itertools import count
+from typing import Generic, TypeVar
 
 from swarm.clock import monotonic_s, unix_s
 from swarm.identity.peer_id import PeerId
-from swarm.net.dht.nearest import Nearest
 from swarm.net.dht.node import COPIES, Accept, Daemon, Found, Keeper
 from swarm.net.transport import Some
 
+T = TypeVar("T")
+
+_SHORTEST_S = 10.0
+_LONGEST_S = 30.0
+_FORGOTTEN_S = 600.0
+"""A node that has been silent for so long is forgotten."""
 _LOOKUP_LIMIT_S = 5.0
 _PATIENCE_S = 1.5
 """How long one node may take to answer before the next one is asked."""
@@ -21,6 +27,52 @@ _ASKED_IN_TURN = 3
 _CLOSE_LIMIT_S = 0.5
 
 _Question = Callable[[PeerId], Awaitable[Found | None]]
+
+
+class Nearest(Generic[T]):
+    """At most `most` nodes that answer, each with a way to reach it, and as many silent nodes.
+
+    Every answer names nodes near the key, so repeated look-ups need no search. Silent nodes are skipped for a short
+    time, and forgotten only late: after an outage of this node's own link, all others seem silent.
+    """
+
+    def __init__(self, key: int, most: int, now_s: Callable[[], float]) -> None:
+        self._key = key
+        self._most = most
+        self._now_s = now_s
+        self._ways: dict[int, T] = {}
+        """Ways to reach the nodes, by distance, nearest first."""
+        self._silences: dict[int, tuple[float, float]] = {}
+        """By distance, since when a node has been silent, and until when it is skipped."""
+
+    def hear(self, nodes: Iterable[tuple[int, T]]) -> None:
+        ways = self._ways | {node ^ self._key: way for node, way in nodes}
+        near = sorted(ways)
+        heard = [distance for distance in near if not self._is_silent(distance)][: self._most]
+        silent = [distance for distance in near if self._is_silent(distance)][: self._most]
+        self._ways = {distance: ways[distance] for distance in sorted((*heard, *silent))}
+        self._silences = {distance: silence for distance, silence in self._silences.items() if distance in self._ways}
+
+    def answered(self, node: int) -> None:
+        self._silences.pop(node ^ self._key, None)
+
+    def lose(self, node: int) -> None:
+        """Notes that a node did not answer."""
+        distance, now_s = node ^ self._key, self._now_s()
+        if distance not in self._ways or self._is_silent(distance):
+            return
+        since_s, _ = self._silences.get(distance, (now_s, now_s))
+        if now_s - since_s >= _FORGOTTEN_S:
+            del self._ways[distance], self._silences[distance]
+        else:
+            self._silences[distance] = (since_s, now_s + min(max(now_s - since_s, _SHORTEST_S), _LONGEST_S))
+
+    def nodes(self) -> list[tuple[int, T]]:
+        """The nodes that are not skipped now, nearest first."""
+        return [(distance ^ self._key, way) for distance, way in self._ways.items() if not self._is_silent(distance)]
+
+    def _is_silent(self, distance: int) -> bool:
+        return distance in self._silences and self._silences[distance][1] > self._now_s()
 
 
 class KademliaDHT:

@@ -8,11 +8,15 @@ their final place, and the reader wakes once. A cancelled read may have used up 
 import asyncio
 import socket
 import sys
+from contextlib import suppress
+from functools import cache
 from typing import cast
 
 from swarm.clock import monotonic_s
-from swarm.net.tcp.congestion import Restarts
 
+_EVERY_S = 8.0
+_NAME_BYTES = 16
+"""Linux's TCP_CA_NAME_MAX."""
 _AHEAD_BYTES = 64 * 1024
 """The most bytes received before they are read; then the other end has to wait."""
 _WRITE_BUFFER_BYTES = 128 * 1024
@@ -30,6 +34,51 @@ _LEAST_REST_S, _LONGEST_REST_S = 0.008, 0.035
 Without pauses, acknowledgements take 2 % of a link that is busy both ways, and waking this process for every packet
 costs more. After 40 ms the kernel acknowledges by its own clock. `_REST_BYTES` fits into any receive window. A pause
 that filled the window would make a fast link slow, and the slow link would then seem to need pauses."""
+
+
+class Restarts:
+    """Restarts the congestion control of one connection.
+
+    Every ten seconds bbr sends almost nothing on a connection for 0.2 seconds, to measure the round trip without a
+    queue. Lanes that began together pause together, and their link stands still. A restarted bbr takes the shortest
+    round trip that TCP has seen within five minutes, which includes the pauses between rounds. Its next pause is at
+    least ten seconds away. It also searches for its rate again, at up to three times the old one. Only limited lanes
+    can do that unnoticed.
+    """
+
+    def __init__(self, tcp: socket.socket) -> None:
+        self._tcp = tcp
+        self._began_s = monotonic_s()
+
+    def restart_if_due(self) -> None:
+        """Call this before a connection with a limited rate sends."""
+        now_s = monotonic_s()
+        if now_s - self._began_s >= _EVERY_S:
+            self._began_s = now_s
+            with suppress(OSError):  # the connection is gone, and the next write reports it
+                if _congestion_control(self._tcp) == b"bbr" and _can_return_to_bbr():
+                    _set(self._tcp, b"reno")
+                    _set(self._tcp, b"bbr")
+
+
+@cache
+def _can_return_to_bbr() -> bool:
+    """Whether this process may select bbr again: it may leave any algorithm, but select only allowed ones."""
+    with socket.socket() as trial:
+        try:
+            _set(trial, b"reno")
+            _set(trial, b"bbr")
+        except OSError:
+            return False
+    return True
+
+
+def _congestion_control(tcp: socket.socket) -> bytes:
+    return tcp.getsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, _NAME_BYTES).rstrip(b"\0")
+
+
+def _set(tcp: socket.socket, name: bytes) -> None:
+    tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, name)
 
 
 def take_over(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> "Pipe":

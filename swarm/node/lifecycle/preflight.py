@@ -32,8 +32,8 @@ from swarm.net.calls import Caller
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.link_trial import Carried, try_link
 from swarm.net.offered import parse_announced
+from swarm.net.server import ASK_EVERY_S
 from swarm.net.transport import StreamLostError
-from swarm.net.waiting_room import ASK_EVERY_S
 from swarm.node.discovery.address_book import AddressBook
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.discovery.charters import ask_documents, governed, quiet

@@ -31,12 +31,11 @@ from swarm.errors import CharterError, ProtocolError
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
-from swarm.net.audited import AuditedTransport
+from swarm.net.audited import AuditedTransport, Throttle
 from swarm.net.calls import Caller
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.nat.relayed import Relayed
 from swarm.net.offered import parse_announced
-from swarm.net.throttle import Throttle
 from swarm.node import provided
 from swarm.node.auxiliary import require_clock
 from swarm.node.discovery.address_book import AddressBook, Remembering

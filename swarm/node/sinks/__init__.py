@@ -1,7 +1,6 @@
 """Metrics services outside the run, as optional sinks of a peer's own figures: Weights & Biases and Trackio.
 
     services.py    in the node: permits, figures, ledger lines
-    launch.py      in the node: starts the metrics process, and heeds it
     process.py     the metrics process, which has the network but neither the peer's key nor its state
     reporter.py    one task for each service: waiting lines, attempts
     wandb.py, trackio.py    the requests to each service

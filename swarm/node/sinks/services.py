@@ -1,24 +1,110 @@
-"""The node's part in a peer's metrics services: permits, figures, and a ledger line before each request."""
+"""The node's part in a peer's metrics services: it starts their process, and records each request in the ledger."""
 
+import asyncio
 import os
-from collections.abc import Callable, Sequence
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Mapping, Sequence
+
+import msgspec
 
 from swarm import events
 from swarm.chain.run import Run
 from swarm.clock import unix_s
-from swarm.errors import StateError
+from swarm.errors import ModelError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.web import parse_address
 from swarm.node.lifecycle import sandbox
 from swarm.node.lifecycle.config import NodeConfig, Service
 from swarm.node.sinks.base import Author
 from swarm.node.sinks.keys import take_keys
-from swarm.node.sinks.launch import MetricsProcess
-from swarm.node.sinks.messages import Ask, Settings
+from swarm.node.sinks.messages import MAX_LINE_BYTES, Answer, Ask, End, FromNode, FromSinks, Say, Settings, Tell
+from swarm.node.sinks.reporter import END_LIMIT_S
+from swarm.node.training.control import ControlSocket
+from swarm.printable import printable
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Denied, Kind, Permit
-from swarm.telemetry.figures import Tally
+from swarm.telemetry.figures import Figures, Tally
+
+_CLOSE_LIMIT_S = END_LIMIT_S + 0.5
+_FROM_SINKS = msgspec.json.Decoder(FromSinks)
+
+
+class MetricsProcess:
+    """A running metrics process.
+
+    It may send as many bytes as a trainer may. If it sends more, or something that is no message, the node ends it.
+    """
+
+    def __init__(
+        self, settings: Settings, keys: Mapping[str, str], record: Callable[[Ask], bool], say: Callable[[str], None]
+    ) -> None:
+        """Starts the process; needs a running event loop. Raises OSError.
+
+        Args:
+            keys: variables for the process's environment alone.
+            record: puts a request on record, and returns whether it may go.
+            say: takes notes for the user.
+        """
+        self._record = record
+        self._say = say
+        ours, theirs = socket.socketpair()
+        with theirs:
+            try:
+                self._process = subprocess.Popen(
+                    [sys.executable, "-P", "-m", "swarm.node.sinks.process", msgspec.json.encode(settings).decode()],
+                    stdin=theirs.fileno(),
+                    stdout=subprocess.DEVNULL,
+                    stderr=subprocess.DEVNULL,
+                    env={**os.environ, **keys},
+                )
+            except OSError:
+                ours.close()
+                raise
+        self._control = ControlSocket(ours, MAX_LINE_BYTES)
+        self._is_ending = False
+        self._listening = asyncio.create_task(self._listen())
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
+    def tell(self, figures: Figures) -> None:
+        """Has a round's figures sent to every service."""
+        self._control.grant()
+        self._send(Tell(figures))
+
+    async def close(self) -> None:
+        """Lets the process send waiting figures for a short while, and ends it."""
+        self._is_ending = True
+        self._send(End())
+        await asyncio.wait((self._listening,), timeout=_CLOSE_LIMIT_S)
+        self._listening.cancel()
+        await asyncio.gather(self._listening, return_exceptions=True)
+
+    async def _listen(self) -> None:
+        """Heeds the process to its end, and says so if nobody asked for the end."""
+        try:
+            while line := await self._control.readline():
+                message: FromSinks = _FROM_SINKS.decode(line)
+                match message:
+                    case Ask():
+                        self._send(Answer(self._record(message)))
+                    case Say(text):
+                        self._say(printable(text))
+        except (ModelError, msgspec.DecodeError):
+            pass  # it is not heeded any more
+        finally:
+            self._control.close()
+            self._process.kill()
+            self._process.wait()
+        if not self._is_ending:
+            self._say("no more figures for metrics services: their process has ended")
+
+    def _send(self, message: FromNode) -> None:
+        self._control.write(msgspec.json.encode(message) + b"\n")
 
 
 class Services:

@@ -6,17 +6,109 @@ folders are entered only if a policy names one.
 
 import errno
 import os
+import re
 import stat
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from pathlib import Path
+from pathlib import Path, PurePath
 
 from swarm.errors import DataError, UsageError
-from swarm.sovereignty.files.formats import Format, format_of
-from swarm.sovereignty.files.left_out import HIDDEN, NO_FILE, LeftOut, unknown_format
+from swarm.sovereignty.files.formats import PACKED_SUFFIXES, Format, format_of
 from swarm.written import LFS_POINTER, pointed_bytes
 
+HIDDEN = "hidden"
+NO_DATA_FORMAT = "no known data format"
+NO_FILE = "no regular file"
+ABOUT_DATA = "a card or metadata"
+_NAMED = 3
+"""Files that a sentence names for each cause."""
+
+_ABOUT_DATA = re.compile(
+    r"""
+    (?: (readme) (?:[-_.][a-z]{2}(?:[-_][a-z]{2,4})?)?
+      | (licen[cs]e|copying) (?:[-_.](?:data|code|mit|apache|bsd|l?gpl|cc|odc)[-\w.]*?)?
+      | ((?-i:NOTICE|AUTHORS|CHANGES|CITATION|CONTRIBUTING|MANIFEST)|changelog|code_of_conduct)
+      | (datasheet|data(?:set)?[-_]?card|_success|checksums?|(?:md5|sha\d+)sums?)
+    ) (?:\.(?:md|txt|rst|cff|bib|md5|sha\d+))?
+    | (dataset_infos?|dataset_dict|dataset-metadata|datapackage|croissant|state|infos?|meta|metadata|manifest
+      |tokenizer|tokenizer_config|special_tokens_map) \.json
+    | (cache)-[0-9a-f]{16}\w*\.arrow  # `datasets` leaves changed copies of the rows beside a saved data set
+    """,
+    re.IGNORECASE | re.VERBOSE,
+)
+_WAYS_ON = {
+    "an archive: unpack it": (".zip", ".tar", ".tgz", ".txz", ".tbz2", ".7z", ".rar"),
+    "an unknown compression: repack it with gzip, zstd, xz or bzip2": (".lz4", ".lz", ".lzma", ".br", ".snappy", ".z"),
+    "an unfinished download": (".part", ".partial", ".incomplete", ".crdownload"),
+    "XML: extract its text, that of a Wikipedia dump with wikiextractor": (".xml",),
+    "a table in another format: save it as CSV or Parquet": (
+        ".xlsx",
+        ".xls",
+        ".ods",
+        ".orc",
+        ".avro",
+        ".sqlite",
+        ".db",
+    ),
+    "a document with markup: save its text as .txt": (".docx", ".doc", ".odt", ".rtf", ".epub", ".html", ".htm"),
+}
+_WAY_ON = {ending: why for why, endings in _WAYS_ON.items() for ending in endings}
+_NO_TEXT = frozenset(
+    (
+        *(".png", ".jpg", ".jpeg", ".gif", ".webp", ".svg", ".tif", ".tiff", ".wav", ".mp3", ".flac", ".ogg", ".mp4"),
+        *(".py", ".sh", ".ipynb", ".toml", ".yaml", ".yml", ".lock", ".log", ".key", ".pass", ".safetensors", ".idx"),
+    )
+)
+"""Endings of files that nobody expects to be trained on."""
 _POINTER_BYTES = range(120, 200)
 """The sizes that a pointer of Git LFS can have. Other files of unknown formats stay closed."""
+
+
+@dataclass(frozen=True, slots=True)
+class LeftOut:
+    """A file that is not trained on, or a hidden folder."""
+
+    path: Path
+    why: str
+    data_bytes: int = 0
+    """The file's size, if its owner may take it for data that is read; else 0."""
+
+
+def card_word(name: str) -> str:
+    """The word that marks a file as a card or as metadata, such as "readme"; empty for other files."""
+    found = _ABOUT_DATA.fullmatch(name)
+    return found[found.lastindex or 0].lower() if found else ""
+
+
+def unknown_format(path: Path, size_bytes: int) -> LeftOut:
+    """A file whose name tells no known format, with a way on where there is one."""
+    if card_word(path.name):
+        return LeftOut(path, ABOUT_DATA)
+    ending = path.suffix.lower()
+    if ending in PACKED_SUFFIXES:
+        why = f"its name tells no format: if it holds text or rows, name it like a.txt{ending} or a.jsonl{ending}"
+        return LeftOut(path, _WAY_ON.get(PurePath(path.stem).suffix.lower(), why), size_bytes)
+    why = _WAY_ON.get(ending, NO_DATA_FORMAT) if ending else f"{NO_DATA_FORMAT}: if it is text, add .txt to its name"
+    return LeftOut(path, why, 0 if ending in _NO_TEXT else size_bytes)
+
+
+def by_cause(left_out: Iterable[LeftOut]) -> dict[str, list[LeftOut]]:
+    """The files of each cause. Causes with the most files come first."""
+    found: dict[str, list[LeftOut]] = {}
+    for each in left_out:
+        found.setdefault(each.why, []).append(each)
+    return dict(sorted(found.items(), key=lambda item: -len(item[1])))
+
+
+def causes(left_out: Iterable[LeftOut]) -> list[str]:
+    """A short sentence for each cause, however many files there are."""
+    return [f"leaves out {counted([each.path for each in files])}: {why}" for why, files in by_cause(left_out).items()]
+
+
+def counted(paths: Sequence[PurePath]) -> str:
+    """The number of files with the first names, such as "2 files (a.txt, b.txt)"."""
+    names = ", ".join(path.name for path in paths[:_NAMED]) + (", ..." if len(paths) > _NAMED else "")
+    return f"1 file ({names})" if len(paths) == 1 else f"{len(paths):,} files ({names})"
 
 
 @dataclass(frozen=True, slots=True)

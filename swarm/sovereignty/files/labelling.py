@@ -6,7 +6,7 @@
 3. Nothing outside the folder is reached: no `..`, no absolute pattern, no link that leads out (`data_folder.py`).
 4. A file that no data set covers is refused if it has one of the endings in `ALWAYS_DATA`, and left out otherwise.
 5. `.md` and `.json` files often only describe data, so they need a pattern that names their ending.
-6. Cards and metadata, such as `README.md`, are left out unless a pattern spells their name (`left_out.py`).
+6. Cards and metadata, such as `README.md`, are left out unless a pattern spells their name (`data_folder.py`).
 """
 
 from collections.abc import Sequence
@@ -15,9 +15,8 @@ from pathlib import Path
 
 from swarm.errors import DataError, PolicyError, UnlabelledDataError
 from swarm.sandbox.levels import NONE
-from swarm.sovereignty.files.data_folder import DataFile, list_folder
+from swarm.sovereignty.files.data_folder import ABOUT_DATA, DataFile, LeftOut, card_word, causes, list_folder
 from swarm.sovereignty.files.formats import DATA_SUFFIXES
-from swarm.sovereignty.files.left_out import ABOUT_DATA, LeftOut, card_word, causes
 from swarm.sovereignty.files.patterns import Patterns, alike
 from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.policy import Dataset, Policy

@@ -6,6 +6,7 @@ Nothing here takes longer than a moment. For that some commands do not do all of
 import io
 import sys
 from collections.abc import Callable
+from importlib import import_module
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any
@@ -78,6 +79,7 @@ def _charters(typed: Typed, keys: dict[str, str]) -> None:
     typed("keys show", "keys", "show", "new.key")
     people = ("--member", f"ada={keys['ada']}", "--founder", keys["ada"], "--genesis", keys["node1"])
     rules = ("--region", "eu=DE", "--min-contributors", 1, "--config", "model.json")
+    import_module("rich.table")  # the patch unloads what is first imported under it, and two copies of rich clash
     with mock.patch.dict(sys.modules, {"peers.models.model": _ReleasedModel()}):
         typed("charter new", "charter", "new", "unsigned.toml", "--name", "new", *people, *rules)
     typed("charter sign", "charter", "sign", "charter.toml", "--identity", "keys/founder.key")

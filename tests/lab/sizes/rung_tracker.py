@@ -16,7 +16,7 @@ from torch.distributed._tools.mem_tracker import MemTracker
 
 from peers.machine.accelerator import Device, Rung
 from peers.training.held_out import HeldOutText
-from peers.training.lean import pieces
+from peers.training.lean import stepping
 from peers.training.step import InnerStep, StepOptions, model_for
 from swarm.charter.manifest import Charter
 from swarm.vector.corrected import correction_of
@@ -49,7 +49,7 @@ def tracked(charter: Charter, rung: Rung, card_bytes: int) -> Tracked:
     tokens_BL = np.ones((_MICRO_BATCHES, charter.training.sequence_length + 1), np.int64)
     with (
         FakeTensorMode(allow_non_fake_inputs=True),
-        patch.object(pieces, "CPU_ELEMENTS", pieces.MOST_ELEMENTS),
+        patch.object(stepping, "CPU_ELEMENTS", stepping.MOST_ELEMENTS),
         patch.object(FakeTensor, "__bool__", lambda _: True),  # the step asks whether its gradient is finite
     ):
         step = InnerStep(model, charter.training, card, options)

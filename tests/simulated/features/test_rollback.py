@@ -347,7 +347,7 @@ def test_a_full_disk_costs_old_checkpoints_and_no_round() -> None:
 
 @LONG
 def test_a_small_budget_keeps_hourly_checkpoints_and_the_last_before_a_damage(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarm.storage.retention.HOUR_S", 2 * ROUND_S)
+    monkeypatch.setattr("swarm.storage.history.HOUR_S", 2 * ROUND_S)
     monkeypatch.setattr(
         "swarm.round.joining._held_out", lambda ctx: (9.0 if ctx.head.round > 6 else 5 - ctx.head.round / 9, 0)
     )

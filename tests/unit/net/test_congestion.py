@@ -6,8 +6,8 @@ import socket
 import pytest
 
 from benchmarks.memory_network import run_virtual
-from swarm.net.tcp import congestion
-from swarm.net.tcp.congestion import Restarts
+from swarm.net.tcp import pipe
+from swarm.net.tcp.pipe import Restarts
 
 
 class FakeSocket:
@@ -39,24 +39,24 @@ def after_a_long_round(name: bytes) -> list[bytes]:
 
 
 def test_bbr_begins_anew_before_ten_seconds_are_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(congestion, "_can_return_to_bbr", lambda: True)
+    monkeypatch.setattr(pipe, "_can_return_to_bbr", lambda: True)
     assert after_a_long_round(b"bbr") == [b"bbr", b"reno", b"bbr", b"reno", b"bbr"]
 
 
 def test_nothing_else_is_touched_nor_left_for_good(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(congestion, "_can_return_to_bbr", lambda: True)
+    monkeypatch.setattr(pipe, "_can_return_to_bbr", lambda: True)
     assert after_a_long_round(b"cubic") == [b"cubic"]
-    monkeypatch.setattr(congestion, "_can_return_to_bbr", lambda: False)
+    monkeypatch.setattr(pipe, "_can_return_to_bbr", lambda: False)
     assert after_a_long_round(b"bbr") == [b"bbr"]
 
 
 def test_a_real_connection_keeps_its_congestion_control() -> None:
     async def main() -> None:
         with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as tcp:
-            before = congestion._name(tcp)
+            before = pipe._congestion_control(tcp)
             restarts = Restarts(tcp)
             restarts._began_s -= 60
             restarts.restart_if_due()
-            assert congestion._name(tcp) == before
+            assert pipe._congestion_control(tcp) == before
 
     asyncio.run(main())

@@ -28,8 +28,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.dht import kademlia
 from swarm.net.dht import node as keeper
-from swarm.net.dht.kademlia import KademliaDHT
-from swarm.net.dht.nearest import Nearest
+from swarm.net.dht.kademlia import KademliaDHT, Nearest
 from swarm.net.dht.node import COPIES, Accept, Keeper
 from tests.long import LONG
 

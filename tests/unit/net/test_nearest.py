@@ -1,6 +1,6 @@
 """Which nodes are nearest to a key, as far as one node has heard."""
 
-from swarm.net.dht.nearest import Nearest
+from swarm.net.dht.kademlia import Nearest
 
 KEY = 0b1000
 

@@ -12,8 +12,8 @@ from swarm.net import wire
 from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.link_trial import LOADS_BYTES, try_link
+from swarm.net.server import FORGET_AFTER_S
 from swarm.net.transport import StreamLostError
-from swarm.net.waiting_room import FORGET_AFTER_S
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger

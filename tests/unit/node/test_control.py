@@ -164,7 +164,7 @@ def test_figures_that_are_only_shown_lose_their_last_digits() -> None:
 
 
 def test_a_process_that_no_peer_started_is_told_so(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    from swarm.diloco.given import GivenNode
+    from swarm.diloco.handle import GivenNode
     from swarm.errors import UsageError
 
     monkeypatch.setenv("TAPESTRY_CONTROL_FD", "no number")

@@ -19,7 +19,7 @@ from swarm.errors import StateError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle import sandbox
 from swarm.node.lifecycle.config import NodeConfig, Service
-from swarm.node.sinks import launch
+from swarm.node.sinks import services
 from swarm.node.sinks.services import Services
 from swarm.sandbox import landlock
 from swarm.sovereignty.gate import Gate, InForce
@@ -189,7 +189,7 @@ def test_a_process_that_says_something_else(
     program = tmp_path / "impostor"
     program.write_text(_IMPOSTOR.format(python=sys.executable, message=message, asks="Ask" in message))
     program.chmod(0o700)
-    monkeypatch.setattr(launch.sys, "executable", str(program))
+    monkeypatch.setattr(services.sys, "executable", str(program))
     ledger = Ledger(None, lambda: 0.0)
     node = play(lambda: Node("https://metrics.example", tmp_path, ledger), lambda node: until(lambda: bool(node.said)))
     assert node.said == said and not ledger.totals

@@ -13,8 +13,8 @@ from swarm.charter.rules import check_charter
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire import Ballot
+from swarm.reduce.delivery import Rounding
 from swarm.reduce.plan import Owning, ReducePlan
-from swarm.reduce.rounding import Rounding
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Fragments, Grid
 from tests.simulation import clocked, make_charter

@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 
-from swarm.storage.retention import by_worth, reach
+from swarm.storage.history import by_worth, reach
 from tests.long import LAB
 
 ROUND_S, HOUR, DAY = 300.0, 12, 288

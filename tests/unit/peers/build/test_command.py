@@ -13,10 +13,10 @@ from peers.cli.app import app
 from peers.machine.accelerator import Device, cpu
 from peers.machine.drivers import AcceleratorError
 from peers.machine.sandbox_level import SandboxChoice
-from peers.tools.build.decisions import policies_named
 from peers.tools.build.jobs import TrainStage
 from peers.tools.build.record import read_record, write_record
 from peers.tools.build.sandboxed import BuildError
+from peers.tools.build.sources import policies_named
 from swarm.errors import StateError
 from swarm.storage.policies import kept_policies, policy_path
 from tests.unit.peers.build.ground import OTHER, OWN, Member

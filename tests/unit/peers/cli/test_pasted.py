@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from peers.cli.pasted import with_whole_invites
+from peers.cli.output import with_whole_invites
 from peers.running.options import Options
 from peers.tools.watch.source import Source
 from swarm.diloco import library

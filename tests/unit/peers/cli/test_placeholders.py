@@ -16,8 +16,8 @@ from peers.cli import arguments
 from peers.cli.charter import draft
 from peers.cli.corpus import labels
 from peers.data.policy_help import faults, policy_text
-from peers.running.hours import parse_hours
 from peers.running.options import sandbox_level
+from peers.running.pausing import parse_hours
 from swarm.charter.countries import code_of
 from swarm.charter.rules import is_jurisdiction
 from swarm.errors import UsageError

@@ -35,7 +35,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.machine.fit.Comparison": ("found",),
     "peers.models.lora.adapter.targets_in": ("join", "peer"),  # they take the layers from the charter
     "peers.tools.page.markup._join": ("page",),  # the page explains its line of `tapestry join`
-    "peers.tools.exit.guide.guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
+    "peers.tools.exit.write.guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
     # `bench device` reports on that option of a peer, and the others never ask for 8 bits.
     "peers.training.inner_optimizer._adamw_of_8_bits": (
         "demo",
@@ -77,7 +77,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "exit restore",
     ),  # they name the peer
     # The demo shows only a few kinds of events.
-    "peers.running.reachability.sentence": ("demo",),
+    "peers.running.messages.sentence": ("demo",),
     # A bootstrap node runs a peer's code, with its papers at hand and without a trainer.
     "peers.running.messages._skipped": ("bootstrap", "demo"),
     "peers.running.messages.sentences": ("bootstrap", "demo"),

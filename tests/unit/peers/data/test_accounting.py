@@ -14,7 +14,7 @@ from peers.data.policy_help import suggested_policy
 from peers.running.configs import OwnText
 from peers.running.options import Options
 from swarm.errors import DataError, PolicyError, UnlabelledDataError, UsageError
-from swarm.sovereignty.files.left_out import LeftOut, card_word
+from swarm.sovereignty.files.data_folder import LeftOut, card_word
 from swarm.sovereignty.policy import read_policy
 from tests.long import LONG
 from tests.unit.peers.data.test_as_people_have_it import ARTICLES, POINTER

@@ -10,7 +10,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from peers.data.shards.layout import ShardWriter
 from peers.data.shards.order import places
-from peers.data.shards.place import CorpusPosition
+from peers.data.shards.provided import CorpusPosition
 from peers.data.shards.sampler import PackedSampler, held_out
 from peers.models.loss import causal_loss
 from peers.models.packing import positions, within_documents

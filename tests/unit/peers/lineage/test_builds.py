@@ -13,7 +13,6 @@ from peers.data.digests import weights_digest
 from peers.provenance import dsse
 from peers.provenance import statement as statements
 from peers.provenance.statement import STATE_DIGEST
-from peers.tools.build.decisions import note
 from peers.tools.build.record import (
     Base,
     BuildRecord,
@@ -30,6 +29,7 @@ from peers.tools.build.record import (
     read_record,
     write_record,
 )
+from peers.tools.build.sources import note
 from peers.tools.exit.write import Extras, write_bundle
 from peers.tools.lineage.verify import verify
 from swarm.errors import LineageError

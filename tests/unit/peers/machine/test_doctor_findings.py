@@ -8,9 +8,9 @@ from multiaddr import Multiaddr
 
 from benchmarks.harness import available_memory_bytes
 from benchmarks.memory_network import MemoryNetwork, run_virtual
-from peers.tools.doctor import answers, machine, sandbox
-from peers.tools.doctor.charters import charter_of
+from peers.tools.doctor import machine, network, sandbox
 from peers.tools.doctor.finding import Finding, Verdict
+from peers.tools.doctor.network import charter_of
 from peers.tools.doctor.ports import ports
 from swarm import events
 from swarm.chain.run import Run
@@ -145,15 +145,15 @@ def test_the_launcher_is_really_started_and_says_a_level() -> None:
 
 @pytest.mark.parametrize(("ahead_s", "word"), [(90.0, "90 s ahead of theirs"), (-90.0, "90 s behind theirs")])
 def test_a_wrong_clock_stands_in_the_way(ahead_s: float, word: str) -> None:
-    found = answers.clock([events.ClockWrong(ahead_s=ahead_s, peers=2)], 2)
+    found = network.clock([events.ClockWrong(ahead_s=ahead_s, peers=2)], 2)
     assert found.verdict is Verdict.WRONG and found.found == word
-    alone = answers.clock([events.ClockWrong(ahead_s=ahead_s, peers=1)], 1)
+    alone = network.clock([events.ClockWrong(ahead_s=ahead_s, peers=1)], 1)
     assert alone.found == f"{word}, or theirs is wrong", "of two clocks one is wrong"
-    assert answers.clock([], 1).verdict is Verdict.GOOD
+    assert network.clock([], 1).verdict is Verdict.GOOD
 
 
 def test_a_clock_that_nobody_was_compared_with_is_not_called_right() -> None:
-    assert answers.clock([], 0).verdict is Verdict.NOTE
+    assert network.clock([], 0).verdict is Verdict.NOTE
 
 
 @pytest.mark.parametrize(
@@ -165,7 +165,7 @@ def test_a_clock_that_nobody_was_compared_with_is_not_called_right() -> None:
     ],
 )
 def test_how_others_reach_this_machine(how: str, verdict: Verdict) -> None:
-    found = answers.reachability([events.Reachable(how=how, host="192.0.2.1", relays=(), asked=1)])
+    found = network.reachability([events.Reachable(how=how, host="192.0.2.1", relays=(), asked=1)])
     assert found.verdict is verdict
     assert (verdict is Verdict.GOOD) == (found.remedy == "")
 

@@ -19,7 +19,7 @@ from peers.machine.accelerator import Device
 from peers.machine.discovery import find
 from peers.machine.drivers import AcceleratorError
 from peers.machine.sandboxed import Came
-from peers.tools.doctor import accelerator as doctor
+from peers.tools.doctor import machine as doctor
 from peers.tools.doctor.finding import Finding, Verdict
 from swarm.errors import DeviceError
 from tests.long import LONG

@@ -14,7 +14,7 @@ from peers.machine.accelerator import Device
 from peers.machine.fit import Planned, check_fit
 from peers.machine.needs import Choices
 from peers.machine.resources import Room
-from peers.running import estimate, jurisdiction, pausing, state_folders
+from peers.running import by_invite, jurisdiction, pausing, state_folders
 from peers.running.options import Options
 from peers.running.screen import Screen
 from peers.running.totals import Given, Totals
@@ -74,7 +74,7 @@ def test_a_run_for_the_whole_world_takes_a_machine_that_tells_no_country(tmp_pat
 
 def estimated(found: Found) -> str:
     device, planned = Device("cpu", "AVX2, 2 cores", 10**10, ("fp32",)), Planned(room=Room(memory_bytes=10**11))
-    return "\n".join(estimate.lines(Options(state=Path("/state")), CHARTER, found, device, planned))
+    return "\n".join(by_invite.estimate_lines(Options(state=Path("/state")), CHARTER, found, device, planned))
 
 
 def test_a_machine_that_is_too_small_is_told_what_would_do(tmp_path: Path) -> None:
@@ -126,7 +126,7 @@ def test_the_traffic_follows_from_role_peers_and_clock(
         Device("cpu", "", 10**10, ("fp32",)),
         Planned(room=Room(memory_bytes=10**11), choices=Choices(has_trainer=not no_trainer)),
     )
-    text = " ".join(estimate.lines(Options(no_trainer=no_trainer), charter, found, device, planned))
+    text = " ".join(by_invite.estimate_lines(Options(no_trainer=no_trainer), charter, found, device, planned))
     assert f"sends {in_bytes(sent * 1e7)} and receives {in_bytes(received * 1e7)} a round" in text
     traffic_gb = float(text.partition("its traffic is ")[2].partition(" GB")[0])
     assert 1 < traffic_gb * 1e9 / ((sent + received) * 240e7) < 1.1, "votes, records and the DHT come on top"

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from peers.running import pausing, state_folders
-from peers.running.hours import parse_hours
 from peers.running.messages import how_to_stop
+from peers.running.pausing import parse_hours
 from swarm.errors import UsageError
 from tests.processes.processes import in_process
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from peers.running import pausing, schedule
-from peers.running.hours import parse_hours
+from peers.running.pausing import parse_hours
 from peers.running.schedule import FREE_WITHIN_S, Schedule
 
 LIMIT_S = 20.0

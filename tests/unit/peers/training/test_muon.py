@@ -6,8 +6,7 @@ from torch import Tensor, nn
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.distributed._tools.mem_tracker import MemTracker
 
-from peers.training.muon import Muon, scratch_bytes
-from peers.training.newton_schulz import normalised, orthogonalised
+from peers.training.muon import Muon, normalised, orthogonalised, scratch_bytes
 from tests.unit.peers.models.operations import Operations
 
 SHAPES = [(32, 32), (32, 32), (96, 32), (32, 96), (32, 40), (4, 32)]

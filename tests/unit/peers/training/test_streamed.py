@@ -16,8 +16,8 @@ from peers.models.model import build
 from peers.models.scoring import bits_per_byte
 from peers.training.held_out import HeldOutText
 from peers.training.step import InnerStep, StepOptions
+from peers.training.streamed.accumulator import IN_USE, plan
 from peers.training.streamed.parts import NotStreamableError
-from peers.training.streamed.plan import IN_USE, plan
 from swarm.charter.manifest import Training
 from tests.long import lab_after
 from tests.unit.peers.models.architectures import BOS, CONFIGS, EOS

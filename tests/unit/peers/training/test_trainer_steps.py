@@ -17,8 +17,7 @@ from peers.models.loss import causal_loss
 from peers.models.model import build
 from peers.running.messages import sentences
 from peers.training.feed import Feed
-from peers.training.inner_loop import train_plainly
-from peers.training.skipped_steps import SkippedSteps
+from peers.training.inner_loop import SkippedSteps, train_plainly
 from peers.training.state.inner_state import InnerState
 from peers.training.step import InnerStep
 from swarm import events

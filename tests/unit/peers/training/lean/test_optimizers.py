@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 from peers.machine.accelerator import cpu
 from peers.training.inner_optimizer import inner_optimizer
-from peers.training.lean import make_lean, pieces
+from peers.training.lean import make_lean, stepping
 from peers.training.lean.gradients import GradientSums
 from peers.training.lean.moments import block_of
 from peers.training.lean.rounding import Noise, write_bfloat16
@@ -32,7 +32,7 @@ MIXTURE = {"model_type": "mixtral", "num_local_experts": 3}
 def test_steps_follow_those_in_float32(
     training: Training, config: dict[str, object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pieces, "CPU_ELEMENTS", 3000)
+    monkeypatch.setattr(stepping, "CPU_ELEMENTS", 3000)
     moved: list[Tensor] = []
     for form in ("lean", "full"):
         model, inner = made(form, training, **config)

@@ -14,7 +14,7 @@ from peers.machine.accelerator import Device, cpu
 from peers.machine.device import NoMemoryError, probe
 from peers.models.model import build
 from peers.training.inner_optimizer import inner_optimizer, make_states
-from peers.training.lean import make_lean, pieces
+from peers.training.lean import make_lean, stepping
 from peers.training.lean.convert import step_down
 from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.inner_steps import InnerSteps
@@ -61,7 +61,7 @@ def test_a_lean_step_is_that_of_the_cpu(optimizer: str, precision: str) -> None:
 def test_tensors_in_host_memory_get_the_same_step_through_little_memory(
     optimizer: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pieces, "MOST_ELEMENTS", 8192)  # smaller pieces would get more than their share of staging
+    monkeypatch.setattr(stepping, "MOST_ELEMENTS", 8192)  # smaller pieces would get more than their share of staging
     found: list[torch.Tensor] = []
     for home in ("cpu", "sim"):
         model = build(json.dumps(LLAMA))
@@ -69,7 +69,7 @@ def test_tensors_in_host_memory_get_the_same_step_through_little_memory(
         inner = inner_optimizer(model, training_with(optimizer), device=CARD)
         step_randomly(model, inner, 0)
         if home == "cpu" and optimizer == "adamw":
-            assert 0 < extra_bytes(inner.step) <= pieces.SCRATCH_BYTES * 8192
+            assert 0 < extra_bytes(inner.step) <= stepping.SCRATCH_BYTES * 8192
         else:
             inner.step()
         found += [weights_of(model), inner.gradient_norm().cpu()]  # pyright: ignore[reportAttributeAccessIssue]
