@@ -2,11 +2,12 @@
 
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated, Literal, cast
 
 import typer
+from msgspec.structs import replace
 
-from benchmarks.harness import say, show, to_json
+from benchmarks.harness import save, say, show
 from swarm.errors import UsageError
 
 app = typer.Typer(name="bench", help="Measure this machine and the engine.", no_args_is_help=True)
@@ -22,38 +23,11 @@ Device = Annotated[
 ]
 
 
-class Baseline(StrEnum):
-    """Engines that can be measured next to ours."""
-
-    HIVEMIND = "hivemind"
-    GLOO = "gloo"
-
-
-class Variant(StrEnum):
-    """Our engine with more of a real peer's work."""
-
-    DISK = "disk"
-    FILES = "files"
-
-
-class CurveCodec(StrEnum):
-    """Codecs in which updates can travel."""
-
-    FLOAT32 = "float32"
-    BFLOAT16 = "bfloat16"
-    INT8 = "int8"
-    INT4 = "int4"
-    INT2 = "int2"
-
-
-class CurvePart(StrEnum):
-    """Comparisons of `bench curves`."""
-
-    CODECS = "codecs"
-    PACING = "pacing"
-    FAULTS = "faults"
-    MILLION = "million"
-    FAULTS_AS_RELEASED = "crews"
+# typer takes the choices of a repeatable option only from an enumeration.
+Baseline = StrEnum("Baseline", "hivemind gloo")
+Variant = StrEnum("Variant", "disk files")
+CurveCodec = StrEnum("CurveCodec", "float32 bfloat16 int8 int4 int2")
+CurvePart = StrEnum("CurvePart", "codecs pacing faults million crews")
 
 
 @app.callback()
@@ -81,13 +55,12 @@ def allreduce(
     json: Json = False,
 ) -> None:
     """Measure the all-reduce and the whole round between local peers: seconds, CPU seconds, bytes, memory."""
-    from benchmarks.allreduce import report
-    from benchmarks.allreduce.run import run
+    from benchmarks.allreduce.run import OURS, run, table
 
-    others = [*(one.value for one in baseline or []), *(f"{report.OURS}-{one.value}" for one in variant or [])]
+    others = [*(one.value for one in baseline or []), *(f"{OURS}-{one.value}" for one in variant or [])]
     document = run(peers, mb, codec, rounds, others, say, fragments)
     say(str(document.machine))
-    show(document, report.table(document.results), as_json=json)
+    show(document, [table(document.results)], as_json=json)
 
 
 @app.command()
@@ -113,20 +86,20 @@ def wan(
 
     selected = tuple(scenarios.slower(one, slower) for one in scenarios.chosen(scenario or []))
     if list_:
-        show({"scenarios": scenarios.listed(selected)}, scenarios.to_text(selected), as_json=json)
+        show({"scenarios": scenarios.listed(selected)}, [scenarios.to_text(selected)], as_json=json)
         return
     privilege.become_root_of_a_user_namespace()
 
-    from benchmarks.wan import link_report, report
-    from benchmarks.wan.run import run
+    from benchmarks.wan import link_report
+    from benchmarks.wan.run import run, tables
 
     if links:
-        found = link_report.measure(selected, say)
-        show({"links": found}, link_report.to_text(found), as_json=json)
+        found = [link_report.measure(one, say) for one in selected]
+        show({"links": found}, [link_report.to_text(found)], as_json=json)
         return
     document = run(selected, mb=mb, rounds=rounds, rest_s=rest, codec=codec, say=say)
     say(f"{document.machine}, TCP {document.congestion_control}")
-    show(document, *report.tables(document.scenarios), as_json=json)
+    show(document, tables(document.scenarios), as_json=json)
 
 
 @app.command()
@@ -136,13 +109,11 @@ def overlap(json: Json = False) -> None:
 
     privilege.become_root_of_a_user_namespace()
 
-    from benchmarks.overlap import report
-    from benchmarks.overlap.rows import ROWS
-    from benchmarks.overlap.run import run
+    from benchmarks.overlap.measure import run, table
 
-    document = run(ROWS, say)
+    document = run(say)
     say(str(document.machine))
-    show(document, report.table(document.results), as_json=json)
+    show(document, [table(document.results)], as_json=json)
 
 
 @app.command()
@@ -196,24 +167,12 @@ def home(
         night_share=night_share,
         servers=servers or charters.servers(played, peers),
     )
-    if out is not None:
-        _write(out, {})  # a bad folder must not cost a whole simulation
+    save(out)
     document = play(played, setup, say)
-    show(document, *report.lines(document), as_json=json)
+    show(document, report.lines(document), as_json=json)
     if out is not None:
-        from benchmarks.home.plot import draw
-
-        _write(out, {"home.json": f"{to_json(document)}\n".encode(), "home.png": draw(document)})
+        save(out, "home", document, report.plot(document))
     say("--out FOLDER writes a plot" if out is None else f"the plot is {out / 'home.png'}")
-
-
-def _write(folder: Path, files: dict[str, bytes]) -> None:
-    try:
-        folder.mkdir(parents=True, exist_ok=True)
-        for name, data in files.items():
-            (folder / name).write_bytes(data)
-    except OSError as error:
-        raise UsageError(f"--out: cannot write into {folder} ({error.strerror}): name another folder") from None
 
 
 @app.command()
@@ -241,23 +200,18 @@ def curves(
 
     A training takes one core for a minute or two; ten, with a million parameters.
     """
-    from benchmarks.curves import report as curves_report
-    from benchmarks.curves.run import run, save
+    from benchmarks.curves import report, run
+    from benchmarks.curves.setup import MILLION, CodecName, Setup
     from swarm.charter.manifest import Nesterov
 
-    document = run(
-        [one.value for one in codec or list(CurveCodec)],
-        seeds=seeds,
-        rounds=rounds,
-        parts=["faults" if one.value == "crews" else one.value for one in only or list(CurvePart)],
-        is_full=full,
-        peers=peers,
-        outer=Nesterov(lr=outer_lr, momentum=outer_momentum),
-        say=say,
-    )
+    codecs = [cast(CodecName, one.value) for one in codec or CurveCodec]
+    parts = ["faults" if one.value == "crews" else one.value for one in only or CurvePart]
+    setup = replace(MILLION if full else Setup(), peers=peers, outer=Nesterov(lr=outer_lr, momentum=outer_momentum))
+    save(out)
+    document = run.run(codecs, parts, setup, seeds=seeds, rounds=rounds, say=say)
     if out is not None:
-        save(document, out)
-    show(document, *curves_report.tables(document), as_json=json)
+        run.save(document, out)
+    show(document, report.tables(document), as_json=json)
 
 
 @app.command()
@@ -301,23 +255,21 @@ def scaling(
     """
     if full and size is not None:
         raise UsageError("--full has a size of its own: leave out --size")
-    if out is not None:
-        _write(out, {})  # a wrong folder is refused before the trainings
+    save(out)
     name = "full" if full else size or "small"
     if adopt is not None:
         from benchmarks.scaling import continued, continued_report
 
         adopted = continued.run(adopt, peers or (), seed or (), language or (), size=name, on=on, say=say)
-        show(adopted, *continued_report.lines(adopted), as_json=json)
-        if out is not None:
-            _write(out, {"scaling.json": f"{to_json(adopted)}\n".encode()})
+        show(adopted, continued_report.lines(adopted), as_json=json)
+        save(out, "scaling", adopted)
         return
-    from benchmarks.scaling import measure, plot, report
+    from benchmarks.scaling import measure, report
 
     document = measure.run(peers or (), seed or (), language or (), size=name, on=on, say=say)
-    show(document, *report.lines(document), as_json=json)
+    show(document, report.lines(document), as_json=json)
     if out is not None:
-        _write(out, {"scaling.json": f"{to_json(document)}\n".encode(), "scaling.png": plot.draw(document)})
+        save(out, "scaling", document, report.plot(document))
     say("--out FOLDER writes a plot" if out is None else f"the plot is {out / 'scaling.png'}")
 
 
@@ -334,11 +286,10 @@ def device(
     json: Json = False,
 ) -> None:
     """Measure the trainer's step on this machine: rungs, memory, dtypes, tokens per second, optimizer memory."""
-    from benchmarks.device import report as device_report
-    from benchmarks.device.measure import run
+    from benchmarks.device.measure import lines, run
 
     document = run(charter, on, largest, say, () if rung == "all" else (rung,))
-    show(document, *device_report.lines(document), as_json=json)
+    show(document, lines(document), as_json=json)
 
 
 @app.command()
@@ -350,34 +301,26 @@ def train(
     json: Json = False,
 ) -> None:
     """Compare the built-in trainer with a bare PyTorch loop: tokens per second, and time lost on waiting."""
-    from benchmarks.train import report as train_report
-    from benchmarks.train.measure import run
+    from benchmarks.train.measure import lines, run
 
     document = run(charter, on, steps, pairs, say)
-    show(document, *train_report.lines(document), as_json=json)
+    show(document, lines(document), as_json=json)
 
 
 @app.command()
-def quantise(
-    mb: InputMb = 64,
-    json: Json = False,
-) -> None:
+def quantise(mb: InputMb = 64, json: Json = False) -> None:
     """Compare our codecs with hivemind's and bitsandbytes': speed on one thread, error, bytes per element."""
-    from benchmarks.quantise import report as quantise_report
-    from benchmarks.quantise.measure import run
+    from benchmarks.quantise.measure import run, table
 
     document = run(mb, say)
     say(str(document.machine))
-    show(document, quantise_report.table(document), as_json=json)
+    show(document, [table(document)], as_json=json)
 
 
 @app.command()
-def blocks(
-    mb: InputMb = 64,
-    json: Json = False,
-) -> None:
+def blocks(mb: InputMb = 64, json: Json = False) -> None:
     """Compare block sizes of int8, int4, int3 and int2: bytes per element, error with and without outliers, speed."""
     from benchmarks.quantise import blocks as sizes
 
     found = sizes.run(mb, say)
-    show(found, sizes.table(found), as_json=json)
+    show(found, [sizes.table(found)], as_json=json)

@@ -1,60 +1,45 @@
-"""What all benchmarks share: the machine and the commit of a measurement, and the printing of its result."""
+"""What every benchmark needs: repeat a measurement, reduce it to medians, describe the machine, and give the result.
+
+A measurement yields a `Sample` for each repetition. `summary` turns the samples into a result, whose type declares and
+explains the figures. `show` and `save` write a document of results with the commit of the code that was measured.
+
+`workers/` runs the processes of engines under test, and `report.py` has the tables and plots. This file stays quick to
+import, because `tapestry --help` loads it.
+"""
 
 import os
 import platform
 import subprocess
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
 from importlib import metadata
 from pathlib import Path
+from statistics import median
+from typing import Any, TypeVar
 
 import msgspec
 import rich
 
-from swarm.errors import TapestryError
+from swarm.errors import TapestryError, UsageError
 from swarm.node.lifecycle import cgroup
 
+ELEMENTS_PER_MB = 250_000
+"""Sizes on the command line are of float32 vectors, in 10^6 bytes."""
 UNKNOWN = "unknown"
 _NOT_CODE = (":!benchmarks/results", ":!docs", ":!*.md")
+
 Say = Callable[[str], None]
+Sample = Mapping[str, float]
+"""The figures of one repetition, by their names in the result."""
+Spread = dict[str, tuple[float, float]]
+"""The least and the greatest value of figures over the repetitions."""
+AnyDocument = msgspec.Struct | Mapping[str, object]
+_Result = TypeVar("_Result", bound=msgspec.Struct)
 
 
-def commit_of(root: Path) -> str:
-    """The commit checked out in `root`, with `-dirty` if code has changed since; `UNKNOWN` outside a checkout."""
-
-    def git(*words: str) -> str:
-        # With --git-dir, a package that is installed inside another project does not report that project's commit.
-        command = ["git", "--no-optional-locks", "--git-dir=.git", *words]
-        return subprocess.run(command, cwd=root, capture_output=True, text=True, check=True).stdout.strip()
-
-    try:
-        changed = git("status", "--porcelain", "--untracked-files=no", "--", *_NOT_CODE)
-        return git("rev-parse", "--short=7", "HEAD") + ("-dirty" if changed else "")
-    except (OSError, subprocess.CalledProcessError):
-        return UNKNOWN
-
-
-@cache
-def commit() -> str:
-    """The commit of the running code, as of the first call."""
-    return commit_of(Path(__file__).parents[1])
-
-
-def to_json(document: msgspec.Struct | Mapping[str, object]) -> str:
-    """The document, with `commit` as its first field. A document that names its own commit keeps it."""
-    return msgspec.json.format(msgspec.json.encode({"commit": commit(), **msgspec.to_builtins(document)})).decode()
-
-
-def show(document: msgspec.Struct | Mapping[str, object], *for_people: object, as_json: bool) -> None:
-    """Prints either the document, or its lines and tables."""
-    for one in [to_json(document)] if as_json else for_people:
-        (print if isinstance(one, str) else rich.print)(one)
-
-
-def say(line: str) -> None:
-    """Prints progress on stderr, so that stdout holds only the result."""
-    print(line, file=sys.stderr)
+class BenchError(TapestryError):
+    """A bench could not be finished; the message names the peer and the cause."""
 
 
 class Machine(msgspec.Struct, frozen=True, kw_only=True):
@@ -100,5 +85,102 @@ def _cpu_model(cpuinfo: str) -> str:
     return platform.machine()  # Arm kernels give no model name
 
 
-class BenchError(TapestryError):
-    """A bench could not be finished; the message names the peer and the cause."""
+def commit_of(root: Path) -> str:
+    """The commit checked out in `root`, with `-dirty` if code has changed since; `UNKNOWN` outside a checkout."""
+
+    def git(*words: str) -> str:
+        # With --git-dir, a package that is installed inside another project does not report that project's commit.
+        command = ["git", "--no-optional-locks", "--git-dir=.git", *words]
+        return subprocess.run(command, cwd=root, capture_output=True, text=True, check=True).stdout.strip()
+
+    try:
+        changed = git("status", "--porcelain", "--untracked-files=no", "--", *_NOT_CODE)
+        return git("rev-parse", "--short=7", "HEAD") + ("-dirty" if changed else "")
+    except (OSError, subprocess.CalledProcessError):
+        return UNKNOWN
+
+
+@cache
+def commit() -> str:
+    """The commit of the running code, as of the first call."""
+    return commit_of(Path(__file__).parents[1])
+
+
+def repeat(
+    name: str, play: Callable[[int], Sample | None], progress: str, *, rounds: int, warm_up: int, say: Say
+) -> tuple[list[Sample], int]:
+    """Plays rounds from 1 on until `rounds` after the warm-up are complete. Also counts the incomplete ones.
+
+    Args:
+        play: returns None for an incomplete round.
+        progress: a format string for a sample.
+
+    Raises:
+        BenchError: more rounds were incomplete than asked for.
+    """
+    samples: list[Sample] = []
+    for index in range(1, warm_up + 2 * rounds + 1):
+        taken, title = play(index), "warm-up" if index <= warm_up else f"round {len(samples) + 1}/{rounds}"
+        words = "incomplete, not every peer was averaged" if taken is None else progress.format_map(taken)
+        say(f"{name}: {title}: {words}")
+        if taken is not None and index > warm_up:
+            samples.append(taken)
+        incomplete = index - warm_up - len(samples)
+        if len(samples) == rounds:
+            return samples, incomplete
+        if incomplete > rounds:
+            break
+    raise BenchError(f"{name}: only {len(samples)} of {len(samples) + rounds + 1} rounds were complete")
+
+
+def median_of(samples: Sequence[Sample], name: str) -> float:
+    return median(sample[name] for sample in samples)
+
+
+def spread(samples: Sequence[Sample], *names: str) -> Spread:
+    """The spread of these figures, or of all."""
+    columns = {name: [float(sample[name]) for sample in samples] for name in names or samples[0]}
+    return {name: (min(values), max(values)) for name, values in columns.items()}
+
+
+def summary(kind: type[_Result], samples: Sequence[Sample], **given: Any) -> _Result:
+    """A result with the `given` fields. Each other field is the median of the samples' figure of that name."""
+    others = (field for field in msgspec.structs.fields(kind) if field.name not in given)
+    medians = {one.name: (round if one.type is int else float)(median_of(samples, one.name)) for one in others}
+    return kind(**medians, **given)
+
+
+def to_json(document: AnyDocument) -> str:
+    """The document, with `commit` as its first field. A document that names its own commit keeps it."""
+    return msgspec.json.format(msgspec.json.encode({"commit": commit(), **msgspec.to_builtins(document)})).decode()
+
+
+def show(document: AnyDocument, for_people: Iterable[object], *, as_json: bool) -> None:
+    """Prints either the document, or its lines and tables."""
+    for one in [to_json(document)] if as_json else for_people:
+        (print if isinstance(one, str) else rich.print)(one)
+
+
+def save(folder: Path | None, name: str = "", document: AnyDocument | None = None, plot: bytes = b"") -> None:
+    """Writes NAME.json and NAME.png into the folder of `--out`, if there is one.
+
+    A long benchmark first calls it without a document, so that a bad folder does not cost the measurement.
+
+    Raises:
+        UsageError: the folder cannot be written.
+    """
+    if folder is None:
+        return
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        if document is not None:
+            (folder / f"{name}.json").write_text(to_json(document) + "\n", encoding="utf-8")
+        if plot:
+            (folder / f"{name}.png").write_bytes(plot)
+    except OSError as error:
+        raise UsageError(f"--out: cannot write into {folder} ({error.strerror}): name another folder") from None
+
+
+def say(line: str) -> None:
+    """Prints progress on stderr, so that stdout holds only the result."""
+    print(line, file=sys.stderr)

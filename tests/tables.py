@@ -15,7 +15,7 @@ import msgspec
 from benchmarks.home.report import FIGURES, shown
 from benchmarks.scaling import continued_report
 from benchmarks.scaling import report as scaling_report
-from benchmarks.train.report import with_spread
+from benchmarks.report import with_quartiles
 from peers.machine.needs import DRIVER_BYTES, Choices, needs_of
 from peers.terminal.figures import in_bytes
 from tests.lab.adapter_memory import cases as adapter_cases
@@ -428,7 +428,7 @@ def train() -> Rows:
     yield "time", "built-in trainer, tokens/s", "bare loop, tokens/s", "share", f"bar: {_TRAIN_BAR:.0%}"
     for name, pace, of in (("wall", "tokens_per_s", ""), ("CPU", "tokens_per_cpu_s", "_by_cpu")):
         verdict = _verdict(made[f"share_of_plain{of}"] >= _TRAIN_BAR)
-        yield name, f"{ours[pace]:,.0f}", f"{bare[pace]:,.0f}", with_spread(made[f"shares{of}"]), verdict
+        yield name, f"{ours[pace]:,.0f}", f"{bare[pace]:,.0f}", with_quartiles(made[f"shares{of}"]), verdict
     yield "The trainer's time: " + ", ".join(f"{name} {share:.1%}" for name, share in made["time"].items()) + "."
     sizes = f"{made['parameters'] / 1e6:.1f} M parameters, {made['pairs']} pairs of {made['steps']} steps"
     yield f"{sizes}. Source: {_origin('train.json')}."

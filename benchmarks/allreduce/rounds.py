@@ -19,165 +19,92 @@ Measured for each round, in the same way for every engine:
   buffer is, even if the engine has kept it from an earlier round.
 
 Two warm-up rounds are run and dropped. A round is incomplete, and not counted, if a peer averaged with fewer than all,
-or if the result is not the mean. Every wait has a limit. A worker that dies ends the bench with a one-line cause. No
-process outlives the bench.
+or if the result is not the mean.
 
-Linux only (/proc, netlink). `workers.py` runs the processes, `report.py` makes the table.
+Memory is measured in runs of its own, as bytes per parameter of one peer with all its processes:
+
+    (peak with the vector asked for - peak with a vector of 1,000 elements) / parameters
+
+Both peaks are taken the same way: anonymous and shared memory of the peer's process group (RssAnon and RssShmem of
+/proc/PID/status; a shared page counts once), read every 50 ms during whole rounds, the largest of all peers. The kernel
+keeps no peak of these two. The second peak is that of an idle peer: interpreter, libraries, libp2p daemon.
+
+The input vector counts, and so does a base that node and trainer share. A model and its inner optimizer do not: they
+are the trainer's.
+
+Linux only (/proc, netlink).
 """
 
-import os
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import TypeVar
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
 
-from benchmarks.harness import BenchError, Say
+from benchmarks.harness import Sample, Say, repeat
 from benchmarks.workers import process_group
-from benchmarks.workers.control import Peer, ask, started
-from benchmarks.workers.interface import RoundFigures
-from benchmarks.workers.process import Checked, Command
-
-Sample = TypeVar("Sample")
+from benchmarks.workers.control import PROGRESS, Workers, started
+from benchmarks.workers.interface import Plan, RoundFigures
 
 WARM_UP_ROUNDS = 2
+_IDLE_ELEMENTS = 1_000
+_MEMORY_ROUNDS = 8
+"""For each fragment. In one of them the state is written to the disk."""
 
 
-def most_rms_error(codec: str) -> float:
-    """Largest relative error of a mean. int2 comes to 0.6 with its residuals; a vector that was not averaged, to 1."""
-    return 0.8 if codec == "int2" else 0.2
+def measure(plan: Plan, rounds: int, say: Say) -> tuple[list[Sample], int]:
+    """Returns the samples of so many rounds, and the number of incomplete ones. Raises BenchError."""
+    say(f"{plan.worker}: {len(plan.sites)} peers, preparing")
+    with started(plan) as workers:
+        play = partial(_round, workers, [process_group.memory_bytes(pids) for pids in workers.pids()])
+        measured = repeat(plan.worker, play, PROGRESS, rounds=rounds, warm_up=WARM_UP_ROUNDS, say=say)
+        workers.ask("close")
+    return measured
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
-    """One engine, one size."""
-
-    module: str
-    """Import path of a module with `make_worker() -> Worker`."""
-    codec: str
-    peers: int
-    elements: int
-    rounds: int
-    fragments: int = 1
-    """For the memory measurement only. Seconds and bytes are always those of whole vectors."""
-    prepare_timeout_s: float = 120.0
-    round_timeout_s: float = 300.0
-    close_timeout_s: float = 15.0
-
-    @property
-    def threads(self) -> int:
-        """Torch threads per peer: the cores are shared out evenly, the same for every engine."""
-        return max(1, (os.cpu_count() or 1) // self.peers)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RoundSample:
-    """One counted round, already reduced over peers; the module's docstring defines each field."""
-
-    form_s: float
-    data_s: float
-    round_s: float
-    commit_s: float
-    cpu_s_per_peer: float
-    commit_cpu_s_per_peer: float
-    wire_bytes_per_peer: float
-    rss_extra_bytes: int
-    rss_beyond_bytes: int
-    rms_error: float
-
-
-@dataclass(frozen=True, slots=True)
-class Measured:
-    """The rounds of one engine."""
-
-    samples: tuple[RoundSample, ...]
-    incomplete_rounds: int
-
-
-def measure(plan: Plan, say: Say) -> Measured:
-    """Runs the warm-up rounds, then as many as it takes to count `plan.rounds`.
-
-    Raises:
-        BenchError: a worker died, failed or kept silent, or more rounds were incomplete than asked for.
-    """
-    with started(
-        module=plan.module, codec=plan.codec, world=plan.peers, elements=plan.elements, threads=plan.threads
-    ) as peers:
-        say(f"{plan.module}: {plan.peers} peers, preparing")
-        ask(peers, Command("prepare"), plan.prepare_timeout_s)
-        resting_bytes = [process_group.memory_bytes(process_group.members(peer.group)) for peer in peers]
-        samples, incomplete = counted(
-            plan.module, lambda index: _round(plan, peers, index, resting_bytes), _in_words, rounds=plan.rounds, say=say
-        )
-        ask(peers, Command("close"), plan.close_timeout_s)
-        return Measured(samples, incomplete)
-
-
-def counted(
-    name: str,
-    play: Callable[[int], Sample | None],
-    in_words: Callable[[Sample], str],
-    *,
-    rounds: int,
-    say: Say,
-    warm_up: int = WARM_UP_ROUNDS,
-) -> tuple[tuple[Sample, ...], int]:
-    """Plays rounds from 1 on, until `rounds` after the warm-up are complete. Also counts the incomplete ones."""
-    samples: list[Sample] = []
-    for index in range(1, warm_up + 2 * rounds + 1):
-        taken, title = play(index), "warm-up" if index <= warm_up else f"round {len(samples) + 1}/{rounds}"
-        say(f"{name}: {title}: {'incomplete, not every peer was averaged' if taken is None else in_words(taken)}")
-        if taken is not None and index > warm_up:
-            samples.append(taken)
-        incomplete = index - warm_up - len(samples)
-        if len(samples) == rounds:
-            return tuple(samples), incomplete
-        if incomplete > rounds:
-            break
-    raise BenchError(f"{name}: only {len(samples)} of {len(samples) + rounds + 1} rounds were complete")
-
-
-def _round(plan: Plan, peers: Sequence[Peer], index: int, resting_bytes: Sequence[int]) -> RoundSample | None:
+def _round(workers: Workers, resting_bytes: Sequence[int], index: int) -> Sample | None:
     """One round; None when it was incomplete."""
-    ask(peers, Command("fill", index), plan.round_timeout_s)
-    members_before = [process_group.members(peer.group) for peer in peers]
-    peak_bytes = list(resting_bytes)
-
-    def watch_memory() -> None:
-        for rank, pids in enumerate(members_before):
-            peak_bytes[rank] = max(peak_bytes[rank], process_group.memory_bytes(pids))
-
-    cpu_before_s = [process_group.cpu_s(pids) for pids in members_before]
+    workers.ask("fill", index)
+    pids_before, peak_bytes = workers.pids(), list(resting_bytes)
+    cpu_before_s = sum(map(process_group.cpu_s, pids_before))
     sent_before = process_group.tcp_bytes_sent()
-    replies = ask(peers, Command("go"), plan.round_timeout_s, watch_memory)
+    figures: list[RoundFigures] = workers.ask("go", index, partial(_raise_peaks, peak_bytes, pids_before))
     sent_after = process_group.tcp_bytes_sent()
-    members_after = [process_group.members(peer.group) for peer in peers]
-    cpu_after_s = [process_group.cpu_s(pids) for pids in members_after]
-    wire_bytes = sum(
-        sent_after.get(inode, 0) - sent_before.get(inode, 0)
-        for pids in members_after
-        for inode in process_group.socket_inodes(pids)
-    )
-    figures = [reply for reply in replies if isinstance(reply, RoundFigures)]
-    checks = ask(peers, Command("check", index), plan.round_timeout_s)
-    rms_error = max(reply.rms_error for reply in checks if isinstance(reply, Checked))
-    if min(one.group_size for one in figures) < plan.peers or not rms_error < most_rms_error(plan.codec):
+    pids_after = workers.pids()
+    cpu_s = sum(map(process_group.cpu_s, pids_after)) - cpu_before_s
+    inodes = (inode for pids in pids_after for inode in process_group.socket_inodes(pids))
+    open_bytes = sum(sent_after.get(inode, 0) - sent_before.get(inode, 0) for inode in inodes)
+    if (phases := workers.checked(index, figures)) is None:
         return None
-    commit_cpu_s = sum(one.commit_cpu_s for one in figures) / plan.peers
+    commit_cpu_s = sum(one.commit_cpu_s for one in figures) / len(figures)
+    wire_bytes = (open_bytes + sum(one.closed_bytes for one in figures)) / len(figures)
     extra_bytes = max(peak - rest for peak, rest in zip(peak_bytes, resting_bytes, strict=True))
-    return RoundSample(
-        form_s=max(one.form_s for one in figures),
-        data_s=max(one.data_s for one in figures),
-        round_s=max(one.form_s + one.data_s for one in figures),
-        commit_s=max(one.commit_s for one in figures),
-        cpu_s_per_peer=(sum(cpu_after_s) - sum(cpu_before_s)) / plan.peers - commit_cpu_s,
-        commit_cpu_s_per_peer=commit_cpu_s,
-        wire_bytes_per_peer=(wire_bytes + sum(one.closed_bytes for one in figures)) / plan.peers,
-        rss_extra_bytes=extra_bytes,
-        rss_beyond_bytes=extra_bytes - max(one.named_bytes for one in figures),
-        rms_error=rms_error,
-    )
+    return {
+        **phases,
+        "cpu_s_per_peer": cpu_s / len(figures) - commit_cpu_s,
+        "commit_cpu_s_per_peer": commit_cpu_s,
+        "wire_bytes_per_peer": wire_bytes,
+        "rss_extra_bytes": extra_bytes,
+        "rss_beyond_bytes": extra_bytes - max(one.named_bytes for one in figures),
+    }
 
 
-def _in_words(taken: RoundSample) -> str:
-    return (
-        f"{taken.form_s:.2f} + {taken.data_s:.2f} + {taken.commit_s:.2f} s, {taken.cpu_s_per_peer:.2f} CPU s per peer"
-    )
+def bytes_per_parameter(plan: Plan, say: Say) -> float:
+    """Measures an engine's memory twice, idle and with the plan's vector. Raises BenchError."""
+    say(f"{plan.worker}: memory of {len(plan.sites)} idle peers")
+    idle_bytes = _peak_bytes(replace(plan, elements=_IDLE_ELEMENTS, fragments=1))
+    say(f"{plan.worker}: memory with {plan.elements:,} parameters")
+    return (_peak_bytes(plan) - idle_bytes) / plan.elements
+
+
+def _peak_bytes(plan: Plan) -> int:
+    peak_bytes = [0] * len(plan.sites)
+    with started(plan) as workers:
+        for index in range(1, _MEMORY_ROUNDS * plan.fragments + 1):
+            workers.ask("fill", index)
+            workers.ask("go", index, partial(_raise_peaks, peak_bytes, workers.pids()))
+        workers.ask("close")
+    return max(peak_bytes)
+
+
+def _raise_peaks(peak_bytes: list[int], pids: Sequence[Sequence[int]]) -> None:
+    """Both have an entry for each peer."""
+    peak_bytes[:] = map(max, peak_bytes, map(process_group.memory_bytes, pids))

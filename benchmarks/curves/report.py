@@ -1,4 +1,4 @@
-"""The document of `tapestry bench curves`: JSON for machines, a table for people. No training, no plotting.
+"""The document of `tapestry bench curves`: its comparisons, its tables and its plot.
 
 Every difference is from a float32 training with the same seed, so with the same initial weights and batches.
 """
@@ -6,16 +6,26 @@ Every difference is from a float32 training with the same seed, so with the same
 import math
 from collections.abc import Sequence
 from statistics import mean
+from typing import Any
 
 import msgspec
+import numpy as np
+from msgspec.structs import replace
 from rich.table import Table
 
-from benchmarks.curves.pacing import Paced
-from benchmarks.curves.setup import BAR_PERCENT, NUDGED, REFERENCE, Point, Setup, Variant
+from benchmarks import report
+from benchmarks.curves.setup import BAR_PERCENT, NUDGED, REFERENCE, Point, Setup, Variant, Way
 from benchmarks.harness import UNKNOWN, Machine
+from peers.machine.needs import part_bytes, result_bytes
 
 _ALIKE = 1e-5
 """Relative difference between equal trainings on processors of different kinds."""
+_SPREAD = "#eef0f2"
+# Okabe and Ito's hues, which the colour-blind can tell apart. A codec without feedback has a dashed line.
+_HUES = {"float32": report.INK, "bfloat16": "#009e73", "int8": "#0072b2", "int4": "#d55e00", "int2": "#cc79a7"}
+_LINEAR_PERCENT = 0.1
+"""Smaller differences are drawn to scale and larger ones by their logarithm, so that the bars fit in."""
+_TICKS_PERCENT = (0.05, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0)
 
 
 class Curve(msgspec.Struct, frozen=True, kw_only=True):
@@ -41,6 +51,21 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     """The difference farthest from zero, with its sign."""
     bar_percent: float | None
     """Largest difference that any seed may have; None: no bar for this variant."""
+
+
+class Paced(msgspec.Struct, frozen=True, kw_only=True):
+    """Results of one way, over all seeds."""
+
+    name: str
+    peers: int
+    bytes_per_parameter: float
+    """Sent by a peer in each phase."""
+    bits_per_byte: float
+    """Held-out, after the last round; the mean of the seeds."""
+    change_percent: float
+    """Difference from the baseline of its kind; positive is worse."""
+    spread_percent: float
+    """Between the seeds' changes."""
 
 
 class Document(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,16 +96,14 @@ def joined(before: Document, now: Document) -> Document:
     variants = (*(one for one in before.variants if one.name not in named), *now.variants)
     commit = ", ".join(dict.fromkeys([*before.commit.split(", "), now.commit]))
     if not now.results:
-        return msgspec.structs.replace(before, commit=commit, variants=variants)
+        return replace(before, commit=commit, variants=variants)
     old, new = final_losses(before.curves, REFERENCE), final_losses(now.curves, REFERENCE)
     if old.keys() != new.keys() or not all(math.isclose(old[seed], new[seed], rel_tol=_ALIKE) for seed in new):
-        return msgspec.structs.replace(
-            now, commit=now.commit if variants == now.variants else commit, variants=variants
-        )
+        return replace(now, commit=now.commit if variants == now.variants else commit, variants=variants)
     named = {one.variant.name for one in now.results}
     curves = (*now.curves, *(one for one in before.curves if one.variant not in named))
     results = (*now.results, *(one for one in before.results if one.variant.name not in named))
-    return msgspec.structs.replace(
+    return replace(
         before,
         commit=now.commit if (curves, variants) == (now.curves, now.variants) else commit,
         machine=now.machine,
@@ -90,21 +113,50 @@ def joined(before: Document, now: Document) -> Document:
     )
 
 
-def result(variant: Variant, curves: Sequence[Curve], bytes_per_element: float) -> Result:
+def result(variant: Variant, curves: Sequence[Curve], sent_bytes: float) -> Result:
     """Compares one variant's final losses with float32's; `curves` holds both, each with the same seeds."""
     final = final_losses(curves, variant.name)
     reference = final_losses(curves, REFERENCE)
     assert final.keys() == reference.keys(), (final, reference)
-    differences = tuple(100 * (final[seed] / reference[seed] - 1) for seed in sorted(final))
+    losses = tuple(final[seed] for seed in sorted(final))
+    differences = tuple(report.changes_percent(losses, (reference[seed] for seed in sorted(final))))
     return Result(
         variant=variant,
-        bytes_per_element=bytes_per_element,
-        bits_per_byte=tuple(final[seed] for seed in sorted(final)),
+        bytes_per_element=sent_bytes,
+        bits_per_byte=losses,
         difference_percent=differences,
         mean_difference_percent=mean(differences),
         worst_difference_percent=max(differences, key=abs),
         bar_percent=BAR_PERCENT.get(variant.name),
     )
+
+
+def compared(ways: Sequence[Variant | Way], curves: Sequence[Curve], languages: int) -> list[Paced]:
+    """A row for each way. Timings are compared with the better of those that wait, and variants with the first."""
+    losses = {way.name: list(final_losses(curves, way.name).values()) for way in ways}
+    waiting = (losses[way.name] for way in ways if isinstance(way, Way) and way.waits)
+    baseline, rows = min(waiting, key=mean, default=losses[ways[0].name]), list[Paced]()
+    for way in ways:
+        peers, sent_bytes, changes = languages, 4.0, report.changes_percent(losses[way.name], baseline)
+        if isinstance(way, Variant):
+            peers = way.peers or languages
+            sent_bytes = 2 * bytes_per_element(way) * (1 - 1 / peers)
+        rows.append(
+            Paced(
+                name=way.name,
+                peers=peers,
+                bytes_per_parameter=sent_bytes,
+                bits_per_byte=mean(losses[way.name]),
+                change_percent=mean(changes),
+                spread_percent=max(changes) - min(changes),
+            )
+        )
+    return rows
+
+
+def bytes_per_element(variant: Variant) -> float:
+    """The mean of updates and results."""
+    return (part_bytes(variant.reduce()) + result_bytes(variant.reduce())) / 2
 
 
 def final_losses(curves: Sequence[Curve], variant: str) -> dict[int, float]:
@@ -122,43 +174,78 @@ def nudge_percent(results: Sequence[Result]) -> float:
 
 
 def tables(document: Document) -> list[Table]:
-    """The tables that have rows."""
-    return [one for one in (table(document), pacing_table(document)) if one.row_count]
-
-
-def table(document: Document) -> Table:
-    """One row per way of sending. Fits 100 characters."""
-    grid = Table(
+    """One for the ways of sending, and one for timings and faults, if they have rows. They fit 100 characters."""
+    sending = report.table(
+        ("sent as", "bytes each", "bits per byte, by seed", "mean %", "worst %", "bar"),
+        map(_cells, document.results),
         title=f"held-out bits per byte after {document.rounds} rounds, paired with float32",
         caption=(
             f"float32 differs by {document.float32_spread_percent:.2f} % between seeds, "
             f"and by up to {document.nudge_percent:.1g} % after a change of one unit in the last place"
         ),
     )
-    for title in ("sent as", "bytes each", "bits per byte, by seed", "mean %", "worst %", "bar"):
-        grid.add_column(title, justify="left" if title == "sent as" else "right", no_wrap=title == "sent as")
-    for one in document.results:
-        is_reference = one.variant.name == REFERENCE
-        grid.add_row(
-            one.variant.name,
-            f"{one.bytes_per_element:.3f}",
-            "  ".join(f"{loss:.4f}" for loss in one.bits_per_byte),
-            "" if is_reference else f"{one.mean_difference_percent:+.3f}",
-            "" if is_reference else f"{one.worst_difference_percent:+.3f}",
-            "" if one.bar_percent is None else f"{one.bar_percent} {'kept' if _is_kept(one) else 'MISSED'}",
-        )
-    return grid
+    others = report.table(
+        ("way", "bits per byte", "change %", "between seeds %"),
+        (
+            (one.name, f"{one.bits_per_byte:.4f}", f"{one.change_percent:+.2f}", f"{one.spread_percent:.2f}")
+            for one in document.variants
+        ),
+        title="held-out bits per byte at equal inner steps, beside the baseline (+0.00) of each kind",
+    )
+    return [one for one in (sending, others) if one.row_count]
 
 
-def pacing_table(document: Document) -> Table:
-    """One row per way to time rounds, and per fault."""
-    grid = Table(title="held-out bits per byte at equal inner steps, beside the baseline (+0.00) of each kind")
-    for title in ("way", "bits per byte", "change %", "between seeds %"):
-        grid.add_column(title, justify="left" if title == "way" else "right")
-    for one in document.variants:
-        grid.add_row(one.name, f"{one.bits_per_byte:.4f}", f"{one.change_percent:+.2f}", f"{one.spread_percent:.2f}")
-    return grid
+def _cells(one: Result) -> tuple[str, ...]:
+    name, worst, bar = one.variant.name, one.worst_difference_percent, one.bar_percent
+    differences = ("", "") if name == REFERENCE else (f"{one.mean_difference_percent:+.3f}", f"{worst:+.3f}")
+    verdict = "" if bar is None else f"{bar} {'kept' if abs(worst) <= bar else 'MISSED'}"
+    losses = "  ".join(f"{loss:.4f}" for loss in one.bits_per_byte)
+    return name, f"{one.bytes_per_element:.3f}", losses, *differences, verdict
 
 
-def _is_kept(one: Result) -> bool:
-    return one.bar_percent is not None and abs(one.worst_difference_percent) <= one.bar_percent
+def plot(document: Document) -> bytes:
+    """The curves as PNG.
+
+    Above: each curve, as the mean of its seeds; curves may overlap on this scale. Below: the paired difference from
+    float32, a thin line for each seed and a thick one for the mean.
+
+    The light band is float32's spread around its mean, from the best seed to the worst. The dark band is the effect of
+    one unit in the last place of one update: the largest difference so far in any seed.
+    """
+    return report.png(_draw, document, (7.2, 7.6), dpi=160)
+
+
+def _draw(figure: Any, document: Document) -> None:
+    above, below = figure.subplots(2, 1, sharex=True, height_ratios=(1, 1.25))
+    rounds, reference_SR = _losses(document, REFERENCE)
+    reach_R = np.abs(100 * (_losses(document, NUDGED)[1] / reference_SR - 1)).max(0)
+    spread_SR = 100 * (reference_SR / reference_SR.mean(0) - 1)
+    below.fill_between(rounds, spread_SR.min(0), spread_SR.max(0), color=_SPREAD, linewidth=0, label="float32's seeds")
+    below.fill_between(rounds, -reach_R, reach_R, color=report.MUTED, label="float32 after one ulp")
+    for variant in (one.variant for one in document.results if not one.variant.is_nudged):
+        losses_SR, hue = _losses(document, variant.name)[1], _HUES[variant.codec]
+        line = {"color": hue, "linestyle": "-" if variant.has_feedback else (0, (4, 1.5))}
+        above.plot(rounds, losses_SR.mean(0), label=variant.name, linewidth=1.7, **line)
+        if variant.name != REFERENCE:
+            differences_SR = 100 * (losses_SR / reference_SR - 1)
+            below.plot(rounds, differences_SR.T, linewidth=0.6, alpha=0.5, **line)
+            below.plot(rounds, differences_SR.mean(0), linewidth=1.7, **line)
+        if bar := BAR_PERCENT.get(variant.name):
+            for edge in (-bar, bar):
+                below.axhline(edge, color=hue, linewidth=0.9, linestyle=":")
+    above.set_ylabel("held-out bits per byte\n(mean of the seeds)")
+    below.set_yscale("symlog", linthresh=_LINEAR_PERCENT, linscale=1.5)
+    reach_percent = max(map(abs, below.get_ylim()))
+    ticks = [tick for tick in _TICKS_PERCENT if tick <= reach_percent]
+    ticks = [*(-tick for tick in reversed(ticks)), 0.0, *ticks]
+    below.set_yticks(ticks, [f"{tick:+g}" if tick else "0" for tick in ticks], minor=False)
+    below.set_yticks([], minor=True)
+    below.set_ylabel("difference from float32, per cent\n(positive is worse; dotted: the bars)")
+    below.set_xlabel(f"round, {document.setup.inner_steps} inner steps each")
+    figure.legend(loc="outside upper left", ncols=4, handlelength=1.8, columnspacing=1.4)
+
+
+def _losses(document: Document, variant: str) -> tuple[Any, Any]:
+    """The rounds [R] of a variant's points, and its losses [S seeds, R]."""
+    points_SR2 = np.array([curve.points for curve in document.curves if curve.variant == variant])
+    return points_SR2[0, :, 0], points_SR2[:, :, 1]

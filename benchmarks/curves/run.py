@@ -5,74 +5,72 @@ arithmetic of a round. There is no network, since its speed does not change the 
 """
 
 import tempfile
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Literal
 
 import msgspec
 
-from benchmarks.curves import pacing, plot, report
-from benchmarks.curves.faults import FAULTS, LIGHT, PLAIN, compared
-from benchmarks.curves.pacing import PHASE_STEPS, WAYS, Paced, Way
+from benchmarks import harness
+from benchmarks.curves import report
 from benchmarks.curves.report import Curve, Document
-from benchmarks.curves.setup import CODECS, MILLION, REFERENCE, CodecName, Point, Setup, Variant, variants
-from benchmarks.curves.texts import Texts, write_texts
-from benchmarks.curves.training import initial_base, train
-from benchmarks.harness import Say, commit, fingerprint, to_json
-from benchmarks.scaling.pool import SWARM_SOURCES, Pool
+from benchmarks.curves.setup import (
+    CODECS,
+    FAULTS,
+    MILLION,
+    OF_A_MILLION,
+    REFERENCE,
+    WAYS,
+    CodecName,
+    Setup,
+    Variant,
+    Way,
+    variants,
+)
+from benchmarks.curves.training import PHASE_STEPS, Texts, train, train_paced, write_texts
+from benchmarks.harness import Say, commit, fingerprint
+from benchmarks.scaling.pool import SWARM_SOURCES, Pool, Trained
 from peers.demo.text.corpus import default_cache, prepare
-from peers.machine.needs import part_bytes, result_bytes
-from swarm.charter.manifest import Nesterov
 
-Part = Literal["codecs", "pacing", "faults", "million"]
-PARTS: tuple[Part, ...] = ("codecs", "pacing", "faults", "million")
-
-JSON_NAME, PLOT_NAME = "curves.json", "curves.png"
+PARTS = ("codecs", "pacing", "faults", "million")
 
 
 def run(
-    codecs: Sequence[CodecName],
-    *,
-    seeds: int,
-    rounds: int,
-    say: Say,
-    parts: Sequence[Part] = PARTS,
-    is_full: bool = False,
-    peers: int = 0,
-    outer: Nesterov | None = None,
+    codecs: Sequence[CodecName], parts: Sequence[str], setup: Setup, *, seeds: int, rounds: int, say: Say
 ) -> Document:
-    """Trains every variant of the chosen parts with every seed; all with a million parameters, if `is_full`.
+    """Trains every variant of the chosen parts with every seed.
 
     Raises:
         DataError: no text can be had.
     """
     machine, numbers = fingerprint(), tuple(range(1, seeds + 1))
-    setup = MILLION if is_full else Setup()
-    setup = msgspec.structs.replace(setup, peers=peers, outer=outer or setup.outer)
     corpus = prepare(default_cache(), say)
     chosen = variants(codecs) if "codecs" in parts else ()
-    rows: list[Paced] = []
+    phases = max(1, rounds * setup.inner_steps // PHASE_STEPS)
+    others = {
+        "pacing": (setup, WAYS, phases),
+        "faults": (setup, FAULTS, rounds),
+        "million": (MILLION, OF_A_MILLION, rounds),
+    }
     with tempfile.TemporaryDirectory(prefix="tapestry-curves-") as folder:
         texts = write_texts(corpus, setup, Path(folder))
-        curves = _all_trained(setup, texts, chosen, numbers, rounds, say)
-        if "pacing" in parts:
-            phases = max(1, rounds * setup.inner_steps // PHASE_STEPS)
-            ways = _all_trained(setup, texts, WAYS, numbers, phases, say)
-            rows += pacing.compared(len(texts.train), _final(ways))
-        if "faults" in parts:
-            faults = _all_trained(setup, texts, FAULTS, numbers, rounds, say)
-            rows += compared(FAULTS, _final(faults), len(texts.train))
-        if "million" in parts:
-            pair = PLAIN, LIGHT
-            rows += compared(pair, _final(_all_trained(MILLION, texts, pair, numbers, rounds, say)), len(texts.train))
-    results = tuple(report.result(variant, curves, _bytes_per_element(variant)) for variant in chosen)
+
+        def trained(setup: Setup, ways: Sequence[Variant | Way], rounds: int) -> list[Curve]:
+            """Every way with every seed, as many at once as there are processors."""
+            jobs = [_Job(setup, texts, way, seed, rounds) for seed in numbers for way in ways]
+            with Pool(say) as pool:
+                return list(map(_Job.curve, jobs, pool.results(jobs)))
+
+        curves, rows = trained(setup, chosen, rounds), list[report.Paced]()
+        for its_setup, ways, its_rounds in (others[part] for part in others if part in parts):
+            rows += report.compared(ways, trained(its_setup, ways, its_rounds), len(texts.train))
+    results = tuple(report.result(variant, curves, report.bytes_per_element(variant)) for variant in chosen)
     return Document(
         commit=commit(),
         machine=machine,
-        command=command(codecs, seeds=seeds, rounds=rounds, parts=parts, is_full=is_full, setup=setup),
+        command=command(codecs, parts, setup, seeds=seeds, rounds=rounds),
         rounds=rounds,
         seeds=numbers,
-        parameters=initial_base(setup, numbers[0]).size,
+        parameters=setup.size.parameters,
         setup=setup,
         corpus=corpus.source,
         float32_spread_percent=report.spread_percent(list(report.final_losses(curves, REFERENCE).values())),
@@ -83,46 +81,23 @@ def run(
     )
 
 
-def command(
-    codecs: Sequence[CodecName],
-    *,
-    seeds: int,
-    rounds: int,
-    parts: Sequence[Part] = PARTS,
-    is_full: bool = False,
-    setup: Setup | None = None,
-) -> str:
+def command(codecs: Sequence[str], parts: Sequence[str], setup: Setup, *, seeds: int, rounds: int) -> str:
     """The command that gives the same figures. It names no output folder, since that changes none of them."""
     named = "" if set(codecs) == set(CODECS) else "".join(f" --codec {codec}" for codec in codecs)
     named += "" if set(parts) == set(PARTS) else "".join(f" --only {part}" for part in parts)
-    if setup is not None and setup.peers:
+    if setup.peers:
         named += f" --peers {setup.peers}"
-    if setup is not None and setup.outer != Setup().outer:
+    if setup.outer != Setup().outer:
         named += f" --outer-lr {setup.outer.lr:g} --outer-momentum {setup.outer.momentum:g}"
-    return f"tapestry bench curves{named}{' --full' * is_full} --seeds {seeds} --rounds {rounds}"
+    named += " --full" * (setup.hidden_size == MILLION.hidden_size)
+    return f"tapestry bench curves{named} --seeds {seeds} --rounds {rounds}"
 
 
 def save(document: Document, folder: Path) -> None:
     """Writes the JSON and the plot. Results of an earlier run stay if this run has not measured them."""
-    folder.mkdir(parents=True, exist_ok=True)
-    before = folder / JSON_NAME
-    if before.exists():
+    if (before := folder / "curves.json").exists():
         document = report.joined(msgspec.json.decode(before.read_bytes(), type=Document), document)
-    (folder / JSON_NAME).write_text(to_json(document) + "\n", encoding="utf-8")
-    (folder / PLOT_NAME).write_bytes(plot.draw(document))
-
-
-def _all_trained(
-    setup: Setup, texts: Texts, ways: Sequence[Variant | Way], seeds: Iterable[int], rounds: int, say: Say
-) -> list[Curve]:
-    """Every way with every seed, in that order, as many at once as there are processors."""
-    jobs = [_Job(setup, texts, way, seed, rounds) for seed in seeds for way in ways]
-    with Pool(say) as pool:
-        results = pool.results(jobs)
-    return [
-        Curve(variant=job.way.name, seed=job.seed, points=job.points(one.scores), cpu_s=one.cpu_s)
-        for job, one in zip(jobs, results, strict=True)
-    ]
+    harness.save(folder, "curves", document, report.plot(document))
 
 
 class _Job(msgspec.Struct, frozen=True):
@@ -138,26 +113,14 @@ class _Job(msgspec.Struct, frozen=True):
 
     @property
     def sources(self) -> tuple[str, ...]:
-        return (*SWARM_SOURCES, "benchmarks/curves/*.py")
+        return (*SWARM_SOURCES, "benchmarks.curves")
 
     def run(self) -> tuple[float, ...]:
         if isinstance(self.way, Way):
-            return (pacing.train(self.setup, self.texts, self.way, seed=self.seed, phases=self.rounds),)
+            return (train_paced(self.setup, self.texts, self.way, seed=self.seed, phases=self.rounds),)
         return tuple(bits for _, bits in train(self.setup, self.texts, self.way, seed=self.seed, rounds=self.rounds))
 
-    def points(self, scores: Sequence[float]) -> tuple[Point, ...]:
+    def curve(self, trained: Trained) -> Curve:
         rounds = [self.rounds] if isinstance(self.way, Way) else self.setup.scored_rounds(self.rounds)
-        return tuple(zip(rounds, scores, strict=True))
-
-
-def _final(curves: Sequence[Curve]) -> dict[str, list[float]]:
-    """The last loss of each seed, by variant."""
-    found: dict[str, list[float]] = {}
-    for curve in curves:
-        found.setdefault(curve.variant, []).append(curve.points[-1][1])
-    return found
-
-
-def _bytes_per_element(variant: Variant) -> float:
-    """The mean of updates and results."""
-    return (part_bytes(variant.reduce()) + result_bytes(variant.reduce())) / 2
+        points = tuple(zip(rounds, trained.scores, strict=True))
+        return Curve(variant=self.way.name, seed=self.seed, points=points, cpu_s=trained.cpu_s)

@@ -1,4 +1,4 @@
-"""The models, the text sizes and the ways of sending updates of `tapestry bench curves`.
+"""The models, the text sizes and the variants of `tapestry bench curves`.
 
 Sizes are chosen so that 200 rounds take about a minute on one core. The learning rate ends near zero, so that the last
 point of a curve does not depend on the last batches.
@@ -6,16 +6,17 @@ point of a curve does not depend on the last batches.
 
 import math
 from collections.abc import Iterable
-from typing import Literal
+from typing import Literal, get_args
 
 import msgspec
+from msgspec.structs import replace
 
-from benchmarks.scaling.sizes import Size
+from benchmarks.scaling.jobs import Size
+from peers.founding.pacing import BESIDE, SHORT
 from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Nesterov, Reduce, Training
 
 CodecName = Literal["float32", "bfloat16", "int8", "int4", "int2"]
-
-CODECS: tuple[CodecName, ...] = ("float32", "bfloat16", "int8", "int4", "int2")
+CODECS: tuple[CodecName, ...] = get_args(CodecName)
 
 BAR_PERCENT = {"int8": 0.3, "int4": 1.0, "int2": 0.5}
 """How far from float32 the final held-out loss may be, with error feedback."""
@@ -58,7 +59,7 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     score_every_rounds: int = 10
 
     @property
-    def model_config_json(self) -> str:
+    def size(self) -> Size:
         """A byte-level Llama of the pilot's kind, smaller."""
         return Size(
             hidden_size=self.hidden_size,
@@ -67,7 +68,7 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
             heads=self.heads,
             initializer_range=self.initializer_range,
             sequence_length=self.sequence_length,
-        ).config_json
+        )
 
     @property
     def training(self) -> Training:
@@ -144,5 +145,43 @@ def variants(codecs: Iterable[CodecName]) -> tuple[Variant, ...]:
         with_feedback = Variant(name=codec, codec=codec, block_elements=BLOCK_ELEMENTS.get(codec, 1))
         chosen.append(with_feedback)
         if codec in BAR_PERCENT:
-            chosen.append(msgspec.structs.replace(with_feedback, name=f"{codec}, no feedback", has_feedback=False))
+            chosen.append(replace(with_feedback, name=f"{codec}, no feedback", has_feedback=False))
     return tuple(chosen)
+
+
+_WITH = Variant(name="8 peers", codec="int8", block_elements=128, peers=8, is_guarded=True)
+FAULTS = (
+    replace(_WITH, name="8 peers without the last", fault="absent"),
+    _WITH,
+    replace(_WITH, name="8, one a hundred times too loud", fault="loud"),
+    replace(_WITH, name="8, one negated", fault="negated"),
+    replace(_WITH, name="8, one noise", fault="noise"),
+    replace(_WITH, name="8, a third missing", missing_share=1 / 3),
+)
+"""Broken and missing peers. The others are compared with the first one."""
+OF_A_MILLION = (
+    Variant(name="1 M parameters, int8", codec="int8", block_elements=128),
+    Variant(name="1 M parameters, int2 with guards", codec="int2", block_elements=128, is_guarded=True),
+)
+
+
+class Way(msgspec.Struct, frozen=True, kw_only=True):
+    """One way to time rounds beside inner steps. Updates travel as float32, so that only the timing differs.
+
+    Where trainers do not wait, a result comes after two thirds of the steps until the next update. That is how long a
+    round takes with a billion parameters at 100 Mbit/s, beside 200 s of inner steps.
+    """
+
+    name: str
+    waits: bool
+    fragments: int
+    outer: Nesterov
+
+
+WAYS = (
+    Way(name="waiting", waits=True, fragments=1, outer=SHORT),
+    Way(name="waiting, lr 1.4 alone", waits=True, fragments=1, outer=BESIDE),
+    Way(name="beside, whole model", waits=False, fragments=1, outer=BESIDE),
+    Way(name="beside, 4 parts", waits=False, fragments=4, outer=BESIDE),
+)
+"""`charter new` writes the first for small models and the last for large ones."""

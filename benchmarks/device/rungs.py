@@ -8,7 +8,7 @@ import os
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from benchmarks.device.copies import without_copies, without_pinning
 from benchmarks.device.stepping import BOUNDARY, documents, limit_memory, reset_peak, seconds_of
-from benchmarks.harness import available_memory_bytes
+from benchmarks.harness import Say, available_memory_bytes
 from benchmarks.workers import process_group
 from peers.machine.accelerator import Device, Rung
 from peers.machine.device import NoMemoryError, peak_bytes, probe
@@ -76,7 +76,7 @@ class RungFacts(msgspec.Struct, frozen=True, kw_only=True):
     """Their largest relative distance from those of the highest rung with this optimizer; None for that rung."""
 
 
-def measure_apart(job: Job, say: Callable[[str], None]) -> RungFacts:
+def measure_apart(job: Job, say: Say) -> RungFacts:
     """As `measure`, in a new process. If that fails, the result names the cause."""
     say(f"{job.rung} rung, {job.training.recipe.optimizer}: making steps")
     command = [sys.executable, "-P", "-m", __name__]

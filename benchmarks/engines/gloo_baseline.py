@@ -15,14 +15,14 @@ from swarm.clock import monotonic_s
 _TIMEOUT = timedelta(seconds=120)
 
 
-class GlooWorker:
+class GlooWorker(Worker):
     """One rank of a gloo process group."""
 
     _seat: Seat
 
     async def prepare(self, seat: Seat) -> None:
-        if seat.codec != "float32":
-            raise ValueError(f"gloo sends float32 only, not {seat.codec}")
+        if seat.plan.codec != "float32":
+            raise ValueError(f"gloo sends float32 only, not {seat.plan.codec}")
         self._seat = seat
         await asyncio.to_thread(
             dist.init_process_group,
@@ -39,12 +39,5 @@ class GlooWorker:
         self._seat.vector.div_(self._seat.world)
         return RoundFigures(form_s=0.0, data_s=monotonic_s() - called_s, group_size=self._seat.world)
 
-    async def collect(self) -> None:
-        """gloo averages in place."""
-
     async def close(self) -> None:
         dist.destroy_process_group()
-
-
-def make_worker() -> Worker:
-    return GlooWorker()

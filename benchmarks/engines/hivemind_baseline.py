@@ -21,15 +21,17 @@ _STAGE_POLL_S = 0.005
 _COMPRESSIONS: dict[str, CompressionBase] = {"int8": Uniform8BitQuantization(), "float32": NoCompression()}
 
 
-class HivemindWorker:
+class HivemindWorker(Worker):
     """One averager in the group of all peers."""
 
     _dht: hivemind.DHT
     _averager: hivemind.DecentralizedAverager
 
     async def prepare(self, seat: Seat) -> None:
-        if seat.codec not in _COMPRESSIONS:
-            raise ValueError(f"hivemind is measured with {' or '.join(_COMPRESSIONS)}, not {seat.codec}")
+        if seat.plan.codec not in _COMPRESSIONS:
+            raise ValueError(f"hivemind is measured with {' or '.join(_COMPRESSIONS)}, not {seat.plan.codec}")
+        # hivemind's codec uses torch's old quantisation calls; its helper processes inherit this filter.
+        warnings.filterwarnings("ignore", message=".*quantize_per_tensor", category=UserWarning)
         initial_peers = [] if seat.rank == 0 else (await seat.rendezvous.read("hivemind")).split()
         # Both constructors block, and must: they set signal handlers, which only the main thread may do.
         self._dht = hivemind.DHT(initial_peers=initial_peers, start=True)
@@ -41,7 +43,7 @@ class HivemindWorker:
             start=True,
             prefix="bench",
             target_group_size=seat.world,
-            compression=_COMPRESSIONS[seat.codec],
+            compression=_COMPRESSIONS[seat.plan.codec],
         )
 
     async def round(self) -> RoundFigures:
@@ -61,15 +63,6 @@ class HivemindWorker:
         gathered = control.result()
         return RoundFigures(form_s=grouped_s - called_s, data_s=ended_s - grouped_s, group_size=len(gathered))
 
-    async def collect(self) -> None:
-        """hivemind averages in place."""
-
     async def close(self) -> None:
         self._averager.shutdown()
         self._dht.shutdown()
-
-
-def make_worker() -> Worker:
-    # hivemind's codec uses torch's old quantisation calls; its helper processes inherit this filter.
-    warnings.filterwarnings("ignore", message=".*quantize_per_tensor", category=UserWarning)
-    return HivemindWorker()

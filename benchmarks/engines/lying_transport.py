@@ -3,72 +3,37 @@
 All other frames are right, the leaves before the pieces included. So only a check of each piece finds the error.
 """
 
-from collections.abc import Awaitable, Callable
+from typing import Any, TypeVar, cast
 
 from swarm.errors import ProtocolError
-from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.transport import Buffer, Stream, StreamHandler, Transport
+from swarm.net.transport import Stream, StreamHandler, Transport
+
+_Honest = TypeVar("_Honest", Transport, Stream)
 
 
-class _LyingStream:
-    """`swarm.net.transport.Stream`."""
+class _Liar:
+    """Stands in for a `Transport`, or for one of the streams that it serves."""
 
-    def __init__(self, stream: Stream) -> None:
-        self._stream = stream
+    def __init__(self, honest: Any) -> None:
+        self._honest = honest
 
-    @property
-    def remote(self) -> PeerId:
-        return self._stream.remote
-
-    async def send(self, frame: bytes) -> None:
-        await self._stream.send(bend(frame))
-
-    async def receive(self, max_bytes: int) -> Buffer:
-        return await self._stream.receive(max_bytes)
-
-    def limit_rate(self, bytes_per_s: int | None) -> None:
-        self._stream.limit_rate(bytes_per_s)
-
-    def close(self) -> None:
-        self._stream.close()
-
-
-class LyingTransport:
-    """A `swarm.net.transport.Transport` around another one; it lies on streams that other peers open."""
-
-    def __init__(self, transport: Transport) -> None:
-        self._transport = transport
-
-    @property
-    def peer_id(self) -> PeerId:
-        return self._transport.peer_id
-
-    async def open(self, peer: PeerId) -> Stream:
-        return await self._transport.open(peer)
-
-    async def open_bulk(self, peer: PeerId) -> Stream:
-        return await self._transport.open_bulk(peer)
-
-    def reads(self, peer: PeerId) -> str:
-        return self._transport.reads(peer)
-
-    @property
-    def rates_bps(self) -> tuple[int, int]:
-        return self._transport.rates_bps
-
-    async def measure(self) -> None:
-        await self._transport.measure()
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._honest, name)
 
     async def serve(self, handler: StreamHandler) -> None:
-        await self._transport.serve(_lying(handler))
+        async def lie(stream: Stream) -> None:
+            await handler(lying(stream))
+
+        await self._honest.serve(lie)
+
+    async def send(self, frame: bytes) -> None:
+        await self._honest.send(bend(frame))
 
 
-def _lying(handler: Callable[[Stream], Awaitable[None]]) -> StreamHandler:
-    async def lie(stream: Stream) -> None:
-        await handler(_LyingStream(stream))
-
-    return lie
+def lying(honest: _Honest) -> _Honest:
+    """The same transport, but it lies on the streams that other peers open."""
+    return cast(_Honest, _Liar(honest))
 
 
 def bend(frame: bytes) -> bytes:

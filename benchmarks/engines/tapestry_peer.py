@@ -7,37 +7,21 @@ Three things differ from a real peer. Keys and charter are made for this one run
 import asyncio
 from collections.abc import Callable
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
-from typing import Self, cast
+from dataclasses import dataclass, field
+from typing import cast
 
 import msgspec
 import numpy as np
+import torch
+from msgspec.structs import replace
 from multiaddr import Multiaddr
 
 from benchmarks.allreduce.run import SECURE
-from benchmarks.engines.volatile_store import VolatileStore
 from benchmarks.workers.interface import Seat
 from swarm import events
 from swarm.chain.run import Run
-from swarm.charter import files
-from swarm.charter.manifest import (
-    BLOCK_ELEMENTS,
-    CROSSING_MEMBERS,
-    RESULT_CODECS,
-    Charter,
-    Codec,
-    Deadlines,
-    Founders,
-    Genesis,
-    Mean,
-    Member,
-    Model,
-    Nesterov,
-    Reduce,
-    Region,
-    RunTable,
-    SecureSum,
-)
+from swarm.charter import files, manifest
+from swarm.charter.manifest import BLOCK_ELEMENTS, CROSSING_MEMBERS, RESULT_CODECS, Charter, Codec, Reduce
 from swarm.charter.needs import stated
 from swarm.charter.passport import SignedPassport, issue
 from swarm.charter.signing import SignedCharter, sign_charter, verify_charter
@@ -49,19 +33,20 @@ from swarm.net.libp2p import LibP2PTransport
 from swarm.net.transport import StreamLostError, Transport
 from swarm.node.discovery.network import open_network
 from swarm.node.engine import Engine
+from swarm.node.lifecycle.heap import keep_freed_chunks
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.store import Store
 from swarm.vector.digest import state_digest
-from swarm.vector.grid import Grid
+from swarm.vector.grid import Vector
 
 _LIFETIME_S = 7 * 24 * 3600
-_DEADLINES = Deadlines(floor_s=30.0, ceiling_s=120.0)
+_DEADLINES = manifest.Deadlines(floor_s=30.0, ceiling_s=120.0)
 """Longer than the charter's defaults: on a machine with too few cores a slow peer is no lost peer."""
 _DIALS = 5
 _DIAL_PAUSE_S = 3.0
-_NO_MODEL = "0" * 64
+_NO_DIGEST = "0" * 64
 
 
 class Card(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,11 +60,16 @@ class Card(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the peer is a newcomer, which is not in genesis."""
 
 
+def zeros(elements: int) -> Vector:
+    return np.zeros(elements, np.float32)
+
+
 @dataclass(frozen=True, kw_only=True)
 class Footing:
     """Everything under an engine: its network, its run, its identity and its passport."""
 
     stack: AsyncExitStack
+    """Closes the network."""
     transport: LibP2PTransport
     dht: KademliaDHT
     identity: Identity
@@ -91,41 +81,51 @@ class Footing:
     """Every peer of the bench in the order of ranks."""
     abroad: frozenset[PeerId]
     """Peers of another jurisdiction."""
+    base: Callable[[int], Vector]
+    ledger: Ledger = field(default_factory=lambda: Ledger(None, unix_s))
 
-    def engine(
-        self, store: Store, sink: Callable[[events.AnyEvent], None], transport: Transport, ledger: Ledger | None = None
+    async def start_engine(
+        self, store: Store, sink: Callable[[events.AnyEvent], None], transport: Transport | None = None
     ) -> Engine:
-        """A real peer's engine, not started; `transport` is this footing's own, or one around it."""
-        return Engine(
+        """A real peer's engine that stands on state 0. `transport` is one around this footing's own."""
+        await store.save_snapshot(0, _state_0(self.run, self.base))
+        engine = Engine(
             run=self.run,
             identity=self.identity,
             passport=self.passport,
             charter_bytes=self.charter_bytes,
-            transport=transport,
+            transport=transport or self.transport,
             dht=self.dht,
-            ledger=ledger or Ledger(None, unix_s),
+            ledger=self.ledger,
             gate=self.gate(),
             store=store,
             sink=sink,
             wall_clock=unix_s,
             addresses=self.addresses,
         )
+        await engine.start([peer for peer in self.peers if peer in self.run.charter.genesis.peers])
+        return engine
 
     def gate(self) -> Gate:
         """The gate of a peer whose data is open."""
-        return Gate(
-            region=self.passport.payload.region,
-            label=Label.OPEN,
-            min_contributors=self.run.least_members,
-        )
-
-    async def leave(self) -> None:
-        """Closes everything under the engine."""
-        await self.stack.aclose()
+        return Gate(region=self.passport.payload.region, label=Label.OPEN, min_contributors=self.run.least_members)
 
 
-async def meet(seat: Seat, make_charter: Callable[[Seat, "list[Card]", int], Charter]) -> Footing:
-    """Connects this peer to all others, which it finds in the rendezvous folder, and agrees on one charter."""
+async def meet(
+    seat: Seat,
+    make_charter: Callable[[Seat, list[Card]], Charter],
+    base: Callable[[int], Vector] = zeros,
+    *,
+    is_late: bool = False,
+) -> Footing:
+    """Connects this peer to all others, which it finds in the rendezvous folder, and agrees on one charter.
+
+    Args:
+        make_charter: only rank 0 calls it. The digest of state 0 is added here.
+        base: makes the base of state 0 from its number of elements.
+    """
+    torch.set_num_threads(1)
+    keep_freed_chunks()
     identity, member = Identity.generate(), Identity.generate()
     key = seat.rendezvous.folder / f"key-{seat.rank}"
     identity.save(key)
@@ -138,15 +138,19 @@ async def meet(seat: Seat, make_charter: Callable[[Seat, "list[Card]", int], Cha
         member=member.peer_id,
         jurisdiction=seat.site.jurisdiction,
         addresses=addresses,
-        is_late=seat.site.duty == "joins",
+        is_late=is_late,
     )
-    cards = await _exchange(seat, card)
-    signed = await _agree(seat, cards, member, make_charter)
+    texts = await seat.exchange("card", msgspec.json.encode(card).decode())
+    cards = [msgspec.json.decode(text, type=Card) for text in texts]
+    if seat.rank == 0:
+        unsigned = SignedCharter(charter=_with_state_0(make_charter(seat, cards), base))
+        seat.rendezvous.publish("charter", files.encode_toml(sign_charter(unsigned, member)))
+    signed = files.decode_toml(await seat.rendezvous.read("charter"))
     charter = verify_charter(signed)
     run = Run(charter)
     for card in cards[: seat.rank]:  # each pair dials once
         await _connect(transport, card)
-    await _all_connected(seat)
+    await seat.exchange("connected")  # a DHT that dials back before makes libp2p back off from both
     return Footing(
         stack=stack,
         transport=transport,
@@ -158,57 +162,18 @@ async def meet(seat: Seat, make_charter: Callable[[Seat, "list[Card]", int], Cha
         addresses=addresses,
         peers=tuple(card.peer for card in cards),
         abroad=frozenset(card.peer for card in cards if card.jurisdiction != seat.site.jurisdiction),
+        base=base,
     )
 
 
-class Peer:
-    """A started engine with all that runs under it."""
-
-    def __init__(self, footing: Footing, engine: Engine, store: VolatileStore | None, ledger: Ledger) -> None:
-        """`store` is None for an engine whose store is on a disk."""
-        self._footing = footing
-        self._ledger = ledger
-        self._abroad_bytes = 0
-        self._store = store
-        self.engine = engine
-
-    @classmethod
-    async def start(cls, seat: Seat, sink: Callable[[events.AnyEvent], None]) -> Self:
-        """Meets the others and returns once this peer stands on state 0."""
-        footing = await meet(seat, bench_charter)
-        store = VolatileStore()
-        await store.save_snapshot(0, (np.zeros(footing.run.grid.elements, np.float32),))
-        ledger = Ledger(None, unix_s)
-        engine = footing.engine(store, sink, footing.transport, ledger)
-        await engine.start(footing.peers)
-        return cls(footing, engine, store, ledger)
-
-    def begin_round(self) -> None:
-        """Drops results that a real peer has only on its disk, and sets the byte counts to zero."""
-        if self._store is not None:
-            self._store.forget_results()
-        self.take_closed_bytes()
-        self.take_abroad_bytes()
-
-    def take_closed_bytes(self) -> int:
-        """Bytes sent since the round began on lanes that are closed by now."""
-        return self._footing.transport.lanes.meter.take_closed_bytes()
-
-    def take_abroad_bytes(self) -> int:
-        """Bytes of the frames given to peers of other jurisdictions since the last call."""
-        before, self._abroad_bytes = self._abroad_bytes, sum(self._ledger.sent_to[p] for p in self._footing.abroad)
-        return self._abroad_bytes - before
-
-    async def stop(self) -> None:
-        """Leaves and ends the daemon."""
-        await self.engine.leave()
-        await self._footing.leave()
+def _state_0(run: Run, base: Callable[[int], Vector]) -> tuple[Vector, ...]:
+    return (base(run.grid.elements), *(zeros(run.grid.elements) for _ in range(run.rule.vectors)))
 
 
-async def _exchange(seat: Seat, mine: Card) -> list[Card]:
-    """Every peer's card, in the order of ranks."""
-    seat.rendezvous.publish(f"card-{seat.rank}", msgspec.json.encode(mine).decode())
-    return [msgspec.json.decode(await seat.rendezvous.read(f"card-{rank}"), type=Card) for rank in range(seat.world)]
+def _with_state_0(charter: Charter, base: Callable[[int], Vector]) -> Charter:
+    run = Run(charter)
+    base_N, *outer_VN = _state_0(run, base)
+    return replace(charter, model=replace(charter.model, state_digest=state_digest(run.grid, base_N, outer_VN).hex()))
 
 
 async def _connect(transport: LibP2PTransport, card: Card) -> None:
@@ -224,31 +189,13 @@ async def _connect(transport: LibP2PTransport, card: Card) -> None:
     await transport.connect([Multiaddr(address) for address in card.addresses])
 
 
-async def _all_connected(seat: Seat) -> None:
-    """Waits until every peer has dialled. A DHT that dials back before makes libp2p back off from both."""
-    seat.rendezvous.publish(f"connected-{seat.rank}", "")
-    for rank in range(seat.world):
-        await seat.rendezvous.read(f"connected-{rank}")
-
-
-async def _agree(
-    seat: Seat, cards: list[Card], founder: Identity, make_charter: Callable[[Seat, list[Card], int], Charter]
-) -> SignedCharter:
-    """The charter that rank 0 makes and signs for everybody."""
-    if seat.rank == 0:
-        signed = sign_charter(SignedCharter(charter=make_charter(seat, cards, int(unix_s()))), founder)
-        seat.rendezvous.publish("charter", files.encode_toml(signed))
-    return files.decode_toml(await seat.rendezvous.read("charter"))
-
-
-def bench_charter(seat: Seat, cards: list[Card], now_s: int) -> Charter:
+def bench_charter(seat: Seat, cards: list[Card]) -> Charter:
     """A charter with a member for each peer and a region for each jurisdiction. Newcomers are not in its genesis.
 
     The new base is the old one minus the mean.
     """
-    elements = seat.vector.numel()
-    is_secure = seat.codec == SECURE
-    codec = "int8" if is_secure else cast(Codec, seat.codec)
+    is_secure, now_s = seat.plan.codec == SECURE, int(unix_s())
+    codec = "int8" if is_secure else cast(Codec, seat.plan.codec)
     reduce = Reduce(
         codec=codec,
         block_elements=BLOCK_ELEMENTS.get(codec, Reduce().block_elements),
@@ -257,21 +204,20 @@ def bench_charter(seat: Seat, cards: list[Card], now_s: int) -> Charter:
         min_contributors=seat.site.min_contributors,
         single_update_may_cross=seat.site.min_contributors < CROSSING_MEMBERS,
     )
-    zeros_N = np.zeros(elements, np.float32)
-    zero_digest = state_digest(Grid(elements, reduce.chunk_elements), zeros_N, ()).hex()
     made = Charter(
-        run=RunTable(name="bench", created=now_s, expires=now_s + _LIFETIME_S),
-        model=Model(parameters=elements, schema_digest=_NO_MODEL, state_digest=zero_digest),
-        outer=Nesterov(lr=1.0, momentum=0.0),
+        run=manifest.RunTable(name="bench", created=now_s, expires=now_s + _LIFETIME_S),
+        model=manifest.Model(parameters=seat.plan.elements, schema_digest=_NO_DIGEST, state_digest=_NO_DIGEST),
+        outer=manifest.Nesterov(lr=1.0, momentum=0.0),
         reduce=reduce,
         # A bench's vectors have a root mean square of 1.
-        aggregation=SecureSum(initial_rms=1.0) if is_secure else Mean(),
+        aggregation=manifest.SecureSum(initial_rms=1.0) if is_secure else manifest.Mean(),
         deadlines=_DEADLINES,
         regions=tuple(
-            Region(name=code.lower(), jurisdictions=(code,)) for code in sorted({card.jurisdiction for card in cards})
+            manifest.Region(name=code.lower(), jurisdictions=(code,))
+            for code in sorted({card.jurisdiction for card in cards})
         ),
-        members=tuple(Member(name=f"member {rank}", key=card.member) for rank, card in enumerate(cards)),
-        founders=Founders(keys=(cards[0].member,), threshold=1),
-        genesis=Genesis(peers=tuple(card.peer for card in cards if not card.is_late)),
+        members=tuple(manifest.Member(name=f"member {rank}", key=card.member) for rank, card in enumerate(cards)),
+        founders=manifest.Founders(keys=(cards[0].member,), threshold=1),
+        genesis=manifest.Genesis(peers=tuple(card.peer for card in cards if not card.is_late)),
     )
     return stated(made)

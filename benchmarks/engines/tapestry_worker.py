@@ -6,18 +6,30 @@ residual.
 """
 
 import asyncio
+import os
+from pathlib import Path
 
 import torch
+from msgspec.structs import replace
 
-from benchmarks.engines.tapestry_peer import Peer
+from benchmarks.engines.tapestry_peer import Card, Footing, bench_charter, meet
+from benchmarks.engines.volatile_store import VolatileStore
 from benchmarks.workers.interface import RoundFigures, Seat, Worker
 from swarm import events
 from swarm.chain.run import Run
+from swarm.charter.manifest import Charter, Nesterov
+from swarm.charter.needs import stated
 from swarm.clock import monotonic_s
-from swarm.node.lifecycle.heap import keep_freed_chunks
+from swarm.net.transport import Transport
+from swarm.node.engine import Engine
+from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.node.training.interface import Update
+from swarm.node.training.shared_vectors import SharedVectors
 from swarm.round.context import Context
+from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.head import Head
+from swarm.storage.placement import Placement
+from swarm.storage.store import DiskStore, Store
 from swarm.vector.grid import Readable
 
 
@@ -57,33 +69,29 @@ class VectorTrainer:
         """A round that ended without this vector is counted as incomplete."""
 
 
-class TapestryWorker:
-    """One peer of a bench run."""
+class TapestryWorker(Worker):
+    """One peer of a bench run. Its store is in memory, and it has no outer state."""
 
-    _seat: Seat
-    _peer: Peer
-    _engine_task: asyncio.Task[None]
     _rostered_s: float | None = None
     _averaged_s: float | None = None
 
-    def __init__(self) -> None:
-        self._trainer = VectorTrainer()
-
     async def prepare(self, seat: Seat) -> None:
-        torch.set_num_threads(1)
-        keep_freed_chunks()
-        await self.begin(seat, await Peer.start(seat, self.watch))
+        await self._begin(seat, await meet(seat, bench_charter), VolatileStore())
 
-    async def begin(self, seat: Seat, peer: Peer) -> None:
-        """Takes part in rounds with a started peer, whose events `watch` sees."""
-        self._seat = seat
-        self._peer = peer
-        self._engine_task = asyncio.create_task(self._peer.engine.run(self._trainer, None))
+    async def _begin(self, seat: Seat, footing: Footing, store: Store, transport: Transport | None = None) -> None:
+        """Starts the engine, and returns when it waits for its first update."""
+        self._seat, self._footing, self._store, self._run = seat, footing, store, footing.run
+        self._trainer = VectorTrainer()
+        self._engine = await footing.start_engine(store, self._watch, transport)
+        self._engine_task = asyncio.create_task(self._engine.run(self._trainer, None))
         await self._ready()
 
     async def round(self) -> RoundFigures:
         self._rostered_s = self._averaged_s = None
-        self._peer.begin_round()
+        if isinstance(self._store, VolatileStore):
+            self._store.forget_results()
+        meter, abroad_bytes = self._footing.transport.lanes.meter, self._abroad_bytes()
+        meter.take_closed_bytes()  # sets the count to zero
         called_s = monotonic_s()
         self._trainer.give(self._seat.vector)
         await self._ready()
@@ -95,10 +103,10 @@ class TapestryWorker:
             data_s=averaged_s - rostered_s,
             commit_s=settled_s - averaged_s,
             commit_cpu_s=self._context.step_cpu_s,
-            closed_bytes=self._peer.take_closed_bytes(),
-            abroad_bytes=self._peer.take_abroad_bytes(),
+            closed_bytes=meter.take_closed_bytes(),
+            abroad_bytes=self._abroad_bytes() - abroad_bytes,
             named_bytes=self._named_bytes(),
-            group_size=self._group_size(),
+            group_size=min(counted_peers(self._engine, self._context.head.round)),
         )
 
     async def collect(self) -> None:
@@ -112,7 +120,8 @@ class TapestryWorker:
 
     async def close(self) -> None:
         self._engine_task.cancel()
-        await self._peer.stop()
+        await self._engine.leave()
+        await self._footing.stack.aclose()
 
     async def _ready(self) -> None:
         """Returns when the engine waits for the next update; if the engine has ended, its error is raised."""
@@ -122,7 +131,7 @@ class TapestryWorker:
         if self._engine_task.done():
             self._engine_task.result()
 
-    def watch(self, event: events.AnyEvent) -> None:
+    def _watch(self, event: events.AnyEvent) -> None:
         """Notes when the phases of a round end."""
         match event:
             case events.RosterReady():  # of the last attempt, should there be several
@@ -137,22 +146,56 @@ class TapestryWorker:
         vectors = 1 + self._run.rule.vectors
         return (4 * vectors + 1) * self._run.grid.elements + self._run.encoded_bytes_total
 
-    def _group_size(self) -> int:
-        """Peers counted in every chunk of the committed round, this one among them."""
-        context = self._context
-        committed = context.archive.committed(context.head.round)
-        assert committed is not None
-        return min(int.from_bytes(bitmap, "little").bit_count() for bitmap in committed.value.contributors)
+    def _abroad_bytes(self) -> int:
+        """Bytes of all frames so far to peers of other jurisdictions."""
+        return sum(self._footing.ledger.sent_to[peer] for peer in self._footing.abroad)
 
     @property
     def _context(self) -> Context:
-        assert self._peer.engine.ctx is not None
-        return self._peer.engine.ctx
-
-    @property
-    def _run(self) -> Run:
-        return self._peer.engine.run_info
+        assert self._engine.ctx is not None
+        return self._engine.ctx
 
 
-def make_worker() -> Worker:
-    return TapestryWorker()
+class StoredWorker(TapestryWorker):
+    """With all the memory that a peer needs: a store on a disk, outer momentum, vectors shared with a trainer.
+
+    Memory is measured on it, and `--variant disk` times it. Its round ends when the new state is on the disk, which in
+    a real run is long before the next update.
+    """
+
+    async def prepare(self, seat: Seat) -> None:
+        footing, folder = await meet(seat, _with_momentum), seat.rendezvous.folder / f"state-{seat.rank}"
+        await self._begin(seat, footing, DiskStore(folder, chunks=self._chunk_stores(seat, footing.run, folder)))
+
+    async def round(self) -> RoundFigures:
+        figures = await super().round()
+        await self._engine.checkpoints.finish()
+        return figures
+
+    def _chunk_stores(self, seat: Seat, run: Run, folder: Path) -> ChunkStores:
+        descriptor = make_shared_fd()
+        shared = SharedVectors.lay_out(descriptor, run.fragments)
+        os.close(descriptor)  # it is mapped
+        seat.vector.data = torch.from_numpy(shared.update_F[:])
+        return ChunkStores(bases=shared.bases)
+
+
+class FilesWorker(StoredWorker):
+    """With base, momentum, results and residual in files. The update stays in memory."""
+
+    def _chunk_stores(self, seat: Seat, run: Run, folder: Path) -> ChunkStores:
+        return ChunkStores(Placement(state="files", residual="files"), folder)
+
+
+def counted_peers(engine: Engine, round_number: int) -> list[int]:
+    """For each chunk of a committed round, the number of peers that it counted."""
+    committed = engine.ctx and engine.ctx.archive.committed(round_number)
+    assert committed is not None
+    return [int.from_bytes(bitmap, "little").bit_count() for bitmap in committed.value.contributors]
+
+
+def _with_momentum(seat: Seat, cards: list[Card]) -> Charter:
+    """The benches' charter with the outer step that `tapestry charter new` writes."""
+    charter = bench_charter(seat, cards)
+    training = replace(charter.training, fragments=seat.plan.fragments)
+    return stated(replace(charter, outer=Nesterov(), training=training))

@@ -1,17 +1,20 @@
-"""The result of `tapestry bench home` for people."""
+"""The result of `tapestry bench home` as a table and as a plot."""
 
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
 from rich.table import Table
 
-from benchmarks.home.day import MOST_DOWNLOADING
+from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S, MOST_DOWNLOADING, hosts, outages
 from benchmarks.home.figures import Document
 from benchmarks.home.swarm_size import verdict
+from benchmarks.report import png, table
 from peers.founding.enough import in_words
 from peers.terminal.figures import counted, in_bytes
 
 _SHOWN_ERRORS = 5
+_ON, _COUNTED, _OUTAGE = "#c9ced6", "#0072b2", "#d55e00"
 VERDICTS = {True: "met", False: "missed", None: "not judged"}
 
 
@@ -65,10 +68,10 @@ def title(document: Document) -> str:
 
 
 def lines(document: Document) -> list[str | Table]:
-    table, bars = Table("figure", "value", "bar", "verdict"), {bar.name: bar for bar in document.bars}
+    rows, bars = list[tuple[str, ...]](), {bar.name: bar for bar in document.bars}
     for name, (text, _) in FIGURES.items():
         judged = (shown(name, bars[name].limit), VERDICTS[bars[name].met]) if name in bars else ()
-        table.add_row(text, shown(name, getattr(document, name)), *judged)
+        rows.append((text, shown(name, getattr(document, name)), *judged))
     notes = [f"error: {error}" for error in document.errors[:_SHOWN_ERRORS]]
     if document.setup.holds_state:
         notes.append(f"above {MOST_DOWNLOADING} PCs, all hold the first state from the start, and stay on by day")
@@ -76,7 +79,8 @@ def lines(document: Document) -> list[str | Table]:
         notes.append("a bar is not judged if its event is missing or not over: --days 0.2 has every kind of event")
     if document.setup.days < 1:
         notes.append("the bars of the disk need a whole day")
-    return [f"{24 * document.setup.days:.1f} simulated hours: {title(document)}", table, *_of_size(document), *notes]
+    figures = table(("figure", "value", "bar", "verdict"), rows)
+    return [f"{24 * document.setup.days:.1f} simulated hours: {title(document)}", figures, *_of_size(document), *notes]
 
 
 def _of_size(document: Document) -> list[str]:
@@ -88,3 +92,29 @@ def _of_size(document: Document) -> list[str]:
         f"in gaming GPUs, {on.gpus.mean:,g} and {on.gpus.peak:,g}"
     )
     return [size] if enough is None else [size, *in_words(enough), verdict(on, enough)]
+
+
+def plot(document: Document) -> bytes:
+    """PCs that are on and that count, and the time from round to round, as PNG."""
+    return png(_draw, document, (8.4, 5.2), dpi=130)
+
+
+def _draw(figure: Any, document: Document) -> None:
+    setup = document.setup
+    times_T = np.linspace(0, setup.days * DAY_S, 2000)
+    on_T = sum((stay.from_s <= times_T) & (times_T < stay.to_s) for pc in hosts(setup)[1:] for stay in pc.stays)
+    hours = [sample.at_s / HOUR_S for sample in document.samples]
+    dots = {"color": _COUNTED, "marker": ".", "markersize": 4, "linestyle": ""}
+    pcs, pauses = figure.subplots(2, 1, sharex=True, height_ratios=(2, 1))
+    pcs.fill_between(times_T / HOUR_S, on_T, color=_ON, linewidth=0, label="switched on")
+    pcs.plot(hours, [sample.counted for sample in document.samples], label="counted in a round", **dots)
+    pauses.plot(hours[1:], [sample.pause_s / MINUTE_S for sample in document.samples[1:]], **dots)
+    for number, (from_s, to_s) in enumerate(outages(setup)):
+        for axes in (pcs, pauses):
+            label = "server off" if axes is pcs and not number else None
+            axes.axvspan(from_s / HOUR_S, to_s / HOUR_S, color=_OUTAGE, alpha=0.15, linewidth=0, label=label)
+    pcs.set_title(title(document), fontsize=10)
+    pcs.set(ylabel="PCs", ylim=(0, None), xlim=(0, 24 * setup.days))
+    pcs.yaxis.get_major_locator().set_params(integer=True, nbins=10, steps=None)
+    pauses.set(xlabel="simulated hours", ylabel="minutes a round", ylim=(0, 1.1 * pauses.get_ylim()[1]))
+    figure.legend(loc="outside lower center", ncols=3)

@@ -3,7 +3,7 @@
 The loop goes by the clock. If this machine's timer ends a step late, the next step is shorter, since no accelerator
 would have waited. The time inside `SwarmOptimizer.step`, where updates and bases are handed over, is no step.
 
-Run by `trainer.py` as `python -m benchmarks.overlap.steps CONTROL_FD VECTORS_FD CLOCK_FD PARAMETERS STEP_S`.
+Run by `worker.py` as `python -m benchmarks.overlap.steps CONTROL_FD VECTORS_FD CLOCK_FD PARAMETERS STEP_S`.
 """
 
 import mmap

@@ -1,69 +1,86 @@
 """One peer of `tapestry bench overlap`: a real engine with a stand-in trainer, which gets no vectors from the bench."""
 
 import asyncio
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+from dataclasses import replace
+from pathlib import Path
 from typing import TypeVar
 
-import numpy as np
-import torch
+import msgspec
 
-from benchmarks.engines.tapestry_peer import meet
+from benchmarks.engines.tapestry_peer import Card, meet
+from benchmarks.engines.tapestry_worker import counted_peers
 from benchmarks.engines.volatile_store import VolatileStore
 from benchmarks.harness import BenchError
-from benchmarks.overlap.charter import charter_for
-from benchmarks.overlap.trainer import StandInTrainer
+from benchmarks.overlap import steps
+from benchmarks.overlap.rows import Played
 from benchmarks.workers.interface import CommitFigures, Seat, Worker
 from swarm import events
+from swarm.charter.manifest import Charter
 from swarm.clock import process_s
-from swarm.node.engine import Engine
-from swarm.node.lifecycle.heap import keep_freed_chunks
+from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.node.training.link import NodeEnd
+from swarm.node.training.shared_vectors import SharedVectors
 from swarm.storage.chunk_stores import ChunkStores
+from swarm.vector.flatten import schema_digest
 
 _Found = TypeVar("_Found")
 
 
-class OverlapWorker:
+class OverlapWorker(Worker):
     """The first call of `round` starts the engine, which then runs by itself. Each call returns the next commit's
-    figures.
+    figures. The mean of noise is not checked.
     """
 
-    _engine: Engine
-    _trainer: StandInTrainer
-    _listening: asyncio.Task[None]
     _running: asyncio.Task[None] | None = None
 
     async def prepare(self, seat: Seat) -> None:
         assert seat.site.played is not None
-        played = seat.site.played
-        torch.set_num_threads(1)
-        keep_freed_chunks()
-        self._commits = asyncio.Queue[CommitFigures]()
-        self._footing = await meet(seat, lambda _, cards, __: charter_for(played, cards))
-        run = self._footing.run
-        self._trainer = await StandInTrainer.start(played, run, self._footing.charter_bytes)
+        self._played, self._commits = seat.site.played, asyncio.Queue[CommitFigures]()
+        self._footing = await meet(seat, lambda _, cards: _charter(self._played, cards))
+        self._link = await self._start_trainer()
         store = VolatileStore()
-        store.chunks = ChunkStores(bases=self._trainer.link.shared.bases)
-        vectors = 1 + run.rule.vectors
-        await store.save_snapshot(0, tuple(np.zeros(played.parameters, np.float32) for _ in range(vectors)))
-        self._engine = self._footing.engine(store, self._watch, self._footing.transport)
-        await self._engine.start(self._footing.peers)
-        self._listening = asyncio.create_task(self._trainer.link.listen())
-        await self._first_of(self._trainer.link.hello)
+        store.chunks = ChunkStores(bases=self._link.shared.bases)
+        self._engine = await self._footing.start_engine(store, self._watch)
+        self._listening = asyncio.create_task(self._link.listen())
+        await self._first_of(self._link.hello)
+
+    async def _start_trainer(self) -> NodeEnd:
+        """Starts the process of `steps.py`, and returns the link that every trainer has."""
+        played, run = self._played, self._footing.run
+        ours, theirs = socket.socketpair()
+        vectors_fd, clock_fd = make_shared_fd(), make_shared_fd()
+        os.ftruncate(clock_fd, steps.StepClock.BYTES)
+        shared = SharedVectors.lay_out(vectors_fd, run.fragments)
+        self._clock = steps.StepClock(clock_fd)
+        fds = (theirs.fileno(), vectors_fd, clock_fd)
+        self._trainer = subprocess.Popen(  # noqa: ASYNC220 - nothing else is on this loop yet
+            [sys.executable, "-P", "-m", steps.__name__, *map(str, (*fds, played.parameters, played.step_s))],
+            pass_fds=fds,
+        )
+        theirs.close()
+        os.close(vectors_fd)
+        os.close(clock_fd)
+        charter_toml = self._footing.charter_bytes.decode()
+        return await NodeEnd.open(ours.detach(), shared, charter_toml, run.charter.model.schema_digest, lambda _: None)
 
     async def round(self) -> CommitFigures:
         if self._running is None:
-            self._running = asyncio.create_task(self._engine.run(self._trainer.link, None))
+            self._running = asyncio.create_task(self._engine.run(self._link, None))
         return await self._first_of(asyncio.ensure_future(self._commits.get()), self._running)
-
-    async def collect(self) -> None:
-        """Nothing to do: the mean of noise is not checked."""
 
     async def close(self) -> None:
         if self._running is not None:
             self._running.cancel()
         self._listening.cancel()
-        self._trainer.stop()
+        self._trainer.kill()
+        self._trainer.wait()
         await self._engine.leave()
-        await self._footing.leave()
+        await self._footing.stack.aclose()
 
     async def _first_of(self, wanted: "asyncio.Future[_Found]", *others: asyncio.Task[None]) -> _Found:
         """Returns the result of `wanted`. Raises if the engine or its trainer ends before."""
@@ -77,24 +94,43 @@ class OverlapWorker:
     def _watch(self, event: events.AnyEvent) -> None:
         if not isinstance(event, events.RoundCommitted):
             return
-        context = self._engine.ctx
-        assert context is not None
-        decided = context.archive.committed(event.round)
-        assert decided is not None
-        bitmaps = decided.value.contributors
+        counted = counted_peers(self._engine, event.round)
         self._commits.put_nowait(
             CommitFigures(
                 round=event.round,
                 at_s=process_s(),
-                computed_s=self._trainer.computed_s(),
-                waited_s=self._trainer.waited_s,
-                planned_steps=context.run.charter.training.round_steps,
+                computed_s=self._clock.computed_s(self._played.step_s),
+                waited_s=self._clock.waited_s,
+                planned_steps=self._footing.run.charter.training.round_steps,
                 round_s=event.seconds,
-                parts=len(bitmaps) * len(self._footing.peers),
-                counted_parts=sum(int.from_bytes(bitmap, "little").bit_count() for bitmap in bitmaps),
+                parts=len(counted) * len(self._footing.peers),
+                counted_parts=sum(counted),
             )
         )
 
 
-def make_worker() -> Worker:
-    return OverlapWorker()
+def _charter(played: Played, cards: list[Card]) -> Charter:
+    """As `tapestry charter new` writes it for these inner steps. Every peer is in genesis, with a member of its own."""
+    from peers.cli.charter.draft import draft  # the command line, needed by one peer only
+    from peers.founding.pacing import paced
+
+    with tempfile.TemporaryDirectory() as folder:
+        config = Path(folder) / "model.json"
+        config.write_text("{}")
+        made = draft(
+            out=Path(folder) / "charter.toml",
+            name="bench",
+            region=["home=DE"],
+            founder=[cards[0].member],
+            member=[f"member{rank}={card.member}" for rank, card in enumerate(cards)],
+            genesis=[f"member{rank}={card.peer}" for rank, card in enumerate(cards)],
+            config=config,
+            inner_steps=played.inner_steps,
+        )
+    model = msgspec.structs.replace(
+        made.charter.model,
+        parameters=played.parameters,
+        schema_digest=schema_digest((("weight", (played.parameters,)),)),
+    )
+    wish = replace(made.wish, link_mbit=played.link_bps / 1e6, phase_s=played.step_s * played.inner_steps)
+    return paced(msgspec.structs.replace(made.charter, model=model), wish)[0]

@@ -9,11 +9,11 @@ from functools import partial
 import msgspec
 from rich.table import Table
 
+from benchmarks import report
 from benchmarks.harness import Say
 from benchmarks.quantise import measure
 from benchmarks.quantise.contestants import Entry, OurCodec
-from benchmarks.quantise.measure import gaussian, student_t3
-from benchmarks.quantise.report import Document, speeds
+from benchmarks.quantise.measure import Document, gaussian, speeds, student_t3
 
 BLOCK_ELEMENTS = {
     "int8": (64, 128, 256, 512, 1024, 2048, 4096),
@@ -44,14 +44,18 @@ def run(mb: int, say: Say) -> Blocks:
 
 def table(blocks: Blocks) -> Table:
     """One row per block size. Fits 100 characters."""
-    grid = Table(
+    rows = (
+        (
+            one.codec,
+            f"{one.bytes_per_element:.4f}",
+            *(f"{100 * each.rms_error:.3f}" for each in (one, t3)),
+            *speeds(one),
+        )
+        for one, t3 in zip(blocks.gaussian.results, blocks.student_t3.results, strict=True)
+    )
+    return report.table(
+        ("codec and block", "B/elem", "% error, Gaussian", "% error, Student t3", "quantise GB/s", "dequantise GB/s"),
+        rows,
         title=f"{blocks.gaussian.mb} MB of float32, one thread",
         caption="GB/s are per second of CPU time, median \\[min-max]",
     )
-    grid.add_column("codec and block", no_wrap=True)
-    for title in ("B/elem", "% error, Gaussian", "% error, Student t3", "quantise GB/s", "dequantise GB/s"):
-        grid.add_column(title, justify="right")
-    for one, outlying in zip(blocks.gaussian.results, blocks.student_t3.results, strict=True):
-        errors = (f"{100 * each.rms_error:.3f}" for each in (one, outlying))
-        grid.add_row(one.codec, f"{one.bytes_per_element:.4f}", *errors, *speeds(one))
-    return grid

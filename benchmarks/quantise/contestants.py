@@ -1,34 +1,36 @@
-"""The contestants of `tapestry bench quantise`: their protocol, our own codecs, and loaders for the others.
+"""The contestants of `tapestry bench quantise`: our own codecs, and those of hivemind and bitsandbytes.
 
 A contestant encodes a chunk and decodes it again. Each is loaded by itself, so that a missing library costs the others
 nothing.
 """
 
+import os
+import warnings
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
+import torch
 
 from swarm.charter.manifest import BLOCK_ELEMENTS, Reduce
-from swarm.vector.codec import make_codec
+from swarm.vector.codec import Encoded, make_codec
 from swarm.vector.grid import Vector
 
-Encoded = TypeVar("Encoded")
 CHUNK_ELEMENTS = Reduce().chunk_elements
 
 
-class Contestant(Protocol[Encoded]):
-    """A codec under test; the type parameter is its encoding of one chunk."""
+class Contestant(Protocol):
+    """A codec under test, which encodes a chunk in a type of its own."""
 
-    def quantise(self, values_N: Vector) -> Encoded: ...
+    def quantise(self, values_N: Vector) -> Any: ...
 
-    def dequantise(self, encoded: Encoded, elements: int) -> Vector:
+    def dequantise(self, encoded: Any, elements: int) -> Vector:
         """The values (elements,); the next call may overwrite them."""
         ...
 
-    def encoded_bytes(self, encoded: Encoded) -> int:
+    def encoded_bytes(self, encoded: Any) -> int:
         """Bytes to send, without any message around them."""
         ...
 
@@ -38,7 +40,7 @@ class Entry:
     """A contestant that is not loaded yet."""
 
     codec: str
-    load: Callable[[], Contestant[Any]]
+    load: Callable[[], Contestant]
 
 
 class OurCodec:
@@ -48,38 +50,66 @@ class OurCodec:
         self._codec = make_codec(name, block_elements)
         self._out_N = np.empty(CHUNK_ELEMENTS, np.float32)
 
-    def quantise(self, values_N: Vector) -> bytes:
+    def quantise(self, values_N: Vector) -> Encoded:
         return self._codec.encode(values_N)
 
-    def dequantise(self, encoded: bytes, elements: int) -> Vector:
+    def dequantise(self, encoded: Encoded, elements: int) -> Vector:
         self._codec.decode_into(encoded, self._out_N[:elements])
         return self._out_N[:elements]
 
-    def encoded_bytes(self, encoded: bytes) -> int:
+    def encoded_bytes(self, encoded: Encoded) -> int:
         return len(encoded)
+
+
+class HivemindCodec:
+    """One of hivemind's 8-bit codecs, by its own `compress` and `extract`."""
+
+    def __init__(self, name: str) -> None:
+        os.environ["QUANTIZATION_THREADS"] = "1"  # as for every contestant; hivemind reads it at import
+        from hivemind import compression
+
+        self._codec, self._info_of = getattr(compression, name)(), compression.CompressionInfo.from_tensor
+        # two of them use torch's old quantisation calls
+        warnings.filterwarnings("ignore", message=".*quantize_per_tensor", category=UserWarning)
+
+    def quantise(self, values_N: Vector) -> Any:
+        values = torch.from_numpy(values_N)
+        return self._codec.compress(values, self._info_of(values))
+
+    def dequantise(self, encoded: Any, elements: int) -> Vector:
+        return self._codec.extract(encoded).numpy()[:elements]
+
+    def encoded_bytes(self, encoded: Any) -> int:
+        return len(encoded.buffer)
+
+
+class BitsandbytesCodec:
+    """bitsandbytes' blockwise 8-bit codec with its defaults. Its code table is a constant, and would not be sent."""
+
+    def __init__(self) -> None:
+        from bitsandbytes import functional
+
+        self._library = functional
+
+    def quantise(self, values_N: Vector) -> Any:
+        return self._library.quantize_blockwise(torch.from_numpy(values_N))
+
+    def dequantise(self, encoded: Any, elements: int) -> Vector:
+        return self._library.dequantize_blockwise(*encoded).numpy()[:elements]
+
+    def encoded_bytes(self, encoded: Any) -> int:
+        codes, state = encoded
+        return codes.nbytes + state.absmax.nbytes
 
 
 def entries() -> tuple[Entry, ...]:
     """All contestants, ours first."""
+    usual = Reduce().block_elements
     return (
-        Entry("float32", lambda: OurCodec("float32", Reduce().block_elements)),
-        Entry("bfloat16", lambda: OurCodec("bfloat16", Reduce().block_elements)),
-        Entry("int8", lambda: OurCodec("int8", Reduce().block_elements)),
-        Entry("int4", lambda: OurCodec("int4", BLOCK_ELEMENTS["int4"])),
-        Entry("int3", lambda: OurCodec("int3", BLOCK_ELEMENTS["int3"])),
-        Entry("int2", lambda: OurCodec("int2", BLOCK_ELEMENTS["int2"])),
-        *(Entry(f"hivemind {kind}", partial(_hivemind, kind)) for kind in ("uniform", "quantile", "blockwise")),
-        Entry("bitsandbytes", _bitsandbytes),
+        *(Entry(name, partial(OurCodec, name, usual)) for name in ("float32", "bfloat16", "int8")),
+        *(Entry(name, partial(OurCodec, name, BLOCK_ELEMENTS[name])) for name in ("int4", "int3", "int2")),
+        Entry("hivemind uniform", partial(HivemindCodec, "Uniform8BitQuantization")),
+        Entry("hivemind quantile", partial(HivemindCodec, "Quantile8BitQuantization")),
+        Entry("hivemind blockwise", partial(HivemindCodec, "BlockwiseQuantization")),
+        Entry("bitsandbytes", BitsandbytesCodec),
     )
-
-
-def _hivemind(kind: str) -> Contestant[Any]:
-    from benchmarks.quantise.hivemind_codec import HivemindCodec
-
-    return HivemindCodec(kind)
-
-
-def _bitsandbytes() -> Contestant[Any]:
-    from benchmarks.quantise.bitsandbytes_codec import BitsandbytesCodec
-
-    return BitsandbytesCodec()

@@ -9,22 +9,20 @@ import math
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from statistics import median
-from typing import Any
 
+import msgspec
 import numpy as np
 import torch
+from rich.table import Table
 
-from benchmarks.harness import Say, fingerprint
+from benchmarks import report
+from benchmarks.harness import ELEMENTS_PER_MB, Machine, Sample, Say, Spread, fingerprint, spread, summary
 from benchmarks.quantise.contestants import CHUNK_ELEMENTS, Contestant, Entry, entries
-from benchmarks.quantise.report import Absent, Document, Result
 from swarm.clock import process_s
 from swarm.vector.grid import Grid, Vector
 
 REPETITIONS = 7
 _SEED = 0
-_ELEMENTS_PER_MB = 250_000
-_BYTES_PER_GB = 1e9
 _COMPETITOR_ERRORS = (ImportError, OSError, RuntimeError, TypeError, ValueError, AttributeError, AssertionError)
 """Errors of a library that is missing, or does not go with the versions of others installed here."""
 
@@ -41,16 +39,46 @@ def student_t3(random: np.random.Generator, elements: int) -> Vector:
     return random.standard_t(3, elements).astype(np.float32)
 
 
+class Result(msgspec.Struct, frozen=True, kw_only=True):
+    """Medians over the repetitions of one codec."""
+
+    codec: str
+    quantise_gb_s: float
+    """10^9 bytes of float32 per second of CPU time."""
+    dequantise_gb_s: float
+    """The same for dequantising; ours includes the check of the bytes."""
+    rms_error: float
+    """Error of the decoded values, relative to the root mean square of the input."""
+    bytes_per_element: float
+    spread: Spread
+
+
+class Absent(msgspec.Struct, frozen=True, kw_only=True):
+    """A codec that could not be measured here."""
+
+    codec: str
+    cause: str
+
+
+class Document(msgspec.Struct, frozen=True, kw_only=True):
+    machine: Machine
+    mb: int
+    """Float32 input, in units of 10^6 bytes."""
+    chunk_elements: int
+    """Values quantised in one call."""
+    repetitions: int
+    results: tuple[Result, ...]
+    absent: tuple[Absent, ...]
+
+
 @dataclass(slots=True)
 class _Trial:
     """One contestant with its measurements."""
 
     codec: str
-    contestant: Contestant[Any]
-    rms_error: float
-    bytes_per_element: float
-    quantise_gb_s: list[float] = field(default_factory=list[float])
-    dequantise_gb_s: list[float] = field(default_factory=list[float])
+    contestant: Contestant
+    quality: Sample
+    speeds: list[Sample] = field(default_factory=list[Sample])
 
 
 def run(
@@ -62,7 +90,7 @@ def run(
 ) -> Document:
     """Measures every contestant on `mb` x 10^6 bytes of float32; `say` gets progress lines."""
     machine = fingerprint()
-    vector_N = draw(np.random.default_rng(_SEED), mb * _ELEMENTS_PER_MB)
+    vector_N = draw(np.random.default_rng(_SEED), mb * ELEMENTS_PER_MB)
     # for the OpenMP of libraries that are loaded only now; torch's own is already here
     os.environ["OMP_NUM_THREADS"] = "1"
     threads = torch.get_num_threads()
@@ -80,7 +108,9 @@ def run(
         mb=mb,
         chunk_elements=CHUNK_ELEMENTS,
         repetitions=repetitions,
-        results=tuple(_result(trial) for trial in trials),
+        results=tuple(
+            summary(Result, one.speeds, codec=one.codec, spread=spread(one.speeds), **one.quality) for one in trials
+        ),
         absent=tuple(absent),
     )
 
@@ -100,19 +130,15 @@ def _first_turn(contestants: Sequence[Entry], vector_N: Vector, say: Say) -> tup
     return trials, absent
 
 
-def _judged(codec: str, contestant: Contestant[Any], vector_N: Vector) -> _Trial:
+def _judged(codec: str, contestant: Contestant, vector_N: Vector) -> _Trial:
     error_square = sent_bytes = 0.0
     for chunk_n in _chunks(vector_N):
         encoded = contestant.quantise(chunk_n)
         sent_bytes += contestant.encoded_bytes(encoded)
         error_n = contestant.dequantise(encoded, chunk_n.size) - chunk_n
         error_square += float(np.dot(error_n, error_n))
-    return _Trial(
-        codec=codec,
-        contestant=contestant,
-        rms_error=math.sqrt(error_square / float(np.dot(vector_N, vector_N))),
-        bytes_per_element=sent_bytes / vector_N.size,
-    )
+    rms_error = math.sqrt(error_square / float(np.dot(vector_N, vector_N)))
+    return _Trial(codec, contestant, {"rms_error": rms_error, "bytes_per_element": sent_bytes / vector_N.size})
 
 
 def _turn(trial: _Trial, vector_N: Vector) -> None:
@@ -125,9 +151,8 @@ def _turn(trial: _Trial, vector_N: Vector) -> None:
         trial.contestant.dequantise(encoded, chunk_n.size)
         quantise_s += quantised_s - started_s
         dequantise_s += process_s() - quantised_s
-    gigabytes = vector_N.nbytes / _BYTES_PER_GB
-    trial.quantise_gb_s.append(gigabytes / quantise_s)
-    trial.dequantise_gb_s.append(gigabytes / dequantise_s)
+    gigabytes = vector_N.nbytes / 1e9
+    trial.speeds.append({"quantise_gb_s": gigabytes / quantise_s, "dequantise_gb_s": gigabytes / dequantise_s})
 
 
 def _chunks(vector_N: Vector) -> list[Vector]:
@@ -135,13 +160,24 @@ def _chunks(vector_N: Vector) -> list[Vector]:
     return [vector_N[grid.bounds(chunk)] for chunk in range(grid.chunks)]
 
 
-def _result(trial: _Trial) -> Result:
-    columns = {"quantise_gb_s": trial.quantise_gb_s, "dequantise_gb_s": trial.dequantise_gb_s}
-    return Result(
-        codec=trial.codec,
-        quantise_gb_s=median(trial.quantise_gb_s),
-        dequantise_gb_s=median(trial.dequantise_gb_s),
-        rms_error=trial.rms_error,
-        bytes_per_element=trial.bytes_per_element,
-        spread={name: (min(values), max(values)) for name, values in columns.items()},
+def table(document: Document) -> Table:
+    """One row per codec: medians with their spread, error and size. Fits 80 characters."""
+    return report.table(
+        ("codec", "quantise GB/s", "dequantise GB/s", "error %", "B/elem"),
+        (
+            (one.codec, *speeds(one), f"{one.rms_error * 100:.2f}", f"{one.bytes_per_element:.3f}")
+            for one in document.results
+        ),
+        title=f"{document.mb} MB of Gaussian float32, one thread, median of {document.repetitions} \\[min-max]",
+        caption="GB/s are per second of CPU time\n"
+        + "".join(f"{one.codec} is absent: {one.cause}\n" for one in document.absent),
     )
+
+
+def speeds(one: Result) -> list[str]:
+    """The speeds of quantising and of dequantising: the median with its spread."""
+    return [report.with_range(getattr(one, name), ends, _short) for name, ends in one.spread.items()]
+
+
+def _short(value: float) -> str:
+    return f"{value:.1f}" if value >= 10 else f"{value:.2f}"

@@ -9,26 +9,33 @@ import hashlib
 import math
 import shlex
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from statistics import mean
 
 from msgspec.structs import replace
 
-from benchmarks.harness import Say, commit, fingerprint
+from benchmarks.harness import Say, fingerprint
 from benchmarks.home import charters
 from benchmarks.scaling import continued_report as report
-from benchmarks.scaling.continued_task import BaselineJob, Losses, SwarmJob, Task, Work, documents_of, write_tokens
-from benchmarks.scaling.pool import Pool
-from benchmarks.scaling.rows import DEFAULTS, RELEASE
-from benchmarks.scaling.setting import LINK_MBIT, cache_folder, home_charters
-from benchmarks.scaling.training import Swarm
+from benchmarks.scaling.continued_task import AdoptedTask, Losses, Work, documents_of, write_tokens
+from benchmarks.scaling.pool import Job, Pool
+from benchmarks.scaling.setting import (
+    DEFAULTS,
+    LINK_MBIT,
+    OPTIMIZERS,
+    RELEASE,
+    Setting,
+    cache_folder,
+    device_for,
+    options,
+    pool_on,
+)
 from benchmarks.scaling.worth import MOST_RATES, Worth, against_the_better, search_worth
 from peers.data.tokens import boundary_of, read_tokenizer
 from peers.founding.corpora import REPLAY_SHARE
 from peers.founding.recipe import Chosen
 from peers.founding.settings import with_settings
-from peers.machine.device import Choice, probe
+from peers.machine.device import Choice
 from peers.models.locate import resolve
 from peers.models.weights import flat, load_model
 from swarm.charter.manifest import Charter
@@ -41,14 +48,6 @@ WORKS = {
     "large": Work(vocabulary=4096, batch_size=4, sequence_length=128, steps=640, held_out_windows=128),
     "full": Work(vocabulary=None, batch_size=4, sequence_length=512, steps=640, held_out_windows=64),
 }
-_OPTIMIZERS = ("adamw", "muon")
-
-
-@dataclass(frozen=True)
-class _Shape:
-    parameters: int
-    batch_size: int
-    sequence_length: int
 
 
 def run(
@@ -69,10 +68,7 @@ def run(
     if len(set(languages)) > 1:
         raise UsageError("--adopt learns one new language: give --language one time")
     peers, seeds = sorted(set(peers or PEERS)), list(dict.fromkeys(seeds or SEEDS))
-    language, work = next(iter(languages), LANGUAGE), WORKS[size]
-    machine, device = fingerprint(), probe(on or ("auto" if size == "full" else "cpu"))
-    if size == "full" and device.kind == "cpu" and on != "cpu":
-        raise UsageError("--full is for GPUs, and torch sees none: take --size large, or wait days with --device cpu")
+    language, work, machine, device = next(iter(languages), LANGUAGE), WORKS[size], fingerprint(), device_for(size, on)
     located = resolve(model)
     words, whole = read_tokenizer(located.folder), load_model(located.folder)
     if getattr(whole.config, "max_position_embeddings", math.inf) < work.sequence_length:
@@ -83,49 +79,29 @@ def run(
     except OSError as error:
         raise DataError(f"the cache {cache_folder()} cannot be used: {error.strerror or error}") from None
     digest = hashlib.sha256(flat(whole).data).hexdigest()
-    task = Task(folder=str(located.folder), weights_digest=digest, tokens=str(tokens), work=work, device=device.kind)
+    task = AdoptedTask(
+        folder=str(located.folder), weights_digest=digest, tokens=str(tokens), work=work, device=device.kind
+    )
     del whole
     trained = task.model()
     original, vocabulary = task.score(trained), len(trained.get_input_embeddings().weight)
-    shape = _Shape(sum(each.numel() for each in trained.parameters()), work.batch_size, work.sequence_length)
+    shape = sum(each.numel() for each in trained.parameters()), work.batch_size, work.sequence_length
     del trained
-    defaults, release_0_8, delay_steps = home_charters(of_found, shape)
-    rounds = max(1, work.steps // defaults.training.round_steps)
-    say(f"finished trainings are kept in {cache_folder()}, so an interrupted run goes on where it was")
-    with Pool(say, cache_folder(), None if device.kind == "cpu" else 1) as pool:
-        measurement = Measurement(pool, [replace(task, seed=seed) for seed in seeds], defaults, rounds, original)
-
-        async def results() -> list[report.Result]:
-            named = ((DEFAULTS, defaults), (RELEASE, release_0_8))
-            swarms = [Swarm.of(count, rounds=rounds, delay_steps=delay_steps) for count in peers]
-            return await asyncio.gather(*(measurement.of_swarm(*row, swarm) for row in named for swarm in swarms))
-
-        found = asyncio.run(results())
-    options = [f"--adopt {shlex.quote(model)}"] + ["--size large"] * (size == "large") + ["--full"] * (size == "full")
-    options += [f"--device {on}"] * bool(on) + [f"--language {language}"] * (language != LANGUAGE)
-    for name, given, usual in (("peers", peers, PEERS), ("seed", seeds, SEEDS)):
-        options += [f"--{name} {one}" for one in given if tuple(given) != usual]
+    setting = Setting.scaled_down(task, corpus, of_found, shape, work.steps)
+    with pool_on(device, say) as pool:
+        measurement = Measurement(setting, pool, seeds, original)
+        results = asyncio.run(measurement.results(peers))
+    chosen = options(size, on, language=([language], (LANGUAGE,)), peers=(peers, PEERS), seed=(seeds, SEEDS))
     return report.Document(
-        commit=commit(),
+        **setting.described(device, pool, seeds, [f"--adopt {shlex.quote(model)}", *chosen]),
         machine=machine,
-        command=" ".join(["tapestry bench scaling", *options]),
-        device=device.name,
         model=located.origin or located.folder.name,
-        parameters=shape.parameters,
         vocabulary=vocabulary,
-        corpus=corpus,
         language=language,
         replay_share=REPLAY_SHARE,
-        seeds=tuple(seeds),
-        rounds=rounds,
-        delay_steps=delay_steps,
-        training=defaults.training,
-        outer=defaults.outer,
-        reduce=defaults.reduce,
         original=report.Losses(*original),
-        results=tuple(found),
+        results=results,
         baselines=measurement.baselines(),
-        cpu_s=sum(one.cpu_s for one in pool.trained + pool.cached),
     )
 
 
@@ -160,18 +136,21 @@ async def best_within(old: float, losses_at: Callable[[float], Awaitable[Losses]
 class Measurement:
     """Asks the pool for the trainings that some swarms need, each with all seeds."""
 
-    def __init__(self, pool: Pool, tasks: Sequence[Task], defaults: Charter, rounds: int, original: Losses) -> None:
-        self._pool, self._tasks, self._original = pool, tasks, original
-        self._training, self._steps = defaults.training, rounds * defaults.training.round_steps
+    def __init__(self, setting: Setting, pool: Pool, seeds: Sequence[int], original: Losses) -> None:
+        self._setting, self._pool, self._seeds, self._original = setting, pool, seeds, original
         self._baselines: dict[tuple[str, float, float], list[Losses]] = {}
 
-    async def of_swarm(self, name: str, charter: Charter, swarm: Swarm) -> report.Result:
-        seeds = await self._losses([SwarmJob(task=task, charter=charter, swarm=swarm) for task in self._tasks])
-        peers, training, losses = len(swarm.speeds), charter.training, _mean(seeds)
+    async def results(self, peers: Sequence[int]) -> tuple[report.Result, ...]:
+        named = ((DEFAULTS, self._setting.defaults), (RELEASE, self._setting.release_0_8))
+        return tuple(await asyncio.gather(*(self._of_swarm(*row, count) for row in named for count in peers)))
+
+    async def _of_swarm(self, name: str, charter: Charter, peers: int) -> report.Result:
+        seeds = await self._losses(partial(self._setting.job, charter, self._setting.swarm(peers)))
+        training, losses = charter.training, _mean(seeds)
         result = _result(name, peers, training.recipe.optimizer, training.inner_lr, seeds)
         if name != DEFAULTS or peers == 1 or losses.new >= self._original.new:
             return result
-        adamw, muon = await asyncio.gather(*(self._worth(losses, peers, optimizer) for optimizer in _OPTIMIZERS))
+        adamw, muon = await asyncio.gather(*(self._worth(losses, peers, optimizer) for optimizer in OPTIMIZERS))
         return replace(result, worth=against_the_better([adamw, muon]), worth_against_adamw=adamw)
 
     def baselines(self) -> tuple[report.Result, ...]:
@@ -183,20 +162,21 @@ class Measurement:
 
     async def _worth(self, swarm: Losses, peers: int, optimizer: str) -> Worth:
         async def loss_of(replicas: float) -> float:
-            found = await best_within(swarm.old, partial(self._baseline, optimizer, replicas), self._training.inner_lr)
+            usual = self._setting.defaults.training.inner_lr
+            found = await best_within(swarm.old, partial(self._baseline, optimizer, replicas), usual)
             return min(found, self._original.new)  # a rate of zero forgets nothing
 
         first = 2.0 ** math.ceil(math.log2(peers))
         return await search_worth(swarm.new, loss_of, first=first, least=1, most=first)
 
     async def _baseline(self, optimizer: str, replicas: float, rate: float) -> Losses:
-        training = replace(self._training, inner_lr=rate, recipe=replace(self._training.recipe, optimizer=optimizer))
-        jobs = [BaselineJob(task=task, training=training, replicas=replicas, steps=self._steps) for task in self._tasks]
-        self._baselines[optimizer, replicas, rate] = seeds = await self._losses(jobs)
+        seeds = await self._losses(partial(self._setting.baseline, optimizer, replicas, rate))
+        self._baselines[optimizer, replicas, rate] = seeds
         return _mean(seeds)
 
-    async def _losses(self, jobs: Sequence[SwarmJob | BaselineJob]) -> list[Losses]:
-        return [Losses(*trained.scores) for trained in await asyncio.gather(*map(self._pool.result, jobs))]
+    async def _losses(self, job_of: Callable[[int], Job]) -> list[Losses]:
+        trained = await asyncio.gather(*(self._pool.result(job_of(seed)) for seed in self._seeds))
+        return [Losses(*one.scores) for one in trained]
 
 
 def _mean(seeds: Sequence[Losses]) -> Losses:

@@ -4,14 +4,13 @@ import math
 from collections.abc import Iterator, Sequence
 
 import msgspec
-from rich.table import Table
 
-from benchmarks.harness import Machine
+from benchmarks.report import table
+from benchmarks.scaling.report import Common
+from benchmarks.scaling.setting import OPTIMIZERS
 from benchmarks.scaling.worth import Worth
-from swarm.charter.manifest import Outer, Reduce, Training
 
 HEADER = ("training", "peers", "inner optimizer", "new text", "replayed text", "old text", "worth")
-_NAMES = {"adamw": "AdamW", "muon": "Muon"}
 
 
 class Losses(msgspec.Struct, frozen=True):
@@ -36,60 +35,39 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     worth_against_adamw: Worth | None = None
 
 
-class Document(msgspec.Struct, frozen=True, kw_only=True):
-    commit: str
-    machine: Machine
-    command: str
-    device: str
+class Document(Common, frozen=True, kw_only=True):
     model: str
-    parameters: int
-    """That are trained."""
     vocabulary: int
-    corpus: str
     language: str
     replay_share: float
-    seeds: tuple[int, ...]
-    rounds: int
-    delay_steps: int
-    training: Training
-    outer: Outer
-    reduce: Reduce
-    """These three tables are those of the defaults' charter."""
     original: Losses
     results: tuple[Result, ...]
     baselines: tuple[Result, ...]
-    cpu_s: float
-    """Of all trainings, also of those that came from the cache."""
 
 
 def rows(document: Document, results: Sequence[Result]) -> Iterator[tuple[str, ...]]:
     """The rows under `HEADER`."""
     for row in results:
         changes = (_change(document.original, row.seeds, text) for text in ("new", "replay", "old"))
-        yield row.name, str(row.peers), f"{_NAMES[row.optimizer]}, {row.rate:g}", *changes, str(row.worth or "")
+        yield row.name, str(row.peers), f"{OPTIMIZERS[row.optimizer]}, {row.rate:g}", *changes, str(row.worth or "")
 
 
 def setting_text(document: Document) -> str:
     """The model, the text and the rounds, in three sentences."""
-    training, seeds = document.training, ", ".join(map(str, document.seeds))
     return (
         f"{document.model.partition('@')[0]}, {document.parameters:,} parameters with {document.vocabulary:,} tokens; "
         f"new text in {document.language}, {100 * document.replay_share:g} % replay; "
-        f"seed{'s' * (len(document.seeds) > 1)} {seeds}. "
-        f"{document.rounds} rounds of {training.round_steps} steps of {training.batch_size} x "
-        f"{training.sequence_length} tokens, {training.fragments} fragments, {document.reduce.codec}, "
-        f"results {document.delay_steps} steps late. "
-        "The figures are changes of the held-out loss."
+        f"{document.seeds_and_rounds('tokens')} The figures are changes of the held-out loss."
     )
 
 
 def lines(document: Document) -> list[object]:
     """The setting, and one table of swarms and baselines."""
-    table = Table(*HEADER, title="continued pre-training, simulated")
-    for cells in rows(document, document.results + document.baselines):
-        table.add_row(*cells)
+    both = table(
+        HEADER, rows(document, document.results + document.baselines), title="continued pre-training, simulated"
+    )
     meaning = "Worth: the data-parallel replicas that learn as much of the new text, and forget no more of the old."
-    return [setting_text(document), table, meaning]
+    return [setting_text(document), both, meaning]
 
 
 def _change(original: Losses, seeds: Sequence[Losses], text: str) -> str:

@@ -1,4 +1,4 @@
-"""The open model and the texts of `tapestry bench scaling --adopt`, and its two kinds of training.
+"""The open model and the texts of `tapestry bench scaling --adopt`.
 
     new       a language of the demo's text; held out is the installation guide in it
     replay    English fortunes, mixed in at the share of `found --replay`
@@ -27,19 +27,15 @@ from torch.nn import functional
 
 from benchmarks.harness import Say
 from benchmarks.scaling.fortunes import fetch_fortunes
-from benchmarks.scaling.jobs import teller
-from benchmarks.scaling.pool import STEP_SOURCES, SWARM_SOURCES
-from benchmarks.scaling.trainers import Batch
-from benchmarks.scaling.training import Swarm, train_data_parallel, train_swarm
+from benchmarks.scaling.jobs import Task
+from benchmarks.scaling.setting import corpus_with
+from benchmarks.scaling.training import Batch
 from peers.data.batches import own_seed
 from peers.data.tokens import TextTokenizer
-from peers.demo.text.corpus import default_cache, prepare
 from peers.founding.corpora import REPLAY_SHARE
 from peers.models.weights import load_model
-from swarm.charter.manifest import Charter, Training
-from swarm.errors import DataError, UsageError
+from swarm.errors import DataError
 
-_SOURCE = "benchmarks/scaling/continued_task.py"
 _HELD_OUT_FORTUNES = 600
 _WINDOWS_AT_ONCE = 16
 _IGNORED = -100
@@ -65,16 +61,17 @@ class Work(msgspec.Struct, frozen=True, kw_only=True):
     """Of each text."""
 
 
-class Task(msgspec.Struct, frozen=True, kw_only=True):
-    """One seed gives each peer the same batches in all trainings."""
+class AdoptedTask(Task, frozen=True, kw_only=True):
+    """An open model on the tokens of new and replayed text."""
 
     folder: str
     weights_digest: str
     tokens: str
     """A file of `write_tokens`."""
     work: Work
-    device: str
-    seed: int = 0
+
+    def loss(self, model: Any, tokens_BL: Tensor) -> Tensor:
+        return loss_of_kept(model, tokens_BL)
 
     def model(self) -> Any:
         model = load_model(Path(self.folder))
@@ -106,50 +103,9 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
         return safetensors.numpy.load_file(self.tokens)[name].astype(np.int64)
 
 
-class SwarmJob(msgspec.Struct, frozen=True, kw_only=True):
-    task: Task
-    charter: Charter
-    swarm: Swarm
-
-    @property
-    def label(self) -> str:
-        return _label(self.task, f"swarm of {len(self.swarm.speeds)}", self.charter.training)
-
-    @property
-    def sources(self) -> tuple[str, ...]:
-        return (*SWARM_SOURCES, _SOURCE)
-
-    def run(self) -> Losses:
-        model = self.task.model()
-        train_swarm(model, self.charter, self.swarm, self.task.batches, teller(self.label), loss=loss_of_kept)
-        return self.task.score(model)
-
-
-class BaselineJob(msgspec.Struct, frozen=True, kw_only=True):
-    task: Task
-    training: Training
-    replicas: float
-    steps: int
-
-    @property
-    def label(self) -> str:
-        return _label(self.task, f"data-parallel x {self.replicas:g}", self.training)
-
-    @property
-    def sources(self) -> tuple[str, ...]:
-        return (*STEP_SOURCES, _SOURCE)
-
-    def run(self) -> Losses:
-        model, tell = self.task.model(), teller(self.label)
-        train_data_parallel(model, self.training, self.replicas, self.steps, self.task.batches, tell, loss=loss_of_kept)
-        return self.task.score(model)
-
-
 def documents_of(language: str, cache: Path, say: Say) -> tuple[dict[str, list[str]], str]:
     """All texts, and the source of the new one. Raises DataError, OSError, and UsageError for the language."""
-    corpus = prepare(default_cache(), say)
-    if language not in corpus.train:
-        raise UsageError(f"--language: the text has no {language}: take {', '.join(corpus.train)}")
+    corpus = corpus_with([language], say)
     kept = cache / "fortunes.json"
     if not kept.exists():
         with tempfile.TemporaryDirectory() as scratch:
@@ -235,7 +191,3 @@ def _write(path: Path, content: bytes) -> None:
     with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
         file.write(content)
     Path(file.name).replace(path)
-
-
-def _label(task: Task, who: str, training: Training) -> str:
-    return f"seed {task.seed}, {who}, {training.recipe.optimizer} at {training.inner_lr:g}"

@@ -1,19 +1,20 @@
-"""The two kinds of training in `tapestry bench scaling`, as jobs for the pool: a swarm, and its baseline."""
+"""What `tapestry bench scaling` trains, and its two kinds of training as jobs for the pool: a swarm, and its
+baseline."""
 
+import json
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from statistics import mean
 from typing import Any
 
 import msgspec
+from torch import Tensor
 
-from benchmarks.harness import say as say_progress
 from benchmarks.scaling.pool import STEP_SOURCES, SWARM_SOURCES
-from benchmarks.scaling.sizes import Size
-from benchmarks.scaling.trainers import Batch
-from benchmarks.scaling.training import Swarm, train_data_parallel, train_swarm
+from benchmarks.scaling.training import Batch, Swarm, train_data_parallel, train_swarm
 from peers.data.batches import ByteSampler, own_seed
+from peers.models.loss import causal_loss
 from peers.models.model import build
 from peers.models.scoring import bits_per_byte
 from swarm.charter.manifest import Charter, Training
@@ -21,16 +22,83 @@ from swarm.charter.manifest import Charter, Training
 _WINDOWS_AT_ONCE = 128
 
 
+class Size(msgspec.Struct, frozen=True, kw_only=True):
+    """A byte-level Llama, and the work of one peer."""
+
+    hidden_size: int
+    intermediate_size: int
+    layers: int
+    heads: int
+    initializer_range: float
+    """About 1 / sqrt(hidden_size). With the library's 0.02 a narrow model stays on a plateau, for a time of chance."""
+    batch_size: int = 4
+    sequence_length: int = 32
+    steps: int = 960
+    held_out_bytes: int = 65_536
+    """Of all languages together."""
+
+    @property
+    def parameters(self) -> int:
+        width = self.hidden_size
+        return (256 + 1) * width + self.layers * width * (4 * width + 3 * self.intermediate_size + 2)
+
+    @property
+    def config_json(self) -> str:
+        config = {
+            "model_type": "llama",
+            "vocab_size": 256,
+            "hidden_size": self.hidden_size,
+            "intermediate_size": self.intermediate_size,
+            "num_hidden_layers": self.layers,
+            "num_attention_heads": self.heads,
+            "num_key_value_heads": self.heads,
+            "initializer_range": self.initializer_range,
+            "max_position_embeddings": self.sequence_length,
+            "tie_word_embeddings": True,
+            "bos_token_id": None,
+            "eos_token_id": None,
+            "pad_token_id": None,
+        }
+        return json.dumps(config)
+
+
+SIZES = {
+    "small": Size(hidden_size=48, intermediate_size=128, layers=2, heads=2, initializer_range=0.1),
+    "large": Size(hidden_size=128, intermediate_size=384, layers=3, heads=4, initializer_range=0.07, steps=640),
+    "full": Size(
+        hidden_size=512, intermediate_size=1408, layers=8, heads=8, initializer_range=0.02, sequence_length=128
+    ),
+}
+
+
 class Task(msgspec.Struct, frozen=True, kw_only=True):
-    """The model and the text. One seed gives all trainings the same first weights, and each peer the same batches."""
+    """A model and a text. One seed gives all trainings the same first weights, and each peer the same batches."""
+
+    device: str
+    seed: int = 0
+
+    def loss(self, model: Any, tokens_BL: Tensor) -> Tensor:
+        return causal_loss(model, tokens_BL)
+
+    def model(self) -> Any:
+        raise NotImplementedError
+
+    def batches(self, peer: int) -> Iterator[Batch]:
+        raise NotImplementedError
+
+    def score(self, model: Any) -> tuple[float, ...]:
+        """Held-out losses; infinite if the training has diverged."""
+        raise NotImplementedError
+
+
+class ByteTask(Task, frozen=True, kw_only=True):
+    """A new model on the bytes of the demo's text."""
 
     size: Size
     train: tuple[str, ...]
     held_out: tuple[str, ...]
     """Paths, one for each language."""
     text_digest: str
-    device: str
-    seed: int = 0
 
     def model(self) -> Any:
         model: Any = build(self.size.config_json, self.seed)
@@ -40,12 +108,12 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
         size, paths = self.size, [Path(path) for path in self.train]
         return ByteSampler(paths, size.batch_size, size.sequence_length, own_seed(self.seed, str(peer))).batches(1)
 
-    def score(self, model: Any) -> float:
-        """Held-out bits per byte, the mean over the languages; infinite if the training has diverged."""
+    def score(self, model: Any) -> tuple[float]:
+        """Held-out bits per byte, the mean over the languages."""
         window, each_bytes = self.size.sequence_length, -(-self.size.held_out_bytes // len(self.held_out))
         texts = (Path(path).read_bytes() for path in self.held_out)
         bits = mean(bits_per_byte(model, text, window, each_bytes, _WINDOWS_AT_ONCE) for text in texts)
-        return math.inf if math.isnan(bits) else bits
+        return (math.inf if math.isnan(bits) else bits,)
 
 
 class SwarmJob(msgspec.Struct, frozen=True, kw_only=True):
@@ -61,12 +129,12 @@ class SwarmJob(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def sources(self) -> tuple[str, ...]:
-        return SWARM_SOURCES
+        return (*SWARM_SOURCES, type(self.task).__module__)
 
-    def run(self) -> tuple[float]:
+    def run(self) -> tuple[float, ...]:
         model = self.task.model()
-        train_swarm(model, self.charter, self.swarm, self.task.batches, teller(self.label))
-        return (self.task.score(model),)
+        train_swarm(model, self.charter, self.swarm, self.task.batches, self.label, self.task.loss)
+        return self.task.score(model)
 
 
 class BaselineJob(msgspec.Struct, frozen=True, kw_only=True):
@@ -81,18 +149,15 @@ class BaselineJob(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def sources(self) -> tuple[str, ...]:
-        return STEP_SOURCES
+        return (*STEP_SOURCES, type(self.task).__module__)
 
-    def run(self) -> tuple[float]:
+    def run(self) -> tuple[float, ...]:
         model = self.task.model()
-        train_data_parallel(model, self.training, self.replicas, self.steps, self.task.batches, teller(self.label))
-        return (self.task.score(model),)
+        train_data_parallel(
+            model, self.training, self.replicas, self.steps, self.task.batches, self.label, self.task.loss
+        )
+        return self.task.score(model)
 
 
 def _label(task: Task, who: str, training: Training) -> str:
     return f"seed {task.seed}, {who}, {training.recipe.optimizer} at {training.inner_lr:g}"
-
-
-def teller(label: str) -> Callable[[float], None]:
-    """Prints the progress of a long training."""
-    return lambda done: say_progress(f"{label}: {done:.0%} trained")

@@ -4,7 +4,7 @@ A swarm's worth is the number of those replicas, with the better of AdamW and Mu
 Baselines are trained as the rows need them. The first seed searches for each best rate, and other seeds take that rate.
 
     jobs.py, training.py        one training           pool.py     many at once, and their cache
-    setting.py, rows.py         what is trained        worth.py    the searches
+    setting.py                  what is trained        worth.py    the searches
 """
 
 import asyncio
@@ -14,19 +14,29 @@ from functools import partial
 from pathlib import Path
 from statistics import mean
 
-from benchmarks.harness import Say, commit, fingerprint
+from msgspec.structs import replace
+
+from benchmarks.harness import Say, fingerprint
+from benchmarks.scaling.jobs import SIZES, ByteTask, Size
 from benchmarks.scaling.pool import Pool
 from benchmarks.scaling.report import Baseline, Document, OfSeed, Result, bars
-from benchmarks.scaling.rows import DEFAULTS, RELEASE, Row, rows_of
-from benchmarks.scaling.setting import Setting, cache_folder, with_rate
-from benchmarks.scaling.sizes import SIZES
+from benchmarks.scaling.setting import (
+    DEFAULTS,
+    OPTIMIZERS,
+    RELEASE,
+    Row,
+    Setting,
+    device_for,
+    options,
+    pool_on,
+    rows_of,
+)
 from benchmarks.scaling.worth import Tried, Worth, against_the_better, best, is_bracketed, search_rate, search_worth
-from peers.machine.device import Choice, probe
-from swarm.errors import UsageError
+from peers.machine.device import Choice
 
 PEERS, SEEDS, LANGUAGES = (1, 2, 8, 32), (1,), ("fr", "id")
 """By default. The recipe was chosen on German with seed 0, so it is judged on others."""
-OPTIMIZERS = ("adamw", "muon")
+_FIRST_RATE, _FIRST_WIDTH = 8e-3, 48
 _MOST_REPLICAS = 64
 _FROM_PEERS = 4
 """Baselines begin at this fraction of the fewest peers, and end at this multiple of the most."""
@@ -37,53 +47,30 @@ def run(
 ) -> Document:
     """Measures the rows of these numbers of peers. An empty sequence stands for the default.
 
-    Args:
-        on: by default an accelerator for the size "full", and else the processor.
-
     Raises:
         TapestryError: the device or the text cannot be had, or a training's process has died.
     """
-    peers, seeds, languages = (
-        sorted(set(peers or PEERS)),
-        list(dict.fromkeys(seeds or SEEDS)),
-        sorted(set(languages or LANGUAGES)),
-    )
-    machine, device = fingerprint(), probe(on or ("auto" if size == "full" else "cpu"))
-    if size == "full" and device.kind == "cpu" and on != "cpu":
-        raise UsageError("--full is for GPUs, and torch sees none: take --size large, or wait days with --device cpu")
+    peers, seeds = sorted(set(peers or PEERS)), list(dict.fromkeys(seeds or SEEDS))
+    languages, machine, device = sorted(set(languages or LANGUAGES)), fingerprint(), device_for(size, on)
     setting = Setting.of(SIZES[size], languages, say, device.kind)
     rows = [row for count in peers for row in rows_of(setting, count)]
     if size == "large":  # a check that a processor can afford
         rows = [row for row in rows if row.name in (DEFAULTS, RELEASE)]
-    say(f"finished trainings are kept in {cache_folder()}, so an interrupted run goes on where it was")
-    with Pool(say, cache_folder(), None if device.kind == "cpu" else 1) as pool:
-        measurement = Measurement(setting, pool, peers, seeds)
+    with pool_on(device, say) as pool:
+        measurement = Measurement(setting, SIZES[size], pool, peers, seeds)
         results = asyncio.run(measurement.results(rows))
-    options = [f"--size {size}"] * (size == "large") + ["--full"] * (size == "full") + [f"--device {on}"] * bool(on)
-    for name, given, usual in (("peers", peers, PEERS), ("seed", seeds, SEEDS), ("language", languages, LANGUAGES)):
-        options += [f"--{name} {one}" for one in given if tuple(given) != usual]
-    charter = setting.defaults
+    words = options(size, on, peers=(peers, PEERS), seed=(seeds, SEEDS), language=(languages, LANGUAGES))
+    assert isinstance(setting.task, ByteTask)
     return Document(
-        commit=commit(),
+        **setting.described(device, pool, seeds, words),
         machine=machine,
-        command=" ".join(["tapestry bench scaling", *options]),
-        device=device.name,
-        corpus=setting.corpus,
         languages=tuple(languages),
         text_bytes=sum(Path(path).stat().st_size for path in setting.task.train),
-        seeds=tuple(seeds),
-        size=setting.task.size,
-        parameters=charter.model.parameters,
-        rounds=setting.rounds,
-        delay_steps=setting.delay_steps,
-        training=charter.training,
-        outer=charter.outer,
-        reduce=charter.reduce,
-        weights=charter.weights,
+        size=SIZES[size],
+        weights=setting.defaults.weights,
         results=results,
         baselines=measurement.baselines(),
         bars=bars(results),
-        cpu_s=sum(one.cpu_s for one in pool.trained + pool.cached),
         trainings=len(pool.trained) + len(pool.cached),
         cached_trainings=len(pool.cached),
     )
@@ -92,10 +79,12 @@ def run(
 class Measurement:
     """Asks the pool for the trainings that some rows need."""
 
-    def __init__(self, setting: Setting, pool: Pool, peers: Sequence[int], seeds: Sequence[int]) -> None:
+    def __init__(self, setting: Setting, size: Size, pool: Pool, peers: Sequence[int], seeds: Sequence[int]) -> None:
         self._setting, self._pool, self._seeds = setting, pool, seeds
         self._first = 2.0 ** max(0, math.floor(math.log2(min(peers) / _FROM_PEERS)))
-        self._least = 1 / setting.task.size.batch_size
+        self._least = 1 / size.batch_size
+        # Where the search for a best rate begins. Wider models need lower rates.
+        self._first_rate = _FIRST_RATE / 2.0 ** round(math.log2(size.hidden_size / _FIRST_WIDTH))
         self._most = min(_MOST_REPLICAS, _FROM_PEERS * max(peers))
         self._tried: dict[tuple[str, float], tuple[Tried, ...]] = {}
         self._losses: dict[tuple[str, float], dict[int, float]] = {}
@@ -119,7 +108,8 @@ class Measurement:
 
     async def _result(self, row: Row) -> Result:
         async def loss(seed: int, rate: float) -> float:
-            return (await self._pool.result(self._setting.job(with_rate(row.charter, rate), row.swarm, seed))).scores[0]
+            charter = replace(row.charter, training=replace(row.charter.training, inner_lr=rate))
+            return (await self._pool.result(self._setting.job(charter, row.swarm, seed))).scores[0]
 
         async def of_seed(seed: int, rate: float) -> OfSeed:
             bits = await loss(seed, rate)
@@ -128,7 +118,7 @@ class Measurement:
 
         rate, tried = row.charter.training.inner_lr, ()
         if row.searches_rate:
-            tried = await search_rate(partial(loss, self._seeds[0]), self._setting.first_rate)
+            tried = await search_rate(partial(loss, self._seeds[0]), self._first_rate)
             rate = best(tried).rate
         seeds = await asyncio.gather(*(of_seed(seed, rate) for seed in self._seeds))
         worth, adamw = Worth.mean([one.worth for one in seeds]), Worth.mean([one.adamw for one in seeds])
@@ -157,7 +147,7 @@ class Measurement:
 
     async def _best_rate(self, optimizer: str, replicas: float) -> float:
         """The search begins at the best rate of the neighbouring number of replicas."""
-        first = self._setting.first_rate
+        first = self._first_rate
         if replicas != self._first:
             first = await self._best_rate(optimizer, replicas / 2 if replicas > self._first else replicas * 2)
         tried = await search_rate(partial(self._baseline, optimizer, replicas, self._seeds[0]), first)

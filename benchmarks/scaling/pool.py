@@ -9,6 +9,7 @@ A job is a frozen `msgspec.Struct` that holds everything which decides its resul
 import ast
 import asyncio
 import hashlib
+import inspect
 import multiprocessing
 import os
 from collections.abc import Iterable
@@ -16,7 +17,7 @@ from concurrent.futures import Executor, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import suppress
 from functools import cache
-from importlib import metadata
+from importlib import import_module, metadata
 from pathlib import Path
 from typing import Any, Protocol, Self
 
@@ -28,34 +29,17 @@ from peers.machine.device import is_out_of_memory
 from swarm.errors import TapestryError
 from swarm.node.lifecycle.heap import keep_freed_chunks
 
-_ROOT = Path(__file__).parents[2]
 _KEPT_BYTES = 2**30
 
 STEP_SOURCES = (
-    "benchmarks/scaling/jobs.py",
-    "benchmarks/scaling/sizes.py",
-    "benchmarks/scaling/trainers.py",
-    "benchmarks/scaling/training.py",
-    "peers/training/inner_optimizer.py",
-    "peers/training/muon.py",
-    "peers/training/muon.py",
-    "peers/training/side_by_side.py",
-    "peers/training/learning_rate.py",
-    "peers/models/loss.py",
-    "peers/models/scoring.py",
-    "peers/data/batches.py",
+    "benchmarks.scaling.jobs",
+    "benchmarks.scaling.training",
+    "peers.training",
+    "peers.models",
+    "peers.data",
 )
-"""The code that decides the result of a data-parallel training."""
-SWARM_SOURCES = (
-    *STEP_SOURCES,
-    "swarm/diloco/algorithm.py",
-    "swarm/chain/run.py",
-    "swarm/vector/*.py",
-    "swarm/reduce/guarded_sum.py",
-    "swarm/reduce/judge.py",
-    "swarm/reduce/judge.py",
-    "swarm/reduce/judge.py",
-)
+"""The code that decides the result of a data-parallel training. Whole packages, so that no new file is missed."""
+SWARM_SOURCES = (*STEP_SOURCES, "swarm.diloco", "swarm.chain.run", "swarm.vector", "swarm.reduce")
 
 
 class Job(Protocol):
@@ -66,7 +50,7 @@ class Job(Protocol):
 
     @property
     def sources(self) -> tuple[str, ...]:
-        """Patterns of the files whose code decides the result."""
+        """The modules and packages whose code decides the result."""
         ...
 
     def run(self) -> tuple[float, ...]:
@@ -157,14 +141,15 @@ def _trained(job: Job) -> Trained:
 
 def _key(job: Job) -> str:
     versions = [metadata.version(name) for name in ("torch", "transformers", "numpy")]
-    return hashlib.sha256(msgspec.json.encode([type(job).__name__, job, _digest(job.sources), versions])).hexdigest()
+    code = [_digest(name) for name in job.sources]
+    return hashlib.sha256(msgspec.json.encode([type(job).__name__, job, code, versions])).hexdigest()
 
 
 @cache
-def _digest(patterns: tuple[str, ...]) -> str:
-    """Of the code in these files, without comments and docstrings."""
-    digest = hashlib.sha256()
-    for path in sorted(path for pattern in patterns for path in _ROOT.glob(pattern)):
+def _digest(name: str) -> str:
+    """Of the code of a module or a package, without comments and docstrings. A name that is gone fails here."""
+    digest, file = hashlib.sha256(), Path(inspect.getfile(import_module(name)))
+    for path in sorted(file.parent.rglob("*.py")) if file.name == "__init__.py" else [file]:
         tree = ast.parse(path.read_bytes())
         for node in ast.walk(tree):
             statement: Any = node

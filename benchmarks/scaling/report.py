@@ -1,15 +1,24 @@
-"""The result of `tapestry bench scaling`, its bars, and its form for people."""
+"""The result of `tapestry bench scaling`, its bars, its tables and its plot."""
 
 from collections.abc import Iterator, Sequence
 from statistics import mean
+from typing import Any
 
 import msgspec
 from rich.box import SIMPLE_HEAD
-from rich.table import Table
 
 from benchmarks.harness import Machine
-from benchmarks.scaling.rows import DEFAULTS, RELEASE, SLOW_PEERS, USUAL_PEERS, with_slow
-from benchmarks.scaling.sizes import Size
+from benchmarks.report import INK, MUTED, changes_percent, png, table
+from benchmarks.scaling.jobs import Size
+from benchmarks.scaling.setting import (
+    DEFAULTS,
+    OPTIMIZERS,
+    RELEASE,
+    RELEASE_AT_BEST,
+    SLOW_PEERS,
+    USUAL_PEERS,
+    with_slow,
+)
 from benchmarks.scaling.worth import Bound, Tried, Worth, is_bracketed
 from peers.founding.recipe import MOST_EPOCHS
 from swarm.charter.manifest import Outer, Reduce, Training, Weights
@@ -18,7 +27,12 @@ _MANY_PEERS = 32
 _GAIN = 1.5
 _AIMS = {USUAL_PEERS: 6.0, _MANY_PEERS: 16.0}
 _BAR_SEEDS, _BAR_OUTER_STEPS = 3, 20
-_NAMES = {"adamw": "AdamW", "muon": "Muon"}
+_BLUE, _ORANGE = "#1f6fd0", "#d9730d"
+_LINES = (
+    (DEFAULTS, "today's defaults", _BLUE, "o"),
+    (RELEASE, "release 0.8", _ORANGE, "o"),
+    (RELEASE_AT_BEST, "release 0.8 at its best rate", _ORANGE, "D"),
+)
 
 
 class OfSeed(msgspec.Struct, frozen=True):
@@ -72,29 +86,45 @@ class Bar(msgspec.Struct, frozen=True):
     """By every seed."""
 
 
-class Document(msgspec.Struct, frozen=True, kw_only=True):
+class Common(msgspec.Struct, frozen=True, kw_only=True):
+    """The fields that the document has with and without `--adopt`."""
+
     commit: str
     machine: Machine
     command: str
     device: str
     corpus: str
-    languages: tuple[str, ...]
-    text_bytes: int
     seeds: tuple[int, ...]
-    size: Size
     parameters: int
+    """That are trained."""
     rounds: int
     delay_steps: int
     training: Training
     outer: Outer
     reduce: Reduce
+    """The tables are those of the defaults' charter."""
+    cpu_s: float
+    """Of all trainings, also of those that came from the cache."""
+
+    def seeds_and_rounds(self, unit: str) -> str:
+        """In words; `unit` is that of a sequence."""
+        training = self.training
+        return (
+            f"seed{'s' * (len(self.seeds) > 1)} {', '.join(map(str, self.seeds))}. "
+            f"{self.rounds} rounds of {training.round_steps} steps of {training.batch_size} x "
+            f"{training.sequence_length} {unit}, {training.fragments} fragments, {self.reduce.codec}, "
+            f"results {self.delay_steps} steps late."
+        )
+
+
+class Document(Common, frozen=True, kw_only=True):
+    languages: tuple[str, ...]
+    text_bytes: int
+    size: Size
     weights: Weights
-    """These four tables are those of the defaults' charter."""
     results: tuple[Result, ...]
     baselines: tuple[Baseline, ...]
     bars: tuple[Bar, ...]
-    cpu_s: float
-    """Of all trainings, also of those that came from the cache."""
     trainings: int
     cached_trainings: int
 
@@ -127,7 +157,7 @@ def _bars(rows: dict[tuple[str, int], Result]) -> Iterator[Bar]:
 
 def _changes(row: Result, other: Result) -> list[float]:
     """Each seed's loss beside the other row's, in per cent."""
-    return [100 * (a.bits_per_byte / b.bits_per_byte - 1) for a, b in zip(row.seeds, other.seeds, strict=True)]
+    return changes_percent(*([one.bits_per_byte for one in each.seeds] for each in (row, other)))
 
 
 def _spread(values: Sequence[float], form: str) -> str:
@@ -145,35 +175,27 @@ HEADER = ("swarm", "peers", "total speed", "inner optimizer", "bits per byte", "
 
 def cells(row: Result) -> tuple[str, ...]:
     """A row under `HEADER`."""
-    inner, adamw = f"{_NAMES[row.optimizer]}, {row.rate:g}", Worth(row.worth_against_adamw, row.adamw_bound)
+    inner, adamw = f"{OPTIMIZERS[row.optimizer]}, {row.rate:g}", Worth(row.worth_against_adamw, row.adamw_bound)
     figures = f"{row.bits_per_byte:.3f}", worth_text(row), str(adamw)
     return row.name, str(row.peers), f"{row.total_speed:.3g}", inner, *figures
 
 
 def setting_text(document: Document) -> str:
     """Model, text and rounds, in two sentences."""
-    training, seeds = document.training, ", ".join(map(str, document.seeds))
-    return (
-        f"{document.parameters:,} parameters; text in {', '.join(document.languages)}; "
-        f"seed{'s' * (len(document.seeds) > 1)} {seeds}. "
-        f"{document.rounds} rounds of {training.round_steps} steps of {training.batch_size} x "
-        f"{training.sequence_length} bytes, {training.fragments} fragments, {document.reduce.codec}, "
-        f"results {document.delay_steps} steps late."
-    )
+    languages = ", ".join(document.languages)
+    return f"{document.parameters:,} parameters; text in {languages}; {document.seeds_and_rounds('bytes')}"
+
+
+def _baseline_cells(one: Baseline) -> tuple[str, ...]:
+    bits, tried = f"{mean(one.bits_per_byte.values()):.3f}", f"{one.tried[0].rate:g} to {one.tried[-1].rate:g}"
+    return OPTIMIZERS[one.optimizer], f"{one.replicas:g}", f"{one.rate:g}", bits, tried
 
 
 def lines(document: Document) -> list[object]:
     """The baselines, the swarms, and the bars."""
-    baselines = Table(
-        "optimizer", "replicas", "best rate", "bits per byte", "rates tried", title="data-parallel", box=SIMPLE_HEAD
-    )
-    for one in document.baselines:
-        bits = f"{mean(one.bits_per_byte.values()):.3f}"
-        tried = f"{one.tried[0].rate:g} to {one.tried[-1].rate:g}"
-        baselines.add_row(_NAMES[one.optimizer], f"{one.replicas:g}", f"{one.rate:g}", bits, tried)
-    swarms = Table(*HEADER, title="swarms, simulated", box=SIMPLE_HEAD, padding=0)
-    for row in document.results:
-        swarms.add_row(*cells(row))
+    header = ("optimizer", "replicas", "best rate", "bits per byte", "rates tried")
+    baselines = table(header, map(_baseline_cells, document.baselines), title="data-parallel", box=SIMPLE_HEAD)
+    swarms = table(HEADER, map(cells, document.results), title="swarms, simulated", box=SIMPLE_HEAD, padding=0)
     verdicts = [f"{'met   ' if bar.is_met else 'MISSED'} {bar.text}: {bar.figure}" for bar in document.bars]
     meaning = "Worth: the data-parallel replicas with the better optimizer that reach the same loss in as many steps."
     return [setting_text(document), baselines, swarms, meaning, *verdicts, *_caveats(document)]
@@ -192,3 +214,44 @@ def _caveats(document: Document) -> Iterator[str]:
     read_bytes = most * document.rounds * training.round_steps * training.batch_size * training.sequence_length
     if (epochs := read_bytes / document.text_bytes) > MOST_EPOCHS:
         yield f"The largest training reads its text {epochs:.0f} times, which teaches little: repeat --language."
+
+
+def plot(document: Document) -> bytes:
+    """Worth against peers, on logarithmic axes, as PNG."""
+    return png(_draw, document, (7.2, 4.6), dpi=160)
+
+
+def _draw(figure: Any, document: Document) -> None:
+    axes = figure.subplots()
+    peers = sorted(row.peers for row in document.results if row.name == DEFAULTS)
+    ends = [peers[0] / 1.4, peers[-1] * 1.7]
+    axes.plot(ends, ends, color=MUTED, linestyle="--", linewidth=1, label="ideal: the same GPUs in one room")
+    for name, label, colour, marker in _LINES:
+        if rows := [row for row in document.results if row.name == name]:
+            _line(axes, rows, label, colour, marker)
+    axes.set_xscale("log", base=2)
+    axes.set_yscale("log", base=2)
+    axes.set_xlim(ends)
+    axes.margins(y=0.08)
+    axes.set_xticks(peers, [str(count) for count in peers])
+    axes.yaxis.set_major_formatter("{x:g}")
+    axes.minorticks_off()
+    axes.set_xlabel("peers on home links")
+    axes.set_ylabel("worth: data-parallel replicas that reach the same loss")
+    axes.legend(loc="upper left")
+    figure.suptitle("What a swarm is worth", x=0.01, ha="left", color=INK, fontsize=12, fontweight="bold")
+    seeds = "one seed" if len(document.seeds) == 1 else f"mean and range of {len(document.seeds)} seeds"
+    how = f"Simulated with {document.parameters:,} parameters, against the better of AdamW and Muon; {seeds}"
+    axes.set_title(how, loc="left", color=MUTED, fontsize=8.5)
+
+
+def _line(axes: Any, rows: Sequence[Result], label: str, colour: str, marker: str) -> None:
+    peers = [row.peers for row in rows]
+    least, most = ([end(one.worth.replicas for one in row.seeds) for row in rows] for end in (min, max))
+    style = "-" if len(rows) > 1 else ""
+    axes.plot(peers, [row.worth for row in rows], marker + style, color=colour, markersize=4.5, label=label)
+    axes.vlines(peers, least, most, color=colour, linewidth=1)
+    axes.plot(peers * 2, least + most, "_", color=colour, markersize=8)
+    for row in rows:
+        text, offset = str(Worth(row.worth, row.worth_bound)), (7, -11)
+        axes.annotate(text, (row.peers, row.worth), offset, textcoords="offset points", color=colour, fontsize=8.5)

@@ -1,4 +1,4 @@
-"""The texts and charters of `tapestry bench scaling`.
+"""The texts, charters and swarms of `tapestry bench scaling`.
 
 The charter is that of the public run, scaled down: a billion parameters on links of 20 Mbit/s give the steps of a
 round, the delay, codecs, fragments, guards, weights and outer step. Inner optimizer and rate go with the trained size.
@@ -10,46 +10,46 @@ round, the delay, codecs, fragments, guards, weights and outer step. Inner optim
 
 import hashlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol, Self
+from typing import Any, Self
 
 from msgspec.structs import replace
 
-from benchmarks.harness import Say
+from benchmarks.harness import Say, commit
 from benchmarks.home import charters
-from benchmarks.scaling.jobs import BaselineJob, SwarmJob, Task
-from benchmarks.scaling.sizes import Size
+from benchmarks.scaling.jobs import BaselineJob, ByteTask, Size, SwarmJob, Task
+from benchmarks.scaling.pool import Pool
 from benchmarks.scaling.training import Swarm
 from peers.demo.text.corpus import default_cache, prepare
+from peers.demo.text.store import Corpus
 from peers.founding.recipe import step_seconds
 from peers.founding.settings import transfer_seconds
+from peers.machine.device import Choice, Device, probe
 from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Recipe, Training
 from swarm.errors import UsageError
 
+DEFAULTS, RELEASE, RELEASE_AT_BEST = "defaults", "0.8", "0.8, best rate"
+OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon"}
+"""Of the baselines, with their titles."""
+USUAL_PEERS = 8
+SLOW_PEERS = {1: 8, 2: 20, USUAL_PEERS: 8}
+"""By the number of usual peers, the slow ones that join them."""
+_SLOW = 0.1
+_FASTEST = 10.0
+"""In the public run, as a multiple of the slowest peer. Speeds between them are even in their logarithm."""
 _PUBLIC_PARAMETERS, LINK_MBIT = 10**9, 20.0
 _SENDING = 3.2
 """The time until a round's result arrives, in `transfer_seconds`, with four of five peers behind NAT."""
 _CHUNKS_A_FRAGMENT = 8
-_FIRST_RATE, _FIRST_WIDTH = 8e-3, 48
 _LONG_WARM_UP = 2**30
 """These runs are so short that the product ends the warm-up by its share of the tokens."""
 _RECIPE_0_8, _RATE_0_8 = Recipe(beta2=0.95, decays_vectors=False, max_grad_norm=1.0), 2e-3
 """Release 0.8's `found` wrote these for every size."""
 
-
-class Shape(Protocol):
-    """The size of a trained model, and of one peer's batch."""
-
-    @property
-    def parameters(self) -> int: ...
-
-    @property
-    def batch_size(self) -> int: ...
-
-    @property
-    def sequence_length(self) -> int: ...
+Shape = tuple[int, int, int]
+"""The parameters of a trained model, and the sequences and the length of one peer's batch."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,36 +67,35 @@ class Setting:
 
     @classmethod
     def of(cls, size: Size, languages: Sequence[str], say: Say, device: str = "cpu") -> Self:
-        """Raises DataError if no text can be had, and UsageError for a language that it lacks."""
-        corpus = prepare(default_cache(), say)
-        if unknown := [language for language in languages if language not in corpus.train]:
-            raise UsageError(f"--language: the text has no {unknown[0]}: take {', '.join(corpus.train)}")
+        """For a new model. Raises like `corpus_with`."""
+        corpus = corpus_with(languages, say)
         train, held_out = ([paths[language] for language in languages] for paths in (corpus.train, corpus.held_out))
-        task = Task(
+        task = ByteTask(
             size=size,
             train=tuple(map(str, train)),
             held_out=tuple(map(str, held_out)),
             text_digest=hashlib.sha256(b"".join(path.read_bytes() for path in train + held_out)).hexdigest(),
             device=device,
         )
-        defaults, release_0_8, delay_steps = home_charters(lambda each: charters.of_found(each, LINK_MBIT), size)
+        shape = size.parameters, size.batch_size, size.sequence_length
+        return cls.scaled_down(task, corpus.source, lambda each: charters.of_found(each, LINK_MBIT), shape, size.steps)
+
+    @classmethod
+    def scaled_down(cls, task: Task, corpus: str, found: Callable[[int], Charter], shape: Shape, steps: int) -> Self:
+        """`found` gets a number of parameters, and returns what `tapestry found` writes for it."""
+        public = found(_PUBLIC_PARAMETERS)
+        round_s = public.training.round_seconds
+        round_steps = max(1, round(round_s / step_seconds(public)))
+        away = min(1.0, _SENDING * transfer_seconds(public, LINK_MBIT) / round_s)
+        inner_0_8 = Training(inner_lr=_RATE_0_8, recipe=_RECIPE_0_8)
         return cls(
             task=task,
-            corpus=corpus.source,
-            defaults=defaults,
-            release_0_8=release_0_8,
-            rounds=max(1, size.steps // defaults.training.round_steps),
-            delay_steps=delay_steps,
+            corpus=corpus,
+            defaults=_scaled_down(public, found(shape[0]).training, shape, round_steps),
+            release_0_8=_scaled_down(charters.of_release_0_8(_PUBLIC_PARAMETERS), inner_0_8, shape, round_steps),
+            rounds=max(1, steps // round_steps),
+            delay_steps=math.ceil(away * round_steps),
         )
-
-    @property
-    def steps(self) -> int:
-        return self.rounds * self.defaults.training.round_steps
-
-    @property
-    def first_rate(self) -> float:
-        """Where the search for a best rate begins. Wider models need lower rates."""
-        return _FIRST_RATE / 2.0 ** round(math.log2(self.task.size.hidden_size / _FIRST_WIDTH))
 
     def swarm(self, peers: int) -> Swarm:
         """So many equal peers."""
@@ -110,7 +109,54 @@ class Setting:
         usual = self.defaults.training
         training = replace(usual, inner_lr=rate, recipe=replace(usual.recipe, optimizer=optimizer))
         training = replace(training, inner_steps=1, fragments=1, round_seconds=1.0)  # other rounds, same cached result
-        return BaselineJob(task=replace(self.task, seed=seed), training=training, replicas=replicas, steps=self.steps)
+        steps = self.rounds * usual.round_steps
+        return BaselineJob(task=replace(self.task, seed=seed), training=training, replicas=replicas, steps=steps)
+
+    def described(self, device: Device, pool: Pool, seeds: Sequence[int], words: Sequence[str]) -> dict[str, Any]:
+        """The fields of `report.Common` but for the machine, after the trainings. `words` are the command's options."""
+        return {
+            "commit": commit(),
+            "command": " ".join(["tapestry bench scaling", *words]),
+            "device": device.name,
+            "corpus": self.corpus,
+            "seeds": tuple(seeds),
+            "parameters": self.defaults.model.parameters,
+            "rounds": self.rounds,
+            "delay_steps": self.delay_steps,
+            "training": self.defaults.training,
+            "outer": self.defaults.outer,
+            "reduce": self.defaults.reduce,
+            "cpu_s": sum(one.cpu_s for one in pool.trained + pool.cached),
+        }
+
+
+@dataclass(frozen=True)
+class Row:
+    name: str
+    charter: Charter
+    swarm: Swarm
+    searches_rate: bool = False
+
+
+def with_slow(peers: int) -> str:
+    """The name of the row in which slow peers join so many."""
+    return f"{peers} plus {SLOW_PEERS[peers]} at a tenth of the speed"
+
+
+def rows_of(setting: Setting, peers: int) -> Iterator[Row]:
+    """The rows that belong to a number of usual peers."""
+    defaults, equal = setting.defaults, setting.swarm(peers)
+    yield Row(DEFAULTS, defaults, equal)
+    yield Row(RELEASE, setting.release_0_8, equal)
+    if peers == USUAL_PEERS:
+        yield Row(RELEASE_AT_BEST, setting.release_0_8, equal, searches_rate=True)
+        yield Row("a third missing", defaults, replace(equal, missing_share=1 / 3))
+        spread = [_FASTEST ** (peer / (peers - 1)) for peer in range(peers)]
+        speeds = tuple(round(peers * speed / sum(spread), 3) for speed in spread)
+        yield Row(f"speeds 1 to {_FASTEST:g}", defaults, replace(equal, speeds=speeds))
+    if peers in SLOW_PEERS:
+        # The usual peers come first, so they have the same batches as without the slow ones.
+        yield Row(with_slow(peers), defaults, replace(equal, speeds=equal.speeds + (_SLOW,) * SLOW_PEERS[peers]))
 
 
 def cache_folder() -> Path:
@@ -118,45 +164,52 @@ def cache_folder() -> Path:
     return default_cache() / "scaling"
 
 
-def with_rate(charter: Charter, rate: float) -> Charter:
-    """The charter with another inner rate."""
-    return replace(charter, training=replace(charter.training, inner_lr=rate))
+def corpus_with(languages: Sequence[str], say: Say) -> Corpus:
+    """The demo's text. Raises DataError if none can be had, and UsageError for a language that it lacks."""
+    corpus = prepare(default_cache(), say)
+    if unknown := [language for language in languages if language not in corpus.train]:
+        raise UsageError(f"--language: the text has no {unknown[0]}: take {', '.join(corpus.train)}")
+    return corpus
 
 
-def home_charters(found: Callable[[int], Charter], size: Shape) -> tuple[Charter, Charter, int]:
-    """The defaults and those of release 0.8, scaled down, and the steps by which a round's result is late.
-
-    Args:
-        found: gets a number of parameters, and returns what `found` writes for it.
-    """
-    public = found(_PUBLIC_PARAMETERS)
-    round_s = public.training.round_seconds
-    round_steps = max(1, round(round_s / step_seconds(public)))
-    away = min(1.0, _SENDING * transfer_seconds(public, LINK_MBIT) / round_s)
-    inner_0_8 = Training(inner_lr=_RATE_0_8, recipe=_RECIPE_0_8)
-    return (
-        _scaled_down(public, found(size.parameters).training, size, round_steps),
-        _scaled_down(charters.of_release_0_8(_PUBLIC_PARAMETERS), inner_0_8, size, round_steps),
-        math.ceil(away * round_steps),
-    )
+def device_for(size: str, on: Choice | None) -> Device:
+    """By default an accelerator for the size "full", and else the processor. Raises TapestryError."""
+    device = probe(on or ("auto" if size == "full" else "cpu"))
+    if size == "full" and device.kind == "cpu" and on != "cpu":
+        raise UsageError("--full is for GPUs, and torch sees none: take --size large, or wait days with --device cpu")
+    return device
 
 
-def _scaled_down(public: Charter, inner: Training, size: Shape, round_steps: int) -> Charter:
+def pool_on(device: Device, say: Say) -> Pool:
+    say(f"finished trainings are kept in {cache_folder()}, so an interrupted run goes on where it was")
+    return Pool(say, cache_folder(), None if device.kind == "cpu" else 1)
+
+
+def options(size: str, on: Choice | None, **repeated: tuple[Sequence[object], Sequence[object]]) -> list[str]:
+    """The options that repeat a measurement. Those in `repeated` come with their values and their defaults."""
+    words = ["--size large"] * (size == "large") + ["--full"] * (size == "full") + [f"--device {on}"] * bool(on)
+    return words + [
+        f"--{name} {one}" for name, (given, usual) in repeated.items() if tuple(given) != usual for one in given
+    ]
+
+
+def _scaled_down(public: Charter, inner: Training, shape: Shape, round_steps: int) -> Charter:
     """The rounds of a large run, for a model of this size with that inner optimizer."""
+    parameters, batch_size, sequence_length = shape
     fragments, block = public.training.fragments, max(BLOCK_ELEMENTS.values())
     training = replace(
         public.training,
         inner_steps=round_steps * fragments,
-        batch_size=size.batch_size,
-        sequence_length=size.sequence_length,
+        batch_size=batch_size,
+        sequence_length=sequence_length,
         inner_lr=inner.inner_lr,
         inner_weight_decay=inner.inner_weight_decay,
         recipe=replace(inner.recipe, warmup_steps=_LONG_WARM_UP),
     )
-    chunk_elements = block * max(1, size.parameters // (fragments * _CHUNKS_A_FRAGMENT * block))
+    chunk_elements = block * max(1, parameters // (fragments * _CHUNKS_A_FRAGMENT * block))
     return replace(
         public,
-        model=replace(public.model, parameters=size.parameters),
+        model=replace(public.model, parameters=parameters),
         training=training,
         reduce=replace(public.reduce, chunk_elements=chunk_elements),
     )

@@ -1,14 +1,19 @@
 """The two loops of `tapestry bench train`, which take turns on one model, and the time that each spends."""
 
-from collections.abc import Callable
+import os
+import socket
+import threading
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
+import numpy as np
 import torch
 from torch import Tensor
 
-from benchmarks.train.stand_in_node import StandInNode
 from peers.data.shards.sampler import PackedSampler
 from peers.machine.device import DTYPES, wait_for
 from peers.models.loss import Loss
@@ -18,9 +23,19 @@ from peers.training.inner_loop import train_plainly
 from peers.training.inner_optimizer import inner_optimizer
 from peers.training.state.inner_state import InnerState
 from peers.training.step import InnerStep
+from swarm.charter.manifest import Reduce
 from swarm.clock import process_cpu_s, process_s
 from swarm.diloco.optimizer import SwarmOptimizer
+from swarm.diloco.parameters import shared_parameters
+from swarm.node.lifecycle.spawn import make_shared_fd
+from swarm.node.training.link import TrainerEnd
+from swarm.node.training.messages import Base, FromTrainer, Stop, TrainerHello, UpdateMade
+from swarm.node.training.shared_vectors import SharedVectors
+from swarm.vector.flatten import elements, gather, schema
+from swarm.vector.grid import Fragments, Grid
+from swarm.vector.stored import StoredVector
 
+_FROM_TRAINER = msgspec.json.Decoder(FromTrainer)
 _TURN = 3
 """Steps of one loop before the other's turn."""
 
@@ -72,8 +87,8 @@ class Loops:
         step, model, watched = self._step, self._step.model, _Watched(self._step)
         held_out = HeldOutText(self._sampler.held_out(), step)
         kept = InnerState(self._folder, model, step.inner, "", pause_s=self._pause_s)
-        with StandInNode(model, pairs + 2) as node, Feed(self._sampler.batches(), step.device) as feed:
-            optimizer = SwarmOptimizer(model, step.inner, node.trainer, node.shared, step.training)
+        with _stand_in_node(model, pairs + 2) as (link, shared), Feed(self._sampler.batches(), step.device) as feed:
+            optimizer = SwarmOptimizer(model, step.inner, link, shared, step.training)
             turns = _Turns(step, feed, self._bare)
 
             def score() -> None:
@@ -95,7 +110,7 @@ class Loops:
                 feed.take = watched.part("tokens", feed.take)
                 watched.part("held-out loss", score)()
 
-            train_plainly(optimizer, step, turns, node.trainer, kept, at_base)
+            train_plainly(optimizer, step, turns, link, kept, at_base)
             return watched.shares()
 
 
@@ -192,3 +207,42 @@ class _Watched:
         took_s = self._now_s() - self._began_s
         shares = {name: seconds / took_s for name, seconds in self._seconds.items()}
         return shares | {"all else": max(0.0, 1 - sum(shares.values()))}
+
+
+@contextmanager
+def _stand_in_node(model: Any, rounds: int) -> Generator[tuple[TrainerEnd, SharedVectors]]:
+    """A thread that plays a trainer's node without a swarm. It answers every update with the model as it is now."""
+    named, descriptor = shared_parameters(model), make_shared_fd()
+    weights_N = np.empty(elements(schema(named.items())), np.float32)
+    gather(named, weights_N)
+    shared = SharedVectors.lay_out(descriptor, Fragments(Grid(weights_N.size, Reduce().chunk_elements)))
+    os.close(descriptor)  # it is mapped
+    base_N = StoredVector.of(shared.grid, weights_N, shared.bases)
+    del weights_N
+    ours, theirs = socket.socketpair()
+
+    def send(message: Base | Stop) -> None:
+        ours.sendall(msgspec.json.encode(msgspec.structs.replace(message, table=base_N.version.table)) + b"\n")
+
+    def play() -> None:
+        with ours.makefile("rb") as lines:
+            for line in lines:
+                match _FROM_TRAINER.decode(line):
+                    case TrainerHello():
+                        send(Base(1))
+                    case UpdateMade() as made if made.round < rounds:
+                        send(Base(made.round + 1, keeps=True))
+                    case UpdateMade():
+                        send(Stop(rounds, "measured"))
+                        return
+                    case _:
+                        continue
+
+    node = threading.Thread(target=play)
+    node.start()
+    with ours, theirs:
+        try:
+            yield TrainerEnd(theirs), shared
+        finally:
+            theirs.shutdown(socket.SHUT_RDWR)  # ends the thread's read if the trainer has failed
+            node.join()

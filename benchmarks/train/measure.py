@@ -8,7 +8,6 @@ optimizer and clipping.
 """
 
 import tempfile
-from collections.abc import Callable
 from pathlib import Path
 from statistics import median
 from typing import Any, Literal
@@ -19,19 +18,22 @@ import torch
 from msgspec.structs import replace
 
 from benchmarks.device.measure import charter_model
-from benchmarks.harness import Machine, fingerprint
+from benchmarks.harness import Machine, Say, fingerprint
 from benchmarks.home.charters import of_found
+from benchmarks.report import with_quartiles
 from benchmarks.train.loops import Loops, Pair, Spent
 from peers.data.shards.layout import ShardWriter, token_type
 from peers.founding.recipe import Chosen
 from peers.machine.accelerator import Choice, Device
 from peers.machine.device import DTYPES, wait_for
 from peers.machine.discovery import find
+from peers.models.model import build
 from peers.training.step import InnerStep
 from swarm.charter.manifest import Recipe
 from swarm.clock import process_s
 from swarm.storage import write_budget
 
+_NAMES = {"tapestry": "built-in trainer", "plain": "bare loop"}
 _MATMUL = 2048
 _MADE_UP_TOKENS = 2**22
 
@@ -79,7 +81,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     """Of each pair."""
 
 
-def run(charter: Path | None, choice: Choice, steps: int, count: int, say: Callable[[str], None]) -> Document:
+def run(charter: Path | None, choice: Choice, steps: int, count: int, say: Say) -> Document:
     """Measures with the charter's model and recipe, or with the pilot's model and the recipe of `tapestry found`.
 
     `count` is the number of pairs.
@@ -88,8 +90,6 @@ def run(charter: Path | None, choice: Choice, steps: int, count: int, say: Calla
         DeviceError: an accelerator does not start, or the model does not fit.
         CharterError, ModelError: the charter or its model cannot be used.
     """
-    from peers.models.model import build
-
     config_json, training, source = charter_model(charter)
     machine, device = fingerprint(), find(choice)
     model: Any = build(config_json)
@@ -165,3 +165,21 @@ def _made_up(folder: Path, vocabulary: int) -> Path:
     writer.add(np.random.default_rng(0).integers(0, vocabulary, _MADE_UP_TOKENS), ends_document=True)
     writer.close()
     return folder / "shard"
+
+
+def lines(document: Document) -> list[str]:
+    return [
+        f"{document.device}, {document.precision}; {document.model} model: {document.parameters:,} parameters, "
+        f"batches of {document.batch_size} x {document.sequence_length} tokens, {document.optimizer}",
+        *map(_line, document.results),
+        f"the built-in trainer reaches {with_quartiles(document.shares)} of the compiled bare loop",
+        f"by CPU time it reaches {with_quartiles(document.shares_by_cpu)}",
+        "its time goes to " + ", ".join(f"{name} {share:.1%}" for name, share in document.time.items()),
+    ]
+
+
+def _line(figures: TrainFigures) -> str:
+    return (
+        f"{_NAMES[figures.engine]}: {figures.tokens_per_s:,.0f} tokens/s, {figures.mfu:.0%} of what large matrices "
+        f"reach here, {figures.waiting_share:.1%} of the time waiting for tokens"
+    )

@@ -8,7 +8,7 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Generator, Sequence
+from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -16,15 +16,15 @@ from pathlib import Path
 import msgspec
 
 from benchmarks.harness import BenchError
-from benchmarks.wan import counters, link_process, namespace, plan
+from benchmarks.wan import counters, link_process, machine_load, namespace, plan
 from benchmarks.wan.counters import Counters
 from benchmarks.wan.topology import Topology, host_inner
 from benchmarks.workers import control, process_group
 from benchmarks.workers.control import deaf_to_ctrl_c
-from benchmarks.workers.interface import Site
-from benchmarks.workers.process import Command, Place
+from benchmarks.workers.interface import Plan
+from swarm.clock import process_s
 
-_PREPARE_S = 180.0
+_NET_DEV = Path("/proc/thread-self/net/dev")
 _PACKAGES = {"ip": "iproute2", "tc": "iproute2", "nft": "nftables"}
 TOOL_FOLDERS = ("/usr/sbin", "/sbin")
 """Folders that are not on everybody's PATH."""
@@ -59,7 +59,7 @@ class Lab:
     def counters(self) -> Counters:
         """Bytes over every link so far."""
         routers = {
-            name: namespace.read_inside(self._path(name), "dev")
+            name: namespace.start_inside(self._path(name), _NET_DEV.read_text).result()
             for name in (plan.CORE, *map(plan.router_name, range(len(self.topology.borders))))
         }
         core = routers[plan.CORE]
@@ -77,6 +77,30 @@ class Lab:
 
     def _path(self, name: str) -> Path:
         return Path(f"/proc/{self._process.pid}/fd/{self._descriptors[name]}")
+
+
+class Meter:
+    """Measures the lab and the machine from now on."""
+
+    def __init__(self, lab: Lab) -> None:
+        self._lab, self._counters, self._link_cpu_s = lab, lab.counters(), lab.cpu_s()
+        self._readings: list[machine_load.Reading] = []
+        self.began_s = process_s()
+
+    def watch(self) -> None:
+        """Checks the lab and reads the machine's load; to be called while workers are waited for."""
+        self._lab.check()
+        self._readings.append(machine_load.read(process_s()))
+
+    def carried(self) -> Counters:
+        return self._lab.counters().since(self._counters)
+
+    def link_cpu_s(self) -> float:
+        return self._lab.cpu_s() - self._link_cpu_s
+
+    def busy_share(self, from_s: float, to_s: float) -> float:
+        """Share of all the machine's CPUs in use between these seconds after the start."""
+        return machine_load.busy_share(self._readings, begin_s=self.began_s + from_s, end_s=self.began_s + to_s)
 
 
 @contextmanager
@@ -111,26 +135,21 @@ def started(topology: Topology) -> Generator[Lab]:
 
 
 @contextmanager
-def with_workers(
-    topology: Topology, sites: Sequence[Site], *, module: str, codec: str, elements: int
-) -> Generator[tuple[Lab, Sequence[control.Peer]]]:
+def with_workers(topology: Topology, wanted: Plan) -> Generator[tuple[Lab, control.Workers]]:
     """Builds the network, with a prepared worker on each host. Each site gets its host's address."""
     with started(topology) as lab:
-        places = [
-            Place(site=replace(site, listen=str(host_inner(index, nat=host.nat))), namespace=lab.namespace_of(index))
-            for index, (site, host) in enumerate(zip(sites, topology.hosts, strict=True))
-        ]
-        with control.started(
-            module=module, codec=codec, world=len(places), elements=elements, threads=1, places=places
-        ) as peers:
-            control.ask(peers, Command("prepare"), _PREPARE_S, lab.check)
-            yield lab, peers
+        sites = tuple(
+            replace(site, listen=str(host_inner(index, nat=host.nat)), namespace=lab.namespace_of(index))
+            for index, (site, host) in enumerate(zip(wanted.sites, topology.hosts, strict=True))
+        )
+        with control.started(replace(wanted, sites=sites), lab.check) as workers:
+            yield lab, workers
 
 
 def _descriptors(line: bytes) -> dict[str, int]:
     if not line:
         raise BenchError("the lab's link process ended before the network stood")
-    answer = msgspec.json.decode(line, type=link_process.Built | link_process.Refused)
-    if isinstance(answer, link_process.Refused):
-        raise BenchError(f"no network can be built here: {answer.cause}")
-    return answer.descriptors
+    answer = msgspec.json.decode(line, type=dict[str, int] | str)
+    if isinstance(answer, str):
+        raise BenchError(f"no network can be built here: {answer}")
+    return answer

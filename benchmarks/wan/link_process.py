@@ -3,45 +3,80 @@
 The namespaces have no names. This process keeps them through open descriptors, so they vanish with it. Workers inside
 keep theirs a moment longer, and die with the parent, too.
 
-Standard input brings one line, the topology; its end tells that the parent has ended. Standard output gives one line:
-`Built` or `Refused`. Started by `lab.py`; nothing outside the new namespaces is touched.
+Standard input brings one line, the topology; its end tells that the parent has ended. Standard output gives one line
+of JSON: this process's descriptor of each namespace, or the text of the system's refusal. Started by `lab.py`; nothing
+outside the new namespaces is touched.
 """
 
 import os
+import random
 import select
 import subprocess
 import sys
+from collections import deque
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from benchmarks.wan import namespace, plan
-from benchmarks.wan.delay_line import DelayLine
-from benchmarks.wan.topology import Topology
-from benchmarks.wan.tun import PACKET_BYTES, open_tun
+from benchmarks.wan.topology import HOST_NETWORK, Topology
+from benchmarks.wan.tun import HEADER_BYTES, PACKET_BYTES, open_tun
 from swarm.clock import process_s
 
 _NICENESS = -10
 """A late wake-up would lengthen the links, so this process gets priority where the system allows it."""
 _READS_IN_A_ROW = 64
 _COMMANDS = {"ip": ("ip", "-batch", "-"), "tc": ("tc", "-batch", "-"), "nft": ("nft", "-f", "-")}
+_VERSION_AT = HEADER_BYTES
+_SOURCE_AT = HEADER_BYTES + 12
+_TARGET_AT = HEADER_BYTES + 16
+_IPV4_BYTES = 20
+_PREFIX = HOST_NETWORK.network_address.packed[:2]
 
 
-class Built(msgspec.Struct, frozen=True, tag=True):
-    """The lab stands."""
+class DelayLine:
+    """Holds each packet for its delay, keeps the order, and loses some packets on purpose. No clock and no device.
 
-    descriptors: dict[str, int]
-    """This process's descriptor of each namespace: /proc/<pid>/fd/<descriptor> is the file to enter."""
+    The delay depends on the pair of hosts, read from the third byte of the IPv4 addresses (see `topology.py`). Packets
+    of one delay leave in the order they came, so one queue for each different delay is enough and nothing is sorted.
+    """
 
+    def __init__(self, topology: Topology) -> None:
+        self._loss = topology.loss
+        self._random = random.Random(topology.seed)
+        self._queue_of_delay: dict[float, deque[tuple[float, bytes]]] = {}
+        self._way: dict[tuple[int, int], tuple[float, deque[tuple[float, bytes]]]] = {}
+        for source in range(len(topology.hosts)):
+            for target in range(len(topology.hosts)):
+                delay_s = topology.one_way_s(source, target)
+                queue = self._queue_of_delay.setdefault(delay_s, deque())
+                self._way[source, target] = (delay_s, queue)
+        self._queues = tuple(self._queue_of_delay.values())
 
-class Refused(msgspec.Struct, frozen=True, tag=True):
-    """The system does not allow the lab."""
+    def put(self, packet: bytes, now_s: float) -> None:
+        """Takes a packet, virtio header first. Packets that are not between two hosts are dropped."""
+        if len(packet) < HEADER_BYTES + _IPV4_BYTES or packet[_VERSION_AT] >> 4 != 4:
+            return
+        if not packet.startswith(_PREFIX, _SOURCE_AT) or not packet.startswith(_PREFIX, _TARGET_AT):
+            return
+        way = self._way.get((packet[_SOURCE_AT + 2], packet[_TARGET_AT + 2]))
+        if way is None or (self._loss > 0 and self._random.random() < self._loss):
+            return
+        delay_s, queue = way
+        queue.append((now_s + delay_s, packet))
 
-    cause: str
+    def take_due(self, now_s: float) -> Iterator[bytes]:
+        """Hands out every packet whose time has come."""
+        for queue in self._queues:
+            while queue and queue[0][0] <= now_s:
+                yield queue.popleft()[1]
 
-
-Answer = Built | Refused
+    def wait_s(self, now_s: float) -> float | None:
+        """Seconds until the next packet is due, None when none waits."""
+        first_s = min((queue[0][0] for queue in self._queues if queue), default=None)
+        return None if first_s is None else max(0.0, first_s - now_s)
 
 
 def main() -> None:
@@ -50,9 +85,9 @@ def main() -> None:
     try:
         descriptors, tun = _build(topology)
     except OSError as error:
-        _answer(Refused(_one_line(error)))
+        _answer(_one_line(error))
         return
-    _answer(Built(descriptors))
+    _answer(descriptors)
     with suppress(PermissionError):
         os.setpriority(os.PRIO_PROCESS, 0, _NICENESS)
     _carry(tun, DelayLine(topology))
@@ -101,7 +136,7 @@ def _carry(tun: int, line: DelayLine) -> None:
             os.write(tun, packet)
 
 
-def _answer(answer: Answer) -> None:
+def _answer(answer: dict[str, int] | str) -> None:
     sys.stdout.buffer.write(msgspec.json.encode(answer) + b"\n")
     sys.stdout.buffer.flush()
 

@@ -11,8 +11,7 @@ import msgspec
 
 from benchmarks.harness import Say
 from benchmarks.wan import lab, probe
-from benchmarks.wan.scenarios import Scenario
-from benchmarks.wan.state_scenarios import StateScenario
+from benchmarks.wan.scenarios import AnyScenario
 from benchmarks.wan.topology import Topology
 
 _SECONDS = 6.0
@@ -35,20 +34,6 @@ class Links(msgspec.Struct, frozen=True, kw_only=True):
     core_drops: int
 
 
-def measure(scenarios: Sequence[Scenario | StateScenario], say: Say) -> tuple[Links, ...]:
-    """Builds each network and streams through it.
-
-    Raises:
-        BenchError: no network can be built here.
-        NetworkError: the network carries nothing.
-    """
-    found: list[Links] = []
-    for scenario in scenarios:
-        say(f"{scenario.name}: {scenario.about}")
-        found.append(_measure(scenario))
-    return tuple(found)
-
-
 def to_text(found: Sequence[Links]) -> str:
     """A line for each."""
     return "\n".join(
@@ -59,7 +44,14 @@ def to_text(found: Sequence[Links]) -> str:
     )
 
 
-def _measure(scenario: Scenario | StateScenario) -> Links:
+def measure(scenario: AnyScenario, say: Say) -> Links:
+    """Builds the network and streams through it.
+
+    Raises:
+        BenchError: no network can be built here.
+        NetworkError: the network carries nothing.
+    """
+    say(f"{scenario.name}: {scenario.about}")
     topology = scenario.topology
     last = scenario.peers - 1
     pairs = [(host, (host + scenario.peers // 2) % scenario.peers) for host in range(scenario.peers)]

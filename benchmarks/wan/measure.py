@@ -10,150 +10,144 @@ it last saw the round trip without a queue, it stops a connection for 0.2 s. A r
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from typing import TypeVar
 
-from benchmarks.allreduce.rounds import counted, most_rms_error
-from benchmarks.harness import Say
-from benchmarks.wan import lab as wan_lab
-from benchmarks.wan import machine_load
+import msgspec
+
+from benchmarks.harness import ELEMENTS_PER_MB, Sample, Say, Spread, median_of, repeat, spread, summary
 from benchmarks.wan.counters import Traffic
-from benchmarks.wan.lab import Lab
-from benchmarks.wan.scenarios import Scenario
-from benchmarks.workers import process_group
-from benchmarks.workers.control import Peer, ask
-from benchmarks.workers.interface import RoundFigures, Site
-from benchmarks.workers.process import Checked, Command
+from benchmarks.wan.lab import Lab, Meter, with_workers
+from benchmarks.wan.machine_load import SATURATED
+from benchmarks.wan.scenarios import AnyScenario, Scenario
+from benchmarks.workers.control import PROGRESS, Workers
+from benchmarks.workers.interface import Plan, RoundFigures, Site
 from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS
-from swarm.clock import pause_s, process_s
+from swarm.clock import pause_s
 from swarm.vector.codec import make_codec
 
-WARM_UP_ROUNDS = 3
-ENGINE = "benchmarks.engines.tapestry_worker"
-_ELEMENTS_PER_MB = 250_000
-_FILL_S, _CLOSE_S = 120.0, 15.0
+_Result = TypeVar("_Result", bound=msgspec.Struct)
+_WARM_UP_ROUNDS = 3
+_WORKER = "benchmarks.engines.tapestry_worker:TapestryWorker"
 _ROUND_FLOOR_S, _ROUND_TIMES_IDEAL = 300.0, 20
 """How long a round may take before the bench gives up."""
+_SPREAD = ("form_s", "data_s", "commit_s", "cpu_s_per_peer", "cpu_busy", "border_bytes", "sent_abroad_bytes")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RoundSample:
-    """One round, already reduced over peers."""
+class Result(msgspec.Struct, frozen=True, kw_only=True):
+    """Medians over the counted rounds; the module's docstring defines every figure."""
 
+    name: str
+    about: str
+    """The hosts and links."""
+    peers: int
+    mb: int
+    """Float32 input per peer, in units of 10^6 bytes."""
+    rounds: int
+    rest_s: float
+    """Rest of the links before each round."""
+    seconds: float
+    """Data phase of the slowest peer."""
     form_s: float
-    data_s: float
     commit_s: float
-    cpu_s_per_peer: float
-    link_cpu_s: float
-    cpu_busy: float
-    """Share of all the machine's CPUs in use during the data phase."""
+    ideal_s: float
+    efficiency: float
+    """ideal_s / seconds; with `saturated`, a property of this machine rather than of the engine."""
+    encoded_bytes: int
+    """The mean of a vector's bytes as an update and as a result."""
     border_bytes: int
-    """Over the border that carried most, in its busier direction, with headers and libp2p's upkeep."""
+    """Over the border that carried most, in its busier direction, with headers and libp2p's upkeep; 0 without one."""
     sent_abroad_bytes: int
     """Bytes of frames that a region's peers sent to other regions, by their ledgers; the region that sent most."""
     host_bytes: int
     """Over the host's link that carried most, in its busier direction."""
+    cpu_s_per_peer: float
+    link_cpu_s: float
+    cpu_busy: float
+    """Share of all the machine's CPUs in use during the data phase."""
+    saturated: bool
+    """The machine's CPUs had no time left in the data phase."""
     core_drops: int
+    """Packets of all counted rounds that the lab lost because it did not keep up; they should be 0."""
     rms_error: float
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Measured:
-    """The rounds of one scenario."""
-
-    samples: tuple[RoundSample, ...]
     incomplete_rounds: int
-    encoded_bytes: int
-    """The mean of a vector's bytes as an update and as a result."""
-    ideal_s: float
+    spread: Spread
+    """Least and greatest value; `data_s` is that of `seconds`."""
 
 
-def measure(scenario: Scenario, *, mb: int, rounds: int, rest_s: float, codec: str, say: Say) -> Measured:
+def measure(scenario: Scenario, *, mb: int, rounds: int, rest_s: float, codec: str, say: Say) -> Result:
     """Builds the network, runs the rounds, and leaves nothing behind.
 
     Raises:
         BenchError: no network can be built here, a worker failed, or more rounds were incomplete than asked for.
     """
-    elements = mb * _ELEMENTS_PER_MB
-    most_error = most_rms_error(codec)
-    of_results = RESULT_CODECS.get(codec, codec)
-    encoded_bytes = (_encoded_bytes(codec, elements) + _encoded_bytes(of_results, elements)) // 2
+    elements = mb * ELEMENTS_PER_MB
+    codecs = (make_codec(name, BLOCK_ELEMENTS.get(name, 1)) for name in (codec, RESULT_CODECS.get(codec, codec)))
+    encoded_bytes = sum(one.encoded_bytes(elements) for one in codecs) // 2
     ideal_s = scenario.ideal_s(encoded_bytes)
     say(f"{scenario.name}: {scenario.about}; {mb} MB per peer, ideal {ideal_s:.2f} s")
     sites = [
         Site(jurisdiction=host.region, levels=scenario.levels, min_contributors=scenario.min_contributors)
         for host in scenario.topology.hosts
     ]
-    with wan_lab.with_workers(scenario.topology, sites, module=ENGINE, codec=codec, elements=elements) as (lab, peers):
-        timeout_s = max(_ROUND_FLOOR_S, _ROUND_TIMES_IDEAL * ideal_s)
+    timeout_s = max(_ROUND_FLOOR_S, _ROUND_TIMES_IDEAL * ideal_s)
+    plan = Plan(worker=_WORKER, sites=tuple(sites), codec=codec, elements=elements, timeout_s=timeout_s)
+    with with_workers(scenario.topology, plan) as (lab, workers):
 
-        def play(index: int) -> RoundSample | None:
+        def play(index: int) -> Sample | None:
             pause_s(rest_s)
-            return _round(scenario, lab, peers, index, timeout_s, most_error)
+            return _round(lab, workers, index)
 
-        samples, incomplete = counted(scenario.name, play, _in_words, rounds=rounds, say=say, warm_up=WARM_UP_ROUNDS)
-        ask(peers, Command("close"), _CLOSE_S, lab.check)
-    return Measured(samples=samples, incomplete_rounds=incomplete, encoded_bytes=encoded_bytes, ideal_s=ideal_s)
-
-
-def _encoded_bytes(codec: str, elements: int) -> int:
-    return make_codec(codec, BLOCK_ELEMENTS.get(codec, 1)).encoded_bytes(elements)
+        progress = PROGRESS + ", machine {cpu_busy:.0%} busy"
+        samples, incomplete = repeat(scenario.name, play, progress, rounds=rounds, warm_up=_WARM_UP_ROUNDS, say=say)
+        workers.ask("close")
+    return result(scenario, samples, mb=mb, rest_s=rest_s, encoded_bytes=encoded_bytes, incomplete_rounds=incomplete)
 
 
-def _round(
-    scenario: Scenario, lab: Lab, peers: Sequence[Peer], index: int, timeout_s: float, most_error: float
-) -> RoundSample | None:
-    """One round; None when some peer averaged with fewer than all, or got something else than the average."""
-    ask(peers, Command("fill", index), _FILL_S, lab.check)
-    readings: list[machine_load.Reading] = []
-
-    def watch() -> None:
-        lab.check()
-        readings.append(machine_load.read(process_s()))
-
-    traffic, link_cpu_s = lab.counters(), lab.cpu_s()
-    cpu_s, began_s = _cpu_s(peers), process_s()
-    replies = ask(peers, Command("go"), timeout_s, watch)
-    carried = lab.counters().since(traffic)
-    figures = [reply for reply in replies if isinstance(reply, RoundFigures)]
-    sample_cpu_s, sample_link_cpu_s = _cpu_s(peers) - cpu_s, lab.cpu_s() - link_cpu_s
-    checks = ask(peers, Command("check", index), _FILL_S, lab.check)
-    rms_error = max(reply.rms_error for reply in checks if isinstance(reply, Checked))
-    if min(one.group_size for one in figures) < len(peers) or not rms_error < most_error:
-        return None
-    form_s = max(one.form_s for one in figures)
-    averaged_s = max(one.form_s + one.data_s for one in figures)
-    return RoundSample(
-        form_s=form_s,
-        data_s=max(one.data_s for one in figures),
-        commit_s=max(one.commit_s for one in figures),
-        cpu_s_per_peer=sample_cpu_s / len(peers),
-        link_cpu_s=sample_link_cpu_s,
-        cpu_busy=machine_load.busy_share(readings, begin_s=began_s + form_s, end_s=began_s + averaged_s),
-        border_bytes=_busiest_bytes(carried.borders),
-        sent_abroad_bytes=_most_abroad(scenario, figures),
-        host_bytes=_busiest_bytes(carried.hosts),
-        core_drops=carried.core_drops,
-        rms_error=rms_error,
+def result(scenario: Scenario, samples: Sequence[Sample], *, encoded_bytes: int, **given: float) -> Result:
+    """Reduces the rounds of one scenario to medians and spread."""
+    seconds, ideal_s = median_of(samples, "data_s"), scenario.ideal_s(encoded_bytes)
+    return summary_on(
+        Result,
+        scenario,
+        samples,
+        seconds=seconds,
+        ideal_s=ideal_s,
+        efficiency=ideal_s / seconds,
+        encoded_bytes=encoded_bytes,
+        core_drops=sum(sample["core_drops"] for sample in samples),
+        spread=spread(samples, *_SPREAD),
+        **given,
     )
 
 
-def _cpu_s(peers: Sequence[Peer]) -> float:
-    return sum(process_group.cpu_s(process_group.members(peer.group)) for peer in peers)
+def summary_on(kind: type[_Result], scenario: AnyScenario, samples: Sequence[Sample], **given: object) -> _Result:
+    """As `summary`, with the fields that the results of all scenarios have."""
+    named = {"name": scenario.name, "about": scenario.about, "peers": scenario.peers, "rounds": len(samples)}
+    return summary(kind, samples, saturated=median_of(samples, "cpu_busy") >= SATURATED, **named, **given)
+
+
+def _round(lab: Lab, workers: Workers, index: int) -> Sample | None:
+    """One round; None when it was incomplete."""
+    workers.ask("fill", index)
+    cpu_before_s, meter = workers.cpu_s(), Meter(lab)
+    figures: list[RoundFigures] = workers.ask("go", index, meter.watch)
+    carried, cpu_s, link_cpu_s = meter.carried(), workers.cpu_s() - cpu_before_s, meter.link_cpu_s()
+    if (phases := workers.checked(index, figures)) is None:
+        return None
+    abroad_bytes = Counter[str]()
+    for host, one in zip(lab.topology.hosts, figures, strict=True):
+        abroad_bytes[host.region] += one.abroad_bytes
+    return {
+        **phases,
+        "cpu_s_per_peer": cpu_s / len(figures),
+        "link_cpu_s": link_cpu_s,
+        "cpu_busy": meter.busy_share(phases["form_s"], phases["round_s"]),
+        "border_bytes": _busiest_bytes(carried.borders),
+        "sent_abroad_bytes": max(abroad_bytes.values()),
+        "host_bytes": _busiest_bytes(carried.hosts),
+        "core_drops": carried.core_drops,
+    }
 
 
 def _busiest_bytes(links: Sequence[Traffic]) -> int:
     return max((max(link.out_bytes, link.in_bytes) for link in links), default=0)
-
-
-def _most_abroad(scenario: Scenario, figures: Sequence[RoundFigures]) -> int:
-    by_region: Counter[str] = Counter()
-    for host, one in zip(scenario.topology.hosts, figures, strict=True):
-        by_region[host.region] += one.abroad_bytes
-    return max(by_region.values())
-
-
-def _in_words(taken: RoundSample) -> str:
-    return (
-        f"{taken.form_s:.2f} + {taken.data_s:.2f} + {taken.commit_s:.2f} s, {taken.cpu_s_per_peer:.2f} CPU s per peer, "
-        f"machine {taken.cpu_busy:.0%} busy"
-    )

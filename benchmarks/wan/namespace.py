@@ -5,9 +5,12 @@ Both act on the calling thread only. Threads and processes that it starts later 
 
 import ctypes
 import os
-import threading
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
+from typing import TypeVar
 
+_Found = TypeVar("_Found")
 _CLONE_NEWNET = 0x4000_0000
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -39,20 +42,17 @@ def enter_path(path: Path) -> None:
         os.close(namespace)
 
 
-def read_inside(path: Path, file: str) -> str:
-    """The text of `file` in /proc/thread-self/net, read inside the namespace."""
-    found: list[str] = []
+def start_inside(path: Path, work: Callable[[], _Found]) -> Future[_Found]:
+    """Starts `work` in a thread that enters the namespace and ends there, so that the caller stays in its own."""
 
-    def read() -> None:
+    def entered() -> _Found:
         enter_path(path)
-        found.append((Path("/proc/thread-self/net") / file).read_text())
+        return work()
 
-    thread = threading.Thread(target=read)  # ends in there, so that the caller stays in its own namespace
-    thread.start()
-    thread.join()
-    if not found:
-        raise OSError(f"cannot read {file} of the namespace {path}")
-    return found[0]
+    thread = ThreadPoolExecutor(1)
+    found = thread.submit(entered)
+    thread.shutdown(wait=False)
+    return found
 
 
 def _check(result: int) -> None:

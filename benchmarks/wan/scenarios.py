@@ -1,43 +1,89 @@
-"""The networks that `tapestry bench wan` measures, by name, and an ideal engine's time on each. Pure data."""
+"""The networks that `tapestry bench wan` measures, by name, and an ideal engine's time on each. Pure.
+
+Ideal times leave out headers, latency and computing. In an all-reduce, peer `i` owns the share w_i of the vector. It
+sends everybody else's shares once, (1 - w_i) N, and its own result to n - 1 others, w_i (n - 1) N: in all N [1 + (n -
+2) w_i]. It receives as much.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
-from benchmarks.wan import ideal
-from benchmarks.wan.state_scenarios import STATE_SCENARIOS, StateScenario
 from benchmarks.wan.topology import Border, Host, Topology
 from swarm.errors import UsageError
 
-_MBIT = 1_000_000
+STATE_MB = 400
+_MBIT, _BITS = 1_000_000, 8
 _ONE_REGION = "DE"
 _TWO_REGIONS = ("DE", "JP")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Scenario:
-    """A topology, the rules of the run on it, and how it is judged. Regions are named by a jurisdiction in them."""
-
+class _Network:
     name: str
     about: str
     topology: Topology
+    """Regions are named by a jurisdiction in them."""
+
+    @property
+    def peers(self) -> int:
+        return len(self.topology.hosts)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Scenario(_Network):
+    """All-reduces on a network."""
+
     levels: Literal[1, 2] = 2
     """2: regions first, then across borders; 1: every peer reduces with every other."""
     min_contributors: int = 1
     max_mb: int | None = None
     """Caps the vector where its size is not the point."""
 
-    @property
-    def peers(self) -> int:
-        return len(self.topology.hosts)
-
     def ideal_s(self, encoded_bytes: int) -> float:
         """The least data phase these links allow."""
-        if self.topology.borders:
+        if self.topology.borders:  # an all-reduce between regions, as if each were one peer
             rate_bps = min(border.rate_bps for border in self.topology.borders)
-            return ideal.border_s(encoded_bytes=encoded_bytes, regions=len(self.topology.borders), rate_bps=rate_bps)
+            return even_s(encoded_bytes=encoded_bytes, peers=len(self.topology.borders), rate_bps=rate_bps)
         rates_bps = [host.rate_bps for host in self.topology.hosts]
-        return ideal.best_split_s(encoded_bytes=encoded_bytes, rates_bps=rates_bps)
+        return best_split_s(encoded_bytes=encoded_bytes, rates_bps=rates_bps)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StateScenario(_Network):
+    """A download of the state. The last host is the newcomer, and all others are donors."""
+
+    liars: int = 0
+    """Donors, from the first one on, that give only wrong pieces."""
+    with_rounds: bool = False
+    """Measures rounds during a download, and not the download itself. The donors average without a pause."""
+    mb: int = STATE_MB
+    """Size of the state, in units of 10^6 bytes."""
+
+    def ideal_s(self, state_bytes: int) -> float:
+        """The least time that the honest donors' links and the newcomer's allow, were there no headers."""
+        *donors, newcomer = (host.rate_bps for host in self.topology.hosts)
+        return state_bytes * _BITS / min(newcomer, sum(donors[self.liars :]))
+
+
+AnyScenario = Scenario | StateScenario
+
+
+def even_s(*, encoded_bytes: int, peers: int, rate_bps: float) -> float:
+    """Equal links, equal shares: 2 (n - 1) / n x N / rate."""
+    return 2 * (peers - 1) / peers * encoded_bytes * _BITS / rate_bps
+
+
+def best_split_s(*, encoded_bytes: int, rates_bps: Sequence[float]) -> float:
+    """The least time over all ways to share ownership out: min over w of max_i N [1 + (n - 2) w_i] / b_i.
+
+    Two bounds hold for every split: nobody sends less than N, and all together send 2 (n - 1) N. The larger one is
+    reached: at that time t every w_i = (t b_i / N - 1) / (n - 2) is at least 0, and they sum to at least 1.
+    """
+    peers = len(rates_bps)
+    slowest = 1 / min(rates_bps)
+    all_together = 2 * (peers - 1) / sum(rates_bps)
+    return max(slowest, all_together) * encoded_bytes * _BITS
 
 
 def _hosts(*rates_mbit: int, region: str = _ONE_REGION) -> tuple[Host, ...]:
@@ -52,22 +98,18 @@ def _two_regions(*, border_mbit: int) -> Topology:
     )
 
 
-SCENARIOS = (
-    Scenario(
-        name="even-100",
-        about="4 hosts, 100 Mbit/s, 40 ms round trip",
-        topology=Topology(hosts=_hosts(100, 100, 100, 100), round_trip_s=0.04),
-    ),
-    Scenario(
-        name="even-50",
-        about="8 hosts, 50 Mbit/s, 40 ms round trip",
-        topology=Topology(hosts=_hosts(50, 50, 50, 50, 50, 50, 50, 50), round_trip_s=0.04),
-    ),
-    Scenario(
-        name="even-20",
-        about="4 hosts, 20 Mbit/s, 40 ms round trip",
-        topology=Topology(hosts=_hosts(20, 20, 20, 20), round_trip_s=0.04),
-    ),
+def _even(rate_mbit: int, peers: int) -> Scenario:
+    topology = Topology(hosts=_hosts(*[rate_mbit] * peers), round_trip_s=0.04)
+    return Scenario(
+        name=f"even-{rate_mbit}", about=f"{peers} hosts, {rate_mbit} Mbit/s, 40 ms round trip", topology=topology
+    )
+
+
+_DONORS_AND_NEWCOMER = Topology(hosts=_hosts(100, 100, 100, 300), round_trip_s=0.04)
+ALL = (
+    _even(100, peers=4),
+    _even(50, peers=8),
+    _even(20, peers=4),
     Scenario(
         name="unequal-60",
         about="4 hosts, 100, 100, 60 and 60 Mbit/s, 40 ms round trip",
@@ -96,13 +138,27 @@ SCENARIOS = (
         topology=Topology(hosts=_hosts(100, 100, 100, 100, 100, 100, 100, 100), round_trip_s=0.1),
         max_mb=1,
     ),
+    StateScenario(
+        name="state-3",
+        about="a state of 400 MB from 3 donors of 100 Mbit/s to a newcomer of 300 Mbit/s, 40 ms round trip",
+        topology=_DONORS_AND_NEWCOMER,
+    ),
+    StateScenario(
+        name="state-liar",
+        about="the same, and every piece that one of the donors gives is wrong",
+        topology=_DONORS_AND_NEWCOMER,
+        liars=1,
+    ),
+    StateScenario(
+        name="state-rounds",
+        about="the same links: rounds of the 3 donors without a newcomer, and while one downloads from them",
+        topology=_DONORS_AND_NEWCOMER,
+        with_rounds=True,
+    ),
 )
 
 
-ALL = (*SCENARIOS, *STATE_SCENARIOS)
-
-
-def chosen(names: Sequence[str]) -> tuple[Scenario | StateScenario, ...]:
+def chosen(names: Sequence[str]) -> tuple[AnyScenario, ...]:
     """The scenarios of these names in their order, or all.
 
     Raises:
@@ -115,7 +171,7 @@ def chosen(names: Sequence[str]) -> tuple[Scenario | StateScenario, ...]:
     return tuple(known[name] for name in names) if names else ALL
 
 
-def slower(scenario: Scenario | StateScenario, divisor: int) -> Scenario | StateScenario:
+def slower(scenario: AnyScenario, divisor: int) -> AnyScenario:
     """The scenario with every rate divided, for machines whose processors its own rates would fill."""
     if divisor == 1:
         return scenario
@@ -123,11 +179,11 @@ def slower(scenario: Scenario | StateScenario, divisor: int) -> Scenario | State
     return replace(scenario, about=about, topology=scenario.topology.slower(divisor))
 
 
-def to_text(scenarios: Sequence[Scenario | StateScenario]) -> str:
+def to_text(scenarios: Sequence[AnyScenario]) -> str:
     """A line for each."""
     return "\n".join(f"{scenario.name:<16} {scenario.about}" for scenario in scenarios)
 
 
-def listed(scenarios: Sequence[Scenario | StateScenario]) -> list[dict[str, object]]:
+def listed(scenarios: Sequence[AnyScenario]) -> list[dict[str, object]]:
     """The names and descriptions, with the links."""
     return [{"name": one.name, "about": one.about, "topology": one.topology} for one in scenarios]

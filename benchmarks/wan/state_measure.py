@@ -4,151 +4,194 @@ Each download has a lab and workers of its own, so that no connection is warm an
 effect of a download on rounds is measured in one lab: rounds alone, then rounds during it.
 """
 
+import itertools
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import asdict
 
-from benchmarks.harness import BenchError, Say
-from benchmarks.wan import lab as wan_lab
-from benchmarks.wan import machine_load
-from benchmarks.wan.lab import Lab
-from benchmarks.wan.state_scenarios import StateScenario
-from benchmarks.workers import process_group
-from benchmarks.workers.control import Peer, ask, tell
-from benchmarks.workers.interface import JoinFigures, RoundFigures, Site
-from benchmarks.workers.process import Command
+import msgspec
+
+from benchmarks.harness import ELEMENTS_PER_MB, BenchError, Sample, Say, Spread, median_of, spread
+from benchmarks.wan.lab import Lab, Meter, with_workers
+from benchmarks.wan.measure import summary_on
+from benchmarks.wan.scenarios import StateScenario
+from benchmarks.workers.control import Workers
+from benchmarks.workers.interface import JoinFigures, Plan, RoundFigures, Site
 from swarm.clock import process_s
 
-WORKER = "benchmarks.engines.state_worker"
-WARM_UP_ROUNDS = 2
-_ELEMENTS_PER_MB = 250_000
-_FILL_S, _ROUND_S, _CLOSE_S = 120.0, 300.0, 15.0
-_JOIN_FLOOR_S, _JOIN_TIMES_IDEAL = 120.0, 10
+_WORKERS = "benchmarks.engines.state_worker"
+_WARM_UP_ROUNDS = 2
+_FLOOR_S, _TIMES_IDEAL = 300.0, 10
+"""How long a download or a round may take before the bench gives up."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class JoinSample:
-    """One newcomer's download."""
+class StateResult(msgspec.Struct, frozen=True, kw_only=True):
+    """Downloads of the state by a newcomer: medians over joins."""
 
-    figures: JoinFigures
+    name: str
+    about: str
+    """The hosts and links."""
+    peers: int
+    mb: int
+    rounds: int
+    """Joins."""
+    seconds: float
+    """From the newcomer's first question to the last verified piece."""
+    ready_s: float
+    """Until the state was on disk as a checkpoint, too."""
+    ideal_s: float
+    """Least time that the links of the honest donors and the newcomer allow."""
+    efficiency: float
+    """ideal_s / seconds; with `saturated`, a property of this machine rather than of the engine."""
+    link_share: float
+    """Content of the state per second, against the newcomer's own link."""
+    received_bytes: int
     cpu_s: float
     """CPU seconds of the newcomer, its daemon included."""
     donor_cpu_s: float
-    """CPU seconds of each donor, on average."""
+    """Of each donor, on average."""
     link_cpu_s: float
     cpu_busy: float
+    saturated: bool
     core_drops: int
+    spread: Spread
+    """Least and greatest value; `download_s` is that of `seconds`."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RoundSample:
-    """One round of the donors."""
+class StateRoundsResult(msgspec.Struct, frozen=True, kw_only=True):
+    """Rounds during a download, compared with usual rounds: medians."""
 
-    data_s: float
-    """Of the slowest donor: from its roster to the last chunk's mean."""
+    name: str
+    about: str
+    """The hosts and links."""
+    peers: int
+    mb: int
+    rounds: int
+    """Rounds of each kind."""
+    usual_s: float
+    """A round without a newcomer, from update to new base."""
     seconds: float
-    """Of the slowest donor: from its update to its new base."""
+    """The same while a newcomer downloads."""
+    slowdown: float
+    """seconds / usual_s"""
+    data_slowdown: float
+    """The same of the data phases alone."""
     newcomer_bytes: int
-    """Bytes over the newcomer's link towards it during the round."""
+    """Bytes that the newcomer got in such a round."""
     cpu_busy: float
+    saturated: bool
+    spread: Spread
 
 
-def measure_joins(scenario: StateScenario, *, times: int, say: Say) -> tuple[JoinSample, ...]:
+def measure_joins(scenario: StateScenario, *, times: int, say: Say) -> StateResult:
     """Measures joins, each in a network of its own.
 
     Raises:
         BenchError: no network can be built here, a worker failed, or a wrong state was taken.
     """
-    samples: list[JoinSample] = []
+    samples: list[Sample] = []
     for number in range(1, times + 1):
-        with _standing(scenario) as (lab, peers):
-            samples.append(_join(scenario, lab, peers))
-        one = samples[-1].figures
-        say(f"{scenario.name}: {number}/{times}: {one.download_s:.2f} s to the last piece, {one.ready_s:.2f} s in all")
-    return tuple(samples)
+        with _standing(scenario) as (lab, workers):
+            samples.append(one := _join(scenario, lab, workers))
+        took = f"{one['download_s']:.2f} s to the last piece, {one['ready_s']:.2f} s in all"
+        say(f"{scenario.name}: {number}/{times}: {took}")
+    return state_result(scenario, samples)
 
 
-def measure_rounds(
-    scenario: StateScenario, *, rounds: int, say: Say
-) -> tuple[tuple[RoundSample, ...], tuple[RoundSample, ...]]:
+def measure_rounds(scenario: StateScenario, *, rounds: int, say: Say) -> StateRoundsResult:
     """Rounds without a newcomer, and as many during a download.
 
     Raises:
         BenchError: no network can be built here, a worker failed, or the download ended before the last round began.
     """
-    with _standing(scenario) as (lab, peers):
-        *donors, newcomer = peers
-        for index in range(1, WARM_UP_ROUNDS + 1):
-            say(f"{scenario.name}: warm-up: {_round(lab, donors, index).seconds:.2f} s")
-        usual = [_round(lab, donors, WARM_UP_ROUNDS + number) for number in range(1, rounds + 1)]
-        say(f"{scenario.name}: alone: {_in_words(usual)}")
-        tell([newcomer], Command("go"))
-        during = [_round(lab, donors, WARM_UP_ROUNDS + rounds + number) for number in range(1, rounds + 1)]
-        say(f"{scenario.name}: during a download: {_in_words(during)}")
-        if newcomer.connection.poll():
+    with _standing(scenario) as (lab, workers):
+        donors, newcomer, indices = workers[:-1], workers[-1:], itertools.count(1)
+
+        def play(title: str, count: int) -> list[Sample]:
+            samples = [_round(lab, donors, next(indices)) for _ in range(count)]
+            each = (f"{one['seconds']:.2f} s ({one['newcomer_bytes'] / 1e6:.0f} MB to the newcomer)" for one in samples)
+            say(f"{scenario.name}: {title}: {', '.join(each)}")
+            return samples
+
+        play("warm-up", _WARM_UP_ROUNDS)
+        usual = play("alone", rounds)
+        newcomer.tell("go")
+        during = play("during a download", rounds)
+        if newcomer.peers[0].connection.poll():
             raise BenchError(f"{scenario.name}: the download was over before the last round was")
-        ask(donors, Command("close"), _CLOSE_S, lab.check)
-    return tuple(usual), tuple(during)
+        donors.ask("close")
+    return state_rounds_result(scenario, usual, during)
 
 
-def _standing(scenario: StateScenario) -> AbstractContextManager[tuple[Lab, Sequence[Peer]]]:
+def state_result(scenario: StateScenario, samples: Sequence[Sample]) -> StateResult:
+    """Reduces joins to medians and spread."""
+    seconds, state_bytes = median_of(samples, "download_s"), round(samples[0]["state_bytes"])
+    return summary_on(
+        StateResult,
+        scenario,
+        samples,
+        mb=scenario.mb,
+        seconds=seconds,
+        ideal_s=scenario.ideal_s(state_bytes),
+        efficiency=scenario.ideal_s(state_bytes) / seconds,
+        link_share=8 * state_bytes / seconds / scenario.topology.hosts[-1].rate_bps,
+        core_drops=sum(one["core_drops"] for one in samples),
+        spread=spread(samples, "download_s", "ready_s"),
+    )
+
+
+def state_rounds_result(
+    scenario: StateScenario, usual: Sequence[Sample], during: Sequence[Sample]
+) -> StateRoundsResult:
+    """Compares two sets of rounds."""
+    return summary_on(
+        StateRoundsResult,
+        scenario,
+        during,
+        mb=scenario.mb,
+        usual_s=median_of(usual, "seconds"),
+        slowdown=median_of(during, "seconds") / median_of(usual, "seconds"),
+        data_slowdown=median_of(during, "data_s") / median_of(usual, "data_s"),
+        spread={"usual_s": spread(usual)["seconds"], **spread(during, "seconds")},
+    )
+
+
+def _standing(scenario: StateScenario) -> AbstractContextManager[tuple[Lab, Workers]]:
     """A lab with donors that hold the state, and a newcomer that knows them."""
-    last, elements = scenario.peers - 1, scenario.mb * _ELEMENTS_PER_MB
-    sites = [
-        Site(jurisdiction=host.region, duty="joins" if at == last else "lies" if at < scenario.liars else "trains")
-        for at, host in enumerate(scenario.topology.hosts)
-    ]
-    return wan_lab.with_workers(scenario.topology, sites, module=WORKER, codec="int8", elements=elements)
+    kinds = ["Liar"] * scenario.liars + ["Donor"] * (scenario.peers - scenario.liars - 1) + ["Newcomer"]
+    hosts, elements = scenario.topology.hosts, scenario.mb * ELEMENTS_PER_MB
+    sites = tuple(
+        Site(jurisdiction=host.region, worker=f"{_WORKERS}:{kind}") for host, kind in zip(hosts, kinds, strict=True)
+    )
+    timeout_s = max(_FLOOR_S, _TIMES_IDEAL * scenario.ideal_s(4 * elements))
+    return with_workers(scenario.topology, Plan(sites=sites, codec="int8", elements=elements, timeout_s=timeout_s))
 
 
-def _join(scenario: StateScenario, lab: Lab, peers: Sequence[Peer]) -> JoinSample:
-    *donors, newcomer = peers
-    readings: list[machine_load.Reading] = []
-
-    def watch() -> None:
-        lab.check()
-        readings.append(machine_load.read(process_s()))
-
-    drops, link_cpu_s, began_s = lab.counters().core_drops, lab.cpu_s(), process_s()
-    cpu_s, donor_cpu_s = _cpu_s([newcomer]), _cpu_s(donors)
-    limit_s = max(_JOIN_FLOOR_S, _JOIN_TIMES_IDEAL * scenario.ideal_s(4 * scenario.mb * _ELEMENTS_PER_MB))
-    (figures,) = ask([newcomer], Command("go"), limit_s, watch)
-    assert isinstance(figures, JoinFigures), figures
+def _join(scenario: StateScenario, lab: Lab, workers: Workers) -> Sample:
+    donors, newcomer, meter = workers[:-1], workers[-1:], Meter(lab)
+    cpu_s, donor_cpu_s = newcomer.cpu_s(), donors.cpu_s()
+    figures: JoinFigures = newcomer.ask("go", watch=meter.watch)[0]
     if not figures.is_right:
         raise BenchError(f"{scenario.name}: the newcomer took a state that is not the one its donors hold")
-    return JoinSample(
-        figures=figures,
-        cpu_s=_cpu_s([newcomer]) - cpu_s,
-        donor_cpu_s=(_cpu_s(donors) - donor_cpu_s) / len(donors),
-        link_cpu_s=lab.cpu_s() - link_cpu_s,
-        cpu_busy=machine_load.busy_share(readings, begin_s=began_s, end_s=began_s + figures.download_s),
-        core_drops=lab.counters().core_drops - drops,
-    )
+    return asdict(figures) | {
+        "cpu_s": newcomer.cpu_s() - cpu_s,
+        "donor_cpu_s": (donors.cpu_s() - donor_cpu_s) / len(donors.peers),
+        "link_cpu_s": meter.link_cpu_s(),
+        "cpu_busy": meter.busy_share(0.0, figures.download_s),
+        "core_drops": meter.carried().core_drops,
+    }
 
 
-def _round(lab: Lab, donors: Sequence[Peer], index: int) -> RoundSample:
-    ask(donors, Command("fill", index), _FILL_S, lab.check)
-    readings: list[machine_load.Reading] = []
-
-    def watch() -> None:
-        lab.check()
-        readings.append(machine_load.read(process_s()))
-
-    carried, began_s = lab.counters(), process_s()
-    figures = [one for one in ask(donors, Command("go"), _ROUND_S, watch) if isinstance(one, RoundFigures)]
-    if min(one.group_size for one in figures) < len(donors):
+def _round(lab: Lab, donors: Workers, index: int) -> Sample:
+    """Seconds are those of the slowest donor."""
+    donors.ask("fill", index)
+    meter = Meter(lab)
+    figures: list[RoundFigures] = donors.ask("go", index, meter.watch)
+    if min(one.group_size for one in figures) < len(figures):
         raise BenchError("a round without one of its peers")
-    return RoundSample(
-        data_s=max(one.data_s for one in figures),
-        seconds=max(one.form_s + one.data_s + one.commit_s for one in figures),
-        newcomer_bytes=lab.counters().since(carried).hosts[-1].in_bytes,
-        cpu_busy=machine_load.busy_share(readings, begin_s=began_s, end_s=process_s()),
-    )
-
-
-def _cpu_s(peers: Sequence[Peer]) -> float:
-    return sum(process_group.cpu_s(process_group.members(peer.group)) for peer in peers)
-
-
-def _in_words(rounds: Sequence[RoundSample]) -> str:
-    return ", ".join(f"{one.seconds:.2f} s ({one.newcomer_bytes / 1e6:.0f} MB to the newcomer)" for one in rounds)
+    return {
+        "data_s": max(one.data_s for one in figures),
+        "seconds": max(one.form_s + one.data_s + one.commit_s for one in figures),
+        "newcomer_bytes": meter.carried().hosts[-1].in_bytes,
+        "cpu_busy": meter.busy_share(0.0, process_s() - meter.began_s),
+    }

@@ -1,6 +1,6 @@
-"""Starts the worker processes of a bench, sends them commands, and ends them in any case.
+"""Starts the worker processes of a bench, leads them through rounds, and ends them in any case.
 
-Nothing is measured here. A worker that dies, raises or keeps silent past its limit becomes one `BenchError`.
+Every wait has a limit. A worker that dies, raises or keeps silent past it becomes one `BenchError`.
 """
 
 import multiprocessing
@@ -8,19 +8,24 @@ import signal
 import tempfile
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from multiprocessing.connection import Connection, wait
 from multiprocessing.context import SpawnProcess
 from pathlib import Path
+from typing import Any, Self
 
-from benchmarks.harness import BenchError
-from benchmarks.workers import process as worker_process
+from benchmarks.harness import BenchError, Sample
 from benchmarks.workers import process_group
-from benchmarks.workers.interface import CommitFigures, JoinFigures, RoundFigures
-from benchmarks.workers.process import HERE, Assignment, Checked, Command, Done, Failed, Place, Reply
+from benchmarks.workers.interface import Plan, RoundFigures
+from benchmarks.workers.process import Command, main
 from swarm.clock import process_s
 
+PROGRESS = "{form_s:.2f} + {data_s:.2f} + {commit_s:.2f} s, {cpu_s_per_peer:.2f} CPU s per peer"
 _TICK_S = 0.05
+_LIMITS_S = {"prepare": 180.0, "close": 15.0}
+
+Watch = Callable[[], None]
+"""Is called every 50 ms while workers are waited for."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,52 +42,104 @@ class Peer:
         assert self.process.pid is not None
         return self.process.pid
 
+    def reply(self) -> Any:
+        try:
+            reply = self.connection.recv()
+        except (EOFError, ConnectionResetError):
+            raise self.death() from None
+        if isinstance(reply, BenchError):
+            raise reply
+        return reply
 
-def _nothing() -> None:
-    pass
+    def death(self) -> BenchError:
+        self.process.join(1.0)
+        code = self.process.exitcode
+        how = f"killed by signal {-code}" if code is not None and code < 0 else f"exit code {code}"
+        return BenchError(f"peer {self.rank} died ({how})")
+
+
+@dataclass(frozen=True)
+class Workers:
+    """The workers of a plan, or a slice of them."""
+
+    plan: Plan
+    peers: list[Peer]
+    watch: Watch
+
+    def __getitem__(self, ranks: slice) -> Self:
+        return replace(self, peers=self.peers[ranks])
+
+    def pids(self) -> list[tuple[int, ...]]:
+        """Of each worker with all that it has started."""
+        return [process_group.members(peer.group) for peer in self.peers]
+
+    def cpu_s(self) -> float:
+        """User and system seconds of all these processes so far."""
+        return sum(map(process_group.cpu_s, self.pids()))
+
+    def tell(self, command: Command, round_index: int = 0) -> None:
+        """Sends the command to all, and does not wait."""
+        for peer in self.peers:
+            try:
+                peer.connection.send((command, round_index))
+            except BrokenPipeError:
+                raise peer.death() from None
+
+    def ask(self, command: Command, round_index: int = 0, watch: Watch | None = None) -> list[Any]:
+        """Sends the command to all, and returns their replies in the order of ranks."""
+        self.tell(command, round_index)
+        timeout_s = _LIMITS_S.get(command, self.plan.timeout_s)
+        deadline_s, replies = process_s() + timeout_s, dict[int, Any]()
+        while waiting := [peer for peer in self.peers if peer.rank not in replies]:
+            if process_s() > deadline_s:
+                silent = ", ".join(str(peer.rank) for peer in waiting)
+                raise BenchError(f"no answer to {command!r} from peer {silent} within {timeout_s:g} s")
+            wait([peer.connection for peer in waiting], timeout=_TICK_S)
+            for peer in waiting:
+                # Look for the end before the pipe, since a last reply may come with the end. The pipe alone does not
+                # show it: a helper process that inherited the other end keeps the pipe open.
+                ended = peer.process.exitcode is not None
+                if peer.connection.poll():
+                    replies[peer.rank] = peer.reply()
+                elif ended:
+                    raise peer.death()
+            (watch or self.watch)()
+        return [replies[peer.rank] for peer in self.peers]
+
+    def checked(self, round_index: int, figures: Sequence[RoundFigures]) -> Sample | None:
+        """A round's error and the phases of its slowest peers; None unless every peer has the mean of all."""
+        rms_error = max(self.ask("check", round_index))
+        # int2 comes to 0.6 with its residuals; a vector that was not averaged, to 1.
+        is_mean = rms_error < (0.8 if self.plan.codec == "int2" else 0.2)
+        if min(one.group_size for one in figures) < len(self.peers) or not is_mean:
+            return None
+        return {
+            "form_s": max(one.form_s for one in figures),
+            "data_s": max(one.data_s for one in figures),
+            "round_s": max(one.form_s + one.data_s for one in figures),
+            "commit_s": max(one.commit_s for one in figures),
+            "rms_error": rms_error,
+        }
 
 
 @contextmanager
-def started(
-    *,
-    module: str,
-    codec: str,
-    world: int,
-    elements: int,
-    threads: int,
-    places: Sequence[Place] | None = None,
-    fragments: int = 1,
-) -> Generator[Sequence[Peer]]:
-    """Starts worker processes. They and all their children end with the block.
-
-    `places` has a place for each rank; without it all run in this network.
-    """
-    context = multiprocessing.get_context("spawn")
-    peers: list[Peer] = []
+def started(plan: Plan, watch: Watch = lambda: None) -> Generator[Workers]:
+    """Starts and prepares the workers. They and all their children end with the block."""
+    context, workers = multiprocessing.get_context("spawn"), Workers(plan, [], watch)
     with tempfile.TemporaryDirectory(prefix="tapestry-bench-") as folder:
         try:
-            for rank in range(world):
+            for rank in range(len(plan.sites)):
                 ours, theirs = context.Pipe()
-                assignment = Assignment(
-                    module=module,
-                    codec=codec,
-                    rank=rank,
-                    world=world,
-                    elements=elements,
-                    threads=threads,
-                    rendezvous=Path(folder),
-                    place=HERE if places is None else places[rank],
-                    fragments=fragments,
-                )
-                process = context.Process(target=worker_process.main, args=(assignment, theirs))
+                process = context.Process(target=main, args=(plan, rank, Path(folder), theirs))
                 with deaf_to_ctrl_c():  # Ctrl+C reaches the harness alone, which then ends the workers
                     process.start()
                 theirs.close()
-                peers.append(Peer(rank, process, ours))
-            yield peers
+                workers.peers.append(Peer(rank, process, ours))
+            workers.ask("prepare")
+            yield workers
         finally:
             with deaf_to_ctrl_c():  # a second Ctrl+C would leave the other workers behind
-                for peer in peers:
+                for peer in workers.peers:
                     process_group.kill(peer.group)
                     peer.process.kill()  # a worker that has not made its group yet
                     peer.process.join()
@@ -97,60 +154,3 @@ def deaf_to_ctrl_c() -> Generator[None]:
         yield
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
-
-
-def ask(peers: Sequence[Peer], command: Command, timeout_s: float, watch: Callable[[], None] = _nothing) -> list[Reply]:
-    """Sends the command to all, calls `watch` every 50 ms, and returns the replies in the order of `peers`."""
-    tell(peers, command)
-    return hear(peers, command, timeout_s, watch)
-
-
-def tell(peers: Sequence[Peer], command: Command) -> None:
-    """Sends the command to all; `hear` has to follow before the next one."""
-    for peer in peers:
-        try:
-            peer.connection.send(command)
-        except BrokenPipeError:
-            raise _death(peer) from None
-
-
-def hear(
-    peers: Sequence[Peer], command: Command, timeout_s: float, watch: Callable[[], None] = _nothing
-) -> list[Reply]:
-    """The replies to a command that was sent, in the order of `peers`; calls `watch` every 50 ms meanwhile."""
-    deadline_s = process_s() + timeout_s
-    replies: dict[int, Reply] = {}
-    while len(replies) < len(peers):
-        waiting = [peer for peer in peers if peer.rank not in replies]
-        wait([peer.connection for peer in waiting], timeout=_TICK_S)
-        for peer in waiting:
-            # Look for the end before the pipe, since a last reply may come with the end. The pipe alone does not show
-            # it: a helper process that inherited the other end keeps the pipe open.
-            ended = peer.process.exitcode is not None
-            if peer.connection.poll():
-                replies[peer.rank] = _reply(peer)
-            elif ended:
-                raise _death(peer)
-        watch()
-        if len(replies) < len(peers) and process_s() > deadline_s:
-            silent = ", ".join(str(peer.rank) for peer in peers if peer.rank not in replies)
-            raise BenchError(f"no answer to {command.kind!r} from peer {silent} within {timeout_s:g} s")
-    return [replies[peer.rank] for peer in peers]
-
-
-def _reply(peer: Peer) -> Reply:
-    try:
-        reply = peer.connection.recv()
-    except (EOFError, ConnectionResetError):
-        raise _death(peer) from None
-    if isinstance(reply, Failed):
-        raise BenchError(f"peer {peer.rank} failed: {reply.cause}")
-    assert isinstance(reply, Done | RoundFigures | JoinFigures | CommitFigures | Checked), reply
-    return reply
-
-
-def _death(peer: Peer) -> BenchError:
-    peer.process.join(1.0)
-    code = peer.process.exitcode
-    how = f"killed by signal {-code}" if code is not None and code < 0 else f"exit code {code}"
-    return BenchError(f"peer {peer.rank} died ({how})")

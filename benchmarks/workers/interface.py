@@ -1,8 +1,7 @@
-"""The interface of an engine under test: the `Worker` protocol, and the seat and site that a worker gets.
+"""The interface of an engine under test: the `Worker` protocol, the plan of a bench, and each worker's seat in it.
 
-An engine is a module with a function `make_worker() -> Worker`. The harness imports it by name inside a process of its
-own, one per peer, so an engine may start whatever threads and child processes it likes: all of them are counted, and
-all of them die with the bench. No measuring here; that is `harness.py`.
+A worker's class is imported by name inside a process of its own, one per peer. So an engine may start whatever threads
+and child processes it likes: all of them are counted, and all of them die with the bench.
 """
 
 import asyncio
@@ -40,6 +39,8 @@ class Rendezvous:
 class Site:
     """A peer's place, and the run's rules about places; the default is one region on loopback."""
 
+    namespace: Path | None = None
+    """A network namespace as a file, to move into before the engine is imported."""
     listen: str = "127.0.0.1"
     """The IPv4 address that the others reach this peer at."""
     jurisdiction: str = "DE"
@@ -48,29 +49,52 @@ class Site:
     """2: regions first, then across borders; 1: every peer reduces with every other. The same for all peers."""
     min_contributors: int = 1
     """Members an aggregate must hold to cross a border; the same for all peers."""
-    duty: Literal["trains", "lies", "joins"] = "trains"
-    """lies: every piece of the state that the peer gives is wrong. joins: the peer is a newcomer without a state."""
+    worker: str = ""
     played: Played | None = None
     """The run that a stand-in trainer plays; None: the harness hands over vectors."""
 
 
-LOOPBACK = Site()
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """The workers of one bench. It crosses the border of their processes, so it holds plain values only."""
+
+    worker: str = ""
+    """A `Worker`, as `module:Class`, for the sites that name none."""
+    sites: tuple[Site, ...]
+    """One for each peer."""
+    codec: str
+    """An engine that does not have it raises ValueError in `prepare`."""
+    elements: int
+    fragments: int = 1
+    """Parts of the vector, of which a round averages one; engines that know no parts average all."""
+    threads: int = 1
+    """Torch threads per peer."""
+    timeout_s: float = 300.0
+    """For each command of a round."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Seat:
     """One peer's place in a bench."""
 
+    plan: Plan
     rank: int
-    world: int
     rendezvous: Rendezvous
-    codec: str
-    """Name of a codec; an engine that does not have it raises ValueError in `prepare`."""
     vector: torch.Tensor
     """Float32 input, shape (N,), filled anew before each round; an engine may move it to shared memory."""
-    site: Site = LOOPBACK
-    fragments: int = 1
-    """Parts of the vector, of which a round averages one; engines that know no parts average all."""
+
+    @property
+    def world(self) -> int:
+        return len(self.plan.sites)
+
+    @property
+    def site(self) -> Site:
+        return self.plan.sites[self.rank]
+
+    async def exchange(self, name: str, text: str = "") -> list[str]:
+        """Waits until every worker has given its text under this name, and returns them in the order of ranks."""
+        self.rendezvous.publish(f"{name}-{self.rank}", text)
+        return [await self.rendezvous.read(f"{name}-{rank}") for rank in range(self.world)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -151,7 +175,6 @@ class Worker(Protocol):
 
     async def collect(self) -> None:
         """Puts the average into `seat.vector`, if it lies elsewhere: for the check, after the clock has stopped."""
-        ...
 
     async def close(self) -> None:
         """Leaves the swarm. Processes that still run a little later are killed."""

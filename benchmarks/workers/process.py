@@ -5,105 +5,43 @@ would survive a kernel's death signal to this process alone.
 """
 
 import asyncio
-import importlib
 import multiprocessing
 import os
 import sys
 import threading
-from dataclasses import dataclass
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
-from typing import Literal, cast
+from pkgutil import resolve_name
+from typing import Literal
 
 import torch
 import uvloop
 
+from benchmarks.harness import BenchError
 from benchmarks.wan import namespace
 from benchmarks.workers import process_group, sample
-from benchmarks.workers.interface import (
-    LOOPBACK,
-    CommitFigures,
-    JoinFigures,
-    Rendezvous,
-    RoundFigures,
-    Seat,
-    Site,
-    Worker,
-)
+from benchmarks.workers.interface import Plan, Rendezvous, Seat, Worker
+
+Command = Literal["prepare", "fill", "go", "check", "close"]
+"""`prepare` once; then `fill`, `go`, `check` for every round; `close` at the end. Each comes with a round's number."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Place:
-    """Where a worker process runs; the default is the harness's own network."""
-
-    site: Site = LOOPBACK
-    namespace: Path | None = None
-    """A network namespace as a file, to move into before the engine is imported."""
-
-
-HERE = Place()
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Assignment:
-    """All that a worker process needs to know; crosses the process border, so it holds plain values only."""
-
-    module: str
-    codec: str
-    rank: int
-    world: int
-    elements: int
-    threads: int
-    rendezvous: Path
-    place: Place
-    fragments: int = 1
-
-
-@dataclass(frozen=True, slots=True)
-class Command:
-    """`prepare` once; then `fill`, `go`, `check` for every round; `close` at the end."""
-
-    kind: Literal["prepare", "fill", "go", "check", "close"]
-    round_index: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class Done:
-    """The command is carried out."""
-
-
-@dataclass(frozen=True, slots=True)
-class Checked:
-    """Reply to `check`."""
-
-    rms_error: float
-
-
-@dataclass(frozen=True, slots=True)
-class Failed:
-    """The worker raised; it takes no further commands."""
-
-    cause: str
-
-
-Reply = Done | RoundFigures | JoinFigures | CommitFigures | Checked | Failed
-
-
-def main(assignment: Assignment, connection: Connection) -> None:
-    """Entry point of the process."""
+def main(plan: Plan, rank: int, folder: Path, connection: Connection) -> None:
+    """Entry point of the process. If the worker raises, its last reply is a `BenchError`."""
     os.setpgid(0, 0)
-    if assignment.place.namespace is not None:  # first of all: threads and processes stay where they begin
-        namespace.enter_path(assignment.place.namespace)
+    if network := plan.sites[rank].namespace:  # first of all: threads and processes stay where they begin
+        namespace.enter_path(network)
     threading.Thread(target=_die_with_parent, name="die-with-parent", daemon=True).start()
-    torch.set_num_threads(assignment.threads)
+    torch.set_num_threads(plan.threads)
     # Being spawned made "spawn" the default here; engines get the platform's own, as when started by hand.
     multiprocessing.set_start_method("fork", force=True)
     try:
-        uvloop.run(_serve(assignment, connection))
+        uvloop.run(_serve(plan, rank, folder, connection))
     except (EOFError, BrokenPipeError):
         process_group.kill(os.getpid())  # the harness is gone, and the watching thread may not get another turn
     except Exception as error:  # noqa: BLE001 (the supervisor of foreign code: any failure is one line for a person)
-        connection.send(Failed(_one_line(error)))
+        cause = (str(error).strip() or "no message").splitlines()[0]
+        connection.send(BenchError(f"peer {rank} failed: {type(error).__name__}: {cause}"))
     # Engines leave non-daemon threads and processes behind that would keep the interpreter from ending.
     sys.stdout.flush()
     sys.stderr.flush()
@@ -111,41 +49,31 @@ def main(assignment: Assignment, connection: Connection) -> None:
     os._exit(0)
 
 
-async def _serve(assignment: Assignment, connection: Connection) -> None:
-    worker = cast(Worker, importlib.import_module(assignment.module).make_worker())
-    seat = Seat(
-        rank=assignment.rank,
-        world=assignment.world,
-        rendezvous=Rendezvous(assignment.rendezvous),
-        codec=assignment.codec,
-        vector=torch.zeros(assignment.elements),
-        site=assignment.place.site,
-        fragments=assignment.fragments,
-    )
+async def _serve(plan: Plan, rank: int, folder: Path, connection: Connection) -> None:
+    worker: Worker = resolve_name(plan.sites[rank].worker or plan.worker)()
+    seat = Seat(plan=plan, rank=rank, rendezvous=Rendezvous(folder), vector=torch.zeros(plan.elements))
     while True:
         # In a thread: the engine's own tasks (a transport answering its peers) go on between commands.
-        command = cast(Command, await asyncio.to_thread(connection.recv))
-        reply = await _obey(command, worker, seat)
-        connection.send(reply)
-        if command.kind == "close":
+        command, round_index = await asyncio.to_thread(connection.recv)
+        connection.send(await _obey(command, round_index, worker, seat))
+        if command == "close":
             return
 
 
-async def _obey(command: Command, worker: Worker, seat: Seat) -> Reply:
-    match command.kind:
+async def _obey(command: Command, round_index: int, worker: Worker, seat: Seat) -> object:
+    match command:
         case "prepare":
             sample.fill(seat.vector, round_index=0, rank=seat.rank)  # touches every page before memory is read
-            await worker.prepare(seat)
+            return await worker.prepare(seat)
         case "fill":
-            await asyncio.to_thread(sample.fill, seat.vector, round_index=command.round_index, rank=seat.rank)
+            return await asyncio.to_thread(sample.fill, seat.vector, round_index=round_index, rank=seat.rank)
         case "go":
             return await worker.round()
         case "check":
             await worker.collect()
-            return Checked(sample.rms_error(seat.vector, round_index=command.round_index, world=seat.world))
+            return sample.rms_error(seat.vector, round_index=round_index, world=seat.world)
         case "close":
-            await worker.close()
-    return Done()
+            return await worker.close()
 
 
 def _die_with_parent() -> None:
@@ -153,8 +81,3 @@ def _die_with_parent() -> None:
     assert parent is not None
     wait([parent.sentinel])
     process_group.kill(os.getpid())
-
-
-def _one_line(error: Exception) -> str:
-    text = str(error).strip() or "no message"
-    return f"{type(error).__name__}: {text.splitlines()[0]}"

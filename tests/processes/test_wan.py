@@ -110,10 +110,10 @@ def test_the_engine_averages_between_hosts() -> None:
     said: list[str] = []
     with refusal_expected_where_impossible():
         found = measure.measure(scenario, mb=1, rounds=1, codec="int8", rest_s=0.0, say=said.append)
-        (sample,) = found.samples
+        assert found.rounds == 1
         # Half of the codes and half of the result leave each host, and TCP's repetitions when the machine is busy.
-        assert found.encoded_bytes < sample.host_bytes < 3 * found.encoded_bytes
-        assert sample.data_s > found.ideal_s and 0.001 < sample.rms_error < 0.03
+        assert found.encoded_bytes < found.host_bytes < 3 * found.encoded_bytes
+        assert found.seconds > found.ideal_s and 0.001 < found.rms_error < 0.03
         assert len([line for line in said if line.startswith("pair: round")]) == 1
 
 

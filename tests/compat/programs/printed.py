@@ -192,26 +192,26 @@ class _RecordedPeer:
 
 def _results() -> dict[str, Any]:
     """Types of the documents that take long to make."""
-    from benchmarks.allreduce import report
-    from benchmarks.curves import report as curves_report
-    from benchmarks.device import measure
-    from benchmarks.overlap import report as overlap_report
+    from benchmarks.allreduce import run as allreduce
+    from benchmarks.curves import report as curves
+    from benchmarks.device import measure as device
+    from benchmarks.overlap import measure as overlap
     from benchmarks.quantise import blocks
-    from benchmarks.quantise import report as quantise_report
+    from benchmarks.quantise import measure as quantise
     from benchmarks.wan import link_report
-    from benchmarks.wan import report as wan_report
+    from benchmarks.wan import run as wan
     from peers.demo.result import Result
     from peers.privacy.extraction import Verdict
 
     return {
         "audit extraction": Verdict,
-        "bench allreduce": report.Document,
+        "bench allreduce": allreduce.Document,
         "bench blocks": blocks.Blocks,
-        "bench curves": curves_report.Document,
-        "bench device": measure.Document,
-        "bench overlap": overlap_report.Document,
-        "bench quantise": quantise_report.Document,
-        "bench wan": wan_report.Document,
+        "bench curves": curves.Document,
+        "bench device": device.Document,
+        "bench overlap": overlap.Document,
+        "bench quantise": quantise.Document,
+        "bench wan": wan.Document,
         "bench wan --links": dict[str, tuple[link_report.Links, ...]],
         "demo": Result,
     }

@@ -26,7 +26,7 @@ class ToyWorker:
 
     async def prepare(self, seat: Seat) -> None:
         self.seat = seat
-        if seat.codec == "parent":
+        if seat.plan.codec == "parent":
             fifo = os.open(os.environ["BENCH_TOY_FIFO"], os.O_WRONLY)
             endless = "import signal; signal.pause()"
             command = [sys.executable, "-c", endless]
@@ -36,7 +36,7 @@ class ToyWorker:
 
     async def round(self) -> RoundFigures:
         self.rounds += 1
-        match self.seat.codec:
+        match self.seat.plan.codec:
             case "raiser":
                 raise RuntimeError("out of luck\nsecond line")
             case "crasher":
@@ -51,7 +51,7 @@ class ToyWorker:
                 del hoard_N
             case _:
                 pass
-        alone = self.seat.codec == "loner"
+        alone = self.seat.plan.codec == "loner"
         return RoundFigures(form_s=0.25, data_s=0.5, group_size=1 if alone else self.seat.world)
 
     async def collect(self) -> None:
@@ -65,7 +65,3 @@ class ToyWorker:
         place.publish(f"{self.rounds}-{self.seat.rank}", json.dumps(self.seat.vector.tolist()))
         texts = [await place.read(f"{self.rounds}-{rank}") for rank in range(self.seat.world)]
         self.seat.vector.copy_(torch.tensor([json.loads(text) for text in texts]).mean(dim=0))
-
-
-def make_worker() -> ToyWorker:
-    return ToyWorker()

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from benchmarks.device import measure as bench
-from benchmarks.device import report, rungs
+from benchmarks.device import rungs
 from benchmarks.harness import fingerprint, to_json
 from peers.demo.terms import PILOT_MODEL
 from peers.machine.device import Device
@@ -79,7 +79,7 @@ def test_what_runs_out_of_memory_is_an_entry_and_the_rest_is_measured(monkeypatc
     monkeypatch.setattr(torch.optim.AdamW, "step", no_room)
     none = bench.measure(model, device, "bf16", TRAINING)
     assert (none.micro_batch, none.is_limit) == (0, True)
-    assert "not even one sequence fits" in report._throughput(none, "bf16")
+    assert "not even one sequence fits" in bench._throughput(none, "bf16")
     assert bench.optimisers(model, device, TRAINING)[0].cause == "out of memory"
     assert all(parameter.grad is None for parameter in model.parameters())
 
@@ -89,7 +89,7 @@ def test_a_rung_that_the_machine_has_no_memory_for_is_not_begun(monkeypatch: pyt
     config = PILOT_MODEL | {"num_hidden_layers": 24, "hidden_size": 4096, "intermediate_size": 11008}
     found = rungs.measure(rungs.Job(kind="cpu", config_json=json.dumps(config), training=TRAINING, rung="lean"), CPU)
     assert "GB of the machine's memory" in found.cause
-    assert report._rung(found) == [f"lean rung, adamw: does not run here ({found.cause})"]
+    assert bench._rung(found) == [f"lean rung, adamw: does not run here ({found.cause})"]
 
 
 def test_a_cpu_has_no_streamed_rung() -> None:
@@ -132,6 +132,6 @@ def test_an_optimiser_that_does_not_run_says_why() -> None:
     read = json.loads(to_json(document))
     assert read["optimisers"][0]["cause"] == "no kernel for this device"
     assert read["results"][0]["micro_batch"] == 2 and read["device"]["kind"] == "cpu"
-    text = "\n".join(report.lines(document))
+    text = "\n".join(bench.lines(document))
     assert "Broken: does not run here (no kernel for this device)" in text
     assert "at 2 sequences (more was not asked for) (a peer here uses this)" in text

@@ -8,28 +8,28 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.allreduce.rounds import WARM_UP_ROUNDS, Plan, measure
+from benchmarks.allreduce.rounds import WARM_UP_ROUNDS, measure
 from benchmarks.harness import BenchError
+from benchmarks.workers.interface import Plan, Site
 from tests.long import LONG, long_after
 
-_TOY = "tests.unit.benchmarks.bench_toy_worker"
+_TOY = "tests.unit.benchmarks.bench_toy_worker:ToyWorker"
 
 
-def _plan(codec: str, *, peers: int = 1, rounds: int = 1, round_timeout_s: float = 60.0) -> Plan:
-    return Plan(module=_TOY, codec=codec, peers=peers, elements=1_000, rounds=rounds, round_timeout_s=round_timeout_s)
+def _plan(codec: str, *, peers: int = 1, timeout_s: float = 60.0) -> Plan:
+    return Plan(worker=_TOY, sites=(Site(),) * peers, codec=codec, elements=1_000, timeout_s=timeout_s)
 
 
 def test_counts_rounds_after_warm_up_and_finds_the_average_exact() -> None:
     lines: list[str] = []
-    measured = measure(_plan("honest", peers=2, rounds=3), lines.append)
+    samples, incomplete_rounds = measure(_plan("honest", peers=2), 3, lines.append)
 
-    assert len(measured.samples) == 3
-    assert measured.incomplete_rounds == 0
-    for sample in measured.samples:
-        assert (sample.form_s, sample.data_s, sample.round_s) == (0.25, 0.5, 0.75)
-        assert sample.rms_error < 1e-6
-        assert sample.wire_bytes_per_peer == 0  # the toy meets in files
-        assert sample.cpu_s_per_peer >= 0
+    assert (len(samples), incomplete_rounds) == (3, 0)
+    for sample in samples:
+        assert (sample["form_s"], sample["data_s"], sample["round_s"]) == (0.25, 0.5, 0.75)
+        assert sample["rms_error"] < 1e-6
+        assert sample["wire_bytes_per_peer"] == 0  # the toy meets in files
+        assert sample["cpu_s_per_peer"] >= 0
     assert len(lines) == 1 + WARM_UP_ROUNDS + 3
 
 
@@ -46,7 +46,7 @@ def test_counts_rounds_after_warm_up_and_finds_the_average_exact() -> None:
 )
 def test_a_broken_worker_ends_the_bench_with_one_line(codec: str, cause: str) -> None:
     with pytest.raises(BenchError) as caught:
-        measure(_plan(codec, round_timeout_s=3.0), lambda _: None)
+        measure(_plan(codec, timeout_s=3.0), 1, lambda _: None)
     assert str(caught.value) == cause
 
 
@@ -54,14 +54,14 @@ def test_a_broken_worker_ends_the_bench_with_one_line(codec: str, cause: str) ->
 @pytest.mark.parametrize("codec", ["loner", "liar"])
 def test_rounds_that_did_not_average_with_everybody_are_not_counted(codec: str) -> None:
     with pytest.raises(BenchError, match="only 0 of 2 rounds were complete"):
-        measure(_plan(codec, peers=2), lambda _: None)
+        measure(_plan(codec, peers=2), 1, lambda _: None)
 
 
 @LONG
 def test_an_engine_that_does_not_exist_is_named() -> None:
-    plan = Plan(module="benchmarks.no_such_engine", codec="int8", peers=1, elements=10, rounds=1)
+    plan = Plan(worker="benchmarks.no_such_engine:Worker", sites=(Site(),), codec="int8", elements=10)
     with pytest.raises(BenchError, match="No module named 'benchmarks"):
-        measure(plan, lambda _: None)
+        measure(plan, 1, lambda _: None)
 
 
 @LONG
@@ -69,8 +69,9 @@ def test_no_process_outlives_a_harness_that_was_killed(tmp_path: Path) -> None:
     fifo = tmp_path / "alive"
     os.mkfifo(fifo)
     script = (
-        "from benchmarks.allreduce.rounds import Plan, measure\n"
-        f"measure(Plan(module={_TOY!r}, codec='parent', peers=1, elements=10, rounds=1), print)\n"
+        "from benchmarks.allreduce.rounds import measure\n"
+        "from benchmarks.workers.interface import Plan, Site\n"
+        f"measure(Plan(worker={_TOY!r}, sites=(Site(),), codec='parent', elements=10), 1, print)\n"
     )
     path = os.pathsep.join([str(Path(__file__).parent), *sys.path])
     environment = {**os.environ, "BENCH_TOY_FIFO": str(fifo), "PYTHONPATH": path, "TMPDIR": str(tmp_path)}

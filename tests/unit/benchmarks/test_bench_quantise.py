@@ -11,7 +11,7 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from benchmarks.cli import app
-from benchmarks.quantise import contestants, report
+from benchmarks.quantise import contestants
 from benchmarks.quantise import measure as quantise
 from benchmarks.quantise.contestants import Entry, OurCodec
 from swarm.vector.grid import Vector
@@ -38,7 +38,7 @@ def _missing() -> Halver:
     raise ImportError("No module named 'imaginary'\nand more")
 
 
-def _document() -> report.Document:
+def _document() -> quantise.Document:
     entries = (Entry("halver", Halver), Entry("missing", _missing), Entry("int8", lambda: OurCodec("int8", 128)))
     return quantise.run(2, lambda line: None, entries, repetitions=3)
 
@@ -64,13 +64,13 @@ def test_a_missing_competitor_is_named_with_its_cause() -> None:
     ]
     assert any("missing is absent" in line for line in said)
     text = io.StringIO()
-    Console(file=text, width=80).print(report.table(document))
+    Console(file=text, width=80).print(quantise.table(document))
     assert "missing is absent: ImportError" in text.getvalue()
 
 
 def test_the_table_fits_a_terminal() -> None:
     text = io.StringIO()
-    Console(file=text, width=80).print(report.table(_document()))
+    Console(file=text, width=80).print(quantise.table(_document()))
     assert "halver" in text.getvalue() and "50.00" in text.getvalue()
     assert "GB/s are per second of CPU time" in text.getvalue()
     assert all(len(line) <= 80 for line in text.getvalue().splitlines())

@@ -10,40 +10,32 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 from benchmarks import harness
-from benchmarks.allreduce import report
-from benchmarks.allreduce.rounds import Measured, RoundSample
+from benchmarks.allreduce import run
 from benchmarks.allreduce.run import ENGINES, check_memory
 from benchmarks.cli import app
 from benchmarks.harness import to_json
+from benchmarks.workers.interface import Plan, Site
 from swarm.errors import UsageError
 
 
-def _sample(data_s: float) -> RoundSample:
-    return RoundSample(
-        form_s=0.1,
-        data_s=data_s,
-        round_s=0.1 + data_s,
-        commit_s=0.2,
-        cpu_s_per_peer=data_s / 2,
-        commit_cpu_s_per_peer=0.25,
-        wire_bytes_per_peer=1e9,
-        rss_extra_bytes=1_000_000,
-        rss_beyond_bytes=200_000,
-        rms_error=0.01,
-    )
+def _sample(data_s: float) -> harness.Sample:
+    return {
+        "form_s": 0.1,
+        "data_s": data_s,
+        "round_s": 0.1 + data_s,
+        "commit_s": 0.2,
+        "cpu_s_per_peer": data_s / 2,
+        "commit_cpu_s_per_peer": 0.25,
+        "wire_bytes_per_peer": 1e9,
+        "rss_extra_bytes": 1_000_000,
+        "rss_beyond_bytes": 200_000,
+        "rms_error": 0.01,
+    }
 
 
-def _result(engine: str, *seconds: float) -> report.Result:
-    measured = Measured(tuple(_sample(one) for one in seconds), incomplete_rounds=1)
-    return report.result(
-        engine=engine,
-        codec="int8",
-        peers=4,
-        mb=128,
-        threads_per_peer=1,
-        measured=measured,
-        peak_bytes_per_parameter=21.5,
-    )
+def _result(engine: str, *seconds: float) -> run.Result:
+    plan = Plan(sites=(Site(),) * 4, codec="int8", elements=32_000_000)
+    return run.result(engine, plan, [_sample(one) for one in seconds], incomplete=1, peak_bytes_per_parameter=21.5)
 
 
 def test_medians_and_spread() -> None:
@@ -55,7 +47,7 @@ def test_medians_and_spread() -> None:
 
 
 def test_json_has_the_names_of_the_contract() -> None:
-    document = report.Document(machine=harness.fingerprint(), results=(_result("tapestry", 1.0),))
+    document = run.Document(machine=harness.fingerprint(), results=(_result("tapestry", 1.0),))
     parsed = json.loads(to_json(document))
     setup = {"engine", "codec", "peers", "mb", "rounds"}
     figures = {"form_s", "data_s", "cpu_s_per_peer", "wire_bytes_per_peer", "rss_extra_bytes"}
@@ -66,21 +58,21 @@ def test_json_has_the_names_of_the_contract() -> None:
 
 def test_table_shows_ratios_against_ours() -> None:
     text = io.StringIO()
-    Console(file=text, width=160).print(report.table([_result("tapestry", 1.0), _result("hivemind", 4.0)]))
+    Console(file=text, width=160).print(run.table([_result("tapestry", 1.0), _result("hivemind", 4.0)]))
     assert "4.0x ours" in text.getvalue()
     assert "[4.00-4.00]" in text.getvalue()
 
 
 def test_table_shows_the_whole_round_beside_the_all_reduce() -> None:
     text = io.StringIO()
-    Console(file=text, width=80).print(report.table([_result("tapestry", 1.0)]))
+    Console(file=text, width=80).print(run.table([_result("tapestry", 1.0)]))
     rows = [line.split("│") for line in text.getvalue().splitlines() if "│" in line]
     medians = {row[1].strip(): row[2].split()[0] for row in rows}
     assert (medians["all-reduce s"], medians["whole round s"], medians["whole CPU s"]) == ("1.10", "1.30", "0.75")
 
 
 def test_fingerprint_names_no_host_and_no_path() -> None:
-    text = to_json(report.Document(machine=harness.fingerprint(), results=()))
+    text = to_json(run.Document(machine=harness.fingerprint(), results=()))
     assert platform.node() == "" or f'"{platform.node()}"' not in text
     assert os.getcwd() not in text
     assert harness.fingerprint().packages.keys() >= {"torch", "hivemind"}

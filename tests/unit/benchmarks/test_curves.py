@@ -14,12 +14,10 @@ from typer.testing import CliRunner
 
 from benchmarks import harness
 from benchmarks.cli import app
-from benchmarks.curves import plot, report, run
-from benchmarks.curves.pacing import Paced
-from benchmarks.curves.report import Curve, Document
-from benchmarks.curves.setup import BAR_PERCENT, CODECS, NUDGED, REFERENCE, Fault, Setup, Variant, variants
-from benchmarks.curves.texts import Texts, write_texts
-from benchmarks.curves.training import train
+from benchmarks.curves import report, run
+from benchmarks.curves.report import Curve, Document, Paced
+from benchmarks.curves.setup import BAR_PERCENT, CODECS, MILLION, NUDGED, REFERENCE, Fault, Setup, Variant, variants
+from benchmarks.curves.training import Texts, train, write_texts
 from peers.demo.text.store import Corpus
 from swarm.diloco.algorithm import all_reduce
 from swarm.vector.codec import make_codec
@@ -171,7 +169,7 @@ def _document() -> Document:
     results = tuple(report.result(variant, runs, 1.0) for variant in variants(["int8"]))
     return Document(
         machine=harness.fingerprint(),
-        command=run.command(["int8"], seeds=2, rounds=10),
+        command=run.command(["int8"], run.PARTS, Setup(), seeds=2, rounds=10),
         rounds=10,
         seeds=(1, 2),
         parameters=1,
@@ -197,7 +195,7 @@ def test_differences_are_taken_seed_by_seed() -> None:
 
 def test_the_table_judges_the_worst_seed() -> None:
     text = io.StringIO()
-    Console(file=text, width=120).print(report.table(_document()))
+    Console(file=text, width=120).print(*report.tables(_document()))
     assert "MISSED" in text.getvalue()
     assert "kept" not in text.getvalue()
 
@@ -217,22 +215,22 @@ def test_what_was_measured_before_stays(tmp_path: Path) -> None:
     before = replace(_document(), variants=(row, replace(row, name="b")))
     run.save(before, tmp_path)
     run.save(replace(before, results=(), curves=(), variants=(replace(row, peers=4),)), tmp_path)
-    after = msgspec.json.decode((tmp_path / run.JSON_NAME).read_bytes(), type=Document)
+    after = msgspec.json.decode((tmp_path / "curves.json").read_bytes(), type=Document)
     assert after.results == before.results and [(one.name, one.peers) for one in after.variants] == [("b", 2), ("a", 4)]
 
 
 def test_the_files_are_written(tmp_path: Path) -> None:
     document = _document()
     run.save(document, tmp_path / "new")
-    assert msgspec.json.decode((tmp_path / "new" / run.JSON_NAME).read_bytes(), type=Document) == document
-    picture = (tmp_path / "new" / run.PLOT_NAME).read_bytes()
+    assert msgspec.json.decode((tmp_path / "new" / "curves.json").read_bytes(), type=Document) == document
+    picture = (tmp_path / "new" / "curves.png").read_bytes()
     assert picture.startswith(b"\x89PNG")
-    assert picture == plot.draw(document)
+    assert picture == report.plot(document)
 
 
 def test_the_command_that_is_recorded_is_one_the_command_line_takes() -> None:
-    words = run.command(["int8", "int4"], seeds=3, rounds=200, parts=["codecs"], is_full=True).split()
-    assert words[:3] == ["tapestry", "bench", "curves"]
+    words = run.command(["int8", "int4"], ["codecs"], MILLION, seeds=3, rounds=200).split()
+    assert words[:3] == ["tapestry", "bench", "curves"] and "--full" in words
     assert CliRunner().invoke(app, [*words[2:], "--help"]).exit_code == 0
     assert CliRunner().invoke(app, ["curves", "--codec", "int5"]).exit_code == 2
 
@@ -250,7 +248,7 @@ def test_the_committed_curves_keep_the_bars() -> None:
 
 
 def test_a_file_without_a_commit_loads_and_its_rows_get_no_newer_one(tmp_path: Path) -> None:
-    old, path = msgspec.to_builtins(_document()), tmp_path / run.JSON_NAME
+    old, path = msgspec.to_builtins(_document()), tmp_path / "curves.json"
     del old["commit"]
     path.write_bytes(msgspec.json.encode(old))
     run.save(replace(_document(), commit="aaaaaaa", results=(), curves=()), tmp_path)

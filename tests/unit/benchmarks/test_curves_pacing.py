@@ -4,10 +4,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from benchmarks.curves import pacing
-from benchmarks.curves.pacing import WAYS, compared, train
-from benchmarks.curves.setup import Setup
-from benchmarks.curves.texts import Texts
+from benchmarks.curves.report import Curve, compared
+from benchmarks.curves.setup import WAYS, Setup
+from benchmarks.curves.training import Texts, train_paced
 
 TINY = Setup(languages=("de", "fr"), hidden_size=8, layers=1, heads=1, intermediate_size=8, batch_size=1)
 
@@ -16,20 +15,21 @@ def test_ways_are_paired_and_judged_by_the_better_of_those_that_wait(tmp_path: P
     for name in TINY.languages:
         (tmp_path / name).write_text(f"{name} is one of the languages that a peer may have.\n" * 40)
     texts = Texts(tuple(tmp_path / name for name in TINY.languages), (b"de is one of them. " * 8,) * 2)
-    losses = {way.name: [train(TINY, texts, way, seed=1, phases=2)] for way in WAYS}
-    found = {one.name: one for one in compared(2, losses)}
+    losses = {way.name: train_paced(TINY, texts, way, seed=1, phases=2) for way in WAYS}
+    curves = [Curve(variant=name, seed=1, points=((2, loss),), cpu_s=0.0) for name, loss in losses.items()]
+    found = {one.name: one for one in compared(WAYS, curves, 2)}
     assert list(found) == [way.name for way in WAYS]
     assert min(found["waiting"].change_percent, found[WAYS[1].name].change_percent) == 0
     assert len({one.bits_per_byte for one in found.values()}) == len(WAYS)
-    assert train(TINY, texts, WAYS[-1], seed=1, phases=2) == found["beside, 4 parts"].bits_per_byte
+    assert train_paced(TINY, texts, WAYS[-1], seed=1, phases=2) == found["beside, 4 parts"].bits_per_byte
 
 
 def test_with_one_peer_and_a_whole_step_waiting_in_parts_changes_next_to_nothing(tmp_path: Path) -> None:
     """The mean of one peer is its own update, so the base equals its weights but for the last steps."""
     (tmp_path / "de").write_text("A peer alone learns as ever.\n" * 60)
     texts = Texts((tmp_path / "de",), (b"A peer alone. " * 8,))
-    whole = pacing.WAYS[1]
+    whole = WAYS[1]
     alone = replace(TINY, inner_lr=1e-3)
-    once = train(alone, texts, whole, seed=1, phases=3)
-    parts = train(alone, texts, replace(whole, name="parts", fragments=4), seed=1, phases=3)
+    once = train_paced(alone, texts, whole, seed=1, phases=3)
+    parts = train_paced(alone, texts, replace(whole, name="parts", fragments=4), seed=1, phases=3)
     assert abs(once / parts - 1) < 0.02

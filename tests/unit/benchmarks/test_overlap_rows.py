@@ -8,7 +8,7 @@ from rich.console import Console
 
 from benchmarks import harness
 from benchmarks.harness import to_json
-from benchmarks.overlap import report
+from benchmarks.overlap import measure
 from benchmarks.overlap.measure import Moment, between
 from benchmarks.overlap.rows import ROWS, Row
 from benchmarks.wan.machine_load import Reading
@@ -62,11 +62,11 @@ def test_figures_are_those_between_the_first_and_the_last_commit() -> None:
 def test_json_has_the_names_of_the_contract_and_the_table_fits() -> None:
     row = ROWS[1]
     measured = between([_moment(0.0, 1, 0.0), _moment(100.0, 2, 70.0)], row.played())
-    result = report.result(row, row.played(), measured)
-    (parsed,) = json.loads(to_json(report.Document(machine=harness.fingerprint(), results=(result,))))["results"]
+    result = measure.result(row, measured)
+    (parsed,) = json.loads(to_json(measure.Document(machine=harness.fingerprint(), results=(result,))))["results"]
     names = {"name", "parameters", "link_mbit_s", "inner_s", "round_s", "compute_share", "steps_per_round"}
     assert names | {"planned_steps", "counted_share"} <= parsed.keys()
     assert (parsed["inner_s"], parsed["compute_share"], parsed["steps_per_round"]) == (70.0, 0.7, 50.0)
     text = io.StringIO()
-    Console(file=text, width=80).print(report.table([result, result]))
+    Console(file=text, width=80).print(measure.table([result, result]))
     assert "70.0%" in text.getvalue() and "…" not in text.getvalue()

@@ -18,9 +18,8 @@ from typer.testing import CliRunner
 from benchmarks.cli import app
 from benchmarks.home.charters import draft
 from benchmarks.scaling import measure, pool, report, setting
-from benchmarks.scaling.sizes import SIZES, Size
-from benchmarks.scaling.trainers import Batch, Trainers
-from benchmarks.scaling.training import Swarm, train_data_parallel, train_swarm
+from benchmarks.scaling.jobs import SIZES, Size
+from benchmarks.scaling.training import Batch, Swarm, Trainers, train_data_parallel, train_swarm
 from benchmarks.scaling.worth import (
     MOST_RATES,
     Worth,
@@ -93,7 +92,7 @@ def test_stacked_trainers_step_like_single_ones(optimizer: str) -> None:
 def test_a_large_batch_in_several_passes_gives_the_mean_of_the_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
     batches = [next(_batches(peer)) for peer in range(3)]
     each = Trainers(build(TOY.config_json), TRAINING, 3).gradients([0, 1, 2], batches)
-    monkeypatch.setattr("benchmarks.scaling.trainers._PASS_ELEMENTS", 20_000)
+    monkeypatch.setattr("benchmarks.scaling.training._PASS_ELEMENTS", 20_000)
     (whole_N,) = Trainers(build(TOY.config_json), TRAINING, 1).gradients([0], [np.concatenate(batches)])
     torch.testing.assert_close(whole_N, torch.stack(list(each)).mean(0))
 
@@ -207,6 +206,13 @@ def test_a_bar_is_met_only_by_every_seed() -> None:
     assert [bar.is_met for bar in report.bars(rows)] == [True, True, False, True, False]
 
 
+def test_the_cache_knows_the_code_that_decides_a_result() -> None:
+    """A module that has moved must not drop out of the key unnoticed."""
+    assert len({pool._digest(name) for name in pool.SWARM_SOURCES}) == len(pool.SWARM_SOURCES)
+    with pytest.raises(ModuleNotFoundError):
+        pool._digest("swarm.vector.gone")
+
+
 @pytest.fixture
 def toy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The command with a toy model and text, in this process."""
@@ -256,7 +262,7 @@ def test_the_command_measures_and_then_reads_its_cache(tmp_path: Path, monkeypat
 @pytest.mark.usefixtures("toy")
 def test_wrong_options_are_refused_before_any_training(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.accelerator, "is_available", lambda: False)
-    monkeypatch.setattr(measure, "Pool", lambda *_: pytest.fail("trainings have begun"))
+    monkeypatch.setattr(setting, "Pool", lambda *_: pytest.fail("trainings have begun"))
     for words in (["--peers", "0"], ["--peers", "8", "--peers", "65"], ["--seed", "-1"], ["--size", "huge"]):
         assert CliRunner().invoke(app, ["scaling", *words]).exit_code == 2
     for words, advice in (

@@ -15,7 +15,7 @@ from torch.nn import functional
 from typer.testing import CliRunner
 
 from benchmarks.cli import app
-from benchmarks.scaling import continued, continued_report, continued_task, pool
+from benchmarks.scaling import continued, continued_report, continued_task, pool, setting
 from benchmarks.scaling.continued import best_within
 from benchmarks.scaling.continued_task import Losses, Work, keep_frequent, loss_of_kept
 from benchmarks.scaling.worth import MOST_RATES
@@ -74,7 +74,7 @@ def command(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., st
     text.write_text("\n".join(sentences(random.Random(1), 40)))
     corpus = Corpus(source="made up", train={"id": text}, held_out={"id": text}, notes=(), licences={})
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr(continued_task, "prepare", lambda *_: corpus)
+    monkeypatch.setattr(setting, "prepare", lambda *_: corpus)
     monkeypatch.setattr(continued_task, "fetch_fortunes", lambda *_: {"english": ["Fortune favours."] * 700})
     monkeypatch.setattr(continued_task, "topics", {"if": "The if statement is used for conditional execution."})
     monkeypatch.setattr(pool, "_executor", lambda _: ThreadPoolExecutor(1))
@@ -109,7 +109,7 @@ def test_wrong_options_are_refused_before_any_training(
     command: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(torch.accelerator, "is_available", lambda: False)
-    monkeypatch.setattr(continued, "Pool", lambda *_: pytest.fail("trainings have begun"))
+    monkeypatch.setattr(setting, "Pool", lambda *_: pytest.fail("trainings have begun"))
     for words, advice in (
         (["--language", "id", "--language", "fr"], "one time"),
         (["--language", "xx"], "take id"),

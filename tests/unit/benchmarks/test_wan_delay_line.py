@@ -4,7 +4,7 @@ from ipaddress import IPv4Address
 
 import pytest
 
-from benchmarks.wan.delay_line import DelayLine
+from benchmarks.wan.link_process import DelayLine
 from benchmarks.wan.topology import Distance, Host, Topology, host_outer
 from benchmarks.wan.tun import HEADER_BYTES
 

@@ -5,10 +5,10 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from benchmarks.harness import Machine, to_json
-from benchmarks.wan import counters, machine_load, report
+from benchmarks.harness import Machine, Sample, to_json
+from benchmarks.wan import counters, machine_load, run
 from benchmarks.wan.counters import Counters, Traffic
-from benchmarks.wan.measure import Measured, RoundSample
+from benchmarks.wan.measure import Result, result
 from benchmarks.wan.scenarios import chosen
 
 _NET_DEV = """Inter-|   Receive                                                |  Transmit
@@ -52,39 +52,39 @@ def test_the_busy_share_is_taken_between_the_readings_around_a_phase() -> None:
     assert machine_load.busy_share(readings, begin_s=0.0, end_s=9.0) == 160 / 300
 
 
-def _sample(data_s: float, cpu_busy: float) -> RoundSample:
-    return RoundSample(
-        form_s=0.1,
-        data_s=data_s,
-        commit_s=0.2,
-        cpu_s_per_peer=1.0,
-        link_cpu_s=0.5,
-        cpu_busy=cpu_busy,
-        border_bytes=1_000,
-        sent_abroad_bytes=900,
-        host_bytes=2_000,
-        core_drops=1,
-        rms_error=0.01,
-    )
+def _sample(data_s: float, cpu_busy: float) -> Sample:
+    return {
+        "form_s": 0.1,
+        "data_s": data_s,
+        "commit_s": 0.2,
+        "cpu_s_per_peer": 1.0,
+        "link_cpu_s": 0.5,
+        "cpu_busy": cpu_busy,
+        "border_bytes": 1_000,
+        "sent_abroad_bytes": 900,
+        "host_bytes": 2_000,
+        "core_drops": 1,
+        "rms_error": 0.01,
+    }
 
 
-def _measured(*samples: RoundSample) -> Measured:
-    return Measured(samples=samples, incomplete_rounds=0, encoded_bytes=1_000, ideal_s=9.0)
+def _result(*samples: Sample) -> Result:
+    """The ideal time of these bytes is 9 s."""
+    return result(chosen(["regions"])[0], samples, encoded_bytes=56_250_000, mb=1, rest_s=0.0, incomplete_rounds=0)
 
 
 def test_efficiency_is_of_the_median_round() -> None:
-    measured = _measured(_sample(9.0, 0.2), _sample(10.0, 0.3), _sample(90.0, 0.99))
-    found = report.result(chosen(["regions"])[0], measured, mb=1, rest_s=0.0)
+    found = _result(_sample(9.0, 0.2), _sample(10.0, 0.3), _sample(90.0, 0.99))
     assert (found.seconds, found.efficiency, found.saturated, found.core_drops) == (10.0, 0.9, False, 3)
     assert found.spread["data_s"] == (9.0, 90.0)
 
 
 def test_a_saturated_machine_is_said_so_in_both_forms() -> None:
-    found = report.result(chosen(["regions"])[0], _measured(_sample(10.0, 0.95)), mb=1, rest_s=0.0)
+    found = _result(_sample(10.0, 0.95))
     machine = Machine(cpu="c", cores=2, memory_bytes=1, kernel="k", python="3", packages={}, load_1m=0.0)
-    document = report.Document(machine=machine, congestion_control="cubic", scenarios=(found,))
+    document = run.Document(machine=machine, congestion_control="cubic", scenarios=(found,))
     listed = msgspec.json.decode(to_json(document))["scenarios"][0]
     assert listed["saturated"] is True
     assert {"name", "peers", "seconds", "ideal_s", "efficiency", "border_bytes"} <= set(listed)
-    cells = [cell for column in report.table([found]).columns for cell in column.cells]
+    cells = [cell for column in run.tables([found])[0].columns for cell in column.cells]
     assert "90%*" in cells

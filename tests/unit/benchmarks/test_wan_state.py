@@ -1,21 +1,24 @@
 """State scenarios: what their links allow, how joins become figures, and a liar that lies about pieces only."""
 
+from dataclasses import asdict
+
 import pytest
 
 from benchmarks.engines.lying_transport import bend
-from benchmarks.wan import report, scenarios
-from benchmarks.wan.state_measure import JoinSample, RoundSample
-from benchmarks.wan.state_report import state_result, state_rounds_result
-from benchmarks.wan.state_scenarios import STATE_MB, STATE_SCENARIOS, StateScenario
+from benchmarks.harness import Sample
+from benchmarks.wan import run, scenarios
+from benchmarks.wan.scenarios import STATE_MB, StateScenario
+from benchmarks.wan.state_measure import state_result, state_rounds_result
 from benchmarks.wan.topology import Host, Topology
 from benchmarks.workers.interface import JoinFigures
 from swarm.net import wire
 
 MB = 10**6
+STATE_SCENARIOS = [one for one in scenarios.ALL if isinstance(one, StateScenario)]
 BY_NAME = {scenario.name: scenario for scenario in STATE_SCENARIOS}
 
 
-def join(download_s: float, ready_s: float) -> JoinSample:
+def join(download_s: float, ready_s: float) -> Sample:
     figures = JoinFigures(
         download_s=download_s,
         ready_s=ready_s,
@@ -23,11 +26,11 @@ def join(download_s: float, ready_s: float) -> JoinSample:
         received_bytes=STATE_MB * MB + 5,
         is_right=True,
     )
-    return JoinSample(figures=figures, cpu_s=3.0, donor_cpu_s=0.5, link_cpu_s=2.0, cpu_busy=0.5, core_drops=1)
+    return asdict(figures) | {"cpu_s": 3.0, "donor_cpu_s": 0.5, "link_cpu_s": 2.0, "cpu_busy": 0.5, "core_drops": 1}
 
 
-def round_of(seconds: float, newcomer_bytes: int) -> RoundSample:
-    return RoundSample(data_s=seconds - 1, seconds=seconds, newcomer_bytes=newcomer_bytes, cpu_busy=0.95)
+def round_of(seconds: float, newcomer_bytes: int) -> Sample:
+    return {"data_s": seconds - 1, "seconds": seconds, "newcomer_bytes": newcomer_bytes, "cpu_busy": 0.95}
 
 
 def test_what_links_allow_is_the_lesser_of_all_honest_donors_and_the_newcomer() -> None:
@@ -68,9 +71,9 @@ def test_states_have_a_table_of_their_own_beside_the_averages() -> None:
         state_result(BY_NAME["state-3"], [join(12.0, 13.0)]),
         state_rounds_result(BY_NAME["state-rounds"], [round_of(10, 0)], [round_of(11, 1)]),
     )
-    (table,) = report.tables(results)
+    (table,) = run.tables(results)
     assert table.row_count == 2
-    assert report.tables(()) == []
+    assert run.tables(()) == []
 
 
 def test_a_liar_changes_one_bit_of_each_piece_and_nothing_else() -> None:

@@ -292,7 +292,7 @@ def test_torch_is_limited_to_the_memory_that_is_free() -> None:
 
 
 def test_bench_scaling_trains_on_a_card_as_on_the_processor(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("benchmarks.scaling.trainers._PASS_ELEMENTS", 1)  # as with --full: one peer in a pass
+    monkeypatch.setattr("benchmarks.scaling.training._PASS_ELEMENTS", 1)  # as with --full: one peer in a pass
     training = msgspec.structs.replace(TRAINING, inner_steps=1)
     found: list[torch.Tensor] = []
     for kind in ("cpu", "sim"):
