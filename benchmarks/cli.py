@@ -57,7 +57,7 @@ def allreduce(
     """Measure the all-reduce and the whole round between local peers: seconds, CPU seconds, bytes, memory."""
     from benchmarks.allreduce.run import OURS, run, table
 
-    others = [*(one.value for one in baseline or []), *(f"{OURS}-{one.value}" for one in variant or [])]
+    others = [*map(str, baseline or []), *(f"{OURS}-{one}" for one in variant or [])]
     document = run(peers, mb, codec, rounds, others, say, fragments)
     say(str(document.machine))
     show(document, [table(document.results)], as_json=json)
@@ -204,8 +204,8 @@ def curves(
     from benchmarks.curves.setup import MILLION, CodecName, Setup
     from swarm.charter.manifest import Nesterov
 
-    codecs = [cast(CodecName, one.value) for one in codec or CurveCodec]
-    parts = ["faults" if one.value == "crews" else one.value for one in only or CurvePart]
+    codecs = cast(list[CodecName], list(map(str, codec or CurveCodec)))
+    parts = ["faults" if part == "crews" else part for part in map(str, only or CurvePart)]
     setup = replace(MILLION if full else Setup(), peers=peers, outer=Nesterov(lr=outer_lr, momentum=outer_momentum))
     save(out)
     document = run.run(codecs, parts, setup, seeds=seeds, rounds=rounds, say=say)

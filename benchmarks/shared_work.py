@@ -5,7 +5,7 @@ a record, the reading of a long frame, the plan of a reduction. Real peers do al
 time of a simulation says nothing about theirs.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any
@@ -32,7 +32,7 @@ _LONG_FRAMES = (wire.RosterClosed, wire.Propose, wire.Committed, wire.PushRecord
 
 
 @contextmanager
-def memoised() -> Iterator[None]:
+def memoised() -> Generator[None]:
     """Caches the checks of signatures and small chunks. Otherwise these checks take two thirds of the time."""
     check = ToppedCodec.check
 
@@ -56,7 +56,7 @@ def memoised() -> Iterator[None]:
 
 
 @contextmanager
-def shared_work(run: Run) -> Iterator[None]:
+def shared_work(run: Run) -> Generator[None]:
     """While this lasts, machines share the results of pure functions."""
     plain_plan = lru_cache(8)(ReducePlan)
     with (

@@ -13,9 +13,9 @@ from typing import Any
 import msgspec
 
 from benchmarks.home.report import FIGURES, shown
+from benchmarks.report import with_quartiles
 from benchmarks.scaling import continued_report
 from benchmarks.scaling import report as scaling_report
-from benchmarks.report import with_quartiles
 from peers.machine.needs import DRIVER_BYTES, Choices, needs_of
 from peers.terminal.figures import in_bytes
 from tests.lab.adapter_memory import cases as adapter_cases

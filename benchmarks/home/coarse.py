@@ -1,6 +1,6 @@
 """Adapts the engines' few absolute limits to coarse chunks. One simulated frame stands for a train of real ones."""
 
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Generator
 from contextlib import contextmanager
 from unittest.mock import patch
 
@@ -16,7 +16,7 @@ from swarm.sync.donor import Donor
 
 
 @contextmanager
-def coarse_chunks(network: HomeNetwork) -> Iterator[None]:
+def coarse_chunks(network: HomeNetwork) -> Generator[None]:
     """While this lasts, a long frame on its way counts as a sign of life, and limits in bytes are shrunk."""
     ask, scale = Silence._ask, network.scale
 

@@ -2,7 +2,7 @@
 
 import asyncio
 import gc
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import lru_cache
@@ -23,7 +23,7 @@ _KEPT_STEPS, _KEPT_ANNOUNCEMENTS = 16, 4096
 
 
 @contextmanager
-def local_work(scale: Scale) -> Iterator[None]:
+def local_work(scale: Scale) -> Generator[None]:
     """While this lasts, outer steps take virtual time, and machines share the results of pure functions."""
     thresholds = gc.get_threshold()
     gc.set_threshold(*_COLLECTED_EVERY)

@@ -32,7 +32,7 @@ def play(
     charter: Charter,
     setup: day.Setup,
     say: Callable[[str], None],
-    see: See = lambda *_: None,
+    see: See = lambda number, event: None,
     hosts: Sequence[day.Host] = (),
 ) -> Document:
     """Simulates a run with the rules of a charter. `hosts` replaces the machines of `day.hosts`."""

@@ -56,7 +56,7 @@ class Scale:
         unlisted = max(0, real.grid.chunks - chunks)
         self.value_bytes = unlisted / fragments * (LEAF_BYTES + 4 + math.ceil(peers / 8))
         """A real value is so much longer: it has a digest and a bitmap for each chunk."""
-        self._longer = dict.fromkeys(_WITH_VALUE, self.value_bytes)
+        self._longer: dict[bytes, float] = dict.fromkeys(_WITH_VALUE, self.value_bytes)
         self._longer[b"StateIs"] = unlisted * (1 + real.rule.vectors) * (LEAF_BYTES + 2)
 
     def shrunk(self, rate_bps: float) -> int:

@@ -140,4 +140,6 @@ class StandIn:
         self._session.open_tokens, self._session.handed_over = 0, (order.round, tokens)
         self._awaited, self._is_waiting = None, self._training.waits
         if not order.update.done():
-            order.update.set_result(Update(update_F, tokens, self._step_tokens / self._step_s, self._step_s))
+            order.update.set_result(
+                Update(np.asarray(update_F, np.float32), tokens, self._step_tokens / self._step_s, self._step_s)
+            )

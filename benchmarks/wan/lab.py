@@ -24,7 +24,6 @@ from benchmarks.workers.control import deaf_to_ctrl_c
 from benchmarks.workers.interface import Plan
 from swarm.clock import process_s
 
-_NET_DEV = Path("/proc/thread-self/net/dev")
 _PACKAGES = {"ip": "iproute2", "tc": "iproute2", "nft": "nftables"}
 TOOL_FOLDERS = ("/usr/sbin", "/sbin")
 """Folders that are not on everybody's PATH."""
@@ -59,7 +58,7 @@ class Lab:
     def counters(self) -> Counters:
         """Bytes over every link so far."""
         routers = {
-            name: namespace.start_inside(self._path(name), _NET_DEV.read_text).result()
+            name: namespace.read_inside(self._path(name), "dev")
             for name in (plan.CORE, *map(plan.router_name, range(len(self.topology.borders))))
         }
         core = routers[plan.CORE]

@@ -55,6 +55,11 @@ def start_inside(path: Path, work: Callable[[], _Found]) -> Future[_Found]:
     return found
 
 
+def read_inside(path: Path, file: str) -> str:
+    """The text of `file` in /proc/thread-self/net, read inside the namespace."""
+    return start_inside(path, Path("/proc/thread-self/net", file).read_text).result()
+
+
 def _check(result: int) -> None:
     if result != 0:
         number = ctypes.get_errno()
