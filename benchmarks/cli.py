@@ -90,12 +90,12 @@ def wan(
         return
     privilege.become_root_of_a_user_namespace()
 
-    from benchmarks.wan import link_report
+    from benchmarks.wan import probe
     from benchmarks.wan.run import run, tables
 
     if links:
-        found = [link_report.measure(one, say) for one in selected]
-        show({"links": found}, [link_report.to_text(found)], as_json=json)
+        found = [probe.measure(one, say) for one in selected]
+        show({"links": found}, [probe.to_text(found)], as_json=json)
         return
     document = run(selected, mb=mb, rounds=rounds, rest_s=rest, codec=codec, say=say)
     say(f"{document.machine}, TCP {document.congestion_control}")

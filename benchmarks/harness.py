@@ -1,4 +1,4 @@
-"""What every benchmark needs: repeat a measurement, reduce it to medians, describe the machine, and give the result.
+"""Repeats measurements, reduces them to medians, describes the machine, and writes results, for all benchmarks.
 
 A measurement yields a `Sample` for each repetition. `summary` turns the samples into a result, whose type declares and
 explains the figures. `show` and `save` write a document of results with the commit of the code that was measured.

@@ -1,7 +1,7 @@
 """Makes the result of a simulation from its log, and judges it by the bars. Pure."""
 
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import accumulate, pairwise
 from statistics import median
 
 import msgspec
@@ -11,7 +11,6 @@ from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S, Setup, outages
 from benchmarks.home.links import DHT
 from benchmarks.home.log import Log, Round, Session
 from benchmarks.home.machine import Machine
-from benchmarks.home.swarm_size import SwarmSize, swarm_size
 from benchmarks.home.usage import GROWTH, WRITTEN, Usage, Usual
 from peers.founding.enough import Enough, predicted
 from swarm.charter.manifest import Charter
@@ -27,6 +26,52 @@ _LATE = 1.1
 _GROWTH_BYTES, _OWNER_GROWTH_BYTES, _WRITTEN_BYTES = 100e6, 400e6, 100e9
 """A day. Only whole days are judged: downloads and the last saves weigh too much in a shorter time."""
 _SAMPLES = 300
+
+
+class Level(msgspec.Struct, frozen=True):
+    """A figure over the simulated time."""
+
+    mean: float
+    peak: float
+
+
+class SwarmSize(msgspec.Struct, frozen=True):
+    """The PCs that were on at the same time: their number, and their speed in gaming GPUs."""
+
+    pcs: Level
+    gpus: Level
+
+
+def swarm_size(sessions: Sequence[Session], speeds: Sequence[float], end_s: float) -> SwarmSize:
+    """`speeds` has one entry for each host."""
+    return SwarmSize(_level(sessions, [1.0] * len(speeds), end_s), _level(sessions, speeds, end_s))
+
+
+def verdict(size: SwarmSize, enough: Enough) -> str:
+    """Whether the swarm is past a limit. The batch grows with the number of PCs, a round's tokens with their speed."""
+    limits = (
+        (size.pcs, enough.peers_by_batch, "PCs pass the critical batch size"),
+        (size.gpus, enough.gpus_by_outer_steps, "gaming GPUs leave too few outer steps"),
+    )
+    if size.pcs.peak <= 1:
+        return "this swarm never had two PCs on at once, so the limit does not apply"
+    passed = [(level, limit, why) for level, limit, why in limits if level.peak > limit]
+    for level, limit, why in passed:
+        if level.mean > limit:
+            return f"this swarm is past the limit on average: {level.mean:,g} {why}"
+    if passed:
+        level, _, why = passed[0]
+        return f"this swarm is past the limit at its peak: {level.peak:,g} {why}"
+    if size.gpus.peak > enough.gpus and enough.cause == "critical_batch":
+        return "this swarm is within the limit: a fast PC makes more steps, not larger ones, so it counts as one GPU"
+    return "this swarm is within the limit"
+
+
+def _level(sessions: Sequence[Session], weights: Sequence[float], end_s: float) -> Level:
+    spans = [(one.from_s, one.to_s or end_s, weights[one.host]) for one in sessions]
+    changes = sorted(change for from_s, to_s, weight in spans for change in ((from_s, weight), (to_s, -weight)))
+    mean = sum((to_s - from_s) * weight for from_s, to_s, weight in spans) / end_s
+    return Level(round(mean, 1), round(max(accumulate((weight for _, weight in changes), initial=0.0)), 1))
 
 
 class Bar(msgspec.Struct, frozen=True):

@@ -7,10 +7,9 @@ from functools import partial
 
 from benchmarks.home import charters
 from benchmarks.home.day import Stay
-from benchmarks.home.dht import HomeDHT
 from benchmarks.home.disk import Disk
 from benchmarks.home.log import Log
-from benchmarks.home.network import HomeNetwork
+from benchmarks.home.network import HomeDHT, HomeNetwork
 from benchmarks.home.trainer import StandIn
 from benchmarks.home.usage import Account, Usage
 from swarm import events

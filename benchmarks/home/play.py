@@ -11,14 +11,13 @@ from collections.abc import Callable, Sequence
 
 from benchmarks.harness import commit, fingerprint
 from benchmarks.home import charters, day
-from benchmarks.home.coarse import coarse_chunks
 from benchmarks.home.figures import Document, document
 from benchmarks.home.links import HostLink
-from benchmarks.home.local_work import local_work
 from benchmarks.home.log import Log
 from benchmarks.home.loop import QuickLoop
 from benchmarks.home.machine import Machine, See, World
 from benchmarks.home.network import HomeNetwork
+from benchmarks.home.patches import coarse_chunks, local_work
 from benchmarks.home.scale import CHUNKS_A_ROUND, CHUNKS_OF_SERVERS, Scale
 from swarm.charter.manifest import Charter
 from swarm.clock import monotonic_s, process_s, thread_cpu_s

@@ -7,8 +7,7 @@ import numpy as np
 from rich.table import Table
 
 from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S, MOST_DOWNLOADING, hosts, outages
-from benchmarks.home.figures import Document
-from benchmarks.home.swarm_size import verdict
+from benchmarks.home.figures import Document, verdict
 from benchmarks.report import png, table
 from peers.founding.enough import in_words
 from peers.terminal.figures import counted, in_bytes

@@ -12,6 +12,8 @@ Shapes: W words of the vocabulary, D the width; B sequences of L tokens, plus th
 
 import hashlib
 import math
+import random
+import re
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -26,12 +28,12 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.harness import Say
-from benchmarks.scaling.fortunes import fetch_fortunes
 from benchmarks.scaling.jobs import Task
 from benchmarks.scaling.setting import corpus_with
 from benchmarks.scaling.training import Batch
 from peers.data.batches import own_seed
 from peers.data.tokens import TextTokenizer
+from peers.demo.text.debian import unpack
 from peers.founding.corpora import REPLAY_SHARE
 from peers.models.weights import load_model
 from swarm.errors import DataError
@@ -191,3 +193,22 @@ def _write(path: Path, content: bytes) -> None:
     with tempfile.NamedTemporaryFile(dir=path.parent, delete=False) as file:
         file.write(content)
     Path(file.name).replace(path)
+
+
+def fetch_fortunes(folder: Path, say: Say) -> dict[str, list[str]]:
+    """Downloads Debian's fortunes into an empty folder, as documents in `german` and `english`. Raises DataError."""
+    unpack(("fortunes", "fortunes-de"), folder, say)
+    fortunes = folder / "unpacked/usr/share/games/fortunes"
+    return {"german": _fortunes_in(fortunes / "de"), "english": _fortunes_in(fortunes)}
+
+
+def _fortunes_in(place: Path) -> list[str]:
+    """Shuffled, with one document for each beginning, so that no unseen one is a copy of a trained one.
+
+    Line breaks and indents are removed: learning those would lower the loss without any German.
+    """
+    files = [path for path in sorted(place.glob("*.u8")) if path.exists() and "ascii" not in path.name]
+    texts = (" ".join(text.split()) for path in files for text in path.read_text("utf-8", "ignore").split("\n%\n"))
+    distinct = list({re.sub(r"\W", "", text.lower())[:40]: text for text in texts if 100 < len(text) < 1500}.values())
+    random.Random(0).shuffle(distinct)
+    return distinct

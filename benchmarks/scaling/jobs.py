@@ -1,5 +1,4 @@
-"""What `tapestry bench scaling` trains, and its two kinds of training as jobs for the pool: a swarm, and its
-baseline."""
+"""The tasks of `tapestry bench scaling`, and its two kinds of job for the pool: a swarm, and its baseline."""
 
 import json
 import math

@@ -198,7 +198,7 @@ def _results() -> dict[str, Any]:
     from benchmarks.overlap import measure as overlap
     from benchmarks.quantise import blocks
     from benchmarks.quantise import measure as quantise
-    from benchmarks.wan import link_report
+    from benchmarks.wan import probe
     from benchmarks.wan import run as wan
     from peers.demo.result import Result
     from peers.privacy.extraction import Verdict
@@ -212,6 +212,6 @@ def _results() -> dict[str, Any]:
         "bench overlap": overlap.Document,
         "bench quantise": quantise.Document,
         "bench wan": wan.Document,
-        "bench wan --links": dict[str, tuple[link_report.Links, ...]],
+        "bench wan --links": dict[str, tuple[probe.Links, ...]],
         "demo": Result,
     }

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 from pydoc_data.topics import topics
 
-from benchmarks.scaling.fortunes import fetch_fortunes
+from benchmarks.scaling.continued_task import fetch_fortunes
 
 LICENCES = {"german": "GPL-2.0-or-later", "english": "BSD-3-Clause"}
 _HELD_OUT = 600

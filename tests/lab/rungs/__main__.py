@@ -16,7 +16,7 @@ import torch
 from msgspec.structs import replace
 
 from benchmarks.harness import fingerprint
-from benchmarks.scaling.fortunes import fetch_fortunes
+from benchmarks.scaling.continued_task import fetch_fortunes
 from tests.lab.rungs.cases import OPEN_MODEL, Case, cases
 from tests.lab.rungs.products import quick_bfloat16
 from tests.lab.rungs.trainers import CONTROL, Way, bases_of, held_out_loss, idle_updates

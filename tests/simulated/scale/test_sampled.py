@@ -3,8 +3,8 @@
 import pytest
 
 from benchmarks.home import day
-from benchmarks.home.dht import HomeDHT
 from benchmarks.home.figures import longest_row
+from benchmarks.home.network import HomeDHT
 from swarm.identity.peer_id import PeerId
 from swarm.net.dht.listing import WHOLE_ENTRIES
 from tests.lab.thousand import played

@@ -7,9 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.home import charters, report
-from benchmarks.home.figures import Document
+from benchmarks.home.figures import Document, Level, SwarmSize, swarm_size, verdict
 from benchmarks.home.log import Session
-from benchmarks.home.swarm_size import Level, SwarmSize, swarm_size, verdict
 from peers.founding.enough import predicted
 
 ENOUGH = replace(predicted(charters.of_found(10**9, 20)), gpus=80, peers_by_batch=80, gpus_by_outer_steps=800)

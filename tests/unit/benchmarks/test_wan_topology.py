@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.wan.link_report import allowed_bps
+from benchmarks.wan.probe import allowed_bps
 from benchmarks.wan.scenarios import ALL, Scenario, StateScenario, chosen, slower
 from benchmarks.wan.topology import Border, Distance, Host, Topology, host_inner, host_outer
 from swarm.errors import UsageError
