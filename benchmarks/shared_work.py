@@ -62,7 +62,7 @@ def shared_work(run: Run) -> Generator[None]:
     with (
         patch("swarm.net.wire.encode", _shared_encode(wire.encode)),
         patch("swarm.net.wire.decode", _shared_decode(wire.decode)),
-        patch("swarm.round.shared_steps.Plan", plain_plan),
+        patch("swarm.round.shared_steps.ReducePlan", plain_plan),
         patch("swarm.round.shared_steps.reduce_limit_s", lru_cache(8)(deadlines.reduce_limit_s)),
         patch("swarm.round.shared_steps.unproven", lru_cache(8)(committee.unproven)),
         patch("swarm.round.shared_steps.refused", lru_cache(8)(committee.refused)),

@@ -31,7 +31,7 @@ _TRIAL = Conversation(({"role": "user", "content": "a"}, {"role": "assistant", "
 
 @dataclass(frozen=True)
 class Given:
-    """Gives an adopted model the chat template of `--chat-template`. The model's own folder stays as it is."""
+    """The tokenizer files of an adopted model with the template of `--chat-template`; its own folder is not changed."""
 
     files: dict[str, bytes]
     """They replace model files of the same names."""

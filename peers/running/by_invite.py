@@ -1,5 +1,4 @@
-"""The steps that an invite adds to a start: a look at the run and its cost, consent, and a jurisdiction or a
-passport."""
+"""What an invite adds to a start: a look at the run and its cost, consent, and a jurisdiction or a passport."""
 
 import asyncio
 from collections.abc import Sequence
@@ -35,7 +34,7 @@ from swarm.node.auxiliary import require_clock
 from swarm.node.discovery.charters import governed
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import CHARTER_NAME, INVITE_NAME
-from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, Found, ScoutProcess
+from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, Found, PreflightProcess
 from swarm.printable import printable
 from swarm.sovereignty.policy import POLICY_NAME, read_policy
 from swarm.storage.disk import replace_file
@@ -150,14 +149,14 @@ def _carried(rate_bps: float) -> str:
     return "more than 1 Gbit/s" if rate_bps >= _FAST_BPS else in_mbit_s(rate_bps)
 
 
-def start_scout(options: Options, node: NodeConfig) -> ScoutProcess:
+def start_scout(options: Options, node: NodeConfig) -> PreflightProcess:
     """Starts the process that looks at the run, and later becomes this node."""
     assert node.run_id is not None, "an invite names its run"
-    return ScoutProcess(node, () if options.data is None else (options.data, *places_of(options.folder)))
+    return PreflightProcess(node, () if options.data is None else (options.data, *places_of(options.folder)))
 
 
 def enter(
-    options: Options, node: NodeConfig, scout: ScoutProcess, device: Device, plan: Planned, screen: Screen
+    options: Options, node: NodeConfig, scout: PreflightProcess, device: Device, plan: Planned, screen: Screen
 ) -> NodeConfig:
     """The node's settings with its jurisdiction or passport. Ends the command if the user declines.
 
@@ -252,7 +251,7 @@ def _choice(charter: Charter) -> str:
     return f"one of {listed(codes)}" if len(codes) <= _MOST_LISTED else "a country's name or ISO 3166 code"
 
 
-def _passport(options: Options, charter: Charter, me: str, scout: ScoutProcess, screen: Screen) -> Path:
+def _passport(options: Options, charter: Charter, me: str, scout: PreflightProcess, screen: Screen) -> Path:
     """The passport that a member has signed for this peer. Waits until there is one."""
     path, codes = options.folder / PASSPORT_NAME, charter.jurisdictions
     if not path.exists() or (kept := read_passport(path)).peer_id != me or unix_s() >= kept.expires:

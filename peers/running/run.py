@@ -22,7 +22,7 @@ from swarm.errors import CharterError, NetworkError, UsageError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import CHARTER_NAME
-from swarm.node.lifecycle.preflight_process import ScoutProcess
+from swarm.node.lifecycle.preflight_process import PreflightProcess
 from swarm.node.lifecycle.signals import stop_on_signals
 from swarm.node.lifecycle.state_lock import StateLock
 
@@ -122,6 +122,6 @@ def _trains_all_weights(node: NodeConfig, hidden: Sequence[Path]) -> bool:
     with suppress(NetworkError, CharterError, UsageError), ExitStack() as look:  # the node reports these
         if not charter.exists():
             look.callback(charter.unlink, missing_ok=True)  # the node must say that it trusts on first use
-            look.enter_context(ScoutProcess(node, hidden)).found()
+            look.enter_context(PreflightProcess(node, hidden)).found()
         return not files.read(charter).charter.model.is_adapter
     return False

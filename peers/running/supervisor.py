@@ -37,7 +37,7 @@ from swarm.corpora.model_files import FOLDER_NAME as MODEL_FILES
 from swarm.errors import StateError, TapestryError, UsageError
 from swarm.node.lifecycle.config import TRAINER_STOP_LIMIT_S, NodeConfig
 from swarm.node.lifecycle.paths import CORPORA_NAME
-from swarm.node.lifecycle.preflight_process import ScoutProcess
+from swarm.node.lifecycle.preflight_process import PreflightProcess
 from swarm.node.lifecycle.spawn import AGAIN_AFTER_S, CUT_OFF, NodeProcess, describe_exit, read_cause
 from swarm.node.sinks.keys import HOLD_KEYS
 from swarm.output_log import trim
@@ -124,7 +124,7 @@ class Peer:
         settings: NodeConfig,
         training: Training,
         on_event: Callable[[events.Stamped], None],
-        scout: ScoutProcess | None = None,
+        scout: PreflightProcess | None = None,
     ) -> None:
         """`scout` becomes the node, if given. The caller holds the state folder's lock."""
         self._scout = scout
@@ -270,7 +270,7 @@ class Peer:
                 Path(self.settings.state), model, adopted, needs_frozen=self.settings.needs_frozen
             )
 
-    def _start_trainer(self, node: NodeProcess | ScoutProcess) -> subprocess.Popen[bytes]:
+    def _start_trainer(self, node: NodeProcess | PreflightProcess) -> subprocess.Popen[bytes]:
         """Starts the trainer at once: its imports take seconds. Then it waits until the node has the charter."""
         control_fd, shared_fd, file_fd = node.control.fileno(), node.shared_fd, node.file_fd
         try:

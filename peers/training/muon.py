@@ -36,21 +36,20 @@ _foreach: Any = torch
 def normalised(x_SRC: Tensor, dtype: torch.dtype) -> Tensor:
     """Matrices with singular values of at most 1. Overwrites its argument.
 
-    One iteration is X <- Z X, where Z = a + b G + c G^2 and G = X X^T is the Gram matrix. The next Gram matrix is Z G
-    Z, so two iterations of a wide X need only two products with X instead of four. Three in a row are too coarse in
-    bf16.
-
-        operations for one matrix      single iterations: (20 C + 10 R) R^2      two pairs and one: (12 C + 22 R) R^2
-
-    Shapes: S matrices of R rows and C columns, R <= C.
-
     The type changes last, since small gradients would vanish in fp16. From here on no value can overflow it.
     """
     return x_SRC.div_(torch.linalg.vector_norm(x_SRC, dim=(1, 2), keepdim=True).clamp_(min=_LEAST_NORM)).to(dtype)
 
 
 def orthogonalised(x_SRC: Tensor) -> Tensor:
-    """Normalised matrices with the same singular vectors, and singular values near 1."""
+    """Normalised matrices with the same singular vectors, and singular values near 1.
+
+    One Newton-Schulz iteration is X <- Z X, where Z = a + b G + c G^2 and G = X X^T is the Gram matrix. The next Gram
+    matrix is Z G Z, so two iterations of a wide X need only two products with X instead of four. Three in a row are too
+    coarse in bf16. Two pairs and a single one take (12 C + 22 R) R^2 operations a matrix, instead of (20 C + 10 R) R^2.
+
+    Shapes: S matrices of R rows and C columns, R <= C.
+    """
     _, rows, columns = x_SRC.shape
     in_pairs = rows >= _LEAST_ROWS and 2 * columns > 3 * rows
     for iterate in (_twice, _twice, _once) if in_pairs else (_once,) * 5:

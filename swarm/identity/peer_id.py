@@ -104,7 +104,7 @@ class _Author(Generic[R]):
 
 
 class AuthorCache(Generic[R]):
-    """Caches a pure function of hashable arguments. Call it with the author first: `remembered(author, *arguments)`.
+    """Caches a pure function of hashable arguments. Call it with the author first: `cache(author, *arguments)`.
 
     A cache that counted documents alone would keep thousands that no peer shows again. Here an author's new document
     replaces its old one, and an author is forgotten if calls are about others only. So memory grows with the present

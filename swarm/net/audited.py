@@ -110,7 +110,7 @@ _KIND_OF: dict[type[wire.Frame], Kind] = {
 
 
 class Throttle:
-    """The limit of one node.
+    """A limit on a node's sending rate, set by its operator: a token bucket that all its streams share.
 
     Only large frames wait for their turn. Votes and questions go at once, and the next large frame waits longer for
     them.

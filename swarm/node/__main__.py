@@ -18,7 +18,7 @@ def main() -> None:
     die_with_parent(config.parent_pid)
     ignore_terminal_signals()
     with importing():
-        from swarm.node.lifecycle.preflight import Scout
+        from swarm.node.lifecycle.preflight import Preflight
         from swarm.node.lifecycle.process import run_node  # after the lifeline: importing takes a while
 
     keep_freed_chunks()
@@ -28,7 +28,7 @@ def main() -> None:
             if isinstance(order, Become):
                 run_node(order.node)
                 return
-            found = uvloop.run(Scout(config, waits=order.waits).run())
+            found = uvloop.run(Preflight(config, waits=order.waits).run())
             print(msgspec.json.encode(found).decode(), flush=True)
     except TapestryError as error:
         write_cause(error)

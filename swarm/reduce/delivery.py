@@ -39,10 +39,10 @@ from swarm.vector.stored import Int8Chunks, int8_slot_bytes
 
 
 class Rounding:
-    """One auxiliary peer's losses, in int8.
+    """Error feedback for an auxiliary peer, which has no update to carry the loss from quantising its means.
 
-    It keeps that loss, and adds it to the next result or sum that it makes for the same chunk. The loss is never saved:
-    a restart or a full disk drops at most one quantising error of each chunk.
+    It keeps that loss in int8, and adds it to the next result or sum that it makes for the same chunk. The loss is
+    never saved: a restart or a full disk drops at most one quantising error of each chunk.
     """
 
     def __init__(self, fragments: Fragments, store: ChunkStore | None = None) -> None:

@@ -16,9 +16,8 @@ from collections.abc import Set
 from dataclasses import dataclass
 
 from swarm.charter.manifest import Charter, SecureSum
-from swarm.sovereignty.gate import InForce
+from swarm.sovereignty.gate import InForce, licence_fault
 from swarm.sovereignty.labels import Label
-from swarm.sovereignty.lattice import licence_fault
 from swarm.sovereignty.permit import Denied
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use

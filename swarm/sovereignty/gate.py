@@ -33,7 +33,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.sandbox.levels import NONE, is_enough
 from swarm.sovereignty import permit as permits
 from swarm.sovereignty.labels import Label
-from swarm.sovereignty.lattice import Restrictions, licence_fault
+from swarm.sovereignty.lattice import Restrictions, unaccepted
 from swarm.sovereignty.permit import PROTOCOL_KINDS, Decision, Denied, Kind, Permit
 from swarm.sovereignty.privacy import Budget, Receipt, judge
 from swarm.sovereignty.reasons import Reason
@@ -189,13 +189,7 @@ class Gate:
         wrong = None if self._budget is None else judge(receipt, self._budget)
         return None if wrong is None else self._deny(*wrong)
 
-    def _refusal(
-        self,
-        update_N: Readable,
-        grid: Grid,
-        max_rms: float,
-        weighed_rms: float | None,
-    ) -> Denied | None:
+    def _refusal(self, update_N: Readable, grid: Grid, max_rms: float, weighed_rms: float | None) -> Denied | None:
         bound = self._policy.restrictions
         if Use.SHARED_BASE not in bound.uses:
             return self._deny(
@@ -387,3 +381,13 @@ class Gate:
     @staticmethod
     def _permit(id: str, kinds: frozenset[Kind], peers: frozenset[str] | None, region: str = "") -> Permit:
         return Permit(permits._GATE_TOKEN, id, kinds, peers, region)  # pyright: ignore[reportPrivateUsage]
+
+
+def licence_fault(bound: Restrictions, accepted: Collection[str]) -> str | None:
+    """Why data under these licences may not be trained on in a run that accepts some; None if it may."""
+    if not accepted:
+        return None
+    others = unaccepted(bound.licences, accepted) if bound.licences else ["no licence"]
+    if not others:
+        return None
+    return f"the data is under {' and '.join(others)}, and this run's charter accepts {', '.join(sorted(accepted))}"

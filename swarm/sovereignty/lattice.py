@@ -8,7 +8,7 @@ Protections add up, since none contains another. Differential privacy does not h
 Secure aggregation does not limit what can be learnt from the sum.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import reduce
 from typing import Protocol
@@ -103,13 +103,3 @@ def _both(one: frozenset[str] | None, other: frozenset[str] | None) -> frozenset
     if one is None or other is None:
         return other if one is None else one
     return one & other
-
-
-def licence_fault(bound: Restrictions, accepted: Collection[str]) -> str | None:
-    """Why data under these licences may not be trained on in a run that accepts some; None if it may."""
-    if not accepted:
-        return None
-    others = unaccepted(bound.licences, accepted) if bound.licences else ["no licence"]
-    if not others:
-        return None
-    return f"the data is under {' and '.join(others)}, and this run's charter accepts {', '.join(sorted(accepted))}"

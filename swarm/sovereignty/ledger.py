@@ -40,11 +40,7 @@ _LINES_AT_ONCE = 64
 
 
 def stored_nodes(size: int) -> int:
-    """Nodes kept for a log of `size` entries.
-
-    The file is derived from the ledger, and made anew if it is missing, short or of another ledger. Only the peer that
-    wrote it trusts it. Each leaf is followed by the nodes that it completes, so the file only ever grows.
-    """
+    """Nodes kept for a log of `size` entries."""
     return 2 * size - size.bit_count()
 
 
@@ -54,7 +50,12 @@ def position(level: int, index: int) -> int:
 
 
 class TreeFile:
-    """The nodes of one log. A crash loses nodes that were not flushed; they are made anew from the ledger."""
+    """Keeps a log's complete tree nodes on disk, 32 bytes each, so that proofs cost O(log n) reads and no memory.
+
+    The file is derived from the ledger, and made anew if it is missing, short or of another ledger. Only the peer that
+    wrote it trusts it. Each leaf is followed by the nodes that it completes, so the file only ever grows.
+    A crash loses nodes that were not flushed, and they are made anew too.
+    """
 
     def __init__(self, path: Path) -> None:
         """Opens or makes the file. Raises OSError."""

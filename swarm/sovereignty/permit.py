@@ -92,9 +92,8 @@ class Decision:
         denied/update/7/purpose_mismatch/<policy>/<basis>
         permit/verdict/7/verdict_only/<policy>/-          a vote on a candidate base: one bit, and no loss
         permit/figures/0/allowed/<policy>/-               to a metrics service outside the run, once a start
-        policy/<policy>                                   from here on this policy is in force
-        (swarm.sovereignty.trained) sandbox/system-call-filter                        from here on the trainer has this
-        level (swarm.sandbox.levels)
+        policy/<policy>                                   from here on this policy is in force (`trained.py`)
+        sandbox/system-call-filter                        from here on the trainer has this level of isolation
     """
 
     verdict: Literal["permit", "denied"]

@@ -34,20 +34,19 @@ _LOOK_EVERY_S = 5.0
 
 
 def hour_rounds(round_s: float) -> int:
-    """Ranks an auxiliary peer's checkpoints by their worth for a rollback. Pure.
-
-        1. the one with the lowest held-out loss, and the one before the largest rise of that loss
-        2. in turns, newest first: the first of each day, and the first of each of the last 24 hours
-        3. a few within the last hour, the denser the newer
-
-    So a small disk keeps both recent hours and older days, and the state before a damage goes last. Hours and days are
-    counted in rounds of `round_seconds`. A run that rests for a week loses no checkpoint by that.
-    """
+    """Hours and days are counted in rounds, so that a run that rests for a week loses no checkpoint."""
     return max(1, round(HOUR_S / round_s))
 
 
 def by_worth(rounds: Sequence[int], round_s: float, losses: Mapping[int, float]) -> list[int]:
-    """The rounds whose checkpoints are worth keeping, the most valuable first. Some rounds have no loss."""
+    """The rounds whose checkpoints are worth keeping, the most valuable first. Some rounds have no loss.
+
+    1. the one with the lowest held-out loss, and the one before the largest rise of that loss
+    2. in turns, newest first: the first of each day, and the first of each of the last 24 hours
+    3. a few within the last hour, the denser the newer
+
+    So a small disk keeps both recent hours and older days, and the state before a damage goes last.
+    """
     hour = hour_rounds(round_s)
     day = hour * max(1, round(HOURS_A_DAY * HOUR_S / (hour * round_s)))
     in_turns = zip_longest(_firsts(rounds, day), _firsts(rounds, hour)[: HOURS_A_DAY + 1])

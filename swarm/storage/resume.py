@@ -1,5 +1,4 @@
-"""Restores a head from a state folder, the newest or a past one: a snapshot that fits its record, then the rounds after
-it.
+"""Restores the newest or a past head from a state folder: a snapshot that fits its record, then the later rounds.
 
 Damaged files are reported and set aside under another name. The swarm has their content.
 """

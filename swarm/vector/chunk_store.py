@@ -57,7 +57,9 @@ PRIVATE = Backing()
 
 
 class Slots:
-    """Several processes may open the same shared memory or file. All but the writer only read slots that it names.
+    """Numbered slots of equal size, in private memory, in shared memory, or in a file.
+
+    Several processes may open the same shared memory or file. All but the writer only read slots that it names.
 
     Slots are mapped in segments, each twice as long as the one before. A slot that was never written takes no room. A
     file is written with `pwrite`: through a mapping, a full disk would end the process with SIGBUS.

@@ -1,7 +1,7 @@
 """Codecs turn a slice of a vector into bytes and back: their interface, and the choice by the charter's name.
 
-A codec is pure arithmetic on one slice. They are in `floats.py`, `blocks.py` (`int8`, `int4`) and `topped.py`. Bytes to
-decode come from other peers, so every method checks them first, unless told that this process already did.
+A codec is pure arithmetic on one slice. The codecs are in `floats.py`, `blocks.py` (`int8`, `int4`) and `topped.py`.
+Bytes to decode come from other peers, so every method checks them first, unless told that this process already did.
 
 Codecs without blocks own scratch memory: use one instance per thread.
 """

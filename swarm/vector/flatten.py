@@ -261,7 +261,7 @@ def check_length(named: Mapping[str, torch.Tensor], vector_N: Readable) -> None:
 
 
 def download(pairs: Pairs, piece_elements: int = PIECE_ELEMENTS) -> None:
-    """Copies between an accelerator and ordinary memory in pieces, so that transfers and copies in memory overlap.
+    """Copies from an accelerator to ordinary memory in pieces, so that transfers and copies in memory overlap.
 
     An accelerator reads and writes pinned memory by itself. Vectors lie in shared memory, which is not pinned, so each
     piece goes through one of two pinned buffers. If memory cannot be pinned, nothing overlaps.

@@ -1,4 +1,4 @@
-"""The grid: how a flat vector is cut into chunks, the same for every peer of a run.
+"""How a flat vector is cut into chunks and fragments, the same for every peer of a run.
 
 Shape letters in this package: N elements of a vector (or of the slice at hand), V state vectors, B elements
 of a block.

@@ -40,10 +40,13 @@ _NONE: Mapping[str, Any] = {}
 
 
 def wiki_rows(lines: Iterator[str], name: str) -> Iterator[tuple[str, Row]]:
-    """A row with "text" for each article, with its place. Raises DataError.
+    """A row with "text" for each article in a file of wikiextractor, with its place. Raises DataError.
 
-    <doc id="1" url="..." title="..."> the default: title, empty line, text, </doc> {"id": "1", "title": ..., "text":
-    ...} with --json bare text with --text: two empty lines end an article
+    The files have the same names in all three forms, so the first line decides:
+
+        <doc id="1" url="..." title="...">      the default: title, empty line, text, </doc>
+        {"id": "1", "title": ..., "text": ...}  with --json
+        bare text                               with --text: two empty lines end an article
     """
     empty = 0
     for first in lines:

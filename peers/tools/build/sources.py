@@ -46,8 +46,8 @@ class _Noted(msgspec.Struct, frozen=True, kw_only=True):
 def note(build: Path, policy: Policy, what: str, names: Sequence[str], decision: Decision) -> None:
     """Keeps the policy, and adds its decision to the build's file.
 
-    BUILD/decisions.jsonl each decision names its policy by digest BUILD/policies/DIGEST.toml that policy as it was: the
-    member's own file may have changed since
+    Each line of BUILD/decisions.jsonl names its policy by digest. BUILD/policies/DIGEST.toml has that policy as it was,
+    because the member's own file may change later.
 
     Args:
         what: the action: a stage by its name, "rebase" or "sign".

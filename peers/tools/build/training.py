@@ -47,7 +47,7 @@ _BYTES_PER_TOKEN = 8
 class Windows:
     """A torch map-style data set of [L] input ids, which are their own labels. A file counts by its size.
 
-    Shapes: L tokens of a window. No state is kept. Imports no torch, and knows no tokenizer.
+    A window follows from its number alone, so that a resumed stage draws the same ones.
     """
 
     def __init__(

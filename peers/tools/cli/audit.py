@@ -85,11 +85,7 @@ def withdraw(
     ],
     json: JsonFlag = False,
 ) -> None:
-    """Name the rounds and bases a data set went into, the last clean base, and erase the packed copies of its text.
-
-    The command changes only one thing: it erases packed copies of the data set's text. This machine has no record of
-    how other peers used the affected bases.
-    """
+    """Name the rounds and bases a data set went into, the last clean base, and erase the packed copies of its text."""
     from peers.data.shards.own import erase
     from swarm.chain.run import Run
     from swarm.charter import files

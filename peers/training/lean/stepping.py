@@ -1,6 +1,9 @@
 """Reads gradients and changes corrected weights, for both the lean AdamW and the lean Muon.
 
 Shapes: B blocks of K values (moments.py).
+
+Tensors are cut into pieces of bounded size. Those that lie on the computing device are worked on in place. Others are
+uploaded one piece ahead, and downloaded while the next one is computed.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -27,13 +30,6 @@ _STAGED_BYTES = 4
 
 
 def piece_elements(device: Device) -> int:
-    """Cuts tensors into pieces of bounded size, and brings each to the device that computes.
-
-    Tensors that lie there already are worked on in place. Others are uploaded one piece ahead, and downloaded while the
-    next one is computed.
-
-    Shapes: B blocks of K values (moments.py).
-    """
     if device.kind == "cpu":
         return CPU_ELEMENTS
     return min(MOST_ELEMENTS, int(_SHARE_OF_MEMORY * device.memory_bytes / SCRATCH_BYTES))

@@ -92,7 +92,7 @@ class Fetching:
 
 @dataclass(frozen=True)
 class StreamingPlan:
-    """Plans a batch's passages: as few as have room for the layers' inputs, which the backward pass needs again."""
+    """A batch's passages: as few as have room for the layers' inputs, which the backward pass needs again."""
 
     at_once: int
     """The micro-batches of one passage."""

@@ -37,7 +37,7 @@ that filled the window would make a fast link slow, and the slow link would then
 
 
 class Restarts:
-    """Restarts the congestion control of one connection.
+    """Restarts the congestion control of one connection, so that bbr does not pause all lanes of a round at once.
 
     Every ten seconds bbr sends almost nothing on a connection for 0.2 seconds, to measure the round trip without a
     queue. Lanes that began together pause together, and their link stands still. A restarted bbr takes the shortest

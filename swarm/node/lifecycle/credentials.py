@@ -1,4 +1,4 @@
-"""Gets the papers that a peer needs to take part: the run's verified charter and a passport under it.
+"""Gets the credentials that a peer needs to take part: the run's verified charter and a passport under it.
 
 The charter comes from a file, from the swarm or, with no peer to ask, from the state folder, which remembers it. A
 state folder belongs to one run for good.
@@ -40,7 +40,7 @@ _SLOW_ELEMENTS = 10**8
 """From this size on, taking state 0 in lasts seconds."""
 
 
-class Papers:
+class Credentials:
     """One peer's charter and passport. Every refusal is an error whose message says what a person must mend."""
 
     def __init__(self, config: NodeConfig, state: Path, identity: Identity, say: Callable[[str], None]) -> None:

@@ -43,7 +43,7 @@ from swarm.node.discovery.entry import MAX_REMEMBERED_DIALLED, by_peer, no_way_i
 from swarm.node.discovery.network import Network, open_peer_network
 from swarm.node.discovery.reachability import Reaching
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.lifecycle.credentials import Papers, run_before
+from swarm.node.lifecycle.credentials import Credentials, run_before
 from swarm.node.lifecycle.paths import IDENTITY_NAME
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, Found
 from swarm.node.reporting.observatory import MAX_SUMMARY_BYTES
@@ -57,7 +57,7 @@ _ENOUGH_BPS = 20e6
 """If the first trial reaches this rate both ways, no second one follows."""
 
 
-class Scout:
+class Preflight:
     """One look at a run, or one wait at its door."""
 
     def __init__(self, config: NodeConfig, *, waits: bool) -> None:
@@ -106,7 +106,7 @@ class Scout:
         clocks = ClockCheck(unix_s, wrong.append)
         await clocks.check(caller, peers)
         settings = NodeConfig(join=self._config.join, state=self._config.state, run_id=self._config.run_id)
-        papers = Papers(settings, self._state, self._identity, quiet)
+        papers = Credentials(settings, self._state, self._identity, quiet)
         with clocks.blamed():
             _, charter = await papers.charter(door, entries)
             run = await governed(Run(charter), await ask_documents(caller, entries), DiskStore(self._state))

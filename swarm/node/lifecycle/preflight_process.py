@@ -42,7 +42,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
     """None if this machine's clock agrees with the others."""
 
 
-class ScoutProcess(Child):
+class PreflightProcess(Child):
     """A running scout, and later the node that it becomes. As a context manager, it ends a process that is no node."""
 
     def __init__(self, settings: NodeConfig, data: Sequence[Path]) -> None:

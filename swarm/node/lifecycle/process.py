@@ -53,7 +53,7 @@ from swarm.node.engine import Engine
 from swarm.node.hosting import Hosting
 from swarm.node.lifecycle import session
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.lifecycle.credentials import Papers, adopt_state_zero, run_before
+from swarm.node.lifecycle.credentials import Credentials, adopt_state_zero, run_before
 from swarm.node.lifecycle.full_disk import outlast_full_disk
 from swarm.node.lifecycle.startup import Startup
 from swarm.node.lifecycle.state_lock import StateLock
@@ -134,7 +134,7 @@ class Node:
         """Goes from a running daemon to a verified state."""
         await self._reach_swarm(network.transport)
         self._startup.reached()
-        papers = Papers(self._config, self._state, self._identity, self._say)
+        papers = Credentials(self._config, self._state, self._identity, self._say)
         door = strangers_door(network.transport, self._ledger)
         # Before the papers: a wrong clock may be why they are refused.
         await self._clocks.check(Caller(door), [peer_of(address) for address in self._entries])

@@ -25,7 +25,7 @@ def test_nearly_all_who_live_are_in_the_committed_rounds_of_a_swarm_under_churn(
             super().__init__(*given)  # pyright: ignore[reportArgumentType]
             depths.add(self.depth)
 
-    monkeypatch.setattr("benchmarks.shared_work.Plan", Seen)
+    monkeypatch.setattr("benchmarks.shared_work.ReducePlan", Seen)
     outcome = play(peers=PEERS, rounds=ROUNDS, regions=2, churn_percent=40.0, seed=4, say=lambda each: None)
     rounds = outcome.measure.rounds
     assert [each.number for each in rounds] == list(range(1, ROUNDS + 1))

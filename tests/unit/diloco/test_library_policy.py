@@ -11,7 +11,7 @@ from swarm.charter import files
 from swarm.charter.manifest import Admission
 from swarm.charter.signing import SignedCharter
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.lifecycle.credentials import Papers
+from swarm.node.lifecycle.credentials import Credentials
 from swarm.node.lifecycle.unlabelled import require_label
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import join_all, restrictions_of
@@ -59,6 +59,6 @@ def test_sovereign_data_stays_in_its_jurisdiction(tmp_path: Path, monkeypatch: p
     bound = join_all(restrictions_of(each, "none") for each in both)
     opened = Run(msgspec.structs.replace(charter(), admission=Admission(kind="open")))
     config = NodeConfig(join=(), state=str(tmp_path), jurisdiction="DE", restrictions=bound)
-    papers = Papers(config, tmp_path, identity(5), lambda _: None)
+    papers = Credentials(config, tmp_path, identity(5), lambda _: None)
     with pytest.raises(swarm.PolicyError, match="sovereign data of FR may not be used by a peer in DE"):
         papers.passport(opened)

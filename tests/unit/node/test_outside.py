@@ -14,7 +14,7 @@ from swarm.errors import NetworkError
 from swarm.net.daemon import Daemon
 from swarm.node.lifecycle import preflight
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.lifecycle.preflight import Scout
+from swarm.node.lifecycle.preflight import Preflight
 from tests.simulation import peer_identity
 
 
@@ -37,11 +37,11 @@ def test_a_wait_for_a_passport_ends_with_its_daemon(tmp_path: Path, monkeypatch:
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{peer_identity(1).peer_id}"
     monkeypatch.setattr(Daemon, "start", noted)
     monkeypatch.setattr(preflight, "reach", answers)
-    monkeypatch.setattr(Scout, "_wait", waits)
+    monkeypatch.setattr(Preflight, "_wait", waits)
 
     async def main() -> None:
         async with asyncio.timeout(20.0):
-            await Scout(NodeConfig(join=(address,), run_id="0" * 64, state=str(tmp_path)), waits=True).run()
+            await Preflight(NodeConfig(join=(address,), run_id="0" * 64, state=str(tmp_path)), waits=True).run()
 
     with pytest.raises(NetworkError, match="ended with code -9"):
         asyncio.run(main())

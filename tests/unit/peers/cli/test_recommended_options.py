@@ -83,7 +83,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.running.messages.sentences": ("bootstrap", "demo"),
     "swarm.corpora.supply.ShardSupply": ("bootstrap",),
     "swarm.node.auxiliary.require_clock": ("bootstrap",),
-    "swarm.node.lifecycle.credentials.Papers": ("bootstrap",),
+    "swarm.node.lifecycle.credentials.Credentials": ("bootstrap",),
     "swarm.node.lifecycle.credentials._only_jurisdiction": ("bootstrap",),
     "swarm.node.provided.labelled": ("bootstrap",),
 }

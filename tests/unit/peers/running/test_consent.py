@@ -71,7 +71,7 @@ def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
         return Room(memory_bytes=granted_bytes, is_granted=True, accelerator_bytes=device.memory_bytes)
 
     for name, stand_in in {
-        "by_invite.ScoutProcess": scout,
+        "by_invite.PreflightProcess": scout,
         "supervisor.Peer.run": run,
         "run.stop_on_signals": lambda stop: None,
         "configs.find": lambda *_: seen.card,

@@ -48,7 +48,7 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
     def run(peer: Any) -> None:
         seen.node, seen.training = peer.settings, peer._training
 
-    monkeypatch.setattr("peers.running.by_invite.ScoutProcess", scout)
+    monkeypatch.setattr("peers.running.by_invite.PreflightProcess", scout)
     monkeypatch.setattr("peers.running.supervisor.Peer.run", run)
     monkeypatch.setattr("peers.running.run.stop_on_signals", lambda stop: None)
     return seen
