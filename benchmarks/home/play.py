@@ -4,6 +4,7 @@ day.py       the machines, and when they are on       scale.py     the small vec
 machine.py   one machine with its real engine         network.py   links, NATs, relays and the DHT
 log.py       notes from records and trainers          figures.py   the result, and its bars
 disk.py      one machine's files                      usage.py     a PC's growth, writes and traffic
+patches.py   changes to the engines                   report.py    the table and the plot
 """
 
 import asyncio

@@ -244,5 +244,5 @@ def _stand_in_node(model: Any, rounds: int) -> Generator[tuple[TrainerEnd, Share
         try:
             yield TrainerEnd(theirs), shared
         finally:
-            theirs.shutdown(socket.SHUT_RDWR)  # ends the thread's read if the trainer has failed
+            ours.shutdown(socket.SHUT_RD)  # ends the thread's read if the trainer has failed
             node.join()

@@ -19,9 +19,9 @@ from typing import TypeVar
 import msgspec
 
 from benchmarks.harness import Say
-from benchmarks.wan import lab, namespace
+from benchmarks.wan import namespace
 from benchmarks.wan.counters import Counters
-from benchmarks.wan.lab import Lab, Meter
+from benchmarks.wan.lab import Lab, Meter, started
 from benchmarks.wan.scenarios import AnyScenario
 from benchmarks.wan.topology import Topology, host_outer
 from swarm.clock import process_s
@@ -161,7 +161,7 @@ def measure(scenario: AnyScenario, say: Say) -> Links:
     topology = scenario.topology
     last = scenario.peers - 1
     pairs = [(host, (host + scenario.peers // 2) % scenario.peers) for host in range(scenario.peers)]
-    with lab.started(topology) as built:
+    with started(topology) as built:
         trip_s = round_trip_s(built, 0, last)
         one = transfer(built, [(0, last)], seconds=_SECONDS)
         crowd = transfer(built, pairs, seconds=_SECONDS)
