@@ -62,10 +62,10 @@ def shared_work(run: Run) -> Generator[None]:
     with (
         patch("swarm.net.wire.encode", _shared_encode(wire.encode)),
         patch("swarm.net.wire.decode", _shared_decode(wire.decode)),
-        patch("swarm.round.shared_steps.ReducePlan", plain_plan),
+        patch("swarm.round.aggregation.ReducePlan", plain_plan),
         patch("swarm.round.shared_steps.reduce_limit_s", lru_cache(8)(deadlines.reduce_limit_s)),
-        patch("swarm.round.shared_steps.unproven", lru_cache(8)(committee.unproven)),
-        patch("swarm.round.shared_steps.refused", lru_cache(8)(committee.refused)),
+        patch("swarm.round.aggregation.unproven", lru_cache(8)(committee.unproven)),
+        patch("swarm.round.aggregation.refused", lru_cache(8)(committee.refused)),
         patch("swarm.round.lengths.Limits", lru_cache(8)(Limits)),
         patch("swarm.round.lengths.helpers", lru_cache(8)(helpers)),
         patch("swarm.chain.roster._remembered_roster", lru_cache(256)(roster._read_roster)),

@@ -15,7 +15,7 @@ from multiaddr import Multiaddr
 
 from bootstrap.opening import LOOK_EVERY_S, Opening, tell
 from swarm import events
-from swarm.chain.records import carried_documents
+from swarm.chain.position import carried_documents
 from swarm.chain.restarts import read_restarts
 from swarm.chain.run import Run
 from swarm.charter import files
@@ -25,6 +25,7 @@ from swarm.charter.holdings import in_force_now
 from swarm.charter.passport import Passport
 from swarm.charter.signing import check_not_expired, verify_charter
 from swarm.clock import unix_s
+from swarm.compat.charters import least_release
 from swarm.corpora import frozen, model_files
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
@@ -168,7 +169,7 @@ class BootstrapNode:
             self._giver = Giver(gate, free_upload(), self._say)
             for corpus in self._folders:
                 self._giver.offer(corpus)
-            audited = AuditedTransport(transport, ledger, gate.standing, self._run.charter.needs)
+            audited = AuditedTransport(transport, ledger, gate.standing, least_release(self._run.charter))
             observatory = Observatory(
                 run=self._run,
                 gate=gate,
@@ -214,8 +215,7 @@ class BootstrapNode:
         for turn in count():
             await asyncio.sleep(LOOK_EVERY_S)
             peers = sorted(entry.peer for entry in await self._present() if entry.phase != "leaving")
-            # Without the clock a young run may begin anew, which would void its records.
-            if peers and not self._is_witness and (opening.is_over or self._run.charter.is_clocked):
+            if peers and not self._is_witness:
                 try:
                     await follow(chain, self._caller(door), peers[turn % len(peers)])
                 except StateError as error:
@@ -242,14 +242,11 @@ class BootstrapNode:
                 await self._relay.attend(stream, request, is_observer=passport.role == "observer")
             case wire.ShowHead() if self._evidence is not None:
                 await self._evidence.serve(stream, request)
-            # Peers of older releases give up if they get records and no state, so they learn the round as observers.
-            case wire.GetRecords() if self._run.charter.is_clocked:
+            case wire.GetRecords():
                 await self._donor.give_records(stream, request)
-            case wire.GetStatus() if self._run.charter.is_clocked:
+            case wire.GetStatus():
                 mark = self._witness.chain.mark
                 await stream.send(wire.Status(mark.round, mark.digest, 0, "bootstrap", term=mark.electorate.term))
-            case wire.GetStatus():
-                await stream.send(wire.Status(0, b"", 0, "bootstrap"))
             case wire.JoinRound() if self._opening is not None:
                 present = await self._present()
                 documents = await self._opening.hand_over(stream.remote, passport.member, present)
@@ -259,7 +256,7 @@ class BootstrapNode:
                 await self._donor.give_vectors(stream, request, self._zero, self._leaves)
             case wire.GetCorpus() | wire.GetCorpusPieces() if self._giver is not None:
                 await self._giver.answer(stream, request, self._run_now.charter.shared)
-            case wire.GetRecords() | wire.GetState() | wire.GetResults() | wire.TellName() | wire.GetNames():
+            case wire.GetState() | wire.GetResults() | wire.TellName() | wire.GetNames():
                 await stream.send(wire.Missing())
             case wire.Prepare() if self._is_witness:
                 await stream.send(await self._witness.prepare(request, stream.remote))

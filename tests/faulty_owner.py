@@ -22,7 +22,7 @@ import sys
 
 class WhenRoundsLoad:  # not earlier: a trainer's sandbox cannot start beside numpy's threads
     def find_spec(self, name, path=None, target=None):
-        if name == "swarm.round.shared_steps":
+        if name == "swarm.round.aggregation":
             import faulty_owner
             self.kept = faulty_owner.faulty_owners(faulty_owner.FaultByFile())
             self.kept.__enter__()

@@ -196,11 +196,12 @@ class FakeTrainer:
             fragments = Fragments(Grid(update_N.size, charter.reduce.chunk_elements), charter.training.fragments)
             for there, here in fragments.places(fragments.of_round(head.round + 1)):
                 update_N[here] = update_N[there]
-        return Update(update_N, 1000, step_s=self._step_s if charter.is_clocked else 0.0)
+        pace = 1000 / self._step_s if charter.training.target_tokens and self._step_s else 0.0
+        return Update(update_N, 1000, pace, step_s=0.0 if charter.training.due == "steps" else self._step_s)
 
     async def release(self) -> None:
         is_beside = self.goes_on and not self.is_at_work
-        if self._head is None or not self._head.rules.charter.is_clocked:
+        if self._head is None or not self._head.rules.charter.training.round_seconds:
             self._coming = None  # by the clock an update is overdue, and is handed over at the end of the step
         if is_beside:
             return  # like `NodeEnd`, which does not wait for a trainer that has handed over
@@ -244,6 +245,7 @@ class SimPeer:
     seen: list[events.AnyEvent] = field(default_factory=list)
     show: Callable[[events.AnyEvent], None] | None = None
     trains: bool = True
+    starts: int = 0
 
     @property
     def id(self) -> PeerId:
@@ -293,7 +295,9 @@ class Simulation:
         self.skipped_s = 0.0
         """Is added to the wall clocks of all peers: a test lets weeks pass."""
         self.prompt_trainers = False
-        self.trainers_go_on = charter.is_clocked
+        self.draws_anew = False
+        """Whether a restarted trainer makes other updates than before, like one whose sampler goes on."""
+        self.trainers_go_on = charter.training.round_seconds > 0 and not charter.training.waits
         self.training_s: Callable[[], float] = lambda: self.random.uniform(0.5, 1.5)
 
     async def start(
@@ -383,7 +387,7 @@ class Simulation:
                     await witness.learn(record)
                 case wire.PushRestarts(documents):
                     await witness.restart(documents)
-                case wire.GetStatus() if self.charter.is_clocked:
+                case wire.GetStatus():
                     mark = witness.chain.mark
                     await stream.send(wire.Status(mark.round, mark.digest, 0, "bootstrap", term=mark.electorate.term))
                 case _:
@@ -428,7 +432,8 @@ class Simulation:
         if not peer.trains:
             await peer.engine.run(None, self.rounds)
             return
-        trainer = FakeTrainer(peer.number, training_s)
+        trainer = FakeTrainer(peer.number + 1000 * peer.starts * self.draws_anew, training_s)
+        peer.starts += 1
         trainer.scores = self.scores.get(peer.number)
         trainer.scoring_s = self.scoring_s
         trainer.is_prompt = self.prompt_trainers

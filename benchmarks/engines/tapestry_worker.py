@@ -102,7 +102,7 @@ class TapestryWorker(Worker):
             form_s=rostered_s - called_s,
             data_s=averaged_s - rostered_s,
             commit_s=settled_s - averaged_s,
-            commit_cpu_s=self._context.step_cpu_s,
+            commit_cpu_s=self._context.replica.step_cpu_s,
             closed_bytes=meter.take_closed_bytes(),
             abroad_bytes=self._abroad_bytes() - abroad_bytes,
             named_bytes=self._named_bytes(),

@@ -27,7 +27,7 @@ _VALID_S = 91 * 86_400
 
 def servers(charter: Charter, peers: int) -> int:
     """The auxiliary peers that `tapestry found` asks for."""
-    return auxiliary_peers(Run(charter), peers) if charter.is_clocked else 1
+    return auxiliary_peers(Run(charter), peers) if charter.training.round_seconds else 1
 
 
 def identity(host: int, seed: int) -> Identity:
@@ -82,13 +82,10 @@ def of_file(path: Path) -> Charter:
 
 
 def with_our_keys(charter: Charter, seed: int) -> Charter:
-    """The same rules with the simulation's people and dates.
-
-    Without the clock the server takes no seat. The first PC then begins the run, as after the server's opening restart.
-    """
+    """The same rules with the simulation's people and dates."""
     ours = draft(charter.model.parameters)
     members = ours.members[: len(charter.members)]
-    first = identity(0 if charter.is_clocked else 1, seed).peer_id
+    first = identity(0, seed).peer_id
     genesis = manifest.Genesis(peers=(first,), members=tuple(member.name for member in members))
     charter = replace(charter, run=ours.run, regions=ours.regions, founders=ours.founders, data=manifest.Data())
     return stated(replace(charter, members=members, genesis=genesis))

@@ -188,7 +188,7 @@ def document(
         leader_bytes_per_round=leader_bytes,
         busiest_bytes_per_round=round(max((one.busiest_bytes for one in rounds[1:]), default=0)),
         full_rounds=full_rounds,
-        on_time_share=_share(sum(on_time), len(on_time)) if charter.is_clocked else None,
+        on_time_share=_share(sum(on_time), len(on_time)) if charter.training.round_seconds else None,
         disk_bytes_per_day=most(GROWTH) or 0,
         owner_disk_bytes_per_day=of_owner,
         other_disk_bytes_per_day=of_other,
@@ -198,7 +198,7 @@ def document(
         server_bytes_per_day=daily(server.link.sent_bytes.total()),
         dht_bytes_per_day=daily(max(pc.link.sent_bytes[DHT] for pc in pcs)),
         on=swarm_size(sessions, [machine.link.host.speed for machine in machines], end_s),
-        enough=predicted(charter) if charter.is_clocked else None,
+        enough=predicted(charter) if charter.training.round_seconds else None,
         errors=log.errors,
         bars=[
             Bar("forks", 0, not log.forks),

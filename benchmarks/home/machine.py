@@ -105,8 +105,6 @@ class Machine:
                 engine.ctx.close()
 
     async def _take_part(self, engine: Engine, trainer: StandIn | None) -> None:
-        if trainer is None and not self._run.charter.is_clocked:
-            return  # such a server only relays, and keeps the DHT
         if self._identity.peer_id not in self._run.charter.genesis.peers:
             await self._world.has_begun.wait()
         others = [peer for peer in self._world.network.dialable() if peer != self._identity.peer_id]
@@ -159,7 +157,7 @@ class Machine:
     def _saved(self, round_number: int) -> None:
         decided = Archive(self._run, self.disk).committed(round_number)
         assert decided is not None and self._engine is not None
-        reduction = self._engine.ctx and self._engine.ctx.reduction
+        reduction = self._engine.ctx and self._engine.ctx.aggregator.reduction
         plan = reduction.plan if reduction and reduction.roster.round == round_number else None
         if decided.value.round > self._world.log.head:
             self._world.usage.saw(decided.roster)

@@ -54,7 +54,7 @@ def play(
 def _chunks_a_round(charter: Charter, setup: day.Setup) -> int:
     """Few, if several servers own all chunks from start to end."""
     needed = max(2, charters.servers(charter, setup.peers))
-    servers_suffice = charter.is_clocked and setup.servers >= needed and setup.server_mbit * 1e6 >= SERVER_BPS
+    servers_suffice = setup.servers >= needed and setup.server_mbit * 1e6 >= SERVER_BPS
     return CHUNKS_OF_SERVERS if setup.holds_state and servers_suffice and not day.outages(setup) else CHUNKS_A_ROUND
 
 

@@ -45,7 +45,7 @@ def admit(
 
     def sign(run: Run) -> SignedPassport:
         now_s = unix_s()
-        until_s = passports.whole_run(run.charter) if valid_days is None else now_s + valid_days * arguments.DAY_S
+        until_s = passports.RUN_END if valid_days is None else now_s + valid_days * arguments.DAY_S
         code = countries.code_of(jurisdiction, "--jurisdiction", run.charter.jurisdictions)
         return passports.issue(member, run.charter, peer_id, code, until_s, now_s, run=run.id)
 

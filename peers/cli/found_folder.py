@@ -54,7 +54,7 @@ def write_papers(folder: Path, founder: Identity, plan: Plan, say: Callable[[str
         say("writing state 0")
         charter = new.write(replace(draft, charter=charter), start, file, say)
     files.write_signatures(draft.out, sign_charter(files.read(draft.out), founder))
-    (node,), until_s = charter.genesis.peers, passport.whole_run(charter)
+    (node,), until_s = charter.genesis.peers, passport.RUN_END
     admitted = passport.issue(founder, charter, node, UNNAMED_JURISDICTION, until_s, charter.run.created)
     write_document(folder / BOOTSTRAP_PASSPORT_NAME, passport.encode(admitted), PassportError)
     places = {corpus.digest: place for corpus, place in zip(charter.data.corpora, draft.corpora, strict=True)}

@@ -143,7 +143,7 @@ def issue(
         rules.charter,
         arguments.peer_id(peer, "--peer"),
         countries.code_of(jurisdiction, "--jurisdiction", rules.charter.jurisdictions),
-        passports.whole_run(rules.charter) if valid_days is None else now_s + valid_days * arguments.DAY_S,
+        passports.RUN_END if valid_days is None else now_s + valid_days * arguments.DAY_S,
         now_s,
         "observer" if observer else "peer",
         run=rules.run_id,

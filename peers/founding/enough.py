@@ -44,7 +44,7 @@ class Enough(msgspec.Struct, frozen=True, kw_only=True):
 def predicted(charter: Charter) -> Enough:
     """The limits of a charter whose rounds go by the clock. Without planned tokens, the run is compute-optimal."""
     training, parameters = charter.training, charter.model.all_parameters
-    assert charter.is_clocked
+    assert training.round_seconds
     tokens = min(charter.lr_decay.tokens or TOKENS_A_PARAMETER * parameters, _MOST_TOKENS_A_PARAMETER * parameters)
     # At the critical batch size a run needs twice the least tokens (arXiv 1812.06162).
     critical_tokens = _CRITICAL_TOKENS * (tokens / 2) ** _EXPONENT

@@ -59,11 +59,12 @@ def paced(charter: Charter, wish: Wish) -> tuple[Charter, str]:
         return (run.part_bytes_total + run.encoded_bytes_total) * 8 / (wish.link_mbit * 1e6)
 
     if charter.model.checkpoint_digest and charter.training.mode == "diloco" and not wish.sets_outer:
-        is_consortium = charter.model.is_adapter and len(charter.members) >= _CONSORTIUM and not charter.is_clocked
+        is_consortium = charter.model.is_adapter and len(charter.members) >= _CONSORTIUM
+        is_consortium &= charter.training.due != "seconds"  # its rate is measured for equal steps only
         outer = ADAPTER if is_consortium else PRETRAINED
         charter, wish = msgspec.structs.replace(charter, outer=outer), replace(wish, sets_outer=True)
     run, phase_s = Run(charter), wish.phase_s
-    if charter.is_clocked:
+    if charter.training.due == "seconds":
         phase_s = charter.training.round_seconds * (wish.fragments or usual_fragments(charter))
     is_plain = charter.training.mode == "diloco" and isinstance(charter.aggregation, Mean)
     if is_plain and not wish.sets_codec and round_s_of(run) > _WORTH * phase_s:
@@ -82,7 +83,7 @@ def paced(charter: Charter, wish: Wish) -> tuple[Charter, str]:
     if fragments > 1:
         why += f", and the model travels in {fragments} parts"
     if round_s > phase_s:
-        longer = "--round-seconds" if charter.is_clocked else "--inner-steps"
+        longer = "--round-seconds" if charter.training.due == "seconds" else "--inner-steps"
         why += f". Such rounds hold them up all the same: take more {longer}"
     return _with(charter, charter.outer if wish.sets_outer else BESIDE, waits=False, fragments=fragments), why
 

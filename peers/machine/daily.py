@@ -15,7 +15,7 @@ from peers.machine.needs import Choices, inner_state_bytes, needs_of, round_traf
 from peers.machine.wear import HOME_BPS
 from peers.terminal.figures import in_bytes
 from swarm.chain.run import Run
-from swarm.chain.short_seats import SEAT_BYTES, has_short_seats
+from swarm.chain.seat import SEAT_BYTES, has_short_seats
 from swarm.charter.manifest import Charter
 from swarm.net.dht.listing import WHOLE_ENTRIES
 from swarm.node.discovery.announcements import rest_s
@@ -23,8 +23,8 @@ from swarm.node.discovery.clocks import CHECK_EVERY_S, MOST_ASKED
 from swarm.node.reporting.evidence import MOST_SHOWN
 from swarm.reduce import cohorts
 from swarm.reduce.plan import MAX_GROUP_PEERS, MAX_RATE_BPS, Owning, shares
+from swarm.round.due import usual_pause_s
 from swarm.round.seats import HEARTBEAT_S
-from swarm.round.timer import poll_s
 from swarm.storage import write_budget
 from swarm.storage.checkpoints import usual_rounds
 
@@ -152,7 +152,7 @@ class PeerInRun:
         run, (seats, dialable) = self._run, (self.company.seats, max(1, self.company.dialable))
         servers = min(dialable - self.is_dialable, self.company.auxiliary - (not self.choices.has_trainer))
         rates_bps = [min(MAX_RATE_BPS, int(self.link_bps))] * (dialable - servers) + [MAX_RATE_BPS] * servers
-        if not self.charter.is_clocked:
+        if not self.charter.training.round_seconds:
             return [1 / max(dialable, seats // MAX_GROUP_PEERS)] * dialable
         if seats > MAX_GROUP_PEERS:
             loads = cohorts.owners(dict(enumerate(rates_bps)), {}, seats, cohorts.peer_bps(run))
@@ -176,7 +176,7 @@ class PeerInRun:
     def _small_frames(self, round_s: float) -> float:
         """All other frames that it sends in a round."""
         run, seats, dialable = self._run, self.company.seats, self.company.dialable
-        polls = round_s / poll_s(run) * 0.8 if self.charter.is_clocked else 1.0
+        polls = round_s / usual_pause_s(run, round_s) * 0.8
         lanes = sum(map(bool, self._shares)) if seats <= MAX_GROUP_PEERS else 1
         # A question is two frames, with its hello. So are a lane's opening and a join.
         called = min(MOST_SHOWN, dialable - self.is_dialable)

@@ -30,7 +30,6 @@ from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.clock import unix_s
 from swarm.errors import UsageError
 from swarm.net.invite import MAX_ADDRESSES, Invite, encode
-from swarm.node.auxiliary import require_clock
 from swarm.node.discovery.charters import governed
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import CHARTER_NAME, INVITE_NAME
@@ -167,9 +166,7 @@ def enter(
     found = scout.found()
     founding = Run(files.read(options.folder / CHARTER_NAME).charter)
     charter = asyncio.run(governed(founding, (), DiskStore(options.folder))).charter  # members may have closed the run
-    if options.no_trainer:
-        require_clock(charter)
-    elif options.data is None and not charter.data.corpora:
+    if not options.no_trainer and options.data is None and not charter.data.corpora:
         raise UsageError(f"the run {charter.run.name} brings no text of its own: give --data, a folder with your text")
     if measured := [rate for rate in (found.up_bps, found.down_bps, node.upload_bps) if rate]:
         plan = replace(plan, room=replace(plan.room, link_bps=min(measured)))
@@ -177,7 +174,7 @@ def enter(
     for line in estimate_lines(options, charter, found, device, plan):
         screen.say(line)
     consent.tell(charter, plan, screen)
-    for line in public_name.told(options.folder, options.name, found.peer_id, charter):
+    for line in public_name.told(options.folder, options.name, found.peer_id):
         screen.say(line)
     if found.reachable is not None:
         screen.reach = found.reachable.how

@@ -3,7 +3,6 @@
 from pathlib import Path
 
 from swarm import names
-from swarm.charter.manifest import Charter
 from swarm.errors import UsageError
 from swarm.storage.disk import replace_file
 
@@ -22,10 +21,8 @@ def remember(state: Path, text: str | None) -> None:
         replace_file(state / names.NAME_FILE, [name.encode()])
 
 
-def told(state: Path, text: str | None, me: str, charter: Charter) -> list[str]:
-    """The line for the volunteer, before the question; none if the run keeps no names and none is typed."""
-    if not charter.is_clocked:
-        return ["--name has no effect: this run keeps no names"] if text else []
+def told(state: Path, text: str | None, me: str) -> list[str]:
+    """The line for the volunteer, before the question."""
     name, short = names.remembered(state) if text is None else typed_name(text), me[-names.SHORT_ID :]
     if name:
         return [

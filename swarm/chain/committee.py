@@ -14,12 +14,12 @@ counts the rounds that a peer has helped in, and every record carries it. Identi
 from collections import Counter
 from collections.abc import Sequence
 
-from swarm.chain.proofs import convicted
 from swarm.chain.roster import Roster
-from swarm.chain.run import Run
-from swarm.chain.seat import Seat
+from swarm.chain.seat import Seat, convicted, peers_in
 from swarm.charter.rules import OPEN_MEMBER
+from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
+from swarm.net import wire
 
 Service = tuple[tuple[PeerId, int], ...]
 """Rounds of service, sorted by peer; negative for a barred owner."""
@@ -44,15 +44,13 @@ def committee(roster: Roster, service: Service) -> list[Seat]:
     return [next(seat for seat in (*staying, *ranked) if seat.dialable)]
 
 
-def service_after(run: Run, before: Service, roster: Roster, contributors: Sequence[bytes]) -> Service:
+def service_after(before: Service, roster: Roster, contributors: Sequence[bytes]) -> Service:
     """The service that a value must state, given its bitmaps of contributors.
 
     A peer gains a round if it has helped, or if it is a member's auxiliary peer. Every other peer loses half of its
     service. So one missed round does not cost all of it, and peers that are gone drop out. A proof in the roster makes
     its author's service negative, and every round of updates pays one back.
     """
-    if not run.charter.is_clocked:
-        return before
     after = served = dict(before)
     if roster.has_updates:
         helped = helpers(roster, contributors)
@@ -93,3 +91,26 @@ def barred(service: Service) -> dict[PeerId, int]:
 def refused(roster: Roster, service: Service) -> frozenset[PeerId]:
     """Peers that own chunks only if not even an unproven volunteer can. Members' peers may be among them."""
     return frozenset((*barred(service), *(sealed.author for sealed in roster.refused)))
+
+
+def packed_service(service: Service, roster: wire.Sealed) -> tuple[Service, tuple[int, ...]]:
+    """The service of peers without a seat, and that of each seat."""
+    absent = dict(service)
+    seated = tuple(absent.pop(peer, 0) for peer in _peers(roster))
+    return tuple(absent.items()), seated
+
+
+def unpacked_service(absent: Service, seated: Sequence[int], roster: wire.Sealed) -> Service | None:
+    """The service of all peers; None if `seated` is not for this roster."""
+    try:
+        peers = _peers(roster)
+    except ProtocolError:
+        return None
+    if len(peers) != len(seated):
+        return None
+    return tuple(sorted((*absent, *(pair for pair in zip(peers, seated, strict=True) if pair[1]))))
+
+
+def _peers(sealed: wire.Sealed) -> list[PeerId]:
+    roster = wire.decode(sealed.payload, wire.Roster)
+    return [*(join.author for join in roster.joins), *peers_in(roster.short_seats)]

@@ -1,7 +1,7 @@
 """The voters of a round, their quorum, and the leader of each attempt.
 
 All of it follows from the last record (or the charter), so every peer computes the same. A quorum is more than half of
-the voices, which belong to members (swarm.chain.voices). All code that counts votes asks here.
+the voices, which belong to members (`voices.py`). All code that counts votes asks here.
 """
 
 import hashlib
@@ -9,14 +9,17 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
 
-from swarm.chain.committee import Service, committee
+from swarm.chain.committee import Service, committee, service_after
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
+from swarm.chain.seat import Seat, has_short_seats, may_be_short, pack
 from swarm.chain.voices import Voices, voices
 from swarm.charter.admission import Admitted
 from swarm.charter.epochs import GENESIS_RULES, Rules
 from swarm.charter.passport import SignedPassport
+from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
+from swarm.net import wire
 from swarm.net.wire import Ballot
 
 _REMEMBERED_ORDERS = 64
@@ -187,3 +190,37 @@ def _leaders(electorate: Electorate, run_id: str, round_number: int, first: int)
         return hashlib.sha256(f"{run_id}/{round_number}/{first}/{peer}".encode()).digest()
 
     return sorted(electorate.leading, key=place)
+
+
+def roster_for(
+    run: Run,
+    electorate: Electorate,
+    round_number: int,
+    ballot: wire.Ballot,
+    joins: Sequence[tuple[wire.Sealed, Seat]],
+    refused: tuple[wire.Sealed, ...] = (),
+) -> wire.Roster:
+    """The roster of these verified joins, for the leader to sign.
+
+    Paxos and the choice of voters rest on signatures alone. So the voters of the round keep their signed joins, and so
+    do the peers that vote next if all updates count.
+    """
+    short: dict[PeerId, Seat] = {}
+    if has_short_seats(run):
+        seats = tuple(sorted((seat for _, seat in joins), key=lambda seat: seat.peer))
+        voters = _voters(electorate, Roster(round_number, ballot, seats, (), refused=refused))
+        short = {seat.peer: seat for seat in seats if may_be_short(seat) and seat.peer not in voters}
+    signed = tuple(sealed for sealed, seat in joins if seat.peer not in short)
+    return wire.Roster(run.id, round_number, ballot, signed, run.rules.in_force, pack(short.values()), refused)
+
+
+def check_voters_signed(electorate: Electorate, roster: Roster) -> None:
+    """Raises ProtocolError if a voter of this round or the next has a short seat."""
+    short = {seat.peer for seat in roster.seats if seat.is_short}
+    if short and not short.isdisjoint(_voters(electorate, roster)):
+        raise ProtocolError("a roster that lacks the signed join of a voter")
+
+
+def _voters(electorate: Electorate, roster: Roster) -> frozenset[PeerId]:
+    service = service_after(electorate.origin.service, roster, [roster.givers])
+    return electorate.voters.union(seat.peer for seat in committee(roster, service))

@@ -1,4 +1,4 @@
-"""Limits on the length of a chunk's mean, from the last record and a roster, where rounds go by the clock. Pure.
+"""Limits on the length of a chunk's mean, from the last record and a roster. Pure.
 
 A length is a root mean square. Every record carries the recent length of each chunk, so all peers have the same limits,
 newcomers too.
@@ -24,6 +24,7 @@ import msgspec
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.manifest import WARM_UP_SHARE
+from swarm.compat.charters import rate_binds_loops
 
 MOST_RECENT = 8.0
 """A mean may be this many times as long as its chunk's recent ones (`make lab NAME=lengths`)."""
@@ -139,8 +140,9 @@ class Limits:
 
     @property
     def _has_builtin_trainer(self) -> bool:
-        """If not, members bring their own training loops, and the charter's rate says nothing."""
-        return bool(self._run.charter.model.config_json)
+        """If not, updates are gradients or come from members' own loops, and the charter's rate says nothing."""
+        charter = self._run.charter
+        return bool(charter.model.config_json) and charter.training.mode == "diloco" and rate_binds_loops(charter)
 
     @cached_property
     def _busy(self) -> float:

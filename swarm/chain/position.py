@@ -13,8 +13,8 @@ from swarm.chain.records import (
     Decided,
     Record,
     Value,
-    kept_rules,
     read_value,
+    rules_after,
     value_digest,
     verify_record,
 )
@@ -26,8 +26,11 @@ from swarm.charter.restart import Restart
 from swarm.errors import ProtocolError
 from swarm.net import wire
 
+_RULES_KEPT = 4
 _VERIFIED_AGAIN = 8
 """Records at the end of a kept chain that are verified at a start. All were verified before they were saved."""
+_KEPT_RULES: dict[bytes, Rules] = {}
+"""The rules after records with documents, by digest. Else every look at a record would read all bans of the run."""
 
 
 @dataclass(frozen=True)
@@ -222,3 +225,40 @@ def last_round(is_kept: Callable[[int], bool]) -> int:
     while is_kept(missing):
         kept, missing = missing, 2 * missing
     return kept + bisect_left(range(kept + 1, missing), True, key=lambda number: not is_kept(number))
+
+
+def kept_rules(run: Run, load_record: Callable[[int], bytes | None], value: Value) -> Rules:
+    """The rules of a kept value. The chain up to it was verified before it was saved.
+
+    Raises:
+        ProtocolError: a record with documents that the rules follow from is missing or damaged.
+    """
+    brought, rules, newest = [value], run.genesis.rules, b""
+    while brought[-1].amended_in:
+        data = load_record(brought[-1].amended_in)
+        if data is None or brought[-1].amended_in >= brought[-1].round:
+            raise ProtocolError(f"the record of round {brought[-1].amended_in}, which brought rules, is not here")
+        encoded = wire.decode(data, Record).value
+        digest = value_digest(encoded)
+        newest = newest or digest
+        if digest in _KEPT_RULES:
+            rules = _KEPT_RULES[digest]
+            break
+        brought.append(wire.decode(encoded, Value))
+    for earlier in reversed(brought[1:]):
+        rules = rules_after(rules, earlier)
+    if newest:
+        _KEPT_RULES[newest] = rules
+        if len(_KEPT_RULES) > _RULES_KEPT:
+            del _KEPT_RULES[next(iter(_KEPT_RULES))]
+    return rules_after(rules, value)
+
+
+def carried_documents(load_record: Callable[[int], bytes | None], since: int) -> list[bytes]:
+    """The documents of a kept chain; the record of round `since` has the newest. Raises ProtocolError."""
+    found: list[bytes] = []
+    while since and (data := load_record(since)) is not None:
+        value = wire.decode(wire.decode(data, Record).value, Value)
+        found += value.documents
+        since = value.amended_in if value.amended_in < since else 0
+    return found

@@ -3,7 +3,7 @@
 A record's identity is the digest of its value; which votes of the quorum it carries may differ from peer to peer.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
 
@@ -11,16 +11,15 @@ import blake3
 import msgspec
 from msgspec.structs import force_setattr
 
-from swarm.chain.committee import Service, service_after
-from swarm.chain.electorate import Electorate
+from swarm.chain.committee import Service, packed_service, service_after, unpacked_service
+from swarm.chain.electorate import Electorate, check_voters_signed
 from swarm.chain.lengths import Lengths
-from swarm.chain.packing import packed_bitmaps, packed_service, unpacked_bitmaps, unpacked_service
 from swarm.chain.quality import check_quality
 from swarm.chain.restarts import in_force
-from swarm.chain.roster import Roster, read_roster
+from swarm.chain.roster import Roster, packed_bitmaps, read_roster, unpacked_bitmaps
 from swarm.chain.run import Run
-from swarm.chain.seating import check_voters_signed
 from swarm.charter.epochs import Rules, followed
+from swarm.compat import records as legacy
 from swarm.errors import CharterError, ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -31,8 +30,6 @@ _REMEMBERED = 4
 """Values and records that are cached: a peer reads each again when it votes on it and when it acts on it."""
 _REMEMBERED_BYTES = 8 * 1024 * 1024
 """Longer ones are verified anew each time."""
-_KEPT_RULES: dict[bytes, Rules] = {}
-"""The rules after records with documents, by digest. Else every look at a record would read all bans of the run."""
 NO_RECORD = b""
 """The previous record of round 1."""
 
@@ -50,7 +47,7 @@ class Value(wire.Frame, frozen=True):
     """State digest before this round."""
     roster: wire.Sealed
     weights: tuple[int, ...]
-    """Empty where rounds go by the clock: read `Roster.weights`."""
+    """Empty, except in records of earlier releases: read `Roster.weights`."""
     chunk_digests: tuple[bytes, ...]
     contributors: tuple[bytes, ...]
     """Per chunk, a bitmap over the roster."""
@@ -69,9 +66,9 @@ class Value(wire.Frame, frozen=True):
     ranges: bytes = b""
     """Ranges for the secure sums of the next round, which follow from this round's mean; empty without secure sums."""
     service: Service = ()
-    """Each peer's rounds of service, this one included (swarm.chain.committee); empty unless rounds go by the clock."""
+    """Each peer's rounds of service, this one included (swarm.chain.committee)."""
     lengths: Lengths = Lengths()
-    """The recent lengths of results, this round's included; empty unless rounds go by the clock."""
+    """The recent lengths of results, this round's included; empty under secure sums."""
     bitmap_of: tuple[int, ...] = ()
     """Only in the bytes of `packed`: each chunk's place in `contributors`, which then has every bitmap once."""
     seated_service: tuple[int, ...] = ()
@@ -113,10 +110,9 @@ VALUE_LEFT_OUT = b""
 """Stands for the value in records that a leader sends to peers which hold it already. All other records are whole."""
 
 
-def packed(run: Run, value: Value) -> bytes:
-    """The bytes of a leader's new value: in short forms where rounds go by the clock (`packing.py`)."""
-    if not run.charter.is_clocked:
-        return wire.encode(value)
+def packed(value: Value) -> bytes:
+    """The bytes of a leader's new value: each bitmap once, and the service of seated peers in the order of the
+    roster."""
     bitmaps, places = packed_bitmaps(value.contributors)
     absent, seated = packed_service(value.service, value.roster)
     short = msgspec.structs.replace(value, weights=(), contributors=bitmaps, service=absent)
@@ -128,7 +124,7 @@ def without_roster(data: bytes) -> bytes:
     return wire.with_fields(data, roster=_ROSTER_LEFT_OUT, weights=())
 
 
-def with_roster(data: bytes, roster: wire.Sealed, weights: tuple[int, ...]) -> bytes:
+def with_roster(data: bytes, roster: wire.Sealed) -> bytes:
     """Puts the roster back into a value that lacks it; returns other values as they are. The caller checks the digest.
 
     Raises:
@@ -136,7 +132,7 @@ def with_roster(data: bytes, roster: wire.Sealed, weights: tuple[int, ...]) -> b
     """
     if wire.decode(data, _RosterOf).roster != _ROSTER_LEFT_OUT:
         return data
-    return wire.with_fields(data, roster=roster, weights=weights)
+    return wire.with_fields(data, roster=roster)
 
 
 @dataclass(frozen=True)
@@ -158,6 +154,12 @@ class Decided:
         bitmaps = set(self.value.contributors)
         return frozenset(seat for bitmap in bitmaps for seat in self.roster.contributors(bitmap))
 
+    def has_left_out(self, peer: PeerId) -> bool:
+        """Whether it counts updates of a seated peer's region, and no chunk of that peer's. A small region only
+        waits."""
+        seats, seat = self.roster.seats, self.roster.index[peer]
+        return seat not in self.averaged and any(seats[other].region == seats[seat].region for other in self.averaged)
+
     @property
     def effective_peers(self) -> tuple[float, ...]:
         """Of each chunk's mean, for the outer step."""
@@ -172,11 +174,6 @@ class Decided:
     def trained(self) -> frozenset[int]:
         """The counted seats whose updates had tokens. A trainer that waits for memory hands in an update without."""
         return frozenset(seat for seat in self.counted if self.roster.seats[seat].tokens)
-
-
-def stated_weights(run: Run, roster: Roster) -> tuple[int, ...]:
-    """The weights in a value with this roster."""
-    return () if run.charter.is_clocked else roster.weights
 
 
 def rules_after(rules: Rules, value: Value) -> Rules:
@@ -195,43 +192,6 @@ def rules_after(rules: Rules, value: Value) -> Rules:
             f"rules of epoch {after.epoch}, amended in round {rules.since}"
         )
     return after
-
-
-def kept_rules(run: Run, load_record: Callable[[int], bytes | None], value: Value) -> Rules:
-    """The rules of a kept value. The chain up to it was verified before it was saved.
-
-    Raises:
-        ProtocolError: a record with documents that the rules follow from is missing or damaged.
-    """
-    brought, rules, newest = [value], run.genesis.rules, b""
-    while brought[-1].amended_in:
-        data = load_record(brought[-1].amended_in)
-        if data is None or brought[-1].amended_in >= brought[-1].round:
-            raise ProtocolError(f"the record of round {brought[-1].amended_in}, which brought rules, is not here")
-        encoded = wire.decode(data, Record).value
-        digest = value_digest(encoded)
-        newest = newest or digest
-        if digest in _KEPT_RULES:
-            rules = _KEPT_RULES[digest]
-            break
-        brought.append(wire.decode(encoded, Value))
-    for earlier in reversed(brought[1:]):
-        rules = rules_after(rules, earlier)
-    if newest:
-        _KEPT_RULES[newest] = rules
-        if len(_KEPT_RULES) > _REMEMBERED:
-            del _KEPT_RULES[next(iter(_KEPT_RULES))]
-    return rules_after(rules, value)
-
-
-def carried_documents(load_record: Callable[[int], bytes | None], since: int) -> list[bytes]:
-    """The documents of a kept chain; the record of round `since` has the newest. Raises ProtocolError."""
-    found: list[bytes] = []
-    while since and (data := load_record(since)) is not None:
-        value = wire.decode(wire.decode(data, Record).value, Value)
-        found += value.documents
-        since = value.amended_in if value.amended_in < since else 0
-    return found
 
 
 def value_digest(value: bytes) -> bytes:
@@ -261,26 +221,26 @@ def _read_value(
         raise ProtocolError(f"a value of round {round_number} that follows another history")
     run = run.under(rules_after(run.rules, value)).of_round(round_number)
     roster = read_roster(value.roster, run, base_digest)
-    if roster.round != round_number or value.weights not in (stated_weights(run, roster), roster.weights):
+    if roster.round != round_number or value.weights not in ((), roster.weights):
         raise ProtocolError("a value whose weights are not its roster's by the charter's policy")
     closed_by = electorate.of_term(roster.ballot.term)
     if closed_by is None or not closed_by.has_ballot(run.id, round_number, roster.ballot):
         raise ProtocolError(f"a value whose roster is of a ballot that no attempt of round {round_number} has")
     if not closed_by.may_close(roster.peers):
         raise ProtocolError(f"a value whose roster has no quorum of round {round_number}'s electorate in it")
-    check_voters_signed(run, closed_by, roster)
+    check_voters_signed(closed_by, roster)
     if value.bitmap_of or value.seated_service:
         raise ProtocolError("a value with short forms that do not fit its bitmaps or its roster")
-    if not run.charter.is_clocked and wire.decode(data, _ShortForms) != _ShortForms():
-        raise ProtocolError("a value in short forms, which only rounds by the clock have")
-    if value.service != service_after(run, electorate.origin.service, roster, value.contributors):
+    _check_ranges(run, value)
+    if roster.is_legacy:
+        legacy.check_value(data, roster.weights)
+    elif value.service != service_after(electorate.origin.service, roster, value.contributors):
         raise ProtocolError("a value with another service than follows from the last record")
-    if run.charter.is_clocked and not roster.has_updates:
+    elif not roster.has_updates:
         _check_empty(value)
         return value, roster
     if not len(value.chunk_digests) == len(value.contributors) == run.grid.chunks:
         raise ProtocolError("a value with the wrong number of chunks")
-    _check_ranges(run, value)
     if {len(digest) for digest in (*value.chunk_digests, value.state_digest)} != {DIGEST_BYTES}:
         raise ProtocolError("a value with a digest of the wrong length")
     check_contributors(run, roster, value.contributors)
@@ -295,7 +255,6 @@ def _check_empty(value: Value) -> None:
         value.candidate,
         value.quality,
         value.is_rejected,
-        value.ranges,
     )
     if any(of_updates) or value.state_digest != value.base_digest:
         raise ProtocolError("a value that has results or changes the base, and no update in its roster")
@@ -304,7 +263,7 @@ def _check_empty(value: Value) -> None:
 def _check_ranges(run: Run, value: Value) -> None:
     if run.secure is not None:
         unpack_ranges(value.ranges, run.secure_codes.blocks(run.grid.elements))
-        if len(set(value.contributors)) != 1:
+        if len(set(value.contributors)) > 1:
             raise ProtocolError("a value of secure sums whose chunks hold different peers")
     elif value.ranges:
         raise ProtocolError("a value with ranges where no sums are secure")
@@ -411,11 +370,6 @@ class _RecordHead(msgspec.Struct):
 
 class _ValueHead(msgspec.Struct):
     round: int
-
-
-class _ShortForms(msgspec.Struct):
-    bitmap_of: tuple[int, ...] | None = None
-    seated_service: tuple[int, ...] | None = None
 
 
 class _RosterOf(msgspec.Struct):

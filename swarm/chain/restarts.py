@@ -4,13 +4,12 @@ The rules are checked in this order, and the error says which one is broken:
 
  1. the document is of this run and signed by enough founders, and by nobody else;
  2. it names the very record that this point of the chain stands at;
- 3. its term is above the one in force: the higher term wins, and a term has one restart.
+ 3. its term is above the one in force: the higher term wins.
 
 A restarted electorate keeps the documents until a record carries them. It also keeps the electorate that it replaced.
-That one may have decided a value, which is then proposed again.
 
-Where rounds go by the clock, a term may have several restarts, since a founder may recover a run on both sides of a
-partition. Their digests order them (`ballot_term`). No value of an earlier term is proposed again there.
+A term may have several restarts, since a founder may recover a run on both sides of a partition. Their digests order
+them (`ballot_term`). Voters give up their open votes of an earlier term.
 """
 
 from collections.abc import Sequence
@@ -21,6 +20,7 @@ from swarm.chain.electorate import Electorate, named_members
 from swarm.chain.run import Run
 from swarm.charter import restart as documents_of_founders
 from swarm.charter.restart import Restart
+from swarm.compat.charters import has_plain_terms
 from swarm.errors import CharterError, ProtocolError
 
 MAX_PENDING = 16
@@ -33,17 +33,17 @@ _RANKS = 10**9
 def ballot_term(run: Run, restart: Restart) -> int:
     """The term of ballots, electorates and statuses under a restart.
 
-    Where rounds go by the clock, its last nine digits come from the restart's digest. So Paxos treats two restarts of
+    Its last nine digits come from the restart's digest. So Paxos treats two restarts of
     one term as two terms, and every peer takes the same one as the later.
     """
-    if not run.charter.is_clocked:
+    if has_plain_terms(run.charter):
         return restart.term
     return restart.term * _RANKS + int.from_bytes(documents_of_founders.restart_digest(restart)) % _RANKS
 
 
 def next_term(run: Run, in_ballots: int) -> int:
     """The term for a new restart, given the `ballot_term` in force."""
-    return 1 + (in_ballots // _RANKS if run.charter.is_clocked else in_ballots)
+    return 1 + (in_ballots if has_plain_terms(run.charter) else in_ballots // _RANKS)
 
 
 def named_by(run: Run, restart: Restart) -> Electorate:

@@ -8,14 +8,13 @@ from statistics import median_high
 
 import blake3
 
-from swarm.chain.proofs import read_refused
 from swarm.chain.run import Run
-from swarm.chain.seat import MAX_BPS, MAX_HELD_OUT, MAX_HELD_OUT_AGE, Seat
-from swarm.chain.short_seats import SEAT_BYTES, unpack
+from swarm.chain.seat import MAX_BPS, MAX_HELD_OUT, MAX_HELD_OUT_AGE, SEAT_BYTES, Seat, read_refused, unpack
 from swarm.chain.voices import Voices, voices
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Refused
 from swarm.charter.epochs import RulesId
+from swarm.compat import records as legacy
 from swarm.errors import PassportError, ProtocolError, RulesApartError
 from swarm.identity.peer_id import AuthorCache, PeerId
 from swarm.net import wire
@@ -52,7 +51,9 @@ class Roster:
     capped: tuple[str, ...] = ()
     """Members whose claims the charter's cap has lowered."""
     refused: tuple[wire.Sealed, ...] = ()
-    """Verified statements of owners whose means were refused (`swarm.chain.proofs`)."""
+    """Verified statements of owners whose means were refused (`swarm.chain.seat`)."""
+    is_legacy: bool = False
+    """Whether an earlier release closed it, under the rules in `swarm.compat.records`."""
 
     @cached_property
     def index(self) -> dict[PeerId, int]:
@@ -103,6 +104,10 @@ class Roster:
     def _members(self) -> dict[bytes, int]:
         """Distinct members by bitmap."""
         return {}
+
+    def is_giver(self, peer: PeerId) -> bool:
+        """Whether a peer has a seat with an update."""
+        return peer in self.index and self.seats[self.index[peer]].contributes
 
     def contributors(self, bitmap: bytes) -> tuple[int, ...]:
         """Seat numbers in a bitmap. Raises ProtocolError for a wrong length or a seat that contributes nothing."""
@@ -220,9 +225,7 @@ def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Seat]:
         raise ProtocolError("a join with an impossible deadline")
     if len(join.mask_key) != (KEY_BYTES if run.secure is not None and join.contributes else 0):
         raise ProtocolError("a join without the mask key that the charter's aggregation takes, or with one too many")
-    if (join.is_auxiliary or join.is_part_time or join.leaves) and not run.charter.is_clocked:
-        raise ProtocolError("a join with a role that only rounds by the clock have")
-    if join.held_out is not None and not (run.charter.is_clocked and 0 <= join.held_out <= MAX_HELD_OUT):
+    if join.held_out is not None and not 0 <= join.held_out <= MAX_HELD_OUT:
         raise ProtocolError("a join with an impossible held-out loss")
     if not 0 <= join.held_out_age <= MAX_HELD_OUT_AGE:
         raise ProtocolError("a join with a held-out loss of an impossible age")
@@ -247,6 +250,7 @@ def _read_join(sealed: wire.Sealed, run: Run) -> tuple[wire.Join, Seat]:
         is_auxiliary=join.is_auxiliary,
         is_part_time=join.is_part_time,
         leaves=join.leaves,
+        is_spent=join.is_spent,
         held_out=join.held_out,
         held_out_age=join.held_out_age,
     )
@@ -284,8 +288,9 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
     if not 1 <= count <= wire.MAX_PEERS:
         raise ProtocolError(f"a roster of {count} peers")
     seats = {seat.peer: seat for seat in unpack(roster.short_seats, run)}
-    for sealed_join in roster.joins:
-        join, seat = read_join(sealed_join, run)
+    joins = [read_join(sealed_join, run) for sealed_join in roster.joins]
+    is_legacy = legacy.is_legacy(run.charter, roster, [join for join, _ in joins])
+    for join, seat in joins:
         if (join.round, join.ballot, join.base_digest) != (roster.round, roster.ballot, base_digest):
             raise ProtocolError("a roster with a join for another round, ballot or base")
         if join.rules != roster.rules:
@@ -298,17 +303,15 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
         raise ProtocolError("a roster in which nobody can be dialled")
     if max(seat.valid_from_s for seat in ordered) >= min(seat.expires_s for seat in ordered):
         raise ProtocolError("a roster with a passport that had expired before another one in it began")
-    weights, capped = _weights(run, ordered)
-    if read_refused(roster.refused, run.id) and not run.charter.is_clocked:
-        raise ProtocolError("a roster with refused owners, which only rounds by the clock have")
-    digest = hashlib.sha256(sealed.payload).digest()
-    return Roster(roster.round, roster.ballot, ordered, weights, digest, capped, roster.refused)
-
-
-def _weights(run: Run, seats: tuple[Seat, ...]) -> tuple[tuple[int, ...], tuple[str, ...]]:
-    """The weight of each seat, and the members that the cap lowers. Raises ProtocolError if it cannot be kept."""
     # Seats without an update would lower the median claim, and make room under the cap.
-    counted = [seat for seat in seats if seat.contributes or not run.charter.is_clocked]
+    weights, capped = _weights(run, ordered, [seat for seat in ordered if seat.contributes or is_legacy])
+    read_refused(roster.refused, run.id)
+    digest = hashlib.sha256(sealed.payload).digest()
+    return Roster(roster.round, roster.ballot, ordered, weights, digest, capped, roster.refused, is_legacy)
+
+
+def _weights(run: Run, seats: tuple[Seat, ...], counted: Sequence[Seat]) -> tuple[tuple[int, ...], tuple[str, ...]]:
+    """The weight of each seat, and the members that the cap lowers. Raises ProtocolError if it cannot be kept."""
     if not counted:
         return (0,) * len(seats), ()
     tokens, members = [seat.tokens for seat in counted], [seat.member for seat in counted]
@@ -320,3 +323,16 @@ def _weights(run: Run, seats: tuple[Seat, ...]) -> tuple[tuple[int, ...], tuple[
 
 
 _remembered_roster = lru_cache(_REMEMBERED_ROSTERS)(_read_roster)
+
+
+def packed_bitmaps(contributors: Sequence[bytes]) -> tuple[tuple[bytes, ...], tuple[int, ...]]:
+    """The different bitmaps, and each chunk's place among them."""
+    places = {bitmap: place for place, bitmap in enumerate(dict.fromkeys(contributors))}
+    return tuple(places), tuple(places[bitmap] for bitmap in contributors)
+
+
+def unpacked_bitmaps(bitmaps: Sequence[bytes], places: Sequence[int]) -> tuple[bytes, ...] | None:
+    """Each chunk's bitmap; None if a place has none."""
+    if min(places) < 0 or max(places) >= len(bitmaps):
+        return None
+    return tuple(bitmaps[place] for place in places)

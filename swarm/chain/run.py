@@ -139,7 +139,7 @@ class Run:
 
     @property
     def beat_s(self) -> float:
-        """The least pause between heartbeats and similar signs of life; 0 unless rounds go by the clock."""
+        """The least pause between heartbeats and similar signs of life; 0 without `round_seconds`."""
         return min(self.genesis.charter.training.round_seconds / _BEATS_A_ROUND, _LONGEST_BEAT_S)
 
     @cached_property

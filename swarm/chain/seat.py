@@ -1,10 +1,27 @@
-"""One peer's place in a roster, and the limits of what it may state there."""
+"""What a roster holds: each peer's seat, and the statements of owners whose means were refused. Pure.
+
+A volunteer signs its own passport, so its signature proves little. Its seat may therefore be a short one of 66 bytes
+instead of a signed join of a kilobyte. That is the leader's word, and the volunteer checks it before it sends an
+update.
+
+An owner signs the length of each mean together with its limits. If that length is outside them, the statement proves
+the fault to anybody, without the mean's bytes. Rosters carry such statements, and records bar their authors.
+"""
 
 import math
+import struct
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import lru_cache
+from typing import Any
 
-from swarm.charter.passport import SignedPassport
-from swarm.identity.peer_id import PeerId
+from swarm.chain.run import Run
+from swarm.charter.epochs import Rules
+from swarm.charter.passport import Passport, SignedPassport
+from swarm.charter.rules import OPEN_MEMBER
+from swarm.errors import ProtocolError
+from swarm.identity.peer_id import PeerId, peer_id_of, public_key_of
+from swarm.net import wire
 
 MAX_BPS = 2**43
 """Bits per second that a join may claim. Only the division of chunks among owners depends on it."""
@@ -12,6 +29,17 @@ MAX_HELD_OUT = 1000.0
 """Nats a token. A higher held-out loss, or one that is no number, is stated as this."""
 MAX_HELD_OUT_AGE = 32
 """Rounds for which a peer repeats a held-out loss."""
+BARRED_ROUNDS = 256
+"""Rounds for which a refused owner owns no chunks: 21 hours at 300 s a round."""
+MOST_REFUSED = 8
+"""Statements in one join or roster."""
+_MOST_STATEMENT_BYTES = 512
+_SEAT = struct.Struct("<32sBQffffdB")
+"""Public key, flags, tokens, bits a second up and down, deadline, tokens a second, held-out loss and its age."""
+SEAT_BYTES = _SEAT.size
+_CONTRIBUTES, _DIALABLE, _AUXILIARY, _PART_TIME, _LEAVES, _HAS_HELD_OUT = (1 << bit for bit in range(6))
+_peer_of = lru_cache(2 * wire.MAX_PEERS)(peer_id_of)
+"""Base58 takes longer than all the rest of a seat."""
 
 
 @dataclass(frozen=True)
@@ -39,9 +67,154 @@ class Seat:
     is_auxiliary: bool = False
     is_part_time: bool = False
     leaves: bool = False
+    is_spent: bool = False
     held_out: float | None = None
     """The loss of a recent base on the run's held-out text, by this peer's word."""
     held_out_age: int = 0
     """The rounds from that base to the one of this round."""
     is_short: bool = False
     """Whether the seat is its leader's word, without a signed join and so without a passport (`short_seats.py`)."""
+
+
+def read_made(sealed: wire.Sealed, run_id: str) -> wire.MeanMade:
+    """Decodes an owner's statement. Raises ProtocolError if its author has not signed it for this run."""
+    if len(sealed.payload) > _MOST_STATEMENT_BYTES:
+        raise ProtocolError(f"an owner's statement of more than {_MOST_STATEMENT_BYTES} bytes")
+    made = wire.unseal(sealed, wire.MeanMade)
+    if made.run_id != run_id:
+        raise ProtocolError("an owner's statement of another run")
+    if not 1 <= made.round <= wire.MAX_ROUND:
+        raise ProtocolError("an owner's statement of an impossible round")
+    return made
+
+
+def read_refused(refused: tuple[wire.Sealed, ...], run_id: str) -> list[wire.MeanMade]:
+    """Decodes the statements in a join or roster. Raises ProtocolError."""
+    if len(refused) > MOST_REFUSED:
+        raise ProtocolError(f"more than {MOST_REFUSED} statements of refused owners")
+    return [read_made(sealed, run_id) for sealed in refused]
+
+
+def is_proof(made: wire.MeanMade) -> bool:
+    """Whether a statement's length is outside its own limits. NaN is."""
+    return not made.least_rms <= made.rms <= made.most_rms
+
+
+def rounds_left(made: wire.MeanMade, round_number: int) -> int:
+    """Rounds after this one for which a statement counts. A rollback can put it into the future."""
+    return max(0, min(BARRED_ROUNDS, made.round + BARRED_ROUNDS - round_number))
+
+
+def convicted(refused: Iterable[wire.Sealed], round_number: int) -> dict[PeerId, int]:
+    """The authors of the proofs among verified statements, with the rounds for which they are barred."""
+    read = ((sealed.author, wire.decode(sealed.payload, wire.MeanMade)) for sealed in refused)
+    return {peer: left for peer, made in read if is_proof(made) and (left := rounds_left(made, round_number))}
+
+
+def has_short_seats(run: Run) -> bool:
+    """Whether rosters may have short seats. Elsewhere regions, mask keys or votes come from every join."""
+    charter = run.charter
+    is_plain = len(charter.regions) == 1 and run.secure is None
+    return is_plain and charter.admits_volunteers and charter.quorum.kind == "committee"
+
+
+def may_be_short(seat: Seat) -> bool:
+    """False for members' peers, and for statements of privacy: their authors read them back from the records."""
+    return seat.member == OPEN_MEMBER and not seat.adds_noise
+
+
+def pack(seats: Iterable[Seat]) -> bytes:
+    return b"".join(map(_packed, seats))
+
+
+def _packed(seat: Seat) -> bytes:
+    flags = (
+        _CONTRIBUTES * seat.contributes
+        | _DIALABLE * seat.dialable
+        | _AUXILIARY * seat.is_auxiliary
+        | _PART_TIME * seat.is_part_time
+        | _LEAVES * seat.leaves
+        | _HAS_HELD_OUT * (seat.held_out is not None)
+    )
+    rates = seat.up_bps, seat.down_bps, seat.reduce_s, seat.tokens_per_s
+    return _SEAT.pack(public_key_of(seat.peer), flags, seat.tokens, *rates, seat.held_out or 0.0, seat.held_out_age)
+
+
+def unpack(data: bytes, run: Run) -> list[Seat]:
+    """The short seats of a roster. They keep the limits of a join.
+
+    Raises:
+        ProtocolError: a seat is not valid, or the run has no short seats.
+    """
+    if not data:
+        return []
+    if not has_short_seats(run):
+        raise ProtocolError("a roster with short seats in a run that takes signed joins only")
+    region = run.charter.regions[0].name
+    seats: list[Seat] = []
+    for key, flags, tokens, up_bps, down_bps, reduce_s, pace, held_out, age in _rows(data):
+        peer = _peer_of(key)
+        is_in_range = (
+            math.isfinite(up_bps + down_bps + reduce_s + pace + held_out)
+            and min(up_bps, down_bps, reduce_s, pace, held_out) >= 0
+            and max(up_bps, down_bps) <= MAX_BPS
+            and max(tokens, reduce_s, pace) <= wire.MAX_ROUND
+            and held_out <= MAX_HELD_OUT
+            and age <= MAX_HELD_OUT_AGE
+        )
+        if not is_in_range or flags >= 2 * _HAS_HELD_OUT or (flags & _AUXILIARY and flags & _CONTRIBUTES):
+            raise ProtocolError(f"a short seat of {peer} that no join can have")
+        if run.genesis_members.get(peer, OPEN_MEMBER) != OPEN_MEMBER or is_banned(peer, run.rules):
+            raise ProtocolError(f"a short seat of {peer}, which may not take part as a volunteer")
+        seats.append(
+            Seat(
+                peer=peer,
+                member=OPEN_MEMBER,
+                region=region,
+                contributes=bool(flags & _CONTRIBUTES),
+                dialable=bool(flags & _DIALABLE),
+                tokens=tokens,
+                up_bps=int(up_bps),
+                down_bps=int(down_bps),
+                reduce_s=reduce_s,
+                tokens_per_s=pace,
+                is_auxiliary=bool(flags & _AUXILIARY),
+                is_part_time=bool(flags & _PART_TIME),
+                leaves=bool(flags & _LEAVES),
+                held_out=held_out if flags & _HAS_HELD_OUT else None,
+                held_out_age=age,
+                is_short=True,
+            )
+        )
+    return seats
+
+
+def peers_in(data: bytes) -> list[PeerId]:
+    """The peers of short seats, with nothing checked."""
+    return [_peer_of(seat[0]) for seat in _rows(data)]
+
+
+def claims_in(data: bytes) -> list[int]:
+    """The tokens of the short seats that contribute, with nothing checked."""
+    return [tokens for _, flags, tokens, *_ in _rows(data) if flags & _CONTRIBUTES]
+
+
+def _rows(data: bytes) -> Iterator[tuple[Any, ...]]:
+    if len(data) % SEAT_BYTES or len(data) > SEAT_BYTES * wire.MAX_PEERS:
+        raise ProtocolError(f"short seats of {len(data)} bytes: each has {SEAT_BYTES}, for {wire.MAX_PEERS} at most")
+    return _SEAT.iter_unpack(data)
+
+
+def says_the_same(short: Seat, signed: Seat) -> bool:
+    """Whether a short seat is the one that an honest leader makes of a join."""
+    return may_be_short(signed) and _packed(short) == _packed(signed)
+
+
+def is_banned(volunteer: PeerId, rules: Rules) -> bool:
+    """Whether the rules withdraw every passport that a volunteer can sign for itself."""
+    if not rules.revoked.entries:
+        return False
+    own = Passport(
+        run_id=rules.run_id, peer_id=volunteer, member=OPEN_MEMBER, jurisdiction="", region="", not_before=0, expires=0
+    )
+    return rules.revoked.withdraws(SignedPassport(payload=own, signer=volunteer, signature=""))

@@ -5,8 +5,8 @@ counts. The run keeps its id. This file also says what an amendment may change; 
 amendments are in force.
 
 An amendment changes the members and their rules (`MAY_CHANGE`). It may add regions, but not change an existing one,
-since single updates travel inside it. It may set when the inner learning rate falls. Where rounds go by the clock, it
-may also set that rate, the seconds of a round, and the run's last rounds.
+since single updates travel inside it. It may set the inner learning rate and its decay, the seconds of a round, and
+the run's last rounds.
 
 Everything else is fixed, so that earlier training stays valid: the model and its state 0, other training rules, the
 outer rule, the layout of chunks on wire and disk, how updates are summed and kept private, founders and genesis.
@@ -25,6 +25,7 @@ from swarm.charter.cosigning import Signature
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import content_of
+from swarm.compat.charters import least_release
 from swarm.errors import CharterError
 
 AMENDMENT_DOMAIN = "amendment"
@@ -101,7 +102,7 @@ def check_amendment(amendment: Amendment, before: Charter) -> None:
     """
     # Genesis may name members that have left since: that does not make a later charter wrong.
     genesis = msgspec.structs.replace(amendment.charter.genesis, members=())
-    check_charter(msgspec.structs.replace(amendment.charter, genesis=genesis))
+    check_charter(msgspec.structs.replace(amendment.charter, genesis=genesis, needs=least_release(amendment.charter)))
     if not 1 <= amendment.epoch <= MAX_EPOCH:
         raise CharterError(f"the amendment's epoch is {amendment.epoch}, expected 1 to {MAX_EPOCH}")
     if not 1 <= amendment.from_round <= MAX_FROM_ROUND:
@@ -110,7 +111,7 @@ def check_amendment(amendment: Amendment, before: Charter) -> None:
         raise CharterError("the amendment does not name the epoch before by its digest")
     check_reason(amendment.reason)
     _check_regions(before, amendment.charter)
-    if before.is_clocked != amendment.charter.is_clocked:
+    if bool(before.training.round_seconds) != bool(amendment.charter.training.round_seconds):
         raise CharterError("an amendment cannot change training.round_seconds from or to 0: found another run for it")
     changed = fixed_changes(before, amendment.charter)
     if changed:
@@ -154,8 +155,6 @@ def fixed_changes(before: Charter, after: Charter) -> list[str]:
             changed.append(table)
         elif keys:
             changed += [f"{table}.{key}" for key in _differing(old, new) if key not in keys]
-    if before.training.inner_lr != after.training.inner_lr and not before.is_clocked:
-        changed.append("training.inner_lr")  # released peers refuse that
     return changed
 
 

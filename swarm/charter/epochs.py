@@ -280,17 +280,10 @@ def followed(rules: Rules, documents: Sequence[bytes], round_number: int) -> Rul
     """The rules of a round whose record brings these documents. Each document must change something.
 
     Raises:
-        CharterError: a document is not valid at its place, or counts from a later round.
+        CharterError: a document is not valid at its place.
     """
     for data in documents:
-        document = decode(data)
-        # A rollback brings amendments before their round. The voters' joins show that they hold them to be in force.
-        is_timed = not rules.charter.is_clocked
-        if is_timed and isinstance(document, SignedAmendment) and document.amendment.from_round > round_number:
-            raise CharterError(
-                f"epoch {document.amendment.epoch} counts from round {document.amendment.from_round} on, "
-                f"not in round {round_number}"
-            )
+        # `from_round` is not checked, since a rollback brings amendments early. The voters' joins name the rules.
         rules = plus(rules, data)
         # After a rollback, one record may call a finish off and bring a new one.
         finish_from = (rules.finish_from or round_number) if rules.charter.run.final_rounds else 0

@@ -136,7 +136,7 @@ def _judge_amendment(
         plus(before, data)
     except CharterError as error:
         return Rejected("refused", str(error))
-    is_open = rules.charter.is_clocked and epoch > rules.epoch
+    is_open = epoch > rules.epoch
     if here is None or (is_open and amendment_digest(signed.amendment) < here.digest):
         return Taken(data)
     both = amendment_signers(signed, before.voters)

@@ -25,7 +25,7 @@ class RunTable(_Part, frozen=True, kw_only=True):
     """Unix seconds; from then on the charter is refused."""
     final_rounds: int = 0
     """Rounds from the record that first carries this key to the run's last record, both included; 0: no end is set. The
-    learning rate falls in them. Only an amendment of a run by the clock sets it."""
+    learning rate falls in them. Only an amendment sets it."""
 
 
 Dtype = Literal["float32", "bfloat16", "float16"]
@@ -152,6 +152,11 @@ class Training(_Part, frozen=True, kw_only=True):
     """Whether the loss has the load-balancing term that the config of a mixture of experts asks for."""
     round_seconds: float = 0.0
     """The least time from one round of updates to the next; 0: a round is due after its steps or tokens."""
+
+    @property
+    def due(self) -> Literal["seconds", "tokens", "steps"]:
+        """When a round is due: after `round_seconds`, after `target_tokens`, or after everybody's `round_steps`."""
+        return "seconds" if self.round_seconds else "tokens" if self.target_tokens else "steps"
 
     @property
     def round_steps(self) -> int:
@@ -398,11 +403,6 @@ class Charter(_Part, frozen=True, kw_only=True):
     def admits_volunteers(self) -> bool:
         """Whether peers may sign their own passports."""
         return self.admission.kind != "member"
-
-    @property
-    def is_clocked(self) -> bool:
-        """Whether rounds go by the clock. Only such runs have auxiliary peers, and records without updates."""
-        return self.training.round_seconds > 0
 
     @property
     def shared(self) -> frozenset[str]:

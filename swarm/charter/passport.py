@@ -29,7 +29,8 @@ _REMEMBERED = 4096
 CLOCK_SKEW_S = 300
 """A new passport is valid from this long before it was made, since not every machine's clock is right."""
 RUN_END = MAX_UNIX_S
-"""The expiry of a passport that has no end of its own. Its peer stops when the charter in force expires."""
+"""The expiry of a passport that lasts as long as the run, also if an amendment extends it. A server cannot renew its
+passport, since it has no member's key. The member can still revoke it."""
 
 
 class Passport(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -56,15 +57,6 @@ class SignedPassport(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     signer: PeerId
     signature: str
     """128 hexadecimal digits."""
-
-
-def whole_run(charter: Charter) -> int:
-    """The expiry of a passport that is to last the run.
-
-    Where rounds go by the clock, it also lasts through amendments that extend the run. A server cannot renew its
-    passport, since it has no member's key. The member can still revoke it.
-    """
-    return RUN_END if charter.is_clocked else charter.run.expires
 
 
 def issue(

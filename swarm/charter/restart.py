@@ -48,7 +48,7 @@ class Restart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """The member of each of `peers`, as in a charter's genesis; members that an amendment has added count too. From the
     next record on passports name each peer's member."""
     undoes: int = 0
-    """In a rollback, the rounds after `round` that its founders knew of. Only where rounds go by the clock."""
+    """In a rollback, the rounds after `round` that its founders knew of."""
     epoch: int = 0
     """In a rollback, the epoch that was in force. Amendments up to it count at once, whatever their `from_round`."""
 
@@ -148,8 +148,6 @@ def check_restart(restart: Restart, charter: Charter) -> None:
         raise CharterError(f"the restart follows round {restart.round}, expected 0 to {MAX_RESTART_ROUND}")
     if not (0 <= restart.undoes <= MAX_RESTART_ROUND and 0 <= restart.epoch <= MAX_EPOCH):
         raise CharterError(f"the restart undoes {restart.undoes} rounds in epoch {restart.epoch}, which cannot be")
-    if (restart.undoes or restart.epoch) and not charter.is_clocked:
-        raise CharterError("the restart has fields of a rollback, which only runs with training.round_seconds know")
     if not (HEX_DIGEST.fullmatch(restart.record) if restart.round else restart.record == ""):
         raise CharterError("the restart's record must be 64 lowercase hexadecimal digits, and empty for round 0")
     if not 1 <= len(restart.peers) <= MAX_GENESIS_PEERS or len(restart.witnesses) > MAX_GENESIS_PEERS:

@@ -18,7 +18,7 @@ a limit, and every text is printable before a terminal shows it. The rules:
 13. corpora have names and digests of their own, licences, and the tokens of the run's tokenizer; all or none a share;
 14. fragments have sixteen chunks and an inner step each; they, and trainers that do not wait, are for plain means of
     mode `diloco`;
-15. rounds by the clock are for trainers that do not wait; a committee needs them, one member at most, and no witness.
+15. one rule says when a round is due; a committee has one member at most, and no witness.
 """
 
 import re
@@ -39,6 +39,7 @@ from swarm.charter.checks import (
     check_positive,
     folded,
 )
+from swarm.charter.data_rules import check_corpora, check_licences
 from swarm.charter.manifest import (
     BLOCK_ELEMENTS,
     CROSSING_MEMBERS,
@@ -100,11 +101,6 @@ MAX_DELTA = 1e-3
 MAX_REGIONS = 256
 MAX_JURISDICTIONS = 676
 """26 x 26: all possible two-letter codes."""
-MAX_LICENCES = 256
-MAX_CORPORA = 64
-MAX_CORPUS_BYTES = 2**50
-MAX_LICENCE_CHARACTERS = 200
-"""Characters of a corpus's licences together; policies have the same limit."""
 MAX_MEMBERS = 10_000
 MAX_FOUNDERS = 256
 MAX_GENESIS_PEERS = 4_096
@@ -123,12 +119,12 @@ def check_charter(charter: Charter) -> None:
     _check_training(charter)
     _check_round(charter)
     _check_people(charter)
-    _check_clock(charter)
+    _check_due(charter)
     _check_quorum(charter)
     check_positive("privacy.delta", charter.privacy.delta, MAX_DELTA)
     _check_aggregation(charter)
-    _check_licences("data.licences", charter.data.licences)
-    _check_corpora(charter)
+    check_licences("data.licences", charter.data.licences)
+    check_corpora(charter)
     _check_regions(charter)
     _check_borders(charter)
 
@@ -145,8 +141,6 @@ def _check_run_and_model(charter: Charter) -> None:
     if charter.run.expires <= charter.run.created:
         raise CharterError("run.expires is not after run.created")
     check_number("run.final_rounds", charter.run.final_rounds, 0, MAX_DECAY_ROUND)
-    if charter.run.final_rounds and not charter.is_clocked:
-        raise CharterError("run.final_rounds needs training.round_seconds")
     check_number("model.parameters", charter.model.parameters, 1, MAX_PARAMETERS)
     for key, digest in (
         ("model.schema_digest", charter.model.schema_digest),
@@ -316,23 +310,18 @@ def check_electors_members(what: str, peers: Sequence[PeerId], members: Sequence
             raise CharterError(f"{what} counts a peer as {name[:MAX_NAME_CHARACTERS]!r}'s, which is no member")
 
 
-def _check_clock(charter: Charter) -> None:
+def _check_due(charter: Charter) -> None:
     training = charter.training
     if training.round_seconds == 0:
         return
     check_number("training.round_seconds", training.round_seconds, MIN_ROUND_S, MAX_ROUND_S)
-    if training.waits or training.target_tokens:
-        raise CharterError("training.round_seconds needs training.waits = false, and no training.target_tokens")
-    if charter.quorum.kind == "available":
-        raise CharterError('training.round_seconds needs quorum.kind "committee" or "majority"')
+    if training.target_tokens:
+        raise CharterError("a round is due after training.round_seconds or training.target_tokens: set only one")
 
 
 def _check_quorum(charter: Charter) -> None:
-    if charter.quorum.kind == "committee":
-        if not charter.is_clocked:
-            raise CharterError('quorum.kind "committee" needs training.round_seconds')
-        if len(charter.members) > 1 or charter.genesis.witnesses:
-            raise CharterError('quorum.kind "committee" is for one member, without witnesses: take "majority"')
+    if charter.quorum.kind == "committee" and (len(charter.members) > 1 or charter.genesis.witnesses):
+        raise CharterError('quorum.kind "committee" is for one member, without witnesses: take "majority"')
     if charter.quorum.kind != "available":
         return
     if charter.admission.kind != "open":
@@ -365,36 +354,6 @@ def _check_aggregation(charter: Charter) -> None:
         raise CharterError('a secure sum needs weights.policy "uniform": token counts do not fit into 16 bits')
     if charter.reduce.levels == 1 and len(charter.regions) > 1 and not rule.across_regions:
         raise CharterError("one level over several regions masks across them: set aggregation.across_regions")
-
-
-def _check_licences(key: str, licences: Sequence[str]) -> None:
-    check_count(key, len(licences), 0, MAX_LICENCES)
-    for licence in licences:
-        check_name(key, licence)
-    check_once("licence", licences)
-
-
-def _check_corpora(charter: Charter) -> None:
-    corpora = charter.data.corpora
-    check_count("data.corpora", len(corpora), 0, MAX_CORPORA)
-    for corpus in corpora:
-        check_name("data.corpora.name", corpus.name)
-        if HEX_DIGEST.fullmatch(corpus.digest) is None:
-            raise CharterError("data.corpora.digest must be 64 lowercase hexadecimal digits")
-        check_number("data.corpora.bytes", corpus.bytes, 1, MAX_CORPUS_BYTES)
-        check_number("data.corpora.tokens", corpus.tokens, 1, MAX_CORPUS_BYTES)
-        check_number("data.corpora.share", corpus.share, 0.0, 1.0)
-        if bool(corpus.share) != bool(corpora[0].share):
-            raise CharterError("data.corpora.share is set for some corpora only: give each corpus a share")
-        _check_licences("data.corpora.licences", corpus.licences)
-        if not corpus.licences:
-            raise CharterError(f"corpus {corpus.name} has no licence: text without one cannot be passed on")
-        if len(" AND ".join(corpus.licences)) > MAX_LICENCE_CHARACTERS:
-            raise CharterError(f"corpus {corpus.name} is under too many licences: make several corpora of it")
-    check_once("corpus name", (folded(corpus.name) for corpus in corpora))
-    check_once("corpus digest", (corpus.digest for corpus in corpora))
-    if corpora and not charter.model.tokenizer_digest:
-        raise CharterError("data.corpora hold tokens, and model.tokenizer_digest does not say of which tokenizer")
 
 
 def _check_regions(charter: Charter) -> None:

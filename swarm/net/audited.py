@@ -234,7 +234,7 @@ class AuditedTransport:
         needs: str = "",
         throttle: Throttle | None = None,
     ) -> None:
-        """`needs` is the release that the run's charter needs, so all peers of the run read its frames.
+        """`needs` is the release whose frames all peers of the run's rounds read.
 
         `throttle` limits the sending rate of all streams together.
         """
@@ -268,7 +268,7 @@ class AuditedTransport:
 
     def audit(self, stream: Stream) -> AuditedStream:
         said = self._transport.reads(stream.remote)
-        reads = self._needs if growing.is_newer(self._needs, said) else said
+        reads = self._needs if said == growing.FIRST else said  # a peer behind a relay has named no release
         return AuditedStream(stream, self._ledger, self._standing, reads, self._throttle)
 
 

@@ -24,7 +24,8 @@ from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.node.rollbacks import donors_in_term, say_rollback
-from swarm.round.context import SHORT_CALL_S, Context
+from swarm.round.context import Context
+from swarm.round.local_peer import SHORT_CALL_S
 from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
@@ -86,33 +87,24 @@ class ChainSwitch:
     # --- looking ------------------------------------------------------------------------------------------------------
 
     async def keep_comparing(self) -> None:
-        """Asks peers outside the electorate for their heads: peers that were cut off are not in it.
-
-        On an island, silent electors are asked as well: the first that answers says how far the swarm has got.
-        """
-        ctx, look = self.ctx, 0
-        if ctx.run.charter.is_clocked:
-            return await self._keep_comparing_terms()
-        while True:
-            await asyncio.sleep(COMPARE_EVERY_S)
-            look += 1
-            missing = ctx.electorate.peers & ctx.open.island.silent if ctx.open.island.is_said else frozenset[PeerId]()
-            strangers = ctx.announced().keys() - ctx.electorate.peers
-            chosen = few_of(sorted((strangers | missing) - {ctx.me}), _COMPARED_AT_ONCE, f"{ctx.me}/{look}")
-            await asyncio.gather(*(self._compare(peer) for peer in chosen))
-
-    async def _keep_comparing_terms(self) -> None:
-        """Finds restarts that this peer or another has missed. Nothing else parts the chains of such a run."""
+        """Asks a few peers for their heads, to find restarts that either side has missed, and chains that have
+        parted."""
         ctx = self.ctx
         for look in itertools.count():
             # A lost bootstrap node returns with an empty DHT: only its former peers can tell it.
-            peers = sorted({*ctx.announced(), *(ctx.seeds if ctx.electorate.term else ())} - {ctx.me})
-            await asyncio.gather(*map(self._compare, few_of(peers, _COMPARED_AT_ONCE, f"{ctx.me}/{look}")))
+            peers = {*ctx.peer.announced(), *(ctx.peer.seeds if ctx.electorate.term else ())} - {ctx.me}
+            if self.may_part:  # peers that were cut off are not in the electorate
+                peers -= ctx.electorate.peers
+            if ctx.open.island.is_said:  # the first that answers again says how far the swarm has got
+                peers |= ctx.electorate.peers & ctx.open.island.silent
+            await asyncio.gather(*map(self._compare, few_of(sorted(peers), _COMPARED_AT_ONCE, f"{ctx.me}/{look}")))
             await asyncio.sleep(max(COMPARE_EVERY_S, ctx.run.charter.training.round_seconds))
 
     async def _status(self, peer: PeerId) -> wire.Status | None:
         try:
-            return await self.ctx.caller.ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S)
+            return await self.ctx.peer.caller.ask(
+                peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S
+            )
         except (StreamLostError, ProtocolError):
             return None
 
@@ -120,8 +112,8 @@ class ChainSwitch:
         ctx, status = self.ctx, await self._status(peer)
         if status is None:
             return
-        if ctx.run.charter.is_clocked and status.term < ctx.electorate.term and status.phase != "bootstrap":
-            await ctx.push([peer], wire.PushRestarts(load_restarts(ctx.store)))
+        if status.term < ctx.electorate.term and status.phase != "bootstrap":
+            await ctx.peer.push([peer], wire.PushRestarts(load_restarts(ctx.replica.store)))
         ctx.told_status(peer, status)
         if not self.may_part or ctx.news.better is not None or self._is_ours(status):
             return
@@ -135,13 +127,13 @@ class ChainSwitch:
         """Whether a peer stands on this chain, at this round or an earlier one."""
         if status.head > self.ctx.head.round:
             return False
-        return kept_digest(self.ctx.store.load_record, status.head) == status.head_digest
+        return kept_digest(self.ctx.replica.store.load_record, status.head) == status.head_digest
 
     async def _fork(self, peer: PeerId, their_round: int) -> Fork | None:
         ctx = self.ctx
         return await find_fork(
             ctx.run,
-            ctx.store,
+            ctx.replica.store,
             self.caller,
             peer,
             our_round=ctx.head.round,
@@ -154,7 +146,7 @@ class ChainSwitch:
     async def go_over(self, donors: Sequence[PeerId]) -> bool:
         """Follows the founders' restart or a better chain that this peer knows of. Returns whether its head moved."""
         ctx = self.ctx
-        if ctx.is_restart_due:
+        if ctx.replica.is_restart_due:
             return await self._follow_restart(donors)
         peer, ctx.news.better = ctx.news.better, None
         return peer is not None and await self._follow_better(peer, donors)
@@ -169,11 +161,11 @@ class ChainSwitch:
         if self._said != newest:
             self._said = newest
             say_rollback(ctx.run, ctx.news.restarts, self.sink)
-        mark = kept_mark(ctx.run, ctx.store.load_record, newest.round)
+        mark = kept_mark(ctx.run, ctx.replica.store.load_record, newest.round)
         if mark is None or mark.digest.hex() != newest.record or mark.round > ctx.head.round:
             return await self._follow_unknown(donors)
         lost = ctx.head.round - mark.round
-        followers = partial(donors_in_term, ctx, ballot_term(ctx.run, newest), donors)
+        followers = partial(donors_in_term, ctx.peer, ctx.replica, ballot_term(ctx.run, newest), donors)
         if not await self._switch(mark, mark.restarted(ctx.run, ctx.news.restarts), followers):
             text = f"nobody gives the state of round {mark.round} yet, where founders restart"
             self.sink(events.Note(text=text, holds_up="peer"))
@@ -185,28 +177,17 @@ class ChainSwitch:
         return True
 
     async def _follow_unknown(self, donors: Sequence[PeerId]) -> bool:
-        """Handles a restart that names an unknown record: a donor may have a better chain to switch to."""
+        """Handles a restart that names an unknown record: a donor may have the chain with that record."""
         ctx = self.ctx
         newest = read_restarts(ctx.news.restarts, ctx.run)
-        if ctx.run.charter.is_clocked:
-            if await self._go_towards(newest, donors):
-                return True
-            # The restart stays due: this chain has lost, whether or not the other can be had.
-            if self._awaited != newest:
-                self._awaited = newest
-                text = f"the founders restart from round {newest.round}: this peer waits for a peer with that chain"
-                self.sink(events.Note(text=text, holds_up="peer"))
-            await asyncio.sleep(COMPARE_EVERY_S)
-            return False
-        ctx.news.restarts = ()
-        for donor in donors:
-            fork = await self._fork(donor, ctx.head.round)
-            if fork is not None and fork.ours and fork.is_theirs_better:
-                return await self._follow_better(donor, donors)
-        known = kept_mark(ctx.run, ctx.store.load_record, newest.round)
-        here = "none" if known is None else known.digest.hex()[:16] or "state 0"
-        reason = f"it names an unknown record, {newest.record[:16]} of round {newest.round}; the one here is {here}"
-        self.sink(events.RestartRefused(term=newest.term, reason=reason))
+        if await self._go_towards(newest, donors):
+            return True
+        # The restart stays due: this chain has lost, whether or not the other can be had.
+        if self._awaited != newest:
+            self._awaited = newest
+            text = f"the founders restart from round {newest.round}: this peer waits for a peer with that chain"
+            self.sink(events.Note(text=text, holds_up="peer"))
+        await asyncio.sleep(COMPARE_EVERY_S)
         return False
 
     async def _go_towards(self, restart: Restart, donors: Sequence[PeerId]) -> bool:
@@ -224,7 +205,7 @@ class ChainSwitch:
             if not is_named and ChainPosition.after(ctx.run, fork.theirs[-1]).electorate.term < ctx.electorate.term:
                 continue
             before = ctx.head.record_digest
-            followers = partial(donors_in_term, ctx, term, list(heads))
+            followers = partial(donors_in_term, ctx.peer, ctx.replica, term, list(heads))
             if await self._switch(fork.at, fork.at, followers) and ctx.head.record_digest != before:
                 if fork.ours:
                     self._report(fork.at, len(fork.ours), 0, 0, f"the chain of the founders' term {restart.term}")
@@ -271,7 +252,7 @@ class ChainSwitch:
 
         `start` is the same point as the other chain has it: under a restart it has another electorate.
         """
-        staged = _Staged(self.ctx.store, at.round)
+        staged = _Staged(self.ctx.replica.store, at.round)
         head = await self._reach(at, start, donors, staged)
         if head is None:
             return False
@@ -293,29 +274,30 @@ class ChainSwitch:
                 return None if base is None or start is at else base.pin()
 
     async def _take(self, at: ChainPosition, start: ChainPosition, head: Head, staged: MemoryStore) -> None:
-        ctx, store = self.ctx, self.ctx.store
+        ctx, store = self.ctx, self.ctx.replica.store
         term = max(head.electorate.term, start.electorate.term)
         if head.round == at.round:
             head = replace(head, electorate=at.electorate)  # the next round puts the restart in force
         await self.checkpoints.finish()
         if self.may_part:
-            await ctx.acceptor.start_over()
+            await ctx.replica.acceptor.start_over()
         elif term > ctx.electorate.term:
             if start.electorate.restarts:
                 await store.save_restarts(encode_restarts(start.electorate.restarts))
             # Votes that founders take back must not decide again.
-            await ctx.acceptor.begin_term(at.round, term)
+            await ctx.replica.acceptor.begin_term(at.round, term)
         if term > ctx.electorate.term and at.round < ctx.head.round:
             self.has_gone_back = True
             store.drop_residual()
-            ctx.forget_updates()
+            ctx.aggregator.forget_updates()
+            await ctx.aggregator.masks.forget_spent()
         async with self.restorer.lock:
             await self._move(at, head, staged)
-        ctx.move_head(head.pin())
+        ctx.replica.move_head(head.pin())
         ctx.begin_round()
 
     async def _move(self, at: ChainPosition, head: Head, staged: MemoryStore) -> None:
-        store = self.ctx.store
+        store = self.ctx.replica.store
         for round_number in (number for number in store.snapshots() if number > at.round):
             store.set_aside_snapshot(round_number)
         last = at.round

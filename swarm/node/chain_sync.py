@@ -66,22 +66,22 @@ def choose_donors(
 
 
 async def let_others_follow(ctx: Context, gave_s: float) -> None:
-    """Slows down a lone peer of a run without a clock, which would make results faster than others can fetch them.
+    """Slows down a lone peer whose rounds have no least time. It would make results faster than others can fetch them.
 
     Args:
         gave_s: when this peer last served a download. Newcomers announce themselves only once they have a state.
     """
     least_s = _LONE_ROUND_VECTORS * ctx.run.vector_s
-    if not least_s or ctx.run.charter.is_clocked:
+    if not least_s or ctx.run.charter.training.round_seconds:
         return
     if others := ctx.electorate.peers - {ctx.me}:
         # The first round with others needed no vote of theirs, so they may still be receiving its results.
-        before = ctx.archive.committed(ctx.head.round - 1)
+        before = ctx.replica.archive.committed(ctx.head.round - 1)
         while before is not None and before.roster.peers == (ctx.me,) and monotonic_s() < ctx.open.began_s + least_s:
-            if all(entry.round >= ctx.round for peer, entry in ctx.announced().items() if peer in others):
+            if all(entry.round >= ctx.round for peer, entry in ctx.peer.announced().items() if peer in others):
                 return
             await asyncio.sleep(min(_RETRY_S, least_s))
-    elif ctx.announced().keys() - {ctx.me} or monotonic_s() - gave_s < _FOLLOWED_FOR_S + least_s:
+    elif ctx.peer.announced().keys() - {ctx.me} or monotonic_s() - gave_s < _FOLLOWED_FOR_S + least_s:
         await asyncio.sleep(ctx.open.began_s + least_s - monotonic_s())
 
 
@@ -202,7 +202,7 @@ class ChainSync:
             with suppress(NetworkError), ctx.head.pin() as head:
                 before, caught = head.round, await catching.run(head)
                 if caught.head.round > before:
-                    ctx.move_head(caught.head)
+                    ctx.replica.move_head(caught.head)
                     ctx.begin_round()
                     self.sink(events.CaughtUp(from_round=before, to_round=ctx.head.round, replayed=caught.replayed))
                 else:
@@ -247,4 +247,4 @@ class ChainSync:
 
 
 def _must_leave_chain(ctx: Context) -> bool:
-    return ctx.is_restart_due or ctx.news.better is not None
+    return ctx.replica.is_restart_due or ctx.news.better is not None

@@ -6,8 +6,7 @@ ledger.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from swarm import events
@@ -15,9 +14,9 @@ from swarm.chain.run import Run
 from swarm.charter.passport import Passport, SignedPassport
 from swarm.charter.renewal import OwnPassport
 from swarm.clock import WallClock
+from swarm.compat.charters import least_release
 from swarm.corpora.giving import Giver
 from swarm.corpora.uploading import HostedCorpora
-from swarm.errors import UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -29,26 +28,23 @@ from swarm.net.tasks import first_of
 from swarm.net.transport import DHT, Transport
 from swarm.node import lost_votes
 from swarm.node.chain_switch import ChainSwitch
-from swarm.node.chain_sync import ChainSync, EnterAnew, let_others_follow
+from swarm.node.chain_sync import ChainSync, EnterAnew
 from swarm.node.discovery.naming import Naming
 from swarm.node.discovery.presence import LookupTransport, Presence
 from swarm.node.discovery.reachability import Reach
 from swarm.node.membership import Membership
 from swarm.node.reporting.evidence import Evidence
 from swarm.node.reporting.observatory import Observatory
-from swarm.node.reporting.round_reports import BytesOut, LossAlarm
+from swarm.node.reporting.round_reports import BytesOut
 from swarm.node.rollbacks import say_rollback, serve_rollback
+from swarm.node.round_loop import RoundLoop, TrainerRounds
 from swarm.node.training.interface import Trainer
-from swarm.node.training.round_length import is_round_over
-from swarm.node.training.updates import SPENT, TOO_OLD, UpdateTracker, most_missed
-from swarm.round import ending, handover
+from swarm.round import handover
 from swarm.round.acceptor import Acceptor
 from swarm.round.asking import keep_polling
 from swarm.round.context import Context
-from swarm.round.outcome import Offer
-from swarm.round.round import Behind, run_round
-from swarm.round.ruling import read_documents
-from swarm.round.scorer import Scorer
+from swarm.round.local_peer import LocalPeer
+from swarm.round.replica import Replica
 from swarm.round.service import serve_round
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import Ledger
@@ -56,7 +52,6 @@ from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.documents import DocumentStore, Rulebook
 from swarm.storage.head import Head
 from swarm.storage.history import History
-from swarm.storage.residual import LeftOver, Residual
 from swarm.storage.resume import Restorer
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import load_restarts
@@ -111,7 +106,6 @@ class Engine:
         self._identity = identity
         self._is_part_time = is_part_time
         self._is_running = False
-        self._voters: frozenset[PeerId] = frozenset()
         self._store = store
         store.kept_rounds = run.kept_rounds
         self._upload = Upload(lambda: self._transport.rates_bps[0], run)
@@ -131,7 +125,7 @@ class Engine:
         self._presence.mine.addresses, self._presence.mine.is_dialable = tuple(addresses), is_dialable
         self._presence.needs_all = self._needs_all
         finding = LookupTransport(transport, self._presence)
-        self._transport = AuditedTransport(finding, ledger, gate.standing, run.charter.needs, throttle)
+        self._transport = AuditedTransport(finding, ledger, gate.standing, least_release(run.charter), throttle)
         self._gate = gate
         gate.follow(lambda: self.run_now.border)
         self.caller = Caller(self._transport, lambda: wire.Hello(run.id, own.encoded()))
@@ -148,7 +142,6 @@ class Engine:
             run, identity.peer_id, store, self.caller, self._presence, self._partials, self._sink
         )
         self._bytes_out = BytesOut(ledger, self._presence.region, self._sink)
-        self._work: UpdateTracker | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self.ctx: Context | None = None
         self.membership = Membership(self._rulebook, wall_clock)
@@ -186,34 +179,33 @@ class Engine:
         acceptor = Acceptor(self._store)
         known = load_restarts(self._store) if self._store.snapshots() else None
         head = await self._following.arrive(seeds, enter_anew)
-        self.ctx = Context(
-            rulebook=self._rulebook,
+        peer = LocalPeer(
             identity=self._identity,
             passport=self.passport,
             caller=self.caller,
-            gate=self._gate,
-            store=self._store,
-            acceptor=acceptor,
-            head=head,
-            sink=self._sink,
-            is_dialable=self._presence.mine.is_dialable,
-            announced=self.announced,
-            wall_clock=self._wall_clock,
             link=self._transport,
+            gate=self._gate,
+            sink=self._sink,
+            wall_clock=self._wall_clock,
+            announced=self.announced,
+            is_dialable=self._presence.mine.is_dialable,
             seeds=tuple(seeds),
             is_part_time=self._is_part_time,
         )
+        self.ctx = Context(peer, Replica(self._rulebook, self._store, acceptor, head))
+        self._chains = ChainSwitch(self.ctx, self.caller, self._partials, self.checkpoints, self._restorer, self._sink)
+        self._loop = RoundLoop(
+            self.ctx, self._presence, self._following, self._chains, self.checkpoints, self._donor, self._history
+        )
         self.membership.ctx, self._donor.on_damage = self.ctx, self.ctx.news.suspect_state
-        await lost_votes.settle(self.ctx)
+        await lost_votes.settle(self.ctx.peer, self.ctx.replica)
         taken = load_restarts(self._store)
         if taken:
             self.restart(taken)
             if known not in (None, taken):  # it has slept through a rollback to a round that it had not reached
                 say_rollback(self.run_info, taken, self._sink)
-        self._alarm = LossAlarm(self.run_info, self.ctx.archive, self._sink)
-        self._chains = ChainSwitch(self.ctx, self.caller, self._partials, self.checkpoints, self._restorer, self._sink)
         self._tasks = [
-            asyncio.create_task(self._presence.keep_looking(self._leads, self._hurry)),
+            asyncio.create_task(self._presence.keep_looking(self._leads, self._looked)),
             asyncio.create_task(self._presence.keep_announcing()),
             asyncio.create_task(self.checkpoints.run()),
             *([] if self._evidence is None else [asyncio.create_task(self._evidence.run(self.caller))]),
@@ -232,26 +224,18 @@ class Engine:
     async def run(self, trainer: Trainer | None, max_rounds: int | None) -> None:
         """Takes part in rounds until the head has reached `max_rounds` or the run's last round, or for ever.
 
-        Without a trainer this is an auxiliary peer. Raises UsageError if the run has no such peers.
+        Without a trainer this is an auxiliary peer.
         """
         if self._following.is_stale:
             await self.come_up()
-        self._context.last_round = max_rounds
-        if not self.run_info.charter.is_clocked:
-            if trainer is None:
-                raise UsageError("every peer of this run needs a trainer: its charter has no training.round_seconds")
-            await self._train(trainer, max_rounds)
-            if ending.ends_as_planned(self._context):
-                self._enter("finished")
-            return
-        self._is_running = True
+        ctx, loop = self._context, self._loop
+        ctx.last_round, self._is_running = max_rounds, True
         try:
             if trainer is None:
-                await first_of(self._assist(max_rounds), keep_polling(self._context))
+                await first_of(loop.assist(self._report_round), keep_polling(ctx))
             else:
-                ctx = self._context
-                await first_of(self._train(trainer, max_rounds), keep_polling(ctx), ending.until_alone(ctx))
-            if ending.is_over(self._context):
+                await first_of(loop.train(trainer, self._report_round), keep_polling(ctx), handover.until_alone(ctx))
+            if handover.is_over(self._context) or handover.ends_as_planned(self._context):
                 self._enter("finished")
         finally:
             self._is_running = False
@@ -260,91 +244,16 @@ class Engine:
         """Stays in a finished run until founders restart it. Its phase tells them that this peer can vote again."""
         await self.run(None, None)
         self._enter("auxiliary")
-        await ending.until_taken_back(self._context)
+        await handover.until_taken_back(self._context)
 
     async def hand_over(self) -> None:
         """Stays until a record has replaced this peer as a voter, if one can. Call it while `run` is running."""
         if self._is_running:
             await handover.hand_over(self._context)
 
-    async def _assist(self, max_rounds: int | None) -> None:
-        ctx = self._context
-        ctx.is_auxiliary = True
-        self._pending: asyncio.Future[Offer] = asyncio.get_running_loop().create_future()
-        while (max_rounds is None or ctx.head.round < max_rounds) and not ending.is_over(ctx):
-            read_documents(ctx)
-            self._enter("auxiliary")
-            await self.checkpoints.keep_head(ctx.head)
-            if self._history is not None and self._history.is_due(ctx.head.round):
-                self.checkpoints.keep_state(ctx.head)
-            await self._round()
-            self._report_round()
-
-    async def _train(self, trainer: Trainer, max_rounds: int | None) -> None:
-        ctx = self._context
-        left = await self.checkpoints.left_over_at(ctx.head)
-        is_spent = ctx.masks.spent_before >= ctx.round  # the residual was in a secure sum that may have been opened
-        if is_spent or (left.carried_tokens and ctx.head.round - left.round >= most_missed(ctx.run)):
-            if left.carried_tokens:
-                reason = SPENT if is_spent else TOO_OLD
-                late = events.UpdateLate(round=ctx.round, tokens=left.carried_tokens, kept=False, reason=reason)
-                self._sink(late)
-            left = LeftOver(Residual(ctx.run.fragments, ctx.store.chunks))
-        residual = left.residual
-        work = self._work = UpdateTracker(self._rulebook, ctx.me, trainer, residual, self._sink, left.carried_tokens)
-        work.spent_round = ctx.masks.spent_before
-        ctx.trainer.scorer = Scorer(trainer.score)
-        ctx.trainer.hurry = work.hurry
-        self._drop_if_taken_back(work)
-        while (max_rounds is None or ctx.head.round < max_rounds) and not ending.is_over(ctx):
-            read_documents(ctx)
-            ctx.trainer.train_on = partial(self._train_on, work) if ctx.run.charter.quorum.island else None
-            ctx.trainer.start_over = partial(self._start_over, work)
-            last = ctx.archive.committed(ctx.head.round)
-            work.begin(ctx.head, None if last is None else last.roster, ctx.timer.left_s)
-            self._presence.mine.tokens = 0
-            self._enter("training")
-            await self.checkpoints.keep(ctx.head, residual, work.carried_tokens)
-            self._bring(work.bring)
-            opened = ctx.round
-            try:
-                given = await self._round(trainer.pause)
-                offer = await work.ended(self._pending, given)
-            finally:
-                self._pending.cancel()
-            if not self._drop_if_taken_back(work):
-                decided = ctx.archive.committed(opened)
-                await work.end(opened, offer, decided, ctx.reduction, self._presence.mine.tokens)
-                if ctx.run.charter.is_clocked and not 0 <= ctx.head.round - opened < most_missed(ctx.run):
-                    work.drop_all(ctx.head.round, self._presence.mine.tokens)
-            self._report_round()
-        await self.checkpoints.keep(ctx.head, residual, work.carried_tokens)
-
-    def _drop_if_taken_back(self, work: UpdateTracker) -> bool:
-        has_gone_back, self._chains.has_gone_back = self._chains.has_gone_back, False
-        if has_gone_back:
-            work.give_up(self.head.round, self._presence.mine.tokens)
-        return has_gone_back
-
-    async def _round(self, pause_trainer: Callable[[], None] = lambda: None) -> Offer | None:
-        """Returns when the head has moved, with the offer that the open round was given."""
-        ctx = self._context
-        if ctx.run.charter.is_clocked and ctx.electorate.voters != self._voters:
-            self._voters = ctx.electorate.voters
-            self._sink(events.VotersChanged(round=ctx.round, voters=tuple(sorted(self._voters))))
-            self._presence.roles_changed()
-        self._alarm.look(ctx.head)
-        await self._store.chunks.trim(ctx.run.fragments, ctx.run.rule.vectors)
-        end = await run_round(ctx, self._pending)
-        # Other peers claim to be ahead. The inner steps go on until records prove it.
-        while isinstance(end, Behind) and not await self._following.follow(ctx, self._chains, pause_trainer):
-            ctx.news.doubt_claims()
-            end = await run_round(ctx, self._pending)
-        return end.offer
-
     def _report_round(self) -> None:
         ctx = self._context
-        last = ctx.archive.committed(ctx.head.round)
+        last = ctx.replica.archive.committed(ctx.head.round)
         self._bytes_out.report(ctx.head.round, self._presence, last)
         if self._evidence is not None:
             peers = (ctx.electorate.voters | self._presence.known.keys()) - ctx.electorate.undialable
@@ -356,15 +265,17 @@ class Engine:
         Raises:
             ProtocolError: they are not valid, or another restart of the same term was taken.
         """
-        self._context.told_restarts(documents)
+        self._context.replica.told_restarts(documents)
 
     async def leave(self) -> None:
         """Says goodbye, waits for the last checkpoint, and stops everything."""
         self._enter("leaving")
-        if self._work is not None and self.ctx is not None:
-            self._work.leave(self.ctx.round, self._presence.mine.tokens)
+        if self.training is not None and self.ctx is not None:
+            self.training.updates.leave(self.ctx.round, self._presence.mine.tokens)
         if self.ctx is not None:
-            self.checkpoints.keep_last(self.ctx.head, 0 if self._work is None else self._work.carried_tokens)
+            self.checkpoints.keep_last(
+                self.ctx.head, 0 if self.training is None else self.training.updates.carried_tokens
+            )
         try:
             await self._presence.announce()
         except (TimeoutError, OSError):
@@ -389,7 +300,7 @@ class Engine:
         mine.is_dialable, mine.addresses, mine.relays = reach.is_dialable, reach.addresses, reach.relays
         mine.is_proxied = reach.is_proxied
         if self.ctx is not None:
-            self.ctx.is_dialable = reach.is_dialable
+            self.ctx.peer.is_dialable = reach.is_dialable
         self._presence.tell()
 
     def announced(self) -> Mapping[PeerId, wire.Announcement]:
@@ -404,6 +315,11 @@ class Engine:
     def keeping(self) -> Sequence[asyncio.Task[None]]:
         """Tasks that run beside the rounds. One ends by itself only after an error that a person must mend."""
         return self._tasks
+
+    @property
+    def training(self) -> TrainerRounds | None:
+        """The trainer's side of the rounds; None before they begin, and in an auxiliary peer."""
+        return None if self.ctx is None else self._loop.training
 
     @property
     def head(self) -> Head:
@@ -427,31 +343,6 @@ class Engine:
         assert self.ctx is not None, "start() comes first"
         return self.ctx
 
-    def _train_on(self, work: UpdateTracker) -> bool:
-        is_sent = work.train_on()
-        if is_sent:
-            self._presence.mine.tokens = 0
-        return is_sent
-
-    def _start_over(self, work: UpdateTracker) -> "asyncio.Future[Offer]":
-        self._bring(partial(work.bring_anew, lost=self._pending.result()))
-        self._enter("training")
-        return self._pending
-
-    def _bring(self, bring: Callable[[Head], Coroutine[None, None, Offer]]) -> None:
-        """Sets the trainer to work. The round may commit before it has got its base, so the head is pinned."""
-        head = self.head.pin()
-        self._pending = asyncio.ensure_future(self._offer(bring(head)))
-        self._pending.add_done_callback(lambda _: head.release())
-
-    async def _offer(self, coming: Coroutine[None, None, Offer]) -> Offer:
-        offer = await coming
-        await let_others_follow(self._context, self._donor.gave_s)
-        self._presence.mine.tokens = offer.tokens
-        self._presence.mine.privacy = None if offer.receipt is None else offer.receipt.spent
-        self._enter("ready")
-        return offer
-
     async def _dispatch(self, stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
         match request:
             case wire.GetRecords(first, may_refer=True) if self.ctx is not None and self.ctx.head.round == first:
@@ -471,7 +362,7 @@ class Engine:
             case _ if self.ctx is None:
                 await stream.send(wire.Refusal("joining", "this peer has no state yet"))
             case wire.GetRestorable() | wire.OfferRestart():
-                await serve_rollback(self.ctx, self._restorer, stream, request)
+                await serve_rollback(self.ctx.peer, self.ctx.replica, self._restorer, stream, request)
             case wire.GetState():
                 await self._donor.give_state(stream, request, self.ctx.head)
             case _:
@@ -488,20 +379,15 @@ class Engine:
     def _needs_all(self) -> bool:
         """Voters lead, and auxiliary peers answer for the DHT to peers behind a proxy. Both are few."""
         ctx = self.ctx
-        return ctx is not None and (ctx.is_voter or ctx.is_auxiliary)
+        return ctx is not None and (ctx.is_voter or ctx.peer.is_auxiliary)
 
     def _leads(self) -> bool:
         ctx = self._context
         return ctx.ballot(max(1, ctx.open.attempt)).leader == ctx.me
 
-    def _hurry(self) -> None:
-        """Ends this peer's inner steps, whatever their plan, when announcements say that the round is over."""
-        if self.ctx is None or self._work is None:
-            return
-        target = self.run_info.charter.training.target_tokens
-        open_round, electors = self.ctx.round, self.ctx.electorate.peers
-        if is_round_over(target, open_round, electors, self._presence.known, self._wall_clock()):
-            self._work.hurry()
+    def _looked(self) -> None:
+        if self.training is not None:
+            self.training.heed_announcements()
 
     def _say(self, text: str) -> None:
         self._sink(events.Note(text=text))

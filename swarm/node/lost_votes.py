@@ -5,8 +5,10 @@ voter it would decide those rounds again. So it then votes only after a founder'
 """
 
 from swarm import events
+from swarm.compat.charters import has_plain_terms
 from swarm.round.acceptor import Acceptor
-from swarm.round.context import Context
+from swarm.round.local_peer import LocalPeer
+from swarm.round.replica import Replica
 from swarm.storage.store import Store
 
 _ADVICE = (
@@ -20,14 +22,14 @@ async def suspend(store: Store) -> None:
     await Acceptor(store).begin_term(0, 1)
 
 
-async def settle(ctx: Context) -> None:
+async def settle(local: LocalPeer, replica: Replica) -> None:
     """Lifts a suspension if other voters decide with this one. Call it before the first round."""
-    # Restarts of clocked runs begin far higher terms (`ballot_term`), so the next term is never a real one.
-    next_term = ctx.electorate.term + 1
-    if not ctx.run.charter.is_clocked or ctx.acceptor.state.term not in (1, next_term):
+    # Restarts begin far higher terms (`ballot_term`), so the next term is never a real one.
+    next_term = replica.electorate.term + 1
+    if has_plain_terms(replica.run.charter) or replica.acceptor.state.term not in (1, next_term):
         return
-    if ctx.electorate.has_quorum({ctx.me}):
-        await ctx.acceptor.begin_term(0, next_term)
-        ctx.sink(events.Note(text=_ADVICE, is_warning=True))
+    if replica.electorate.has_quorum({local.me}):
+        await replica.acceptor.begin_term(0, next_term)
+        local.sink(events.Note(text=_ADVICE, is_warning=True))
     else:
-        await ctx.acceptor.start_over()
+        await replica.acceptor.start_over()

@@ -14,8 +14,8 @@ from swarm.clock import WallClock, monotonic_s
 from swarm.errors import CharterError, PassportError
 from swarm.identity.peer_id import PeerId
 from swarm.node.discovery.announcements import rest_s
+from swarm.round.asking import ask_documents
 from swarm.round.context import Context
-from swarm.round.ruling import ask_documents
 from swarm.storage.documents import Rulebook
 
 _LOOK_EVERY_S = 1.0
@@ -59,7 +59,7 @@ class Membership:
         """
         ends_s, said_s = math.inf, 0
         while True:
-            signed = ctx.passport.signed()
+            signed = ctx.peer.passport.signed()
             verdict = ctx.run.rules.admit(signed, ctx.me, self.wall_clock())
             if isinstance(verdict, Refused) and not ctx.is_in_group and verdict.reason is not Reason.NOT_YET_VALID:
                 why = ctx.run.rules.revoked.reason_for(signed)
@@ -70,7 +70,7 @@ class Membership:
                     "ledger stay in the state folder; to go on it needs another passport"
                 )
             pause_s = _LOOK_EVERY_S if isinstance(verdict, Refused) else max(_LOOK_EVERY_S, rest_s(ctx.run))
-            if (ctx.passport.is_volunteer or signed.payload.expires == RUN_END) and await self._is_over(ctx):
+            if (ctx.peer.passport.is_volunteer or signed.payload.expires == RUN_END) and await self._is_over(ctx):
                 ends_s, pause_s = min(ends_s, monotonic_s() + OVERTIME_S), _ASK_EVERY_S
             else:
                 ends_s = math.inf
@@ -88,7 +88,7 @@ class Membership:
         """Whether the run has expired, also by the amendments that a few other peers hold."""
         if self.wall_clock() < self.rulebook.run.charter.run.expires:
             return False
-        peers = sorted({*ctx.seeds, *ctx.announced()} - {ctx.me})
+        peers = sorted({*ctx.peer.seeds, *ctx.peer.announced()} - {ctx.me})
         await asyncio.gather(*(ask_documents(ctx, peer) for peer in few_of(peers, _ASKED_AT_ONCE, f"{monotonic_s()}")))
         return self.wall_clock() >= self._run_end_s()
 

@@ -152,10 +152,10 @@ def _supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -> lis
 
     @lru_cache(1)
     def roster(round_number: int) -> Sequence[PeerId]:
-        last = None if engine.ctx is None else engine.ctx.archive.committed(round_number)
+        last = None if engine.ctx is None else engine.ctx.replica.archive.committed(round_number)
         charter = engine.run_info.charter
         if last is None:
-            return () if charter.is_clocked else charter.genesis.peers  # only a roster says which peers train
+            return charter.genesis.peers if len(charter.genesis.peers) > 1 else ()  # a sole first voter may not train
         return [seat.peer for seat in last.roster.seats if not seat.is_auxiliary]
 
     named = ", ".join(f"{corpus.name}, {corpus.bytes / 1e6:,.1f} MB" for corpus in corpora())
@@ -180,7 +180,7 @@ def _supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -> lis
             limit_bytes=config.corpora_bytes // len(folders),
             sink=downloads.sink,
             only=digest_at.get(folder),
-            scored=main.digest if main is not None and engine.run_info.charter.is_clocked else "",
+            scored=main.digest if main is not None else "",
         )
         for folder in folders
     ]

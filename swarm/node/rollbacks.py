@@ -18,7 +18,8 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from swarm.round.context import Context
+from swarm.round.local_peer import LocalPeer
+from swarm.round.replica import Replica
 from swarm.storage.resume import Restorer
 from swarm.storage.stored_chain import load_restarts
 from swarm.sync.client import survey
@@ -27,48 +28,54 @@ _NAMED, _OTHERS = 3, 6
 
 
 async def serve_rollback(
-    ctx: Context, restorer: Restorer, stream: AuditedStream, request: wire.GetRestorable | wire.OfferRestart
+    local: LocalPeer,
+    replica: Replica,
+    restorer: Restorer,
+    stream: AuditedStream,
+    request: wire.GetRestorable | wire.OfferRestart,
 ) -> None:
     """Raises ProtocolError for a restart that is not valid, or does not name this peer."""
-    if not ctx.run.charter.is_clocked:
-        raise ProtocolError(f"{type(request).__name__} is for runs whose rounds go by the clock")
     if isinstance(request, wire.GetRestorable):
-        async for offer in restorer.offers(min(request.until, ctx.head.round)):
+        async for offer in restorer.offers(min(request.until, replica.head.round)):
             await stream.send(offer)
         await stream.send(wire.Missing())
         return
-    restart = read_restart(request.document, ctx.run)
-    if ctx.me not in restart.peers:
+    restart = read_restart(request.document, replica.run)
+    if local.me not in restart.peers:
         raise ProtocolError("a restart that names other voters")
     # Round 0 may lie only at a bootstrap node that does not vote. It stays there for good.
-    is_had = restart.term >= _next_term(ctx) and (
+    is_had = restart.term >= _next_term(replica) and (
         await restorer.prepare(restart.round, bytes.fromhex(restart.record)) or not restart.round
     )
-    if restart.term < _next_term(ctx):
-        if not ctx.news.restarts:
+    if restart.term < _next_term(replica):
+        if not replica.news.restarts:
             restorer.let_go()
-        await stream.send(wire.RestartsAre(ctx.news.restarts or load_restarts(ctx.store)))
+        await stream.send(wire.RestartsAre(replica.news.restarts or load_restarts(replica.store)))
     elif is_had:
-        ctx.told_restarts((request.document,))
+        replica.told_restarts((request.document,))
         await stream.send(wire.RestartsAre((request.document,)))
     else:
         await stream.send(wire.Missing())
 
 
-def _next_term(ctx: Context) -> int:
-    awaited = ballot_term(ctx.run, read_restarts(ctx.news.restarts, ctx.run)) if ctx.news.restarts else 0
-    return next_term(ctx.run, max(ctx.electorate.term, awaited))
+def _next_term(replica: Replica) -> int:
+    awaited = (
+        ballot_term(replica.run, read_restarts(replica.news.restarts, replica.run)) if replica.news.restarts else 0
+    )
+    return next_term(replica.run, max(replica.electorate.term, awaited))
 
 
-async def donors_in_term(ctx: Context, term: int, donors: Sequence[PeerId], last: ChainPosition) -> Sequence[PeerId]:
+async def donors_in_term(
+    local: LocalPeer, replica: Replica, term: int, donors: Sequence[PeerId], last: ChainPosition
+) -> Sequence[PeerId]:
     """Peers that have gone over to a term already; `donors` as long as none has.
 
     Peers of the old chain claim later rounds, and would be asked first. Each peer that has come over is one more donor.
     """
-    near = [peer for peer, entry in ctx.announced().items() if entry.dialable and 0 <= entry.round - last.round <= 2]
-    salt = f"{ctx.me}/{asyncio.get_running_loop().time()}"
+    near = [peer for peer, entry in local.announced().items() if entry.dialable and 0 <= entry.round - last.round <= 2]
+    salt = f"{local.me}/{asyncio.get_running_loop().time()}"
     named = few_of(sorted(last.electorate.leading), _NAMED, salt)
-    answers = await survey(ctx.caller, [*named, *few_of(sorted(near), _OTHERS, salt), *donors])
+    answers = await survey(local.caller, [*named, *few_of(sorted(near), _OTHERS, salt), *donors])
     found = {peer: status for peer, status in answers.statuses.items() if status.term >= term}
     return list(found) if any(status.phase != "bootstrap" for status in found.values()) else donors
 

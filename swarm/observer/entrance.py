@@ -15,6 +15,7 @@ from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.passport import SignedPassport
 from swarm.clock import unix_s
+from swarm.compat.charters import least_release
 from swarm.errors import StateError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -126,7 +127,7 @@ async def enter(network: Network, invite: Invite, visitor: Visitor) -> Entrance:
     dht = await network.join_dht(lambda: run, seeds, is_dialable=False)
     known: dict[PeerId, wire.Announcement] = {}
     relayed.announced = lambda: known
-    caller = Caller(strangers_door(relayed, ledger, charter.needs), hello)
+    caller = Caller(strangers_door(relayed, ledger, least_release(charter)), hello)
     records = network.stack.enter_context(cached_records(run.id))
     return Entrance(run, data, seeds, caller, known, records, transport, dht)
 

@@ -24,7 +24,7 @@ from swarm.charter.admission import Admitted
 from swarm.charter.restart import Restart, new_restart
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import monotonic_s
-from swarm.errors import NetworkError, ProtocolError, StateError, UsageError
+from swarm.errors import NetworkError, ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
@@ -78,13 +78,8 @@ class Rollback:
     """Call `look` first. Then list `states`, or sign the restart of `plan` and `deliver` it."""
 
     def __init__(self, entrance: Entrance, say: Callable[[str], None]) -> None:
-        """`say` gets the current work. Raises UsageError for a run without a clock."""
+        """`say` gets the current work."""
         run = entrance.run
-        if not run.charter.is_clocked:
-            raise UsageError(
-                f"the rounds of run {run.charter.run.name} do not go by the clock, so its peers offer no checkpoints: "
-                "go back with `tapestry charter restart new --state FOLDER --round N`"
-            )
         self._run = run
         self._entrance = entrance
         self._announced = entrance.known

@@ -23,8 +23,8 @@ from swarm.net import wire
 from swarm.observer.entrance import Entrance
 from swarm.observer.recovery import Plan, Recovery
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
+from swarm.round.due import poll_s
 from swarm.round.handover import limit_s
-from swarm.round.timer import poll_s
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.tokens import TokensOnRecord
@@ -32,7 +32,8 @@ from swarm.storage.tokens import TokensOnRecord
 RECENT_RECORDS = 300
 """Peers of so many records can be named, even if they are off now: a day of a large run."""
 _MOST_ASKED, _MOST_VOTERS = 8, 64
-_UNCLOCKED_WAIT_S = 600.0
+_STEPS_WAIT_S = 600.0
+"""For a round whose length the charter does not say."""
 _PLANS = 3
 """Tries at a restart. Banned voters may commit a record just then."""
 
@@ -141,7 +142,7 @@ class Steering:
             NetworkError: no record comes in time.
         """
         run = self._genesis.under(self.end.rules)
-        wait_s = 2 * (limit_s(run) + run.vector_s) + (0 if run.charter.is_clocked else _UNCLOCKED_WAIT_S)
+        wait_s = 2 * (limit_s(run) + run.vector_s) + (0 if run.charter.training.round_seconds else _STEPS_WAIT_S)
         until_s = monotonic_s() + wait_s
         while True:
             await self._follow()

@@ -251,13 +251,12 @@ class Watcher:
                     "chain", f"the swarm went over to another chain after round {each.round}: watched from there"
                 )
             self._take(each)
-        if self._run.charter.is_clocked:
-            first, *others = self._chain.mark.electorate.voters
-            self._remark("voters", "" if others else warnings.one_voter(first))
-            owners = sorted(barred(self._chain.mark.electorate.origin.service))[:_MOST_BARRED]
-            self._remark("owners", ". ".join(map(warnings.owner_barred, owners)))
-            jump = self._chain.curve.jump
-            self._remark("held-out loss", "" if jump is None else warnings.loss_jumped(*astuple(jump)))
+        first, *others = self._chain.mark.electorate.voters
+        self._remark("voters", "" if others else warnings.one_voter(first))
+        owners = sorted(barred(self._chain.mark.electorate.origin.service))[:_MOST_BARRED]
+        self._remark("owners", ". ".join(map(warnings.owner_barred, owners)))
+        jump = self._chain.curve.jump
+        self._remark("held-out loss", "" if jump is None else warnings.loss_jumped(*astuple(jump)))
 
     def _read_summary(self, peer: PeerId, sealed: wire.Sealed) -> seen.Told:
         """A peer's signed figures of itself. Raises ProtocolError for figures that no peer would publish."""

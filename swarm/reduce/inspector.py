@@ -15,9 +15,9 @@ import msgspec
 import numpy as np
 
 from swarm.chain.lengths import Limits
-from swarm.chain.proofs import is_proof, read_made
 from swarm.chain.roster import Roster, result_digest
 from swarm.chain.run import Run
+from swarm.chain.seat import is_proof, read_made
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence, Set
 
 import numpy as np
 
-from swarm.chain.proofs import is_proof
+from swarm.chain.seat import is_proof
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.net import wire

@@ -31,21 +31,21 @@ MAX_RATE_BPS = 1_000_000_000
 _SAME_PERCENT = 115
 """Rates within 15 % of each other count as equal. Smaller differences are measurement noise."""
 _BUSY_MS_PER_S = 750
-"""The part of a clocked round that owners may need for their chunks."""
+"""The part of `round_seconds` that owners may need for their chunks."""
 
 
 @dataclass(frozen=True)
 class Owning:
-    """Limits on the owners of chunks, in runs whose rounds go by the clock. Integers, so that all peers agree."""
+    """Limits on the owners of chunks. Integers, so that all peers agree."""
 
     unproven: frozenset[PeerId]
     """Peers that own chunks only if no other peer can."""
     vector_bps: int
-    """The rate that carries one encoded vector within a round."""
+    """The rate that carries one encoded vector within a round; 0 if a round has no fixed time, and so none to spare."""
     unknown_bps: int
     """Stands for a rate that is not measured yet."""
     peer_bps: int
-    """The rate that a cohort's owner needs for each peer."""
+    """The rate that a cohort's owner needs for each peer; 0 likewise."""
     refused: frozenset[PeerId] = frozenset()
     """Peers whose means were wrong. They own chunks only if no other peer can be dialled."""
 
@@ -54,6 +54,8 @@ class Owning:
         bits = 8 * max(run.encoded_bytes_total, run.part_bytes_total)
         busy_ms = int(run.charter.training.round_seconds * _BUSY_MS_PER_S)
         unknown_bps = run.charter.deadlines.slowest_bps or MAX_RATE_BPS
+        if not busy_ms:
+            return cls(unproven, 0, unknown_bps, 0, refused)
         return cls(unproven, 1000 * bits // busy_ms + 1, unknown_bps, cohorts.peer_bps(run), refused)
 
     def halved(self, weights: list[int], rates_bps: Sequence[int], peers: int) -> list[int]:
@@ -61,6 +63,8 @@ class Owning:
 
         Otherwise a server among home PCs would own every chunk, and be their parameter server.
         """
+        if not self.vector_bps:
+            return weights
         largest = weights.index(max(weights))
         spare_bps = [max(0, min(rate or self.unknown_bps, MAX_RATE_BPS) - self.vector_bps) for rate in rates_bps]
         spare_bps[largest] = 0
@@ -255,7 +259,7 @@ class ReducePlan:
             return self._peers(numbers)
         seats = self._roster.seats
         dealt = sorted(numbers, key=lambda n: (not seats[n].dialable, _rank(self._roster.round, seats[n].peer)))
-        if self._owning is not None:
+        if self._owning is not None and self._owning.peer_bps:
             return self._by_links(dealt, self._owning)
         return Group(frozenset(numbers), tuple(self._peers(sorted(dealt[first::count])) for first in range(count)))
 

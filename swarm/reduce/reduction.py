@@ -11,7 +11,7 @@ When an owner fails, or a result of it is refused (`inspector.py`), its unfinish
 in the group's order. The heir first asks the group for results that the failed owner may have sent. It reduces only the
 chunks without such a result. Two peers may still end with different results of one chunk. No peer acts on a result
 before the round's proposal has named its digest. Peers with another result then fetch the right one by its digest
-(`swarm.round.results`).
+(`swarm.round.shared_steps`).
 """
 
 import asyncio

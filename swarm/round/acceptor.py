@@ -7,9 +7,8 @@ before any other peer hears of it, so kill -9 loses no promise. Rules:
   accept(ballot, value)  only if ballot >= the highest promised
   term                   after a promise in a term no lower term gets one, in any round
 
-Ballots are ordered by term first. So after a founders' restart the first ballot is higher than all before it, and the
-value voted for earlier in that round is proposed again. If the restart goes back behind rounds that had votes, those
-rounds are given up.
+Ballots are ordered by term first. So after a founders' restart the first ballot is higher than all before it. A
+voter that takes the restart gives up its votes after the restart's round (`begin_term`).
 
 Two rounds are kept. A witness that is asked about round 8 still votes in round 7, for a peer that never got the record
 of round 7. Older rounds are always refused, so their promises are not needed.

@@ -1,13 +1,14 @@
-"""The parts of a round that depend on how the charter wants updates summed (`aggregation`).
+"""Brings this peer's update into the sums that the charter names: a plain mean, a guarded mean or a secure sum.
 
-Each function begins with the case of a plain mean. The rest is about secure sums: which peers give to them under a
-roster, and what a join and a value must say of them.
+Each method begins with the case of a mean. The rest is about secure sums: which peers give to them under a roster, and
+what a join and a value must say of them.
 """
 
 from collections.abc import Sequence
 from typing import Literal
 
 from swarm import events
+from swarm.chain.committee import refused, unproven
 from swarm.chain.lengths import Limits
 from swarm.chain.records import Decided, Value
 from swarm.chain.roster import Roster
@@ -15,81 +16,43 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import CROSSING_MEMBERS
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.errors import ProtocolError
+from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce.delivery import Delivery
+from swarm.reduce.delivery import Contribution, Delivery, Rounding, loss_of
+from swarm.reduce.judge import Judge
 from swarm.reduce.open_sums import GuardedOpenSums, OpenSums
-from swarm.reduce.plan import ReducePlan
+from swarm.reduce.plan import Owning, ReducePlan
+from swarm.reduce.reduction import Reduction
 from swarm.reduce.secure.circles import Circles, circles_of, members_in
 from swarm.reduce.secure.stage import Stage
+from swarm.reduce.secure.standing import Standing
 from swarm.reduce.secure.sums import MaskedSums
 from swarm.reduce.sums import Sums
-from swarm.round.context import Context
-from swarm.round.contributing import contribution
+from swarm.round.deadlines import DeadlineBook, Phase
+from swarm.round.local_peer import LocalPeer
 from swarm.round.outcome import Offer
+from swarm.round.replica import Replica
+from swarm.sovereignty.permit import Denied, basis_of
 from swarm.sovereignty.reasons import Reason
 from swarm.vector.grid import Vector
 from swarm.vector.secure_codes import pack_ranges
-
-
-async def sums_of(ctx: Context, roster: Roster, plan: ReducePlan, offer: Offer | None, limits: Limits | None) -> Sums:
-    """The sums of a roster, with what the gate lets out of this peer's offer.
-
-    Raises:
-        ProtocolError: the charter wants secure sums, and this roster can have none.
-    """
-    run = ctx.run
-    if run.secure is None:
-        given = await contribution(ctx, roster, plan, offer)
-        open_sums = GuardedOpenSums(run, roster, ctx.judge, limits) if run.is_guarded else OpenSums(run, roster)
-        return Sums(Delivery(run, given, ctx.residuals), open_sums)
-    masking = Masking(ctx, roster, plan)
-    taken = offer if offer is not None and masking.takes(offer) else None
-    given = await contribution(ctx, roster, plan, taken, masking.masked_among)
-    return MaskedSums(run, roster, given, masking.stage(taken), ctx.residuals)
-
-
-async def weigh(ctx: Context, offer: Offer | None) -> None:
-    """Measures an update, since its join says whether the gate lets it out. Call `entry` right after."""
-    if offer is not None and ctx.run.secure is not None and not offer.is_withheld:
-        await ctx.gate.weigh(offer.x_N, ctx.run.grid)
-
-
-def entry(ctx: Context, ballot: wire.Ballot, offer: Offer | None) -> tuple[bool, bytes]:
-    """For this peer's join: whether it gives an update, and the key of its masks."""
-    if offer is None or ctx.run.secure is None:
-        return offer is not None, b""
-    gives = not (offer.is_spent or _withholds(ctx, offer)) and ctx.masks.may_give(ctx.run, ctx.round)
-    return gives, ctx.masks.mask_key(ballot) if gives else b""
-
-
-def _withholds(ctx: Context, offer: Offer) -> bool:
-    """Whether the gate keeps an update back from any secure sum. Asked before the join, so that no sum waits for it."""
-    if not offer.is_withheld:
-        denied = ctx.gate.keep(
-            round_number=ctx.round,
-            update_N=offer.x_N,
-            grid=ctx.run.grid,
-            max_rms=ctx.run.charter.reduce.max_rms,
-            receipt=offer.receipt,
-        )
-        if denied is not None:
-            offer.is_withheld = True
-            ctx.sink(events.UpdateDenied(round=ctx.round, code=denied.code, reason=denied.reason, policy=denied.policy))
-    return offer.is_withheld
+from swarm.vector.stored import Int8Chunks
+from swarm.vector.turns import Turns, rms_by_turns
 
 
 class Masking:
     """How this peer enters the secure sums of one roster."""
 
-    def __init__(self, ctx: Context, roster: Roster, plan: ReducePlan) -> None:
-        """Raises ProtocolError if this peer does not know the ranges of secure sums."""
-        self.ctx = ctx
+    def __init__(
+        self, peer: LocalPeer, run: Run, masks: Standing, roster: Roster, plan: ReducePlan, ranges_K: Vector
+    ) -> None:
+        self._peer, self._run, self._masks = peer, run, masks
         self._roster = roster
         self._plan = plan
-        self._seat = roster.index[ctx.me]
-        self._secrets = ctx.masks.take(roster.ballot)
-        self._ranges_K = _ranges(ctx)
-        self.circles: Circles = circles_of(ctx.run, roster, plan, self._ranges_K)
+        self._seat = roster.index[self._peer.me]
+        self._secrets = self._masks.take(roster.ballot)
+        self._ranges_K = ranges_K
+        self.circles: Circles = circles_of(self._run, roster, plan, self._ranges_K)
 
     def takes(self, offer: Offer) -> bool:
         """Whether this peer's update goes into a secure sum. If its region is too small for one, an event says so and
@@ -98,8 +61,8 @@ class Masking:
             return False
         if self._seat not in self.circles.givers:
             reason = f"fewer than {SECURE_MEMBERS} members near this peer take part: no sum would hide its update"
-            denied = self.ctx.gate.withhold(Reason.NOT_MASKED, reason, round_number=self._roster.round)
-            self.ctx.sink(
+            denied = self._peer.gate.withhold(Reason.NOT_MASKED, reason, round_number=self._roster.round)
+            self._peer.sink(
                 events.UpdateDenied(
                     round=self._roster.round, code=denied.code, reason=denied.reason, policy=denied.policy
                 )
@@ -113,58 +76,24 @@ class Masking:
 
     def stage(self, offer: Offer | None) -> Stage:
         """The driver of this attempt's secure sums; `offer` is this peer's input to them."""
-        ctx = self.ctx
 
         async def spend() -> None:
             assert offer is not None, "who gives nothing reveals nothing"
             offer.is_spent = True
-            await ctx.masks.spend(ctx.round)
+            await self._masks.spend(self._roster.round)
 
         return Stage(
-            run=ctx.run,
+            run=self._run,
             roster=self._roster,
             plan=self._plan,
             seat=self._seat,
             circles=self.circles,
             ranges_K=self._ranges_K,
             secrets=None if offer is None else self._secrets,
-            seal=ctx.seal,
+            seal=self._peer.seal,
             spend=spend,
-            sink=ctx.sink,
+            sink=self._peer.sink,
         )
-
-
-def current_ranges(ctx: Context) -> bytes:
-    """The encoded ranges of secure sums in the open round. A value that leaves the base unchanged repeats them."""
-    return b"" if ctx.run.secure is None else pack_ranges(_ranges(ctx))
-
-
-def check_counted(ctx: Context, run: Run, roster: Roster, contributors: Sequence[bytes]) -> None:
-    """Refuses contributors that are not exactly the givers of a roster's secure sums, under the rules of `run`.
-
-    Raises:
-        ProtocolError: other peers were counted.
-    """
-    if run.secure is None:
-        return
-    plan = ReducePlan(roster, run.grid.chunks, run.charter.reduce.levels, run.least_members)
-    givers = circles_of(run, roster, plan, _ranges(ctx)).givers
-    if set(contributors) != {roster.bitmap(givers)}:
-        raise ProtocolError("chunks that are not the sums of all that gave to a secure sum")
-
-
-def check_sums(ctx: Context, run: Run, value: Value, roster: Roster) -> None:
-    """Raises ProtocolError for a value whose contributors or ranges of secure sums are not those that follow."""
-    check_counted(ctx, run, roster, value.contributors)
-    if value.is_rejected and value.ranges != current_ranges(ctx):
-        raise ProtocolError("a rejected round that changes the ranges of secure sums")
-
-
-def _ranges(ctx: Context) -> Vector:
-    ranges_K = ctx.masks.ranges(ctx.run, ctx.round)
-    if ranges_K is None:
-        raise ProtocolError("this peer does not know the ranges that follow from the last round")
-    return ranges_K
 
 
 def crossed(run: Run, decided: Decided) -> Literal["", "members", "few", "single", "masked"]:
@@ -177,3 +106,219 @@ def crossed(run: Run, decided: Decided) -> Literal["", "members", "few", "single
     sums = [roster.members_by_region(roster.contributors(bitmap)) for bitmap in set(decided.value.contributors)]
     least = min((count for members in sums for count in members.values()), default=CROSSING_MEMBERS)
     return "members" if least >= CROSSING_MEMBERS else "few" if least > 1 else "single"
+
+
+class Aggregator:
+    """This peer's side of the all-reduce, with what it remembers from one round to the next."""
+
+    def __init__(self, peer: LocalPeer, replica: Replica, book: DeadlineBook) -> None:
+        """Raises StateError if the last spent round cannot be read from disk."""
+        self._peer, self._replica, self._book = peer, replica, book
+        self.reduction: Reduction | None = None
+        """This peer's reduction of the latest attempt with a roster. It serves other peers until the next one."""
+        self.masks = Standing(replica.store, replica.archive)
+        self.forget_updates()
+
+    def forget_updates(self) -> None:
+        """Forgets what this peer has kept of others' updates as an owner: founders have taken their rounds back."""
+        self.rounding = Rounding(self._replica.run.fragments, self._replica.residuals)
+        """An auxiliary peer's error feedback."""
+        self.judge = Judge(lambda text: self._peer.sink(events.Note(text=text)), self._peer.me)
+        """Remembers which peers' updates contradict all others, as this peer has seen it."""
+
+    def use_reduction(self, reduction: Reduction) -> None:
+        """The reduction of a new attempt, after `end_reduction`."""
+        self.reduction = reduction
+        self._replica.news.changed.fire()
+
+    def end_reduction(self) -> None:
+        """Ends the last attempt's reduction: it serves no peer any more, frees its memory, and teaches deadlines."""
+        if self.reduction is not None:
+            lesson_s = self.reduction.arrivals.lesson_s
+            if lesson_s is not None:
+                self._book.observe(Phase.REDUCE, lesson_s)
+            self.reduction.close()
+            self.reduction = None
+
+    def end_round(self) -> None:
+        """Ends the last reduction, but not that of a committed attempt: others still learn from its late parts."""
+        if self.reduction is None:
+            return
+        roster = self.reduction.roster
+        decided = self._replica.archive.committed(roster.round)
+        if decided is not None and decided.roster.digest == roster.digest:
+            self.reduction.delivery.is_over = True
+        else:
+            self.end_reduction()
+
+    def plan_of(self, run: Run, roster: Roster) -> ReducePlan:
+        """The owners of a roster's chunks. Under secure sums groups must not shrink to fit their owners' links."""
+        service = self._replica.electorate.origin.service
+        owning = Owning.of(run, unproven(roster, service), refused(roster, service)) if run.secure is None else None
+        return ReducePlan(roster, run.grid.chunks, run.charter.reduce.levels, run.least_members, owning)
+
+    async def sums_of(self, roster: Roster, plan: ReducePlan, offer: Offer | None, limits: Limits | None) -> Sums:
+        """The sums of a roster, with what the gate lets out of this peer's offer.
+
+        Raises:
+            ProtocolError: the charter wants secure sums, and this roster can have none.
+        """
+        run = self._replica.run
+        if run.secure is None:
+            given = await self._contribution(roster, plan, offer)
+            open_sums = GuardedOpenSums(run, roster, self.judge, limits) if run.is_guarded else OpenSums(run, roster)
+            return Sums(Delivery(run, given, self._replica.residuals), open_sums)
+        masking = Masking(self._peer, run, self.masks, roster, plan, self._ranges())
+        taken = offer if offer is not None and masking.takes(offer) else None
+        given = await self._contribution(roster, plan, taken, masking.masked_among)
+        return MaskedSums(run, roster, given, masking.stage(taken), self._replica.residuals)
+
+    async def weigh(self, offer: Offer | None) -> None:
+        """Measures an update, since its join says whether the gate lets it out. Call `entry` right after."""
+        if offer is not None and self._replica.run.secure is not None and not offer.is_withheld:
+            await self._peer.gate.weigh(offer.x_N, self._replica.run.grid)
+
+    def entry(self, ballot: wire.Ballot, offer: Offer | None) -> tuple[bool, bytes]:
+        """For this peer's join: whether it gives an update, and the key of its masks."""
+        if offer is None or self._replica.run.secure is None:
+            return offer is not None, b""
+        gives = not (offer.is_spent or self._withholds(offer)) and self.masks.may_give(
+            self._replica.run, self._replica.round
+        )
+        return gives, self.masks.mask_key(ballot) if gives else b""
+
+    def _withholds(self, offer: Offer) -> bool:
+        """Whether the gate keeps an update back from any secure sum. Asked before the join, so that no sum waits for
+        it."""
+        if not offer.is_withheld:
+            denied = self._peer.gate.keep(
+                round_number=self._replica.round,
+                update_N=offer.x_N,
+                grid=self._replica.run.grid,
+                max_rms=self._replica.run.charter.reduce.max_rms,
+                receipt=offer.receipt,
+            )
+            if denied is not None:
+                offer.is_withheld = True
+                self._peer.sink(
+                    events.UpdateDenied(
+                        round=self._replica.round, code=denied.code, reason=denied.reason, policy=denied.policy
+                    )
+                )
+        return offer.is_withheld
+
+    def current_ranges(self) -> bytes:
+        """The encoded ranges of secure sums in the open round. A value that leaves the base unchanged repeats them."""
+        return b"" if self._replica.run.secure is None else pack_ranges(self._ranges())
+
+    def check_counted(self, run: Run, roster: Roster, contributors: Sequence[bytes]) -> None:
+        """Refuses contributors that are not exactly the givers of a roster's secure sums, under the rules of `run`.
+
+        Raises:
+            ProtocolError: other peers were counted.
+        """
+        if run.secure is None:
+            return
+        givers = circles_of(run, roster, self.plan_of(run, roster), self._ranges()).givers
+        if set(contributors) != {roster.bitmap(givers)}:
+            raise ProtocolError("chunks that are not the sums of all that gave to a secure sum")
+
+    def check_sums(self, run: Run, value: Value, roster: Roster) -> None:
+        """Raises ProtocolError for a value whose contributors or ranges of secure sums are not those that follow."""
+        if not value.is_empty:
+            self.check_counted(run, roster, value.contributors)
+        if value.keeps_base and value.ranges != self.current_ranges():
+            raise ProtocolError("a round that keeps the base, and changes the ranges of secure sums")
+
+    def _ranges(self) -> Vector:
+        ranges_K = self.masks.ranges(self._replica.run, self._replica.round)
+        if ranges_K is None:
+            raise ProtocolError("this peer does not know the ranges that follow from the last round")
+        return ranges_K
+
+    async def _contribution(
+        self, roster: Roster, plan: ReducePlan, offer: Offer | None, masked_among: int = 0
+    ) -> Contribution | None:
+        """This peer's input to a reduction. `masked_among` is the number of members that hide it; 0 if owners read
+        it."""
+        if offer is None:
+            return None
+        # Every peer that may own a chunk of this peer's group, as first owner or as heir.
+        near = plan.neighbours(roster.index[self._peer.me])
+        if near not in plan.summing_groups and roster.ballot.attempt == 1:
+            text = "no peer of this region can be dialled, so none can sum its updates: open the port of one of them"
+            self._peer.sink(events.Note(text=text, is_warning=True))
+        recipients = {
+            roster.peers[seat]: roster.seats[seat].region for seat in near if roster.peers[seat] != self._peer.me
+        }
+        await self._peer.gate.weigh(offer.x_N, self._replica.run.grid)
+        judged = self._peer.gate.check_update(
+            round_number=roster.round,
+            update_N=offer.x_N,
+            grid=self._replica.run.grid,
+            max_rms=self._replica.run.charter.reduce.max_rms,
+            recipients=recipients,
+            regions={seat.region for seat in roster.seats},
+            basis=basis_of(self._replica.head.state_digest, roster.ballot.term, roster.ballot.attempt),
+            receipt=offer.receipt,
+            masked_among=masked_among,
+        )
+        if isinstance(judged, Denied):
+            offer.is_withheld = True
+            # A secure sum fails for each announced update that does not come, so it must go on without this peer.
+            offer.has_diverged = not masked_among and judged.code in (Reason.NORM_BOUND, Reason.OUT_OF_RANGE)
+            self._peer.sink(
+                events.UpdateDenied(round=roster.round, code=judged.code, reason=judged.reason, policy=judged.policy)
+            )
+            return None
+        offer.ballots.add(roster.ballot)
+        return Contribution(offer.x_N, judged)
+
+
+async def settle(
+    run: Run, me: PeerId, offer: Offer, decided: Decided, reduction: Reduction | None, left: Int8Chunks
+) -> bool:
+    """Puts the new residual into `left`, which holds zeros. False if the update was fit for no round.
+
+    The offer is only read, since it may lie in a file.
+
+    A chunk that was counted leaves its quantising error; one that was not stays whole. If this peer made the committed
+    result or its region's sum, the chunk leaves the quantising error of that mean instead.
+
+    An update that no gate lets out (with a NaN in it, or above the norm bound) was never sent. It is dropped whole, so
+    that it does not spoil the next ones.
+
+    If the members rejected the round (swarm.chain.quality), every chunk that counted this peer's update is dropped as
+    well: the trainer begins again from the same base.
+
+    Raises:
+        StateError: the disk refuses a chunk of the residual.
+    """
+    run, x_N = run.of_round(decided.value.round), offer.x_N
+    seat = decided.roster.index.get(me)
+    was_offered = seat is not None and decided.roster.ballot in offer.ballots
+    here = None if reduction is None else (reduction.roster.round, reduction.roster.ballot)
+    is_same_attempt = here == (decided.roster.round, decided.roster.ballot)
+    was_given = reduction is not None and is_same_attempt and reduction.delivery.contribution is not None
+    if not was_given and not await rms_by_turns(x_N, run.grid) <= run.charter.reduce.max_rms:
+        return False
+    if offer.is_spent and not was_offered:
+        return True  # others may have opened that sum: nothing of it is used again
+    others = Turns()
+    for chunk, bitmap in enumerate(decided.value.contributors):
+        await others.after(run.grid.length(chunk))
+        counted = decided.roster.contributors(bitmap)
+        if not (was_offered and seat in counted):
+            left.put(chunk, x_N[run.grid.bounds(chunk)])
+        elif decided.value.is_rejected or (offer.is_spent and not was_given):
+            continue  # the quantising error went with a secure sum of an earlier attempt
+        elif reduction is None or not was_given:
+            left.put(chunk, loss_of(run, x_N[run.grid.bounds(chunk)]))
+        else:
+            reduction.delivery.settle_chunk(
+                chunk,
+                left,
+                digest=decided.value.chunk_digests[chunk],
+                group_bitmap=decided.roster.bitmap(reduction.plan.neighbours(reduction.seat).intersection(counted)),
+            )
+    return True

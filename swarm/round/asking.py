@@ -1,7 +1,13 @@
-"""Asks other peers where they stand: after a failed attempt, and between rounds that go by the clock."""
+"""Asks other peers where they stand, and exchanges amendments and revocations with them.
+
+Such documents count from the next roster on: a group that has its roster ends under the rules that it began with. An
+attempt that is still forming begins again under the new rules.
+"""
 
 import asyncio
+from collections.abc import Sequence
 
+from swarm import events
 from swarm.chain.electorate import few_of
 from swarm.charter.admission import Reason
 from swarm.clock import monotonic_s
@@ -9,28 +15,28 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
-from swarm.round.context import SHORT_CALL_S, Context
-from swarm.round.ruling import ask_documents, read_documents
-from swarm.round.spreading import is_drawn, take_record
-from swarm.round.timer import grace_s, poll_s
+from swarm.round.context import Context
+from swarm.round.due import grace_s, poll_s
+from swarm.round.local_peer import SHORT_CALL_S
+from swarm.telemetry import warnings
 
 _MOST_ASKED = 32
 """Peers that are asked after a failed attempt, others each time. Questions to all would make the next one fail."""
 _MANY, _RARER = 64, 5
 _REFUSED = wire.Status(-1, b"", 0, "")
 """Stands for a peer that lives, and whose answer does not help."""
+_ASK_LIMIT_S = 3.0
 
 
 async def ask_around(ctx: Context) -> None:
     """After a failed attempt, asks other peers for this round's record and their attempt."""
-    announced, undialable = ctx.announced().keys(), ctx.electorate.undialable
-    others = _ahead(ctx) if ctx.run.charter.is_clocked else announced
-    peers = ctx.electorate.voters.union(others) - undialable - {ctx.me}
+    announced, undialable = ctx.peer.announced().keys(), ctx.electorate.undialable
+    peers = ctx.electorate.voters.union(_ahead(ctx)) - undialable - {ctx.me}
     few = few_of(sorted(peers), _MOST_ASKED, f"{ctx.me}/{ctx.round}/{ctx.open.attempt}")
     answers = await asyncio.gather(*(ask_status(ctx, peer) for peer in few))
     answered = {peer: status for peer, status in zip(few, answers, strict=True) if status is not None}
     hidden = (ctx.electorate.voters & undialable) - {ctx.me}
-    ctx.open.island.learn(hidden | frozenset(few), answered.keys() | hidden & announced)
+    ctx.open.island.learn(hidden | frozenset(few), (answered.keys() | hidden & announced) - ctx.others.outdated())
 
 
 async def keep_polling(ctx: Context) -> None:
@@ -38,8 +44,10 @@ async def keep_polling(ctx: Context) -> None:
 
     A voter moves on from a leader that stays silent, since peers without a vote cannot.
     """
-    heard_s = monotonic_s()
+    heard_s, outdated = monotonic_s(), frozenset[PeerId]()
     while True:
+        if (found := ctx.others.outdated()) != outdated and (outdated := found):
+            ctx.sink(events.Note(text=warnings.not_upgraded(sorted(outdated)), is_warning=True))
         if not ctx.others.have_trainer():
             read_documents(ctx)  # no round begins that would read them
         before = ctx.round, max(1, ctx.open.attempt)
@@ -58,13 +66,13 @@ def pause_s(ctx: Context) -> float:
 
     A thousand peers would keep it busy. Those that do not vote and know the time only need to hear of a new leader.
     """
-    is_one_of_many = len(ctx.others.seated) > _MANY and ctx.timer.is_known and not ctx.is_voter
-    return poll_s(ctx.run) * (_RARER if is_one_of_many and ctx.timer.left_s else 1)
+    is_one_of_many = len(ctx.others.seated) > _MANY and ctx.due.stated_s is not None and not ctx.is_voter
+    return ctx.due.pause_s * (_RARER if is_one_of_many and ctx.due.left_s else 1)
 
 
 async def _poll(ctx: Context, leader: PeerId) -> bool:
     """Whether the leader is in the open round. Voters also ask each other, to stay in one attempt."""
-    status = None if leader == ctx.me else await ask_status(ctx, leader)
+    status = None if leader == ctx.me or leader in ctx.others.outdated() else await ask_status(ctx, leader)
     is_there = leader == ctx.me or (status is not None and status.head >= ctx.head.round)
     voters = sorted(ctx.electorate.leading) if ctx.is_voter or not is_there else []
     others = {*few_of(voters, 3, f"{ctx.me}/{monotonic_s()}"), *_ahead(ctx)} - {ctx.me, leader}
@@ -74,7 +82,7 @@ async def _poll(ctx: Context, leader: PeerId) -> bool:
 
 def _ahead(ctx: Context) -> list[PeerId]:
     """Two of the peers that announce a later round. The voters that this peer knows may all have been replaced."""
-    found = sorted(peer for peer, entry in ctx.announced().items() if entry.round > ctx.round)
+    found = sorted(peer for peer, entry in ctx.peer.announced().items() if entry.round > ctx.round)
     return few_of(found, 2, f"{ctx.me}/{monotonic_s()}")
 
 
@@ -83,11 +91,13 @@ async def ask_status(ctx: Context, peer: PeerId) -> wire.Status | None:
     status = _REFUSED
     try:
         try:
-            status = await ctx.caller.ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S)
+            status = await ctx.peer.caller.ask(
+                peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S
+            )
             ctx.told_status(peer, status)
             if status.head >= ctx.round:
                 await _ask_record(ctx, peer)
-            elif ctx.run.charter.is_clocked:
+            else:
                 await _help_voter(ctx, peer, status)
         except ProtocolError as error:
             if str(error).endswith((Reason.REVOKED, Reason.SELF_SIGNED)):
@@ -98,18 +108,48 @@ async def ask_status(ctx: Context, peer: PeerId) -> wire.Status | None:
 
 
 async def _ask_record(ctx: Context, peer: PeerId) -> None:
-    request = wire.GetRecords(ctx.round, may_refer=ctx.run.charter.is_clocked)
+    request = wire.GetRecords(ctx.round, may_refer=True)
     expected = wire.RecordIs | wire.FetchFrom | wire.Missing
-    answer = await ctx.caller.ask(peer, request, expected, wire.MAX_CONTROL_BYTES, SHORT_CALL_S)
+    answer = await ctx.peer.caller.ask(peer, request, expected, wire.MAX_CONTROL_BYTES, SHORT_CALL_S)
     if isinstance(answer, wire.RecordIs):
-        ctx.told_record(answer.record)
+        ctx.replica.told_record(answer.record)
     elif isinstance(answer, wire.FetchFrom):
-        ctx.in_background(take_record(ctx, peer, answer))
+        ctx.peer.in_background(ctx.broadcast.take_record(peer, answer))
 
 
 async def _help_voter(ctx: Context, peer: PeerId, status: wire.Status) -> None:
     """Gives a voter the record that it lacks when the round is due. It may not know that it votes, nor whom to ask."""
-    if status.head < ctx.head.round and peer in ctx.electorate.peers and not ctx.timer.left_s:
-        record = ctx.store.load_record(status.head + 1) if status.head >= 0 else None
-        if record is not None and monotonic_s() - ctx.open.began_s > grace_s(ctx.run) and is_drawn(ctx):
-            await ctx.push([peer], wire.PushRecord(record))
+    if status.head < ctx.head.round and peer in ctx.electorate.peers and not ctx.due.left_s:
+        record = ctx.replica.store.load_record(status.head + 1) if status.head >= 0 else None
+        if record is not None and monotonic_s() - ctx.open.began_s > grace_s(ctx.run) and ctx.broadcast.is_drawn():
+            await ctx.peer.push([peer], wire.PushRecord(record))
+
+
+def told_documents(ctx: Context, documents: Sequence[bytes]) -> list[bytes]:
+    """Takes amendments and revocations from another peer; returns those that are valid and new."""
+    taken = ctx.replica.rulebook.shelf.take(ctx.head.rules, documents)
+    if taken:
+        ctx.peer.in_background(ctx.replica.rulebook.shelf.save(taken))
+        if not ctx.is_in_group:
+            ctx.adopt_rules()
+        ctx.news.changed.fire()
+    return taken
+
+
+def read_documents(ctx: Context) -> None:
+    """Takes the documents from the state folder, and sends new ones to all other peers. Raises StateError."""
+    taken = told_documents(ctx, ctx.replica.store.load_documents())
+    if taken:
+        others = {*ctx.electorate.voters, *ctx.peer.announced(), *ctx.peer.seeds} - {ctx.me}
+        ctx.peer.in_background(ctx.peer.push(sorted(others), wire.PushDocuments(tuple(taken))))
+
+
+async def ask_documents(ctx: Context, peer: PeerId) -> None:
+    """Gets the documents of a peer that follows other rules."""
+    try:
+        answer = await ctx.peer.caller.ask(
+            peer, wire.GetDocuments(), wire.DocumentsAre, wire.MAX_CONTROL_BYTES, _ASK_LIMIT_S
+        )
+        told_documents(ctx, answer.documents)
+    except (StreamLostError, ProtocolError):
+        return  # the next peer that names other rules is asked again

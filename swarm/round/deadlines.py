@@ -21,6 +21,9 @@ from swarm.charter.manifest import Deadlines
 from swarm.reduce.plan import MAX_RATE_BPS, ReducePlan
 
 _KEPT = 32
+_SLOWEST_BYTES_PER_S = 500_000.0
+"""In a peer's very first round no time has been observed. Then links slower than this are not waited for, unless the
+charter names the slowest one."""
 _LEAST_SPREAD = 0.25
 """As a share of the median. A few equal observations have a MAD of zero, and say little about the next one."""
 _MOST_DOUBTS = 32
@@ -37,7 +40,7 @@ class Phase(StrEnum):
     SCORE = "score"
     """From the leader's question about a candidate base to its proposal."""
     VOTE = "vote"
-    """From the proposal to the certificate, plus the leader's own outer step."""
+    """From the proposal to the certificate. It always gets its ceiling."""
 
 
 HEADROOM = 2.0
@@ -102,6 +105,17 @@ class DeadlineBook:
     def usual_s(self, phase: Phase) -> float:
         """The median of what was observed; 0 if nothing was."""
         return median(self._observed_s[phase]) if self._observed_s[phase] else 0.0
+
+    def of_run(self, run: Run, phase: Phase, attempt: int) -> float:
+        """The deadline of a phase under a run's rules."""
+        rule, sized = run.charter.deadlines, with_size(run, phase)
+        if phase is Phase.VOTE:
+            return sized.ceiling_s  # a quick leader's usual time is too short for others
+        guess_s = None
+        if phase not in (Phase.JOIN, Phase.SCORE):  # the time to score a model cannot be guessed
+            both_ways_s = 2 * run.encoded_bytes_total / _SLOWEST_BYTES_PER_S
+            guess_s = 5 * rule.floor_s + (sized.ceiling_s - rule.ceiling_s if rule.slowest_bps else both_ways_s)
+        return self.limit_s(phase, attempt, sized, guess_s)
 
     def limit_s(self, phase: Phase, attempt: int, rule: Deadlines, first_guess_s: float | None = None) -> float:
         """The deadline of a phase, half as long again for every failed attempt, never above the ceiling.

@@ -6,6 +6,7 @@ The leader waits for every expected peer that answers. It finds dead peers by as
 import asyncio
 from collections import Counter
 from collections.abc import Set
+from dataclasses import dataclass
 
 from swarm import events
 from swarm.charter.passport import CLOCK_SKEW_S
@@ -15,13 +16,14 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
-from swarm.round.clocked import is_about_due
-from swarm.round.closing import Close, decide
-from swarm.round.context import SHORT_CALL_S, Context
+from swarm.round.context import Context
 from swarm.round.deadlines import Phase
-from swarm.round.outcome import Aborted
+from swarm.round.due import grace_s
+from swarm.round.entering import is_about_due
+from swarm.round.local_peer import SHORT_CALL_S
+from swarm.round.outcome import AttemptError
+from swarm.round.replica import AWAITING_STEPS, FORMING
 from swarm.round.seats import LOOK_S_PER_GUEST, Guest
-from swarm.round.timer import grace_s
 from swarm.round.witnesses import ask_promise
 
 _PROBE_EVERY_S = 1.0
@@ -29,62 +31,79 @@ _PROBES_MISSED = 2
 _ABSENCES_FORGIVEN = 1
 """A peer that announced itself more often than this in a row without coming is not waited for until it has come."""
 _ALL_AWAITED_EVERY = 4
-"""Every so many clocked rounds wait for absent peers too. A peer without a seat gets results late, and stays late."""
+"""Every so many rounds, a leader calls absent peers too. A peer without a seat gets results late, and stays late."""
 _PROBED_AT_ONCE = 64
 """Missing peers asked at once, the least asked first. Of a thousand that still train, hardly any are dead."""
 _VOLUNTEER_MARGIN_S = 2 * CLOCK_SKEW_S
 """A volunteer chooses its own expiry, and could choose the moment at which followers read the roster."""
 
 
+@dataclass(frozen=True)
+class Close:
+    """The roster is closed with the peers that have joined."""
+
+
+@dataclass(frozen=True)
+class Wait:
+    """An expected peer is missing, or the quorum is."""
+
+    has_quorum: bool
+
+
+def decide(
+    *,
+    joined: Set[PeerId],
+    has_quorum: bool,
+    expected: Set[PeerId],
+    waited_s: float,
+    limit_s: float,
+) -> Close | Wait:
+    """Closes once all expected peers have joined, at the latest at the deadline, and never without a quorum.
+
+    `has_quorum`: whether the leader holds promises of this ballot by a quorum.
+    """
+    if has_quorum and (expected <= joined or waited_s >= limit_s):
+        return Close()
+    return Wait(has_quorum)
+
+
 class Forming:
     """One attempt's group while it forms. Looks for missing peers until `close`."""
 
-    def __init__(self, ctx: Context, ballot: wire.Ballot) -> None:
+    def __init__(self, ctx: Context, ballot: wire.Ballot, *, has_update: bool) -> None:
         self._ctx = ctx
+        self._has_update = has_update
         self._ballot = ballot
         self.promises: dict[PeerId, wire.Promise] = {}
         """Promises of witnesses, which never join. All other peers of the group promise with their join."""
         self._missed: dict[PeerId, int] = dict.fromkeys(ctx.open.parted, 1)
         self._probes: Counter[PeerId] = Counter()
-        self.began_s = monotonic_s()
+        self.began_s = 0.0
         self._helpers: list[asyncio.Task[None]] = []
         self._has_said_who_trains = False
 
     def close(self) -> None:
+        self._ctx.open.call = ""
         for task in self._helpers:
             task.cancel()
 
-    async def run(self) -> Aborted | None:
-        """Waits until the roster can be closed. Returns the reason if it never can be."""
+    async def run(self) -> None:
+        """Waits until the roster can be closed. Raises AttemptError if it never can be."""
         ctx, electorate = self._ctx, self._ctx.electorate
+        self.began_s = monotonic_s()
         self._helpers.append(asyncio.create_task(self._ask_witnesses()))
         self._helpers.append(asyncio.create_task(self._probe()))
-        is_clocked = ctx.run.charter.is_clocked
-        if is_clocked:
-            self._helpers.append(asyncio.create_task(self._call()))
-        elif self._ballot.attempt > 1:
-            others = electorate.peers - {ctx.me}
-            ctx.in_background(ctx.push(others, wire.CallToAttempt(ctx.round, self._ballot)))
-        limit_s = ctx.limit_s(Phase.JOIN, self._ballot.attempt)
-        give_up_s = ctx.ceiling_s(Phase.JOIN)
-        if is_clocked:
-            limit_s = grace_s(ctx.run) + 2 * _PROBE_EVERY_S  # slow trainers come at the end of their grace time
-            give_up_s += limit_s
         has_said_so = False
         while True:
             self._dismiss_lapsed()
             guests = self.guests
             joined = {ctx.me, *(guest.peer for guest in guests)}
             promised = (joined | self.promises.keys()) & electorate.voters
+            waited_s, limit_s = self._wait(joined, promised)
             expected = self._expected()
-            training = None if is_clocked else ctx.others.awaited(joined, self._dead() - joined)
-            if training:
-                self._say_who_trains(training)
             waiting = wire.Waiting(len(joined), len(expected | joined))
             for guest in guests:
                 guest.waiting = waiting
-            half_s = None if is_clocked else ctx.half_here_s(self._ballot)
-            waited_s = self._tried_s if half_s is None else monotonic_s() - max(half_s, ctx.open.early_s)
             match decide(
                 joined=joined,
                 has_quorum=self._are_enough(promised, limit_s),
@@ -93,30 +112,55 @@ class Forming:
                 limit_s=limit_s,
             ):
                 case Close():
-                    spread_s = ctx.seats.join_spread_s(ctx.round, self._ballot, self.began_s, ctx.open.early_s)
-                    ctx.book.observe(Phase.JOIN, spread_s)
+                    spread_s = ctx.seats.join_spread_s(ctx.round, self._ballot, self.began_s, ctx.due.early_s)
+                    if ctx.open.call == AWAITING_STEPS:  # called peers say nothing about the time of steps
+                        ctx.book.observe(Phase.JOIN, spread_s)
                     self._report_absent(expected - joined, f"did not join within {limit_s:.1f} s")
                     self._report_absent(self._dead() - expected - joined, "does not answer")
-                    return None
+                    return
                 case wait:
                     past_limit = self._tried_s >= limit_s
                     if not wait.has_quorum and past_limit and not has_said_so and not electorate.may_thin:
                         has_said_so = True
                         self._say_no_quorum(promised)
-                    if not wait.has_quorum and self._tried_s >= give_up_s:
+                    if not wait.has_quorum and self._tried_s >= ctx.ceiling_s(Phase.JOIN) + self._called_s:
                         voices = electorate.voices
                         came = f"{float(voices.count(promised)):.3g} of {voices.all} voices"
-                        return Aborted(f"electors with {came} came: no quorum")
+                        raise AttemptError(f"electors with {came} came: no quorum")
             await ctx.seats.changed.wait_within(0.1)
             await asyncio.sleep(LOOK_S_PER_GUEST * len(guests))
 
+    def _wait(self, joined: Set[PeerId], promised: Set[PeerId]) -> tuple[float, float]:
+        """How long this leader has waited for missing peers, and the limit. Calls them when their time has come."""
+        ctx, steps = self._ctx, None
+        if self._has_update or any(guest.seat.contributes for guest in self.guests):
+            steps = ctx.due.wait_for_steps(self._ballot, joined, (self._dead() | ctx.others.shunned()) - joined)
+        if steps is None:
+            self._call(FORMING)
+            return self._tried_s, self._called_s
+        if steps.training:
+            self._say_who_trains(steps.training)
+        limit_s = ctx.limit_s(Phase.JOIN, self._ballot.attempt)
+        # A voter whose trainer hangs can still vote.
+        is_stuck = self._tried_s >= limit_s and not ctx.electorate.has_quorum(promised)
+        self._call(FORMING if is_stuck else AWAITING_STEPS)
+        return self._tried_s if steps.since_s is None else monotonic_s() - steps.since_s, limit_s
+
+    @property
+    def _called_s(self) -> float:
+        """The time that called peers get. Slow trainers come at the end of their grace time."""
+        return grace_s(self._ctx.run) + 2 * _PROBE_EVERY_S
+
     def _dismiss_lapsed(self) -> None:
         """Dismisses guests whose joins have no valid passport now. All peers would refuse a roster with one of them."""
-        now_unix_s = self._ctx.wall_clock()
-        margin_s = _VOLUNTEER_MARGIN_S if self._ctx.run.charter.is_clocked else 0
+        now_unix_s = self._ctx.peer.wall_clock()
         for guest in self.guests:
             seat = guest.seat
-            if not seat.valid_from_s <= now_unix_s < seat.expires_s - margin_s * (seat.member == OPEN_MEMBER):
+            if (
+                not seat.valid_from_s
+                <= now_unix_s
+                < seat.expires_s - _VOLUNTEER_MARGIN_S * (seat.member == OPEN_MEMBER)
+            ):
                 guest.tell(wire.Refusal("passport", "the passport in the join is not valid now, or about to expire"))
                 guest.dismiss()
 
@@ -131,12 +175,12 @@ class Forming:
             return True
         if not electorate.may_thin or self._tried_s < limit_s:
             return False
-        return not electorate.peers - promised - electorate.undialable - self._dead() - self._ctx.open.outlaws
+        return not electorate.peers - promised - electorate.undialable - self._dead() - self._ctx.others.outlaws
 
     @property
     def _tried_s(self) -> float:
         """Seconds for which this leader has had a chance of a quorum."""
-        return monotonic_s() - max(self.began_s, self._ctx.open.early_s)
+        return monotonic_s() - max(self.began_s, self._ctx.due.early_s)
 
     def _dead(self) -> set[PeerId]:
         return {peer for peer, missed in self._missed.items() if missed >= _PROBES_MISSED}
@@ -149,23 +193,28 @@ class Forming:
         ctx = self._ctx
         announced = {peer for peer in ctx.others.at_work() if ctx.others.absences[peer] <= _ABSENCES_FORGIVEN}
         wanted = set(ctx.electorate.peers) | announced
-        if ctx.run.charter.is_clocked:
-            wanted |= ctx.others.seated & ctx.announced().keys()
-            if ctx.round % _ALL_AWAITED_EVERY == 0:
-                wanted |= ctx.others.working()
+        wanted |= ctx.others.seated & ctx.peer.announced().keys()
+        if ctx.open.call == FORMING and ctx.round % _ALL_AWAITED_EVERY == 0:
+            wanted |= ctx.others.working()
         if ctx.round > 1 or self._ballot.attempt > 1:
             wanted -= self._dead()
-        return wanted - ctx.open.outlaws | {ctx.me}
+        return wanted - ctx.others.shunned() | {ctx.me}
 
-    async def _call(self) -> None:
-        """Calls the expected peers of a clocked round. Trainers whose updates are due mostly come by themselves."""
-        ctx, call = self._ctx, wire.CallToAttempt(self._ctx.round, self._ballot)
+    def _call(self, phase: str) -> None:
+        if self._ctx.open.call not in (phase, FORMING):
+            self._ctx.open.call = phase
+            self._helpers.append(asyncio.create_task(self._call_missing(awaits_steps=phase == AWAITING_STEPS)))
+
+    async def _call_missing(self, *, awaits_steps: bool) -> None:
+        """Calls the expected peers. Trainers whose updates are due mostly come by themselves."""
+        ctx, call = self._ctx, wire.CallToAttempt(self._ctx.round, self._ballot, awaits_steps)
         first = self._missing()
         if is_about_due(ctx) and self._ballot.attempt == 1:
-            first &= {peer for peer, entry in ctx.announced().items() if entry.phase == "auxiliary"}
-        ctx.in_background(ctx.push(sorted(first), call))
-        await asyncio.sleep(_PROBE_EVERY_S)
-        await ctx.push(sorted(self._missing() - first), call)
+            first &= {peer for peer, entry in ctx.peer.announced().items() if entry.phase == "auxiliary"}
+        ctx.peer.in_background(ctx.peer.push(sorted(first), call))
+        if not awaits_steps:
+            await asyncio.sleep(_PROBE_EVERY_S)
+            await ctx.peer.push(sorted(self._missing() - first), call)
 
     def _missing(self) -> set[PeerId]:
         return self._expected() - {self._ctx.me, *(guest.peer for guest in self.guests)}
@@ -183,11 +232,13 @@ class Forming:
 
     async def _probe_one(self, peer: PeerId) -> None:
         ctx = self._ctx
-        entry = ctx.announced().get(peer) if ctx.run.charter.is_clocked else None
+        entry = ctx.peer.announced().get(peer)
         if peer in ctx.electorate.undialable or (entry is not None and not entry.dialable):
             return
         try:
-            status = await ctx.caller.ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S)
+            status = await ctx.peer.caller.ask(
+                peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S
+            )
         except (StreamLostError, ProtocolError):
             self._missed[peer] = self._missed.get(peer, 0) + 1
             return
@@ -203,7 +254,7 @@ class Forming:
     async def _ask_witness(self, peer: PeerId) -> None:
         while True:
             try:
-                promise = await ask_promise(self._ctx, peer, self._ballot)
+                promise = await ask_promise(self._ctx.peer, self._ctx.replica, peer, self._ballot)
                 if promise is not None:
                     self.promises[peer] = promise
                     self._ctx.seats.changed.fire()
@@ -219,7 +270,7 @@ class Forming:
             return
         self._has_said_who_trains = True
         names = ", ".join(sorted(training))
-        text = f"round {ctx.round} waits for {len(training)} electors that are still at their inner steps: {names}"
+        text = f"round {ctx.round} waits for {len(training)} peers that are still at their inner steps: {names}"
         ctx.sink(events.Note(text=text, holds_up="peer"))
 
     def _say_no_quorum(self, promised: Set[PeerId]) -> None:

@@ -1,7 +1,8 @@
-"""Replaces voters that leave or are gone, while a quorum remains. Only runs whose rounds go by the clock do this.
+"""Makes records without updates: they replace voters that leave or are gone, and they end a finishing run.
 
-Every record names the next voters. If no round of updates is due, a record without updates does that. Such a record
-also carries amendments, revocations and restarts while nobody trains, and counts down a run's final rounds.
+Every record names the next voters. If no round of updates is due, a record without updates does that while a quorum
+remains. Such a record also carries amendments, revocations and restarts while nobody trains, and counts down a run's
+final rounds (`run.final_rounds`). So the end of a run needs no trainer.
 """
 
 import asyncio
@@ -13,14 +14,19 @@ from swarm.chain.restarts import read_restart
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.clock import monotonic_s
+from swarm.identity.peer_id import PeerId
 from swarm.round.asking import ask_status
-from swarm.round.context import SHORT_CALL_S, Context
-from swarm.round.timer import grace_s
+from swarm.round.context import Context
+from swarm.round.due import grace_s, poll_s
+from swarm.round.local_peer import SHORT_CALL_S
 
 NOT_NEEDED = "not_needed"
 """Code of a leader's refusal: the roster has no update, and would change nothing else."""
 _LOOK_EVERY_S = 0.2
 _GRACES = 8
+ALONE_S = 600.0
+"""In a finishing run, a trainer that meets no other peer for so long ends: they have probably ended before it."""
+_LEAST_STAY_S = 5.0
 
 
 def limit_s(run: Run) -> float:
@@ -39,6 +45,8 @@ def wants_record(ctx: Context) -> bool:
     # After a rollback, trainers may download for an hour. The founder waits for the record, and newcomers need it.
     if any(read_restart(document, ctx.run).undoes for document in ctx.electorate.restarts):
         return True
+    if ctx.due.is_busy:
+        return False  # the next round of updates does all the rest
     if ctx.others.unheard():
         return True
     # Trainers may announce themselves and give nothing, as while they wait for text or memory.
@@ -51,8 +59,12 @@ def wants_record(ctx: Context) -> bool:
 
 def is_record_needed(ctx: Context, roster: Roster) -> bool:
     """Whether a roster without updates is worth a record."""
-    staying = {seat.peer for seat in roster.seats if not seat.leaves}
-    return _has_documents(ctx) or ctx.head.rules.last_round > 0 or not ctx.electorate.peers <= staying
+    is_stuck = any(seat.is_spent for seat in roster.seats)  # that peer can give to a secure sum in the next round only
+    if _has_documents(ctx) or ctx.head.rules.last_round > 0 or is_stuck:
+        return True
+    leaving = {seat.peer for seat in roster.seats if seat.leaves}
+    absent = frozenset[PeerId]() if ctx.due.is_busy else ctx.electorate.peers - roster.index.keys()
+    return bool(absent or leaving & ctx.electorate.peers)
 
 
 def rest(ctx: Context) -> None:
@@ -62,8 +74,6 @@ def rest(ctx: Context) -> None:
 
 async def hand_over(ctx: Context) -> None:
     """Returns once the run does not need this peer's vote, or cannot replace it. Rounds must be running meanwhile."""
-    if not ctx.run.charter.is_clocked:
-        return
     ctx.leaves_from = ctx.round
     if not _is_needed(ctx):
         return
@@ -98,7 +108,7 @@ def _is_needed(ctx: Context) -> bool:
     roster = ctx.open.roster
     if roster is None or not ctx.is_in_group:
         return False
-    service = service_after(ctx.run, ctx.electorate.origin.service, roster, [roster.givers])
+    service = service_after(ctx.electorate.origin.service, roster, [roster.givers])
     return ctx.me in Electorate.after(ctx.run, roster, ctx.electorate, service).peers
 
 
@@ -106,7 +116,7 @@ def _has_left(ctx: Context) -> bool:
     """Whether a record has this peer's goodbye. It stays a voter even so if no other peer could take over."""
     if ctx.leaves_from is None or ctx.head.round < ctx.leaves_from:
         return False
-    last = ctx.archive.committed(ctx.head.round)
+    last = ctx.replica.archive.committed(ctx.head.round)
     return last is not None and any(seat.peer == ctx.me and seat.leaves for seat in last.roster.seats)
 
 
@@ -122,8 +132,58 @@ async def _until_known(ctx: Context) -> None:
 
 
 def _has_documents(ctx: Context) -> bool:
-    return bool(ctx.rulebook.brings or ctx.electorate.restarts)
+    return bool(ctx.replica.rulebook.brings or ctx.electorate.restarts)
 
 
 def _say(ctx: Context, text: str) -> None:
     ctx.sink(events.Note(text=text, is_warning=ctx.is_voter))
+
+
+def is_over(ctx: Context) -> bool:
+    """Whether the head is the final round. A restart may take it back."""
+    return 0 < ctx.head.rules.last_round <= ctx.head.round and not ctx.replica.is_restart_due
+
+
+def ends_as_planned(ctx: Context) -> bool:
+    """Whether this peer has stopped in the last round of the charter's decay. The others end there too."""
+    decay = ctx.run.charter.lr_decay
+    return ctx.head.round == ctx.last_round == decay.from_round + decay.rounds - 1
+
+
+async def until_taken_back(ctx: Context) -> None:
+    """Returns when founders restart a run that is over."""
+    while is_over(ctx):
+        await ctx.news.changed.wait()
+
+
+async def until_alone(ctx: Context) -> None:
+    """Returns when the run is finishing, and this peer has been without others and without a quorum for long."""
+    met_s = monotonic_s()
+    while monotonic_s() - met_s < max(ALONE_S, limit_s(ctx.run)):
+        await asyncio.sleep(max(_LEAST_STAY_S, poll_s(ctx.run)))
+        has_company = ctx.peer.announced().keys() - {ctx.me} or ctx.electorate.has_quorum([ctx.me])
+        if has_company or not ctx.run.charter.run.final_rounds:
+            met_s = monotonic_s()
+
+
+async def stay(ctx: Context) -> None:
+    """Stays while other peers lack the final round, so that they can fetch it here."""
+    until_s = monotonic_s() + limit_s(ctx.run) + ctx.run.vector_s
+    # The command that ends the run looks for its record, and announces nothing.
+    await asyncio.sleep(max(_LEAST_STAY_S, 2 * grace_s(ctx.run)))
+    while monotonic_s() < until_s:
+        if all(entry.round >= ctx.round for peer, entry in ctx.peer.announced().items() if peer != ctx.me):
+            return
+        await asyncio.sleep(poll_s(ctx.run))
+
+
+def ended(ctx: Context) -> events.RunEnded | None:
+    """The event for a peer whose rounds have ended by themselves; None if they have reached its own `--max-rounds`."""
+    if is_over(ctx):
+        return events.RunEnded(round=ctx.head.round, is_final=True, reason="the run is finished")
+    if ctx.last_round is not None and ctx.head.round >= ctx.last_round:
+        return None
+    reason = (
+        "the run was finishing, and no other peer answers: start this peer again while one does, for the final model"
+    )
+    return events.RunEnded(round=ctx.head.round, is_final=False, reason=reason)

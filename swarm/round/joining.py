@@ -1,67 +1,82 @@
-"""Makes a peer's signed join to an attempt, and checks the earlier vote that a voter reports with its promise."""
+"""Makes a peer's signed join to an attempt, and weighs the earlier votes that voters report with their promises.
+
+By Paxos, a leader proposes the value of the highest reported vote again. There are two exceptions: values that it can
+tell were not decided, or not by the peers that it goes on with.
+"""
+
+from collections.abc import Mapping, Set
 
 import msgspec
 
 from swarm.chain.records import DIGEST_BYTES
 from swarm.chain.seat import MAX_HELD_OUT, MAX_HELD_OUT_AGE
+from swarm.charter.manifest import NoFloor
+from swarm.compat.charters import stated_release
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
-from swarm.round.aggregation import entry
-from swarm.round.context import SHORT_CALL_S, Context
+from swarm.round.acceptor import highest, may_be_decided
+from swarm.round.context import Context
 from swarm.round.deadlines import Phase
-from swarm.round.outcome import Offer
+from swarm.round.local_peer import SHORT_CALL_S
+from swarm.round.outcome import HeldOutScore, Offer
+from swarm.round.replica import Replica
 from swarm.round.spreading import are_many
 
+_TRIED_ATTEMPTS = 3
 
-def sealed_join(ctx: Context, ballot: wire.Ballot, offer: Offer | None) -> wire.Sealed:
+
+def sealed_join(
+    ctx: Context, ballot: wire.Ballot, offer: Offer | None, scored: HeldOutScore | None = None
+) -> wire.Sealed:
     """This peer's join. The promise that it carries must be on disk already."""
-    gives, mask_key = entry(ctx, ballot, offer)
-    held_out, held_out_age = _held_out(ctx)
-    return ctx.seal(
+    gives, mask_key = ctx.aggregator.entry(ballot, offer)
+    held_out, held_out_age = _held_out(ctx, scored)
+    return ctx.peer.seal(
         wire.Join(
             run_id=ctx.run.id,
             round=ctx.round,
             ballot=ballot,
             base_digest=ctx.head.state_digest,
-            passport=ctx.passport.encoded(),
+            passport=ctx.peer.passport.encoded(),
             contributes=gives,
-            dialable=ctx.is_dialable,
+            dialable=ctx.peer.is_dialable,
             tokens=0 if offer is None else offer.tokens,
             reduce_s=ctx.limit_s(Phase.REDUCE, ballot.attempt),
-            up_bps=ctx.link.rates_bps[0],
-            down_bps=ctx.link.rates_bps[1],
+            up_bps=ctx.peer.link.rates_bps[0],
+            down_bps=ctx.peer.link.rates_bps[1],
             accepted=_reported_vote(ctx),
             tokens_per_s=0.0 if offer is None else offer.tokens_per_s,
             mask_key=mask_key,
             rules=ctx.run.rules.in_force,
             privacy=None if offer is None or offer.receipt is None else offer.receipt.spent,
-            is_auxiliary=ctx.is_auxiliary,
-            is_part_time=ctx.is_part_time and ctx.run.charter.is_clocked,
-            leaves=ctx.is_leaving or (ctx.run.charter.is_clocked and ctx.round == ctx.last_round),
+            is_auxiliary=ctx.peer.is_auxiliary,
+            is_part_time=ctx.peer.is_part_time,
+            leaves=ctx.is_leaving or ctx.round == ctx.last_round,
             held_out=held_out,
             held_out_age=held_out_age,
+            is_spent=ctx.aggregator.masks.spent_before == ctx.round,
+            release=stated_release(ctx.run.charter),
         )
     )
 
 
-def _held_out(ctx: Context) -> tuple[float | None, int]:
+def _held_out(ctx: Context, scored: HeldOutScore | None) -> tuple[float | None, int]:
     """The trainer's newest loss on the run's held-out text, and its age in rounds."""
-    scored = ctx.trainer.held_out
-    if scored is None or scored.term != ctx.electorate.term or not ctx.gate.may_tell_loss:
+    if scored is None or scored.term != ctx.electorate.term or not ctx.peer.gate.may_tell_loss:
         return None, 0  # after a rollback, the loss may be of a base that was given up
     age = ctx.head.round - scored.round
-    is_told = ctx.run.charter.is_clocked and 0 <= age <= MAX_HELD_OUT_AGE
+    is_told = 0 <= age <= MAX_HELD_OUT_AGE
     return (min(max(0.0, scored.loss), MAX_HELD_OUT), age) if is_told else (None, 0)
 
 
 def _reported_vote(ctx: Context) -> wire.Accepted | None:
     """This voter's highest vote. Many voters report the same long value, so they give only its digest."""
-    accepted = ctx.acceptor.accepted_in(ctx.round) if ctx.me in ctx.electorate.voters else None
-    if accepted is None or not are_many(ctx.run, len(ctx.electorate.voters)):
+    accepted = ctx.replica.acceptor.accepted_in(ctx.round) if ctx.me in ctx.electorate.voters else None
+    if accepted is None or not are_many(len(ctx.electorate.voters)):
         return accepted
-    return wire.Accepted(accepted.ballot, ctx.passing.hold(accepted.value).digest)
+    return wire.Accepted(accepted.ballot, ctx.broadcast.passing.hold(accepted.value).digest)
 
 
 async def with_value(ctx: Context, join: wire.Join, voter: PeerId) -> wire.Join:
@@ -70,18 +85,18 @@ async def with_value(ctx: Context, join: wire.Join, voter: PeerId) -> wire.Join:
     Raises:
         StreamLostError: the voter does not give the value. Its promise must not count without it.
     """
-    if join.accepted is None or len(join.accepted.value) != DIGEST_BYTES or not ctx.run.charter.is_clocked:
+    if join.accepted is None or len(join.accepted.value) != DIGEST_BYTES:
         return join
-    own = ctx.acceptor.accepted_in(ctx.round)
+    own = ctx.replica.acceptor.accepted_in(ctx.round)
     if own is not None:
-        ctx.passing.hold(own.value)
-    value = await ctx.passing.fetch(join.accepted.value, wire.MAX_CONTROL_BYTES, [voter], SHORT_CALL_S)
+        ctx.broadcast.passing.hold(own.value)
+    value = await ctx.broadcast.passing.fetch(join.accepted.value, wire.MAX_CONTROL_BYTES, [voter], SHORT_CALL_S)
     if value is None:
         raise StreamLostError(f"{voter} does not give the value that it has voted for")
     return msgspec.structs.replace(join, accepted=wire.Accepted(join.accepted.ballot, value))
 
 
-def check_accepted(ctx: Context, ballot: wire.Ballot, accepted: wire.Accepted | None) -> None:
+def check_accepted(replica: Replica, ballot: wire.Ballot, accepted: wire.Accepted | None) -> None:
     """Checks the vote that a voter reports when it promises `ballot`. With an impossible vote the promise is void.
 
     Raises:
@@ -89,6 +104,49 @@ def check_accepted(ctx: Context, ballot: wire.Ballot, accepted: wire.Accepted | 
     """
     if accepted is None:
         return
-    if accepted.ballot > ballot or not ctx.electorate.has_ballot(ctx.run.id, ctx.round, accepted.ballot):
+    if accepted.ballot > ballot or not replica.electorate.has_ballot(replica.run.id, replica.round, accepted.ballot):
         raise ProtocolError("a vote in a ballot that is none, or later than the promise it comes with")
-    ctx.head.mark.read(ctx.run, accepted.value)
+    replica.head.mark.read(replica.run, accepted.value)
+
+
+def to_propose_again(
+    replica: Replica, attempt: int, votes: Mapping[PeerId, wire.Accepted], present: Set[PeerId], promised: Set[PeerId]
+) -> wire.Accepted | None:
+    """The vote whose value has to be proposed again, given each voter's highest vote; None if there is none.
+
+    `present` are this leader and its guests. `promised` are the witnesses that promised without a seat.
+    """
+    accepted = highest(
+        [vote for vote in votes.values() if not _is_void(replica, attempt, vote.value, votes, present | promised)]
+    )
+    return accepted if accepted is not None and _can_be_decided_here(replica, accepted.value, present) else None
+
+
+def _is_void(
+    replica: Replica, attempt: int, value: bytes, votes: Mapping[PeerId, wire.Accepted], promised: Set[PeerId]
+) -> bool:
+    """Whether a value cannot have been decided, and is better given up: with quality votes, or after a few attempts.
+
+    A leader that leaves quality votes out is left alone with its own vote (`QualityFloor.hear_members`). If another
+    leader proposed that value again, members that were not there to refuse it the first time could pass it.
+
+    A voter can report a vote for a value whose results nobody has. Leaders give it up too.
+    """
+    electorate = replica.electorate
+    made, _ = replica.head.mark.read(replica.run, value)
+    is_tried = attempt > _TRIED_ATTEMPTS
+    if electorate.may_thin or (isinstance(replica.run_of(made).charter.quality, NoFloor) and not is_tried):
+        return False
+    return not may_be_decided(value, votes, promised & electorate.voters, electorate)
+
+
+def _can_be_decided_here(replica: Replica, value: bytes, present: Set[PeerId]) -> bool:
+    """Whether a value with earlier votes can be decided at all; always true where only a quorum may decide.
+
+    Where fewer may go on, the peers that voted for the value may be out of reach. The peers that are here do not wait
+    for them: if the others have decided the value, they are on a chain of their own.
+    """
+    if not replica.electorate.may_thin:
+        return True
+    _, roster = replica.head.mark.read(replica.run, value)
+    return replica.electorate.decides(present, roster.peers)

@@ -12,7 +12,7 @@ import msgspec
 
 from swarm import events
 from swarm.chain.committee import Service, service_after
-from swarm.chain.electorate import Electorate
+from swarm.chain.electorate import Electorate, roster_for
 from swarm.chain.records import (
     VALUE_LEFT_OUT,
     Record,
@@ -20,98 +20,90 @@ from swarm.chain.records import (
     check_contributors,
     packed,
     rules_after,
-    stated_weights,
     value_digest,
     without_roster,
 )
 from swarm.chain.roster import Roster, read_join, read_roster
-from swarm.chain.seating import roster_for
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.reduce.flow import Silence
-from swarm.round import hardware, lengths, spreading, successors
-from swarm.round.aggregation import check_counted, current_ranges, weigh
+from swarm.round import spreading
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.forming import Forming
 from swarm.round.handover import NOT_NEEDED, is_record_needed, rest
-from swarm.round.joining import sealed_join
-from swarm.round.objecting import objection
-from swarm.round.outcome import Aborted, InDoubt, Offer, Outcome
-from swarm.round.quality import put_to_members
-from swarm.round.reproposing import to_propose_again
+from swarm.round.joining import sealed_join, to_propose_again
+from swarm.round.outcome import AttemptError, Committed, ComputedState, Offer, TrainerLink
 from swarm.round.seats import LOOK_S_PER_GUEST, Guest
 from swarm.round.shared_steps import Candidate, begin_reduction, candidate, commit, hold, reduce, vote
-from swarm.round.successors import ComputedState
 from swarm.round.witnesses import ask_vote
 from swarm.storage.head import unchanged
 
 _NO_UPDATE = "nobody gave an update"
 
 
-async def lead(ctx: Context, ballot: wire.Ballot, offer: Offer | None) -> Outcome:
-    if not ctx.is_dialable:
-        return Aborted("this peer cannot be dialled, so nobody can join it")
-    if ctx.run.charter.is_clocked and ctx.acceptor.promised_in(ctx.round) == ballot:
-        # It may have proposed a value without voting for it, and one ballot must never carry two.
-        return Aborted("this peer has led this attempt before")
-    if not await ctx.acceptor.promise(ctx.round, ballot):
-        return Aborted("this peer has promised a later attempt")
-    await weigh(ctx, offer)
-    leader = _Leader(ctx, ballot, offer)
-    try:
-        return await leader.run()
-    except (StreamLostError, ProtocolError) as error:
-        return InDoubt(str(error)) if leader.has_voted else Aborted(str(error))
-    finally:
-        leader.close()
+class Leader:
+    """The phases of an attempt that this peer leads."""
 
-
-class _Leader:
-    def __init__(self, ctx: Context, ballot: wire.Ballot, offer: Offer | None) -> None:
+    def __init__(self, ctx: Context, trainer: TrainerLink, ballot: wire.Ballot, offer: Offer | None) -> None:
         self._ctx = ctx
+        self._trainer = trainer
         self._ballot = ballot
         self._offer = offer
-        self._own_join = sealed_join(ctx, ballot, offer)
-        self._forming = Forming(ctx, ballot)
+        self._forming = Forming(ctx, ballot, has_update=offer is not None)
         self._asking: list[asyncio.Task[None]] = []
         self._told: set[Guest] = set()
         """Guests that have this attempt's roster, so that a proposal need not repeat it."""
         self.has_voted = False
-        self._step_s = 0.0
         self._watching: asyncio.Task[None] | None = None
+        self._has_begun = False
 
-    async def run(self) -> Outcome:
-        self._ctx.open.is_forming = True
-        aborted = await self._forming.run()
-        if aborted is not None:
-            return aborted
-        self._ctx.open.is_forming = False
-        guests = {guest.peer for guest in self._forming.guests}
-        accepted = to_propose_again(self._ctx, self._accepted(), {self._ctx.me, *guests}, self._forming.promises.keys())
+    async def form(self) -> None:
+        """Promises this ballot, and collects joins until a roster can be closed."""
+        ctx, acceptor = self._ctx, self._ctx.replica.acceptor
+        if not ctx.peer.is_dialable:
+            raise AttemptError("this peer cannot be dialled, so nobody can join it")
+        if acceptor.promised_in(ctx.round) == self._ballot:
+            # It may have proposed a value without voting for it, and one ballot must never carry two.
+            raise AttemptError("this peer has led this attempt before")
+        if not await acceptor.promise(ctx.round, self._ballot):
+            raise AttemptError("this peer has promised a later attempt")
+        await ctx.aggregator.weigh(self._offer)
+        self._own_join = sealed_join(ctx, self._ballot, self._offer, self._trainer.held_out)
+        self._has_begun = True
+        await self._forming.run()
+        ctx.open.is_forming = False
+
+    async def reduce(self) -> None:
+        """Makes the value to vote on, or takes the one that earlier votes force on this leader."""
+        ctx, guests = self._ctx, [guest.peer for guest in self._forming.guests]
+        present, promised = {ctx.me, *guests}, self._forming.promises.keys()
+        accepted = to_propose_again(ctx.replica, self._ballot.attempt, self._accepted(), present, promised)
         if accepted is None:
-            return await self._decide(await self._make_value())
-        reason = objection(self._ctx, self._ballot, accepted.value)
-        if reason is not None:
-            return Aborted(f"{reason}, and too few electors are here to tell that it was not decided")
-        holders = [guest.peer for guest in self._forming.guests]
-        return await self._decide(await candidate(self._ctx, accepted.value, holders))
+            self._held = await self._make_value()
+        elif (reason := ctx.quality.objection(self._ballot, accepted.value)) is not None:
+            raise AttemptError(f"{reason}, and too few electors are here to tell that it was not decided")
+        else:
+            self._held = await candidate(ctx, accepted.value, guests)
+
+    def explain(self, error: Exception) -> str:
+        return str(error)
 
     def close(self) -> None:
         self._forming.close()
         for task in self._asking if self._watching is None else (*self._asking, self._watching):
             task.cancel()
-        for guest in self._forming.guests:
+        for guest in self._forming.guests if self._has_begun else ():
             guest.dismiss()
 
     def _accepted(self) -> dict[PeerId, wire.Accepted]:
         """The highest vote of each voter whose promise this leader holds. Reports of other peers' votes are ignored."""
         ctx = self._ctx
         voters = ctx.electorate.voters
-        found = {ctx.me: ctx.acceptor.accepted_in(ctx.round)}
+        found = {ctx.me: ctx.replica.acceptor.accepted_in(ctx.round)}
         found |= {guest.peer: guest.join.accepted for guest in self._forming.guests if guest.peer in voters}
         found |= {peer: promise.accepted for peer, promise in self._forming.promises.items()}
         return {peer: vote for peer, vote in found.items() if vote is not None}
@@ -122,7 +114,7 @@ class _Leader:
         """Begins to watch the guests, which owe their votes now: a silent one is given up before the deadline."""
         if self._watching is None and self._ctx.run.charter.deadlines.slowest_bps:
             hidden = {guest.peer for guest in self._forming.guests if not guest.seat.dialable}
-            silence = Silence(self._ctx.caller, self._ctx.electorate.undialable | hidden, self._give_up)
+            silence = Silence(self._ctx.peer.caller, self._ctx.electorate.undialable | hidden, self._give_up)
             self._watching = asyncio.create_task(silence.watch(self._owing))
 
     def _owing(self) -> dict[PeerId, float]:
@@ -147,7 +139,9 @@ class _Leader:
         ctx = self._ctx
         _, own_seat = read_join(self._own_join, ctx.run)
         joins = ((self._own_join, own_seat), *((guest.sealed, guest.seat) for guest in self._forming.guests))
-        sealed = ctx.seal(roster_for(ctx.run, ctx.electorate, ctx.round, self._ballot, joins, ctx.suspects.statements))
+        sealed = ctx.peer.seal(
+            roster_for(ctx.run, ctx.electorate, ctx.round, self._ballot, joins, ctx.means.suspects.statements)
+        )
         roster = read_roster(sealed, ctx.run, ctx.head.state_digest)
         empty = Value(
             run_id=ctx.run.id,
@@ -156,16 +150,17 @@ class _Leader:
             previous=ctx.head.record_digest,
             base_digest=ctx.head.state_digest,
             roster=sealed,
-            weights=stated_weights(ctx.run, roster),
+            weights=(),
             chunk_digests=(),
             contributors=(),
             state_digest=ctx.head.state_digest,
-            documents=ctx.rulebook.brings,
+            documents=ctx.replica.rulebook.brings,
             amended_in=ctx.head.rules.since,
-            service=service_after(ctx.run, ctx.electorate.origin.service, roster, ()),
-            lengths=lengths.on_record(ctx),
+            service=service_after(ctx.electorate.origin.service, roster, ()),
+            lengths=ctx.means.on_record(),
+            ranges=ctx.aggregator.current_ranges(),
         )
-        if roster.has_updates or not ctx.run.charter.is_clocked:
+        if roster.has_updates:
             return await self._reduce(roster, empty)
         if not is_record_needed(ctx, roster):
             rest(ctx)
@@ -173,13 +168,13 @@ class _Leader:
                 guest.tell(wire.Refusal(NOT_NEEDED, _NO_UPDATE))
             raise ProtocolError(_NO_UPDATE)
         self._tell_roster(roster, sealed)
-        data = packed(ctx.run, empty)
+        data = packed(empty)
         return Candidate(data, value_digest(data), empty, (), unchanged(ctx.head))
 
     def _tell_roster(self, roster: Roster, sealed: wire.Sealed) -> None:
         self._ctx.open.seated(roster)
         seated = [guest for guest in self._forming.guests if guest.peer in roster.index]
-        spreading.tell_all(self._ctx, seated, wire.RosterClosed(sealed))
+        self._ctx.broadcast.tell_all(seated, wire.RosterClosed(sealed))
         self._told.update(seated)
 
     async def _reduce(self, roster: Roster, empty: Value) -> Candidate:
@@ -205,18 +200,16 @@ class _Leader:
         if not any(any(bitmap) for bitmap in contributors):
             raise ProtocolError(_NO_UPDATE)
         check_contributors(ctx.run, roster, contributors)
-        check_counted(ctx, ctx.run, roster, contributors)
-        service = service_after(ctx.run, ctx.electorate.origin.service, roster, contributors)
+        ctx.aggregator.check_counted(ctx.run, roster, contributors)
+        service = service_after(ctx.electorate.origin.service, roster, contributors)
         if not self._could_go_on(roster, service):
             raise ProtocolError("too many of this roster were lost on the way to commit anything after it")
         encoded = [result.data for result in results]
         digests = tuple(digest for chunk in chunks if (digest := reduction.results.digest(chunk)) is not None)
-        await hardware.ensure_intact(ctx)
-        began_s = monotonic_s()
-        successor = await successors.compute(ctx, encoded, roster.effective_peers(contributors))
-        self._step_s = monotonic_s() - began_s
+        await ctx.hardware.ensure_intact()
+        successor = await ctx.replica.compute(encoded, roster.effective_peers(contributors))
         scored = ComputedState(digests, encoded, successor)
-        verdict = await put_to_members(ctx, roster, self._forming.guests, scored)
+        verdict = await ctx.quality.put_to_members(roster, self._forming.guests, scored, self._trainer.scorer)
         value = msgspec.structs.replace(
             empty,
             chunk_digests=digests,
@@ -226,10 +219,10 @@ class _Leader:
             quality=verdict.votes,
             is_rejected=verdict.is_rejected,
             service=service,
-            ranges=current_ranges(ctx) if verdict.is_rejected else verdict.successor.ranges,
+            ranges=empty.ranges if verdict.is_rejected else verdict.successor.ranges,
         )
-        value = msgspec.structs.replace(value, lengths=await lengths.summary(ctx, value, roster, encoded))
-        data = packed(ctx.run, value)
+        value = msgspec.structs.replace(value, lengths=await ctx.means.summary(value, roster, encoded))
+        data = packed(value)
         results = () if verdict.is_rejected else encoded
         return Candidate(data, value_digest(data), value, results, verdict.successor)
 
@@ -245,23 +238,22 @@ class _Leader:
 
     # --- deciding -----------------------------------------------------------------------------------------------------
 
-    async def _decide(self, held: Candidate) -> Outcome:
-        """Proposes a value, counts votes, and sends the certificate to all guests, voters and announced peers."""
-        ctx = self._ctx
-        began_s = monotonic_s()
+    async def vote(self) -> None:
+        """Proposes the value, and collects the votes of a quorum."""
+        ctx, held = self._ctx, self._held
         self._watch()
-        until_s = began_s + ctx.limit_s(Phase.VOTE, self._ballot.attempt)
+        until_s = monotonic_s() + ctx.limit_s(Phase.VOTE, self._ballot.attempt)
         electorate = ctx.electorate
         _, roster = ctx.head.mark.read(ctx.run, held.encoded)
-        proposal = ctx.seal(wire.Proposal(ctx.run.id, ctx.round, self._ballot, held.digest))
+        proposal = ctx.peer.seal(wire.Proposal(ctx.run.id, ctx.round, self._ballot, held.digest))
         guests: list[Guest] = []
-        if ctx.run.charter.is_clocked and roster.ballot == self._ballot:
+        if roster.ballot == self._ballot:
             await hold(ctx, held)
             guests = self._propose(proposal, held)
             await self._confirm(held, guests, until_s)
         own_vote = await vote(ctx, self._ballot, held)
         if own_vote is None:
-            return Aborted("this peer has promised a later attempt")
+            raise AttemptError("this peer has promised a later attempt")
         self.has_voted = True
         guests = guests or self._propose(proposal, held)
         members = frozenset(roster.peers)
@@ -285,29 +277,31 @@ class _Leader:
             if electorate.decides(votes, members):
                 break
             if not self._may_decide(votes, members):
-                return InDoubt("too many voters have left or fallen silent")
+                raise AttemptError("too many voters have left or fallen silent")
             left_s = until_s - monotonic_s()
             if left_s <= 0 or not await ctx.seats.changed.wait_within(left_s):
-                return InDoubt("too few votes came back in time")
+                raise AttemptError("too few votes came back in time")
             await asyncio.sleep(LOOK_S_PER_GUEST * len(guests))
-        # The deadline must leave room for a voter whose outer step begins only at the proposal.
-        ctx.book.observe(Phase.VOTE, self._step_s + monotonic_s() - began_s)
         voters = sorted(electorate.voters & votes.keys())
         counted = voters if electorate.may_thin else electorate.first_quorum(voters)
-        certificate = tuple(votes[peer] for peer in counted)
+        self._decided = tuple(votes[peer] for peer in counted), roster, guests
+
+    async def commit(self) -> Committed:
+        """Stores the record, and sends it to all guests, voters and announced peers."""
+        ctx, electorate, held = self._ctx, self._ctx.electorate, self._held
+        certificate, roster, guests = self._decided
         record = wire.encode(Record(held.encoded, certificate, electorate.restarts))
         outcome = await commit(ctx, record, held, [])
         # A committee decides before most guests have answered. They read the proposal first.
-        is_clocked = ctx.run.charter.is_clocked
-        with_value = [
-            guest for guest in guests if is_clocked or (guest.vote is not None and guest.vote is votes.get(guest.peer))
-        ]
         brief = wire.encode(Record(VALUE_LEFT_OUT, certificate, electorate.restarts))
-        spreading.tell_all(ctx, with_value, wire.Committed(brief))
-        told = set(with_value)
-        without = [guest for guest in (self._forming.guests if is_clocked else guests) if guest not in told]
-        others = (electorate.voters | ctx.announced().keys()) - {ctx.me, *(guest.peer for guest in (*guests, *without))}
-        spreading.tell_record(ctx, record, roster, without, sorted(others))
+        ctx.broadcast.tell_all(guests, wire.Committed(brief))
+        told = set(guests)
+        without = [guest for guest in self._forming.guests if guest not in told]
+        others = (electorate.voters | ctx.peer.announced().keys()) - {
+            ctx.me,
+            *(guest.peer for guest in (*guests, *without)),
+        }
+        ctx.broadcast.tell_record(record, roster, without, sorted(others))
         return outcome
 
     def _propose(self, proposal: wire.Sealed, held: Candidate) -> list[Guest]:
@@ -315,10 +309,10 @@ class _Leader:
         ctx, guests = self._ctx, self._forming.guests
         seated = [guest for guest in guests if guest in self._told]
         late = [guest for guest in guests if guest not in self._told]
-        if seated and spreading.are_many(ctx.run, len(late)):
+        if seated and spreading.are_many(len(late)):
             late = sorted(late, key=lambda guest: guest.peer not in ctx.electorate.voters)[: spreading.FEW]
-        spreading.tell_all(ctx, seated, wire.Propose(proposal, without_roster(held.encoded)))
-        spreading.tell_all(ctx, late, wire.Propose(proposal, held.encoded))
+        ctx.broadcast.tell_all(seated, wire.Propose(proposal, without_roster(held.encoded)))
+        ctx.broadcast.tell_all(late, wire.Propose(proposal, held.encoded))
         return sorted((*seated, *late), key=lambda guest: guest.peer)
 
     async def _confirm(self, held: Candidate, guests: list[Guest], until_s: float) -> None:
@@ -339,7 +333,7 @@ class _Leader:
                 continue
             again = held.successor
             if not held.value.keeps_base:
-                again = await hardware.compute_again(ctx, held.value, held.results, held.successor)
+                again = await ctx.hardware.compute_again(held.value, held.results, held.successor)
             if not trusts_itself or again.state_digest != held.value.state_digest:
                 raise ProtocolError("the state that this leader has computed was not confirmed")
             return
@@ -361,7 +355,7 @@ class _Leader:
         ctx = self._ctx
         wanted = wire.Vote(ctx.run.id, ctx.round, self._ballot, held.digest)
         try:
-            given = await ask_vote(ctx, peer, question, wanted)
+            given = await ask_vote(ctx.peer, ctx.replica, peer, question, wanted)
             if given is not None:
                 votes[peer] = given
                 ctx.seats.changed.fire()

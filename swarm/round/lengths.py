@@ -1,25 +1,38 @@
-"""Checks the lengths of a value's results, where rounds go by the clock, and says what holds a run back.
+"""Checks the lengths of a value's results, and keeps chunks away from owners whose means were refused.
 
 A voter may have fetched results by their digests, without the signatures of their owners. So it measures them itself.
+
+    a receiver     refuses a mean, and sends its owner's statement with its next joins
+    a leader       puts the proofs of its guests into its roster, and the statements that it has refused itself
+    the roster     gives those owners no chunks
+    the record     bars the authors of proofs for `BARRED_ROUNDS` (`swarm.chain.committee`)
+
+A statement with a false length, or for other bytes, proves nothing by itself. It keeps its author from chunks only
+under a leader that has refused the mean. That gives leaders no new power: they may leave any peer out.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence, Set
 
 import numpy as np
 
 from swarm import events
-from swarm.chain.committee import helpers
+from swarm.chain.committee import Service, barred, helpers
 from swarm.chain.lengths import Lengths, Limits, agree
 from swarm.chain.records import Value
 from swarm.chain.roster import Roster
+from swarm.chain.seat import MOST_REFUSED, is_proof, read_refused, rounds_left
 from swarm.errors import ProtocolError
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
 from swarm.net.transport import Buffer
-from swarm.reduce.inspector import QUANTISED, Inspector, fault_of, measure
+from swarm.reduce.inspector import QUANTISED, Inspector, fault_of, measure, stated_fault
 from swarm.reduce.plan import ReducePlan
-from swarm.round.context import Context
+from swarm.round.local_peer import LocalPeer
+from swarm.round.replica import Replica
 from swarm.telemetry import warnings
 from swarm.vector.turns import Turns
 
+_MOST_KEPT = 256
 _ROUNDING = 1.01
 """A voter must not refuse a result that its leader's CPU has measured as just within the limits."""
 _MANY = 0.25
@@ -27,62 +40,125 @@ _AT_LIMIT = 0.75
 """A result above this share of its limit was scaled down by its owner, or nearly so."""
 
 
-def on_record(ctx: Context) -> Lengths:
-    """The summary in the last record."""
-    last = ctx.archive.committed(ctx.head.round) if ctx.run.charter.is_clocked else None
-    return Lengths() if last is None else last.value.lengths
+class Suspects:
+    """One peer's refused owners, until a record bars them."""
+
+    def __init__(self, run_id: str, sink: Callable[[events.AnyEvent], None]) -> None:
+        self._run_id = run_id
+        self._sink = sink
+        self._kept: dict[PeerId, tuple[wire.Sealed, wire.MeanMade]] = {}
+        self._said: dict[PeerId, int] = {}
+        """The last round for which each of them was named."""
+        self._barred: frozenset[PeerId] = frozenset()
+
+    def refuse(self, sealed: wire.Sealed, fault: str) -> None:
+        """Takes a verified statement whose mean is wrong, and names its author once for each round."""
+        made, peer = wire.decode(sealed.payload, wire.MeanMade), sealed.author
+        if peer not in self._kept and len(self._kept) >= _MOST_KEPT:
+            self._forget(next(iter(self._kept)))
+        if peer not in self._kept or _weight(made) >= _weight(self._kept[peer][1]):
+            self._kept[peer] = sealed, made
+        if self._said.get(peer, -1) < made.round:
+            self._said[peer] = made.round
+            reason = f"its {'sum' if made.is_sum else 'result'} {fault}"
+            self._sink(events.OwnerRefused(round=made.round, peer=peer, reason=reason))
+
+    def hear(self, refused: tuple[wire.Sealed, ...], known: Set[PeerId]) -> None:
+        """Takes the proofs in a join or roster against `known` peers. Raises ProtocolError for a forged statement."""
+        for sealed, made in zip(refused, read_refused(refused, self._run_id), strict=True):
+            if is_proof(made) and sealed.author in known and sealed.author not in self._barred:
+                self.refuse(sealed, stated_fault(made))
+
+    @property
+    def statements(self) -> tuple[wire.Sealed, ...]:
+        """For this peer's next join or roster, the newest last."""
+        return tuple(sealed for sealed, _ in self._kept.values())[-MOST_REFUSED:]
+
+    def follow(self, round_number: int, service: Service) -> None:
+        """Takes the service on record after a round. Names the newly barred peers, and forgets their statements."""
+        before, now = self._barred, barred(service)
+        self._barred = frozenset(now)
+        for peer in sorted(now.keys() - before):
+            self._sink(events.OwnerBarred(round=round_number, peer=peer, rounds=now[peer]))
+        for peer, (_, made) in [*self._kept.items()]:
+            if peer in now or not rounds_left(made, round_number + 1):
+                self._forget(peer)
+
+    def _forget(self, peer: PeerId) -> None:
+        del self._kept[peer], self._said[peer]
 
 
-def inspector_of(ctx: Context, roster: Roster, plan: ReducePlan) -> Inspector:
-    """The checks of a roster's all-reduce. Names the refused owners in it, and those that no other peer can replace."""
-    refused = {sealed.author for sealed in roster.refused}
-    ctx.suspects.hear(roster.refused, refused)
-    for peer in sorted(refused & roster.index.keys()):
-        seat = roster.index[peer]
-        if plan.owner(plan.root, 0, plan.root.seats - {seat}) == seat:
-            ctx.warn(warnings.cannot_replace(peer))
-    return Inspector(ctx.run, roster, plan, Limits(ctx.run, roster, on_record(ctx)), ctx.identity, ctx.suspects.refuse)
+def _weight(made: wire.MeanMade) -> tuple[bool, int]:
+    """The newest proof bars for longest. An owner can sign one against itself for any round."""
+    return is_proof(made), made.round
 
 
-async def summary(ctx: Context, value: Value, roster: Roster, results: Sequence[Buffer]) -> Lengths:
-    """The summary that a value must state. Raises ProtocolError, and names the leader, if a result is wrong."""
-    run = ctx.run_of(value)
-    if value.keeps_base or not run.charter.is_clocked:
-        return on_record(ctx)
-    reduction = ctx.reduction
-    inspector = reduction.inspector if reduction is not None and reduction.roster.digest == roster.digest else None
-    measured = {} if inspector is None else inspector.measured
-    limits = Limits(run, roster, on_record(ctx)) if inspector is None else inspector.limits
-    scratch_c, others = np.empty(run.grid.length(0), np.float32), Turns()
-    lengths_rms, at_limit = list[float](), 0
-    for chunk, (bitmap, digest, data) in enumerate(zip(value.contributors, value.chunk_digests, results, strict=True)):
-        rms = measured.get(digest)
-        if rms is None:
-            rms = measure(run.result_codec, data, scratch_c[: run.grid.length(chunk)])
-            await others.after(run.grid.length(chunk))
-        least, most = limits.least_rms(chunk, bitmap), limits.most_rms(chunk, bitmap)
-        if fault := fault_of(chunk, rms, least / _ROUNDING, QUANTISED * most * _ROUNDING):
-            reason = f"it has led the round, and its proposed result {fault}"
-            ctx.sink(events.OwnerRefused(round=value.round, peer=roster.ballot.leader, reason=reason))
-            raise ProtocolError(f"a value whose result {fault}")
-        lengths_rms.append(rms)
-        at_limit += rms > _AT_LIMIT * most
-    _say(ctx, value, roster, at_limit)
-    return limits.after(value.contributors, lengths_rms)
+class MeanChecks:
+    def __init__(self, peer: LocalPeer, replica: Replica) -> None:
+        self._peer, self._replica = peer, replica
+        self.suspects = Suspects(replica.run.id, peer.sink)
+        self._last: tuple[bytes, Inspector] | None = None
+        """The digest of the latest roster, and its inspector, which has measured most results already."""
 
+    def on_record(self) -> Lengths:
+        """The summary in the last record."""
+        last = self._replica.archive.committed(self._replica.head.round)
+        return Lengths() if last is None else last.value.lengths
 
-async def check(ctx: Context, encoded: bytes, results: Sequence[Buffer]) -> None:
-    """Raises ProtocolError for a value with a wrong result, or with another summary than follows from its results."""
-    value, roster = ctx.head.mark.read(ctx.run, encoded)
-    if not agree(value.lengths, await summary(ctx, value, roster, results)):
-        raise ProtocolError("a value with other lengths than its results have")
+    def inspector_of(self, roster: Roster, plan: ReducePlan) -> Inspector:
+        """The checks of a roster's all-reduce. Names its refused owners, and those that nobody can replace."""
+        refused = {sealed.author for sealed in roster.refused}
+        self.suspects.hear(roster.refused, refused)
+        for peer in sorted(refused & roster.index.keys()):
+            seat = roster.index[peer]
+            if plan.owner(plan.root, 0, plan.root.seats - {seat}) == seat:
+                self._peer.warn(warnings.cannot_replace(peer))
+        limits = Limits(self._replica.run, roster, self.on_record())
+        self._last = (
+            roster.digest,
+            Inspector(self._replica.run, roster, plan, limits, self._peer.identity, self.suspects.refuse),
+        )
+        return self._last[1]
 
+    async def summary(self, value: Value, roster: Roster, results: Sequence[Buffer]) -> Lengths:
+        """The summary that a value must state. Raises ProtocolError, and names the leader, if a result is wrong."""
+        run = self._replica.run_of(value)
+        if value.keeps_base or run.secure is not None or roster.is_legacy:
+            return self.on_record()
+        inspector = self._last[1] if self._last is not None and self._last[0] == roster.digest else None
+        measured = {} if inspector is None else inspector.measured
+        limits = Limits(run, roster, self.on_record()) if inspector is None else inspector.limits
+        scratch_c, others = np.empty(run.grid.length(0), np.float32), Turns()
+        lengths_rms, at_limit = list[float](), 0
+        for chunk, (bitmap, digest, data) in enumerate(
+            zip(value.contributors, value.chunk_digests, results, strict=True)
+        ):
+            rms = measured.get(digest)
+            if rms is None:
+                rms = measure(run.result_codec, data, scratch_c[: run.grid.length(chunk)])
+                await others.after(run.grid.length(chunk))
+            least, most = limits.least_rms(chunk, bitmap), limits.most_rms(chunk, bitmap)
+            if fault := fault_of(chunk, rms, least / _ROUNDING, QUANTISED * most * _ROUNDING):
+                reason = f"it has led the round, and its proposed result {fault}"
+                self._peer.sink(events.OwnerRefused(round=value.round, peer=roster.ballot.leader, reason=reason))
+                raise ProtocolError(f"a value whose result {fault}")
+            lengths_rms.append(rms)
+            at_limit += rms > _AT_LIMIT * most
+        self._say(value, roster, at_limit)
+        return limits.after(value.contributors, lengths_rms)
 
-def _say(ctx: Context, value: Value, roster: Roster, at_limit: int) -> None:
-    """Warns of updates that owners had to scale down, and of a round in which many updates were of no use."""
-    if at_limit:
-        ctx.warn(warnings.scaled_down(value.round, at_limit, len(value.contributors)))
-    givers = {seat.peer for seat in roster.seats if seat.contributes}
-    idle = sorted(givers - helpers(roster, value.contributors))
-    if len(idle) > max(1, _MANY * len(givers)):
-        ctx.warn(warnings.of_no_use(value.round, idle, len(givers)))
+    async def check(self, encoded: bytes, results: Sequence[Buffer]) -> None:
+        """Raises ProtocolError for a value with a wrong result, or with another summary than follows from its
+        results."""
+        value, roster = self._replica.head.mark.read(self._replica.run, encoded)
+        if not agree(value.lengths, await self.summary(value, roster, results)):
+            raise ProtocolError("a value with other lengths than its results have")
+
+    def _say(self, value: Value, roster: Roster, at_limit: int) -> None:
+        """Warns of updates that owners had to scale down, and of a round in which many updates were of no use."""
+        if at_limit:
+            self._peer.warn(warnings.scaled_down(value.round, at_limit, len(value.contributors)))
+        givers = {seat.peer for seat in roster.seats if seat.contributes}
+        idle = sorted(givers - helpers(roster, value.contributors))
+        if len(idle) > max(1, _MANY * len(givers)):
+            self._peer.warn(warnings.of_no_use(value.round, idle, len(givers)))

@@ -1,9 +1,14 @@
-"""A peer's input to a round, and the ways in which an attempt can end for it. Data only."""
+"""A round's input from the trainer, and the ways in which an attempt can end."""
 
+import asyncio
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import Protocol
 
 from swarm.chain.records import Decided
 from swarm.net import wire
+from swarm.net.transport import Buffer
+from swarm.round.scorer import Scorer
 from swarm.sovereignty.privacy import Receipt
 from swarm.storage.head import Successor
 from swarm.vector.grid import Writable
@@ -55,3 +60,76 @@ class InDoubt:
 
 
 Outcome = Committed | Aborted | InDoubt
+
+
+class AttemptError(Exception):
+    """An attempt cannot go on for this peer, and no other peer has broken a rule."""
+
+
+@dataclass(frozen=True)
+class ComputedState:
+    """The results of an attempt, and the state that they lead to, before any proposal names them."""
+
+    chunk_digests: tuple[bytes, ...]
+    results: Sequence[Buffer]
+    successor: Successor
+
+
+@dataclass(frozen=True)
+class HeldOutScore:
+    """The loss of a round's base on the run's held-out text."""
+
+    term: int
+    round: int
+    loss: float
+
+
+class TrainerLink(Protocol):
+    """The trainer's side of the open round."""
+
+    @property
+    def offer(self) -> Offer | None:
+        """This peer's update, once it is ready."""
+        ...
+
+    @property
+    def scorer(self) -> Scorer | None:
+        """Scores candidate bases for the quality floor."""
+        ...
+
+    @property
+    def held_out(self) -> HeldOutScore | None: ...
+
+    async def until_offer(self) -> None:
+        """Returns when `offer` is ready."""
+        ...
+
+    def hurry(self) -> None:
+        """Asks for the update after the current step."""
+        ...
+
+    def train_on(self) -> bool:
+        """Lets a trainer that waits for this round's result make more steps. False if it is at work already."""
+        ...
+
+    def start_over(self) -> None:
+        """Gives `offer` up, and trains anew from the head with other batches."""
+        ...
+
+
+class NoTrainer:
+    """The link of an auxiliary peer, whose offer never comes."""
+
+    offer = scorer = held_out = None
+
+    async def until_offer(self) -> None:
+        await asyncio.Event().wait()
+
+    def hurry(self) -> None:
+        return None
+
+    def train_on(self) -> bool:
+        return False
+
+    def start_over(self) -> None:
+        return None

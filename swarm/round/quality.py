@@ -9,6 +9,10 @@
 A member without held-out data, or with other results than the leader's, answers that it gives no vote.
 
 No peer can check a vote: it is a member's word about its own data. It takes more than half of them to reject a base.
+
+An elector also objects to a value if it is in the roster and was not asked about the candidate, or if it has objected
+to the value before. An objection stands for as many attempts as `told_votes.stands` says. After that it stands against
+the value's own leader only, since voters may have decided the value. A peer never objects to one that it has voted for.
 """
 
 import asyncio
@@ -17,19 +21,27 @@ from dataclasses import dataclass
 
 from swarm import events
 from swarm.chain.quality import tally_of
+from swarm.chain.records import Value, value_digest
 from swarm.chain.roster import Roster
 from swarm.charter.manifest import NoFloor
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.round.context import Context
-from swarm.round.deadlines import Phase
+from swarm.net.tasks import Signal
+from swarm.round.deadlines import DeadlineBook, Phase
+from swarm.round.local_peer import LocalPeer
+from swarm.round.outcome import ComputedState
+from swarm.round.replica import Replica
+from swarm.round.scorer import Scorer
 from swarm.round.seats import Guest
-from swarm.round.spreading import tell_all
-from swarm.round.successors import ComputedState
+from swarm.round.spreading import Broadcast
+from swarm.round.told_votes import ToldVotes, stands
 from swarm.sovereignty.permit import Denied, Permit
 from swarm.storage.head import Successor, unchanged
+
+_ON_ITS_WAY = 0.5
+"""As a share of the charter's least deadline."""
 
 
 @dataclass(frozen=True)
@@ -43,17 +55,6 @@ class Verdict:
     """The state that the round leads to: the candidate, or the head unchanged."""
 
 
-async def put_to_members(ctx: Context, roster: Roster, guests: Sequence[Guest], held: ComputedState) -> Verdict:
-    """The leader's half: collects the roster's votes and counts them. Without a quality floor it asks no member."""
-    if isinstance(ctx.run.charter.quality, NoFloor):
-        return Verdict(b"", (), False, held.successor)
-    candidate = held.successor.state_digest
-    votes = await _collect(ctx, roster, guests, held)
-    found = tally_of(ctx.run, roster, votes, base=ctx.head.state_digest, candidate=candidate)
-    successor = unchanged(ctx.head) if found.is_rejected else held.successor
-    return Verdict(candidate, votes, found.is_rejected, successor)
-
-
 @dataclass(frozen=True)
 class Word:
     """A vote on a candidate, or that there is none, with the gate's permit."""
@@ -62,97 +63,160 @@ class Word:
     permit: Permit | None = None
 
 
-async def own_word(ctx: Context, scored: ComputedState | None, candidate: bytes) -> Word:
-    """This peer's signed vote on a candidate, or `NoQuality` if it has no results, no held-out data or no permit."""
-    nothing = Word(wire.NoQuality(ctx.round, candidate))
-    rule = ctx.run.charter.quality
-    if scored is None or scored.successor.is_released or ctx.trainer.scorer is None or isinstance(rule, NoFloor):
-        return nothing
-    head, successor = ctx.head, scored.successor
-    with head.base_N.pin() as base_N, successor.vectors[0].pin() as candidate_N:
-        said = await ctx.trainer.scorer.opinion(
-            (head.state_digest, base_N), (successor.state_digest, candidate_N), rule.tolerance_percent
+class QualityFloor:
+    def __init__(
+        self, peer: LocalPeer, replica: Replica, broadcast: Broadcast, book: DeadlineBook, changed: Signal
+    ) -> None:
+        """`changed` fires whenever a guest or a member has answered."""
+        self._peer, self._replica, self._broadcast, self._book, self._changed = peer, replica, broadcast, book, changed
+        self.told_votes = ToldVotes()
+
+    async def put_to_members(
+        self, roster: Roster, guests: Sequence[Guest], held: ComputedState, scorer: Scorer | None
+    ) -> Verdict:
+        """The leader's half: collects the roster's votes and counts them. Without a quality floor it asks no member."""
+        if isinstance(self._replica.run.charter.quality, NoFloor):
+            return Verdict(b"", (), False, held.successor)
+        candidate = held.successor.state_digest
+        votes = await self._collect(roster, guests, held, scorer)
+        found = tally_of(self._replica.run, roster, votes, base=self._replica.head.state_digest, candidate=candidate)
+        successor = unchanged(self._replica.head) if found.is_rejected else held.successor
+        return Verdict(candidate, votes, found.is_rejected, successor)
+
+    async def own_word(self, scored: ComputedState | None, candidate: bytes, scorer: Scorer | None) -> Word:
+        """This peer's signed vote on a candidate, or `NoQuality` if it has no results, no held-out data or no
+        permit."""
+        nothing = Word(wire.NoQuality(self._replica.round, candidate))
+        rule = self._replica.run.charter.quality
+        if scored is None or scored.successor.is_released or scorer is None or isinstance(rule, NoFloor):
+            return nothing
+        head, successor = self._replica.head, scored.successor
+        with head.base_N.pin() as base_N, successor.vectors[0].pin() as candidate_N:
+            said = await scorer.opinion(
+                (head.state_digest, base_N), (successor.state_digest, candidate_N), rule.tolerance_percent
+            )
+        if said is None:
+            return nothing
+        permit = self._peer.gate.check_verdict(round_number=self._replica.round)
+        if isinstance(permit, Denied):
+            self._peer.sink(
+                events.Note(text=f"no quality vote of round {self._replica.round}: {permit.reason} ({permit.code})")
+            )
+            return nothing
+        vote = wire.QualityVote(
+            run_id=self._replica.run.id,
+            round=self._replica.round,
+            base_digest=head.state_digest,
+            candidate=successor.state_digest,
+            accepts=said.accepts,
+            change_percent=said.change_percent if self._peer.gate.may_tell_change else None,
         )
-    if said is None:
-        return nothing
-    permit = ctx.gate.check_verdict(round_number=ctx.round)
-    if isinstance(permit, Denied):
-        ctx.sink(events.Note(text=f"no quality vote of round {ctx.round}: {permit.reason} ({permit.code})"))
-        return nothing
-    vote = wire.QualityVote(
-        run_id=ctx.run.id,
-        round=ctx.round,
-        base_digest=head.state_digest,
-        candidate=successor.state_digest,
-        accepts=said.accepts,
-        change_percent=said.change_percent if ctx.gate.may_tell_change else None,
-    )
-    return Word(wire.CastQuality(ctx.seal(vote)), permit)
+        return Word(wire.CastQuality(self._peer.seal(vote)), permit)
 
+    def spread(self, word: Word, leader: PeerId) -> None:
+        """Sends this peer's vote to all electors but the leader, so that no leader can leave it out unseen."""
+        self.told_quality(self._peer.me, word.frame)
+        electors = self._replica.electorate.voters - self._replica.electorate.undialable - {self._peer.me, leader}
+        self._peer.in_background(self._peer.push(sorted(electors), word.frame, word.permit))
 
-def spread(ctx: Context, word: Word, leader: PeerId) -> None:
-    """Sends this peer's vote to all electors but the leader, so that no leader can leave it out unseen."""
-    told_quality(ctx, ctx.me, word.frame)
-    electors = ctx.electorate.voters - ctx.electorate.undialable - {ctx.me, leader}
-    ctx.in_background(ctx.push(sorted(electors), word.frame, word.permit))
+    def told_quality(self, author: PeerId, word: wire.CastQuality | wire.NoQuality) -> None:
+        """Takes a quality vote from its author. Raises ProtocolError for a vote that is not the author's own."""
+        self.told_votes.note(self._replica.run, self._replica.round, author, word)
+        self._changed.fire()
 
+    async def _collect(
+        self, roster: Roster, guests: Sequence[Guest], held: ComputedState, scorer: Scorer | None
+    ) -> tuple[wire.Sealed, ...]:
+        """Asks all peers of the roster, this leader included, and waits until all have answered or time is up.
 
-def told_quality(ctx: Context, author: PeerId, word: wire.CastQuality | wire.NoQuality) -> None:
-    """Takes a quality vote from its author. Raises ProtocolError for a vote that is not the author's own."""
-    ctx.told_votes.note(ctx.run, ctx.round, author, word)
-    ctx.seats.changed.fire()
-
-
-async def _collect(
-    ctx: Context, roster: Roster, guests: Sequence[Guest], held: ComputedState
-) -> tuple[wire.Sealed, ...]:
-    """Asks all peers of the roster, this leader included, and waits until all have answered or time is up.
-
-    A peer whose stream breaks may still have told other electors. So it gets the least deadline like all others
-    (`objecting.hear_members`).
-    """
-    began_s, candidate = monotonic_s(), held.successor.state_digest
-    for guest in guests:
-        guest.quality = None
-    tell_all(ctx, guests, wire.AskQuality(held.chunk_digests, candidate))
-    least_s = began_s + ctx.run.charter.deadlines.floor_s
-    until_s = began_s + ctx.limit_s(Phase.SCORE, roster.ballot.attempt)
-    scoring = asyncio.create_task(_say_own(ctx, held))
-    scoring.add_done_callback(lambda _: ctx.seats.changed.fire())
-    try:
-        while True:
-            silent = [guest for guest in guests if guest.quality is None]
-            if scoring.done() and not silent:
-                ctx.book.observe(Phase.SCORE, monotonic_s() - began_s)
-                break
-            waits_on = not scoring.done() or not all(guest.is_lost for guest in silent)
-            left_s = (until_s if waits_on else min(least_s, until_s)) - monotonic_s()
-            if left_s <= 0:
-                break
-            await ctx.seats.changed.wait_within(left_s)
-        if scoring.done():
-            scoring.result()
-    finally:
-        scoring.cancel()
-    votes = dict(ctx.told_votes.votes(roster, candidate))
-    votes |= {guest.peer: guest.quality.vote for guest in guests if isinstance(guest.quality, wire.CastQuality)}
-    return tuple(_good(ctx, roster, votes, candidate))
-
-
-async def _say_own(ctx: Context, held: ComputedState) -> None:
-    spread(ctx, await own_word(ctx, held, held.successor.state_digest), ctx.me)
-
-
-def _good(ctx: Context, roster: Roster, votes: dict[PeerId, wire.Sealed], candidate: bytes) -> list[wire.Sealed]:
-    """The valid votes, in order of peer id. A single bad vote would make the whole value invalid."""
-    good: list[wire.Sealed] = []
-    for peer, sealed in sorted(votes.items()):
+        A peer whose stream breaks may still have told other electors. So it gets the least deadline like all others
+        (`hear_members`).
+        """
+        began_s, candidate = monotonic_s(), held.successor.state_digest
+        for guest in guests:
+            guest.quality = None
+        self._broadcast.tell_all(guests, wire.AskQuality(held.chunk_digests, candidate))
+        least_s = began_s + self._replica.run.charter.deadlines.floor_s
+        until_s = began_s + self._book.of_run(self._replica.run, Phase.SCORE, roster.ballot.attempt)
+        scoring = asyncio.create_task(self._say_own(held, scorer))
+        scoring.add_done_callback(lambda _: self._changed.fire())
         try:
-            if sealed.author != peer:
-                raise ProtocolError("a quality vote of somebody else")
-            tally_of(ctx.run, roster, (sealed,), base=ctx.head.state_digest, candidate=candidate)
-        except ProtocolError as error:
-            ctx.sink(events.FrameRefused(peer=peer, reason=str(error)))
-            continue
-        good.append(sealed)
-    return good
+            while True:
+                silent = [guest for guest in guests if guest.quality is None]
+                if scoring.done() and not silent:
+                    self._book.observe(Phase.SCORE, monotonic_s() - began_s)
+                    break
+                waits_on = not scoring.done() or not all(guest.is_lost for guest in silent)
+                left_s = (until_s if waits_on else min(least_s, until_s)) - monotonic_s()
+                if left_s <= 0:
+                    break
+                await self._changed.wait_within(left_s)
+            if scoring.done():
+                scoring.result()
+        finally:
+            scoring.cancel()
+        votes = dict(self.told_votes.votes(roster, candidate))
+        votes |= {guest.peer: guest.quality.vote for guest in guests if isinstance(guest.quality, wire.CastQuality)}
+        return tuple(self._good(roster, votes, candidate))
+
+    async def _say_own(self, held: ComputedState, scorer: Scorer | None) -> None:
+        self.spread(await self.own_word(held, held.successor.state_digest, scorer), self._peer.me)
+
+    def _good(self, roster: Roster, votes: dict[PeerId, wire.Sealed], candidate: bytes) -> list[wire.Sealed]:
+        """The valid votes, in order of peer id. A single bad vote would make the whole value invalid."""
+        good: list[wire.Sealed] = []
+        for peer, sealed in sorted(votes.items()):
+            try:
+                if sealed.author != peer:
+                    raise ProtocolError("a quality vote of somebody else")
+                tally_of(
+                    self._replica.run, roster, (sealed,), base=self._replica.head.state_digest, candidate=candidate
+                )
+            except ProtocolError as error:
+                self._peer.sink(events.FrameRefused(peer=peer, reason=str(error)))
+                continue
+            good.append(sealed)
+        return good
+
+    async def hear_members(self, ballot: wire.Ballot, asked_s: float, encoded: bytes) -> None:
+        """Waits for the members whose votes a fresh value lacks, and counts again.
+
+        Members get the charter's least deadline, counted from `asked_s`, as every leader grants it. They also get a
+        part of it from the proposal on, since their votes come from other peers and may still be on their way.
+
+        Raises:
+            ProtocolError: this peer objects to the value.
+        """
+        value, roster = self._replica.head.mark.read(self._replica.run, encoded)
+        charter = self._replica.run_of(value).charter
+        if roster.ballot == ballot and not isinstance(charter.quality, NoFloor):
+            floor_s = charter.deadlines.floor_s
+            until_s = max(asked_s + floor_s, monotonic_s() + _ON_ITS_WAY * floor_s)
+            while self.told_votes.unheard(roster, value) and (left_s := until_s - monotonic_s()) > 0:
+                await self._changed.wait_within(left_s)
+        reason = self.objection(ballot, encoded)
+        if reason is not None:
+            self.told_votes.objected.add(value_digest(encoded))
+            raise ProtocolError(reason)
+
+    def objection(self, ballot: wire.Ballot, encoded: bytes) -> str | None:
+        """This peer's objection to a value in a ballot; None if it would vote for it."""
+        value, roster = self._replica.head.mark.read(self._replica.run, encoded)
+        accepted = self._replica.acceptor.accepted_in(self._replica.round)
+        is_voted = accepted is not None and accepted.value == encoded
+        if (
+            isinstance(self._replica.run_of(value).charter.quality, NoFloor)
+            or is_voted
+            or not stands(roster.ballot, ballot)
+        ):
+            return None
+        return self._fault(ballot, value, roster, value_digest(encoded))
+
+    def _fault(self, ballot: wire.Ballot, value: Value, roster: Roster, digest: bytes) -> str | None:
+        is_its_own = roster.ballot.leader == ballot.leader
+        if is_its_own and self._peer.me in roster.index and not self.told_votes.was_put(value):
+            return "a proposal of a base that its leader has not put to the members"
+        left_out = self.told_votes.left_out(self._replica.run_of(value), roster, value)
+        if left_out:
+            return f"a proposal whose outcome would be the other one with the votes of {', '.join(left_out)}"
+        return "a proposal that this peer has objected to before" if digest in self.told_votes.objected else None

@@ -1,11 +1,11 @@
 """The recipe of a round. Read this first.
 
-    wait for this peer's update, or for a reason to act without it   clocked.py
-    attempt 1, 2, ...   lead it or follow its leader           lead.py, follow.py
-        form                signed joins -> one signed roster    closing.py, seats.py, witnesses.py, spreading.py
-        reduce              all-reduce with error feedback       swarm.reduce
-        vote                durable votes -> certificate         acceptor.py, shared_steps.py
-    commit              the successor becomes the head; what was not delivered is carried on   settle.py
+    wait until the round is due, or for a reason to act without an update      due.py, entering.py
+    attempt 1, 2, ...   as its leader or as a follower                         lead.py, follow.py
+        form                signed joins -> one signed roster                  forming.py
+        reduce              all-reduce with error feedback                     aggregation.py, swarm.reduce
+        vote                durable votes -> certificate                       acceptor.py
+        commit              the record is stored, and its state is the head    replica.py
 
 Every attempt has another leader. An attempt ends committed, aborted (nothing happened) or in doubt: this peer voted and
 holds no certificate. After a doubt the peer keeps its inputs, asks others, and goes on; Paxos carries its vote into the
@@ -14,31 +14,30 @@ next attempt. A record from another peer, or a later attempt that others are in,
 
 import asyncio
 import hashlib
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Protocol
 
 from swarm import events
+from swarm.chain.position import is_named
 from swarm.chain.quality import tally_of
 from swarm.chain.records import Decided
+from swarm.chain.restarts import ballot_term, read_restarts
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
+from swarm.net import wire
 from swarm.net.tasks import ended, first_of, to_the_end
 from swarm.net.transport import StreamLostError
 from swarm.round.aggregation import crossed
 from swarm.round.asking import ask_around
-from swarm.round.clocked import takes_updates, until_due
 from swarm.round.context import Context
-from swarm.round.deadlines import Phase
-from swarm.round.follow import follow
-from swarm.round.hardware import ensure_intact
-from swarm.round.lead import lead
-from swarm.round.outcome import Aborted, Committed, InDoubt, Offer, Outcome
-from swarm.round.restart import take_restart
+from swarm.round.entering import takes_updates, until_due
+from swarm.round.follow import Follower
+from swarm.round.lead import Leader
+from swarm.round.outcome import Aborted, AttemptError, Committed, InDoubt, Offer, Outcome, TrainerLink
 from swarm.round.shared_steps import commit
-from swarm.round.successors import adopt
+from swarm.storage.stored_chain import encode_restarts
 
-_EARLY_LOOK_S = 0.5
-"""Seconds between two looks of a leader that trains, whether too many electors still train for a quorum."""
 _FIRST_BACKOFF_S = 0.1
 _LONGEST_BACKOFF_S = 2.0
 
@@ -60,36 +59,45 @@ class Behind:
     """This peer's update. Its round may have counted it before this peer fell behind."""
 
 
-async def run_round(ctx: Context, pending: "asyncio.Future[Offer]") -> Finished | Behind:
-    """Takes the open round to its commit. `pending` becomes this peer's update, possibly too late."""
-    began_s = monotonic_s()
-    attempt, failures = _first_attempt(ctx), 0
-    is_clocked = ctx.run.charter.is_clocked
+class Role(Protocol):
+    """This peer's side of one attempt, as its leader or as a follower."""
+
+    has_voted: bool
+
+    async def form(self) -> None: ...
+    async def reduce(self) -> None: ...
+    async def vote(self) -> None: ...
+    async def commit(self) -> Committed: ...
+    def explain(self, error: Exception) -> str: ...
+    def close(self) -> None: ...
+
+
+async def run_round(ctx: Context, trainer: TrainerLink) -> Finished | Behind:
+    """Takes the open round to its commit. The trainer's update may come too late for it."""
+    began_s, attempt, failures = monotonic_s(), _first_attempt(ctx), 0
     while True:
-        if not ctx.keeps_promises:
+        if not ctx.is_voter:
             attempt = 1  # the voters call this peer to theirs
-        await (until_due if is_clocked else _until_needed)(ctx, pending, attempt)
-        if (not failures) if is_clocked else (pending.done() and attempt == 1):
+        await until_due(ctx, trainer, attempt)
+        if not failures:
             began_s = monotonic_s()
-        offer = pending.result() if pending.done() else None
-        if ctx.is_restart_due:
+        offer = trainer.offer
+        if ctx.replica.is_restart_due:
             if not await take_restart(ctx):
                 return Behind(offer)
             attempt = _first_attempt(ctx)
             continue
-        if ctx.is_behind:
+        if ctx.replica.is_behind:
             ctx.news.known_head = 0
             return Behind(offer)
         attempt = max(attempt, ctx.news.called_attempt)
         ctx.enter_attempt(attempt)
-        given = None if is_clocked and not takes_updates(ctx) else offer
-        if is_clocked and given is not None and not given.ballots and not await ensure_intact(ctx):
-            assert ctx.trainer.start_over is not None
+        given = offer if takes_updates(ctx) else None
+        if given is not None and not given.ballots and not await ctx.hardware.ensure_intact():
             given.is_damaged = True
-            pending = ctx.trainer.start_over()
+            trainer.start_over()
             continue
-        outcome = await _from_news(ctx) or await _attempt(ctx, attempt, given)
-        match outcome:
+        match outcome := await _from_news(ctx) or await _attempt(ctx, trainer, attempt, given):
             case Committed():
                 await _advance(ctx, outcome, attempt, began_s)
                 return Finished(outcome, offer)
@@ -101,53 +109,47 @@ async def run_round(ctx: Context, pending: "asyncio.Future[Offer]") -> Finished 
                 continue  # called away, or told of a record: look again
         ctx.open.wanted_s, failures = None, failures + 1
         await ask_around(ctx)
-        pending = _replaced(ctx, pending, outcome)
-        _look_for_quorum(ctx, pending)
-        await asyncio.sleep(_backoff_s(ctx.me, failures if is_clocked else attempt))
+        if _is_lost(ctx, trainer.offer, outcome):
+            trainer.start_over()
+        _look_for_quorum(ctx, trainer)
+        await asyncio.sleep(_backoff_s(ctx.me, failures))
         attempt += 1
+
+
+async def take_part(role: Role) -> Outcome:
+    """The four phases of an attempt."""
+    try:
+        await role.form()
+        await role.reduce()
+        await role.vote()
+        return await role.commit()
+    except (AttemptError, StreamLostError, ProtocolError) as error:
+        reason = role.explain(error)
+        return InDoubt(reason) if role.has_voted else Aborted(reason)
+    finally:
+        role.close()
 
 
 def _first_attempt(ctx: Context) -> int:
     """The attempt that this peer was last in, if it was in any in this term; else 1."""
-    promised = ctx.acceptor.promised_in(ctx.round)
+    promised = ctx.replica.acceptor.promised_in(ctx.round)
     return max(1, promised.attempt) if promised is not None and promised.term == ctx.electorate.term else 1
 
 
-async def _until_needed(ctx: Context, pending: "asyncio.Future[Offer]", attempt: int) -> None:
-    """Returns when there is an update, news, or guests that this peer has kept waiting long enough.
-
-    A guest that comes much too early calls no leader away from its inner steps, since others are at theirs too.
-    """
-    while not (pending.done() or ctx.has_news):
-        called = max(attempt, ctx.news.called_attempt)
-        ballot = ctx.ballot(called)
-        since_s = ctx.half_here_s(ballot)
-        left_s = 3600.0
-        if ballot.leader == ctx.me and since_s is not None:
-            guests = {guest.peer for guest in ctx.seats.at(ctx.round, ballot)}
-            if ctx.others.awaited(guests, ctx.others.unheard() - guests):
-                left_s = _EARLY_LOOK_S
-            else:
-                left_s = max(since_s, ctx.open.early_s) + ctx.limit_s(Phase.JOIN, called) - monotonic_s()
-                if left_s <= 0:
-                    return
-        await first_of(ended(pending), ctx.news.changed.wait(), ctx.seats.changed.wait(), asyncio.sleep(left_s))
-
-
-async def _attempt(ctx: Context, attempt: int, offer: Offer | None) -> Outcome | None:
+async def _attempt(ctx: Context, trainer: TrainerLink, attempt: int, offer: Offer | None) -> Outcome | None:
     """One attempt; None if news made it pointless."""
     ballot = ctx.ballot(attempt)
     ctx.sink(events.AttemptStarted(round=ctx.round, attempt=attempt, leader=ballot.leader))
-    work = lead(ctx, ballot, offer) if ballot.leader == ctx.me else follow(ctx, ballot, offer)
+    role = (Leader if ballot.leader == ctx.me else Follower)(ctx, trainer, ballot, offer)
     ctx.open.is_attempting = ctx.open.is_forming = True
     rules = ctx.run.rules.in_force
-    task = asyncio.create_task(work)
+    task = asyncio.create_task(take_part(role))
     try:
         while not task.done():
-            if ctx.news.record is not None or ctx.is_restart_due:
+            if ctx.news.record is not None or ctx.replica.is_restart_due:
                 return None
             # Mere claims of other peers do not stop an attempt that has its roster.
-            if ctx.open.is_forming and (ctx.is_behind or ctx.news.called_attempt > attempt):
+            if ctx.open.is_forming and (ctx.replica.is_behind or ctx.news.called_attempt > attempt):
                 return None
             if ctx.open.is_forming and ctx.run.rules.in_force != rules:
                 return None
@@ -173,6 +175,14 @@ async def _from_news(ctx: Context) -> Committed | None:
         await asyncio.sleep(_LONGEST_BACKOFF_S)  # the peer that pushed the record will push it again at once
         ctx.news.told_ahead(ctx.round)  # a catch-up downloads the state instead, or pauses the trainer
     return None
+
+
+async def adopt(ctx: Context, outcome: Committed) -> None:
+    """Makes a committed round's successor the head, and opens the next round. Raises StateError."""
+    await ctx.replica.advance(outcome.decided, outcome.successor)
+    if ctx.peer.is_auxiliary and outcome.successor.results is not None:
+        ctx.aggregator.rounding.settle(outcome.decided.value.chunk_digests)
+    ctx.begin_round()
 
 
 async def _advance(ctx: Context, outcome: Committed, attempt: int, began_s: float) -> None:
@@ -217,12 +227,12 @@ def _rejection(ctx: Context, decided: Decided, attempt: int, seconds: float) -> 
     )
 
 
-def _look_for_quorum(ctx: Context, pending: "asyncio.Future[Offer]") -> None:
+def _look_for_quorum(ctx: Context, trainer: TrainerLink) -> None:
     """Reports a missing quorum, and sends a trainer on that waits for this round's result."""
     missing = ctx.open.island.missing(ctx.electorate)
     if not missing:
         return
-    electorate = ctx.electorate
+    electorate, trains = ctx.electorate, ctx.run.charter.quorum.island and not ctx.peer.is_auxiliary
     if not ctx.open.island.is_said:
         ctx.open.island.is_said = True
         ctx.sink(
@@ -231,28 +241,59 @@ def _look_for_quorum(ctx: Context, pending: "asyncio.Future[Offer]") -> None:
                 present=float(electorate.voices.count(electorate.voters - missing)),
                 needed=electorate.voices.all / 2,
                 missing=tuple(sorted(missing)),
-                trains=ctx.trainer.train_on is not None,
+                trains=trains,
             )
         )
-    if ctx.trainer.train_on is not None and pending.done() and ctx.trainer.train_on():
+    if trains and trainer.offer is not None and trainer.train_on():
         ctx.open.island.updates += 1
 
 
-def _replaced(ctx: Context, pending: "asyncio.Future[Offer]", outcome: Aborted | InDoubt) -> "asyncio.Future[Offer]":
-    """Has the trainer make a new update if an attempt has failed, and no other attempt can take the old one.
+def _is_lost(ctx: Context, offer: Offer | None, outcome: Aborted | InDoubt) -> bool:
+    """Whether no other attempt can take the update after this one has failed, so that the trainer must make a new one.
 
     That is so after its self-mask went out in a secure sum, and if it has diverged: without other updates the round
     would never end. A peer that has voted waits: that value is proposed again, or the round goes on without its update.
     """
-    offer = pending.result() if pending.done() and isinstance(outcome, Aborted) else None
-    is_lost = offer is not None and (offer.is_spent or (offer.has_diverged and not offer.ballots))
-    may_give = ctx.round > ctx.masks.spent_before
-    if not (is_lost and may_give) or ctx.trainer.start_over is None or ctx.acceptor.accepted_in(ctx.round) is not None:
-        return pending
-    return ctx.trainer.start_over()
+    if offer is None or isinstance(outcome, InDoubt) or ctx.replica.acceptor.accepted_in(ctx.round) is not None:
+        return False
+    may_give = ctx.round != ctx.aggregator.masks.spent_before
+    return may_give and (offer.is_spent or (offer.has_diverged and not offer.ballots))
 
 
 def _backoff_s(me: PeerId, attempt: int) -> float:
     """Seconds to wait after a failed attempt: longer each time, and different for every peer to avoid collisions."""
     spread = hashlib.sha256(f"{me}/{attempt}".encode()).digest()[0] / 255
     return min(_FIRST_BACKOFF_S * 1.5 ** min(attempt - 1, 16), _LONGEST_BACKOFF_S) * (0.5 + spread)
+
+
+async def take_restart(ctx: Context) -> bool:
+    """Puts a restart from other peers in force if it names this peer's head. False if it names another record.
+
+    Open votes are given up, since lost peers that return follow the restart from any depth.
+    """
+    documents = ctx.news.restarts
+    newest = read_restarts(documents, ctx.run)
+    if ballot_term(ctx.run, newest) <= ctx.electorate.term:
+        ctx.news.restarts = ()  # a record has brought it meanwhile
+        return True
+    if not is_named(ctx.run, documents, ctx.head.mark):
+        return False
+    mark = ctx.head.mark.restarted(ctx.run, documents)
+    await ctx.replica.store.save_restarts(encode_restarts(mark.electorate.restarts))
+    await ctx.replica.acceptor.begin_term(mark.round, mark.electorate.term)
+    ctx.replica.head = replace(ctx.head, electorate=mark.electorate)
+    if ctx.news.restarts == documents:  # a later restart may have come while this one was saved
+        ctx.news.restarts = ()
+    ctx.begin_round()
+    ctx.seats.clear_before(ctx.round + 1, 0)
+    ctx.sink(
+        events.Restarted(
+            term=newest.term,
+            round=newest.round,
+            voters=len(mark.electorate.voters),
+            is_elector=ctx.me in mark.electorate.peers,
+        )
+    )
+    others = (mark.electorate.voters | ctx.peer.announced().keys()) - {ctx.me}
+    ctx.peer.in_background(ctx.peer.push(sorted(others), wire.PushRestarts(mark.electorate.restarts)))
+    return True

@@ -6,17 +6,16 @@ from swarm import events
 from swarm.chain.roster import read_join
 from swarm.charter.passport import MAX_PASSPORT_BYTES
 from swarm.clock import monotonic_s
+from swarm.compat.charters import ONE_PROTOCOL, is_outdated
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.reduce.reduction import Reduction
-from swarm.round import spreading
+from swarm.round.asking import ask_documents, told_documents
 from swarm.round.context import Context
 from swarm.round.joining import check_accepted, with_value
-from swarm.round.news import MAX_ATTEMPT
-from swarm.round.quality import told_quality
-from swarm.round.ruling import ask_documents, told_documents
+from swarm.round.replica import MAX_ATTEMPT
 from swarm.round.seats import Guest
 from swarm.sovereignty.permit import Denied
 from swarm.storage.stored_chain import load_restarts
@@ -34,8 +33,10 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
         case wire.GetStatus():
             await stream.send(ctx.status())
         case wire.JoinRound(sealed, refused):
-            if refused and ctx.run.charter.is_clocked:
-                ctx.suspects.hear(refused, ctx.announced().keys() | dict(ctx.electorate.origin.service).keys())
+            if refused:
+                ctx.means.suspects.hear(
+                    refused, ctx.peer.announced().keys() | dict(ctx.electorate.origin.service).keys()
+                )
             await _seat(ctx, stream, sealed)
         case wire.OpenReduce(round_number, ballot):
             reduction = await _reduction_of(ctx, round_number, ballot)
@@ -48,38 +49,46 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
         case wire.GetResults():
             await _give_results(ctx, stream, request, region)
         case wire.PushRestarts(documents):
-            ctx.told_restarts(documents)
+            ctx.replica.told_restarts(documents)
         case wire.GetRestarts():
             # A founder must learn of a restart that this peer still waits for, to sign a later one.
-            awaited = ctx.news.restarts if ctx.run.charter.is_clocked else ()
-            await stream.send(wire.RestartsAre(awaited or load_restarts(ctx.store)))
+            await stream.send(wire.RestartsAre(ctx.news.restarts or load_restarts(ctx.replica.store)))
         case wire.PushDocuments(documents):
             told_documents(ctx, documents)
-        case wire.CallToAttempt(round_number, ballot):
-            if round_number == ctx.round and ballot.term == ctx.electorate.term:
-                _check_ballot(ctx, ballot)
-                if stream.remote != ballot.leader:
-                    raise ProtocolError("a call to an attempt by another peer than its leader")
-                ctx.call_to(ballot.attempt)
-                if ctx.run.charter.is_clocked and ballot.attempt >= ctx.open.attempt:
-                    ctx.open.want()
-                    ctx.news.changed.fire()
+        case wire.CallToAttempt():
+            _take_call(ctx, request, stream.remote)
         case wire.CastQuality() | wire.NoQuality():
-            told_quality(ctx, stream.remote, request)
+            ctx.quality.told_quality(stream.remote, request)
         case wire.PushRecord(record):
-            ctx.told_record(record)
+            ctx.replica.told_record(record)
         case wire.FetchFrom():
             if request.round > ctx.round:
                 ctx.news.told_ahead(request.round)
             elif stream.remote in ctx.electorate.peers:  # strangers must not send this peer to dial others
-                await spreading.take_record(ctx, stream.remote, request)
+                await ctx.broadcast.take_record(stream.remote, request)
         case wire.GetPassed():
-            await spreading.give(ctx, stream, request)
+            await ctx.broadcast.give(stream, request)
         case wire.GetRecords():
-            answer = spreading.last_record_for(ctx, stream.remote) or wire.Missing()
+            answer = ctx.broadcast.last_record_for(stream.remote) or wire.Missing()
             await stream.send(wire.RecordIs(answer.record) if isinstance(answer, wire.Committed) else answer)
         case _:
             raise ProtocolError(f"{type(request).__name__} is not for a peer")
+
+
+def _take_call(ctx: Context, call: wire.CallToAttempt, caller: PeerId) -> None:
+    ballot = call.ballot
+    if (call.round, ballot.term) != (ctx.round, ctx.electorate.term) or caller in ctx.others.outdated():
+        return
+    _check_ballot(ctx, ballot)
+    if caller != ballot.leader:
+        raise ProtocolError("a call to an attempt by another peer than its leader")
+    ctx.call_to(ballot.attempt)
+    if ballot.attempt >= ctx.open.attempt:
+        if call.awaits_steps and not ctx.peer.is_auxiliary:
+            ctx.open.wanted_s = None
+        else:
+            ctx.open.want()
+        ctx.news.changed.fire()
 
 
 async def _seat(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> None:
@@ -87,18 +96,25 @@ async def _seat(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> Non
     join, seat = read_join(sealed, ctx.run)
     if sealed.author != stream.remote:
         raise ProtocolError("a join that belongs to another peer")
+    if is_outdated(ctx.run.charter, join.release):
+        await stream.send(
+            wire.Refusal("upgrade", f"this run goes on with Tapestry {ONE_PROTOCOL}: upgrade this machine")
+        )
+        return
     if join.round == ctx.round and stream.remote in ctx.electorate.voters:
         join = await with_value(ctx, join, stream.remote)
     if join.ballot.term != ctx.electorate.term:
         is_older = join.ballot.term < ctx.electorate.term
         answer = (
-            wire.RestartsAre(load_restarts(ctx.store)) if is_older else wire.Refusal("term", "an earlier term here")
+            wire.RestartsAre(load_restarts(ctx.replica.store))
+            if is_older
+            else wire.Refusal("term", "an earlier term here")
         )
         await stream.send(answer)
         return
     if join.round <= ctx.head.round:
         # A peer that is more than one record behind is told to catch up: a record per round would keep it behind.
-        record = spreading.last_record_for(ctx, stream.remote) if join.round == ctx.head.round else None
+        record = ctx.broadcast.last_record_for(stream.remote) if join.round == ctx.head.round else None
         await stream.send(record or wire.Refusal("ahead", f"round {join.round} is over"))
         return
     if join.round > ctx.round:
@@ -111,7 +127,7 @@ async def _seat(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> Non
     if join.rules != ctx.run.rules.in_force:
         await ask_documents(ctx, stream.remote)
         if join.rules != ctx.run.rules.in_force:
-            await stream.send(wire.DocumentsAre(ctx.rulebook.shelf.held))
+            await stream.send(wire.DocumentsAre(ctx.replica.rulebook.shelf.held))
             return
     _check_ballot(ctx, join.ballot)
     if join.ballot.leader != ctx.me:
@@ -123,7 +139,7 @@ async def _seat(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> Non
     if len(sealed.payload) > _MOST_JOIN_BYTES + (len(join.accepted.value) if is_voter and join.accepted else 0):
         raise ProtocolError(f"a join of more than {_MOST_JOIN_BYTES} bytes, beside a voter's earlier vote")
     if is_voter:
-        check_accepted(ctx, join.ballot, join.accepted)
+        check_accepted(ctx.replica, join.ballot, join.accepted)
     elif not ctx.seats.has_room(join, stream.remote, ctx.electorate.peers):
         await stream.send(wire.Refusal("full", f"a round has at most {wire.MAX_PEERS} peers"))
         return
@@ -155,7 +171,7 @@ async def _reduction_of(ctx: Context, round_number: int, ballot: wire.Ballot) ->
         raise ProtocolError("a lane for a round that is not near")
     until_s = monotonic_s() + _ROSTER_RACE_S + ctx.run.pass_s
     while monotonic_s() < until_s:
-        reduction = ctx.reduction
+        reduction = ctx.aggregator.reduction
         if reduction is not None:
             here = (reduction.roster.round, reduction.roster.ballot)
             if here == (round_number, ballot):
@@ -172,7 +188,7 @@ def _turn_away(ctx: Context, peer: PeerId, round_number: int, ballot: wire.Ballo
     A peer of the roster may come late, or to an attempt that others have given up. Any other peer had no reason to
     come: that raises ProtocolError.
     """
-    kept = ctx.archive.committed(round_number)
+    kept = ctx.replica.archive.committed(round_number)
     if kept is None or kept.roster.ballot != ballot:
         reason = f"its lane was for attempt {ballot.attempt}, which is not at its all-reduce here"
         ctx.sink(events.PeerLost(round=round_number, peer=peer, role="sender", reason=reason))
@@ -183,7 +199,7 @@ def _turn_away(ctx: Context, peer: PeerId, round_number: int, ballot: wire.Ballo
 async def _give_reduced(
     ctx: Context, stream: AuditedStream, round_number: int, ballot: wire.Ballot, chunks: tuple[int, ...]
 ) -> None:
-    reduction = ctx.reduction
+    reduction = ctx.aggregator.reduction
     is_this = reduction is not None and (reduction.roster.round, reduction.roster.ballot) == (
         round_number,
         ballot,
@@ -201,13 +217,17 @@ async def _give_results(ctx: Context, stream: AuditedStream, request: wire.GetRe
     for chunk in request.chunks:
         if not 0 <= chunk < ctx.run.of_round(request.round).grid.chunks:
             raise ProtocolError(f"there is no chunk {chunk}")
-        data = None if found is None or found[0].is_empty else ctx.archive.result(found[0], request.value_digest, chunk)
+        data = (
+            None
+            if found is None or found[0].is_empty
+            else ctx.replica.archive.result(found[0], request.value_digest, chunk)
+        )
         if found is None or data is None:
             await stream.send(wire.Missing())
             continue
         value, roster = found
         contributors = value.contributors[chunk]
-        permit = ctx.gate.check_aggregate(
+        permit = ctx.peer.gate.check_aggregate(
             members=roster.members_in(contributors),
             recipient=stream.remote,
             recipient_region=region,

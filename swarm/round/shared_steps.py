@@ -1,31 +1,117 @@
 """The steps that leader and followers share: reduce under a roster, check a proposed value, vote, commit."""
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
 from swarm import events
-from swarm.chain.committee import refused, unproven
+from swarm.chain.electorate import few_of
 from swarm.chain.records import Record, Value, value_digest
 from swarm.chain.roster import Roster
+from swarm.chain.run import Run
 from swarm.clock import monotonic_s
-from swarm.errors import ProtocolError
+from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.transport import Buffer
-from swarm.reduce.plan import Owning, ReducePlan
+from swarm.net.calls import Caller
+from swarm.net.transport import Buffer, StreamLostError
 from swarm.reduce.reduction import Reduction
-from swarm.round import hardware, lengths, successors
-from swarm.round.aggregation import check_sums, sums_of
 from swarm.round.context import Context
 from swarm.round.deadlines import reduce_limit_s
-from swarm.round.outcome import Committed, Offer
-from swarm.round.results import complete, helpers_in
-from swarm.round.spreading import are_many, pass_on
-from swarm.round.successors import EarlyStep
+from swarm.round.outcome import Committed, ComputedState, Offer
+from swarm.round.replica import Replica
+from swarm.round.spreading import are_many
 from swarm.storage.head import Successor, unchanged
-from swarm.storage.stored_chain import keep
+from swarm.storage.stored_chain import Archive, keep
+from swarm.sync.results import fetch_results
+from swarm.vector.turns import Turns
+
+_AUXILIARY, _OTHERS = 2, 5
+
+
+class EarlyStep:
+    """A follower's outer step on the results of its own reduction, which it takes while the leader takes its own.
+
+    A proposal nearly always names the same results. Then the round waits for one outer step instead of two in a row.
+    """
+
+    def __init__(self, replica: Replica, reduction: Reduction, reducing: "asyncio.Task[None]") -> None:
+        self._replica, self._reduction, self._chunks = replica, reduction, range(replica.run.grid.chunks)
+        self._task = asyncio.create_task(self._compute(reducing))
+
+    async def on(self, chunk_digests: tuple[bytes, ...]) -> ComputedState | None:
+        """Waits for the step if it is on these results. Else it ends the step, and returns None."""
+        if chunk_digests != self._digests():
+            self.cancel()
+        await asyncio.wait([self._task])
+        return None if self._task.cancelled() or chunk_digests != self._digests() else self._task.result()
+
+    def cancel(self) -> None:
+        self._task.cancel()
+
+    def _digests(self) -> tuple[bytes, ...]:
+        return tuple(digest for chunk in self._chunks if (digest := self._reduction.results.digest(chunk)) is not None)
+
+    async def _compute(self, reducing: "asyncio.Task[None]") -> ComputedState | None:
+        await asyncio.wait([reducing])
+        gathered = self._reduction.results
+        bitmaps = [gathered[chunk].contributors for chunk in self._chunks] if gathered.are_complete else []
+        if not any(map(any, bitmaps)):
+            return None
+        digests, results = self._digests(), [gathered[chunk].data for chunk in self._chunks]
+        try:
+            successor = await self._replica.compute(results, self._reduction.roster.effective_peers(bitmaps))
+        except StateError:  # the step for a proposal meets the full disk again, and reports it
+            return None
+        return ComputedState(digests, results, successor)
+
+
+def helpers_in(roster: Roster, me: PeerId) -> list[PeerId]:
+    """Holders beside the leader, other ones for every peer. A leader's home link cannot serve all late peers."""
+    auxiliary = [seat.peer for seat in roster.seats if seat.is_auxiliary]
+    others = [seat.peer for seat in roster.seats if seat.dialable]
+    if len(others) <= _OTHERS:
+        others = roster.peers  # relays carry the bytes of the others
+    return few_of(auxiliary, _AUXILIARY, me) + few_of(others, _OTHERS, me)
+
+
+async def complete(
+    *,
+    run: Run,
+    value: Value,
+    digest: bytes,
+    reduction: Reduction | None,
+    archive: Archive,
+    caller: Caller,
+    holders: Iterable[PeerId],
+) -> list[Buffer]:
+    """The encoded results of a value in grid order.
+
+    Takes the results that this peer's reduction and archive hold, and asks `holders` for the rest.
+
+    Raises:
+        StreamLostError: the holders do not have all missing results.
+    """
+    found: dict[int, Buffer] = {}
+    others = Turns()
+    for chunk, wanted in enumerate(value.chunk_digests):
+        if reduction is not None and reduction.results.digest(chunk) == wanted:
+            found[chunk] = reduction.results[chunk].data
+            continue
+        kept = archive.result(value, digest, chunk)
+        if kept is not None:
+            found[chunk] = archive.hold(kept)
+        await others.after(run.grid.length(chunk))
+    chunks = range(run.grid.chunks)
+    missing = [chunk for chunk in chunks if chunk not in found]
+    found |= await fetch_results(
+        run, caller, holders, value, digest, missing, check=run.check_result, hold=archive.hold
+    )
+    missing = [chunk for chunk in missing if chunk not in found]
+    if missing:
+        raise StreamLostError(f"nobody reachable holds {len(missing)} chunks of round {value.round}")
+    return [found[chunk] for chunk in chunks]
 
 
 @dataclass(frozen=True)
@@ -45,36 +131,33 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None) -> 
     Raises:
         ProtocolError: this roster's updates cannot be summed as the charter demands.
     """
-    run = ctx.run
-    service, is_clocked = ctx.electorate.origin.service, run.charter.is_clocked
-    owning = Owning.of(run, unproven(roster, service), refused(roster, service)) if is_clocked else None
-    plan = ReducePlan(roster, run.grid.chunks, run.charter.reduce.levels, run.least_members, owning)
-    inspector = lengths.inspector_of(ctx, roster, plan) if is_clocked else None
-    sums = await sums_of(ctx, roster, plan, offer, None if inspector is None else inspector.limits)
-    ctx.end_reduction()
-    if ctx.is_auxiliary:
-        sums.delivery.rounding = ctx.rounding.begin(roster.round)
+    plan = ctx.aggregator.plan_of(ctx.run, roster)
+    inspector = ctx.means.inspector_of(roster, plan) if ctx.run.secure is None else None  # masks have no length
+    sums = await ctx.aggregator.sums_of(roster, plan, offer, None if inspector is None else inspector.limits)
+    ctx.aggregator.end_reduction()
+    if ctx.peer.is_auxiliary:
+        sums.delivery.rounding = ctx.aggregator.rounding.begin(roster.round)
     reduction = Reduction(
         run=ctx.run,
         roster=roster,
         plan=plan,
-        caller=ctx.caller,
-        gate=ctx.gate,
+        caller=ctx.peer.caller,
+        gate=ctx.peer.gate,
         sums=sums,
-        store=ctx.archive.slots,
+        store=ctx.replica.archive.slots,
         limit_s=reduce_limit_s(ctx.run, roster, plan),
         sink=ctx.sink,
         inspector=inspector,
     )
     ctx.others.saw_roster(roster)
-    ctx.use_reduction(reduction)
+    ctx.aggregator.use_reduction(reduction)
     return reduction
 
 
 async def reduce(ctx: Context, reduction: Reduction) -> None:
     """Runs a reduction to its end. Raises StreamLostError if no owner is left."""
     began_s = monotonic_s()
-    measuring = asyncio.create_task(ctx.link.measure())
+    measuring = asyncio.create_task(ctx.peer.link.measure())
     try:
         await reduction.run()
     finally:
@@ -104,8 +187,8 @@ async def candidate(
     """
     value, roster = ctx.head.mark.read(ctx.run, encoded)
     digest = value_digest(encoded)
-    run = ctx.run_of(value)
-    check_sums(ctx, run, value, roster)
+    run = ctx.replica.run_of(value)
+    ctx.aggregator.check_sums(run, value, roster)
     if value.keeps_base:
         return Candidate(encoded, digest, value, (), unchanged(ctx.head))
     peers = roster.effective_peers(value.contributors)
@@ -114,14 +197,14 @@ async def candidate(
         results, successor = own.results, own.successor
     else:
         results = await _results_of(ctx, value, digest, roster, holders)
-        successor = await successors.compute(ctx, results, peers)
+        successor = await ctx.replica.compute(results, peers)
     if successor.state_digest != value.state_digest:
-        successor = await hardware.compute_again(ctx, value, results, successor)
+        successor = await ctx.hardware.compute_again(value, results, successor)
     if successor.state_digest != value.state_digest:
         reason = (
             "it leads to another state than this peer has computed twice; if no other peer says so, suspect this one"
         )
-        hardware.name(ctx, roster.ballot.leader, reason, is_repaired=False)
+        ctx.hardware.name(roster.ballot.leader, reason, is_repaired=False)
         raise ProtocolError(
             f"round {value.round} leads to state {successor.state_digest.hex()[:16]} here and to "
             f"{value.state_digest.hex()[:16]} at its leader: one of the two machines does not compute as it should"
@@ -134,17 +217,16 @@ async def candidate(
 async def _results_of(
     ctx: Context, value: Value, digest: bytes, roster: Roster, holders: Sequence[PeerId]
 ) -> list[Buffer]:
-    run = ctx.run_of(value)
-    if ctx.run.charter.is_clocked:
-        first = 0 if are_many(run, len(roster.seats)) else 1  # all late peers of a large run would ask the same one
-        holders = [*holders[:first], *helpers_in(roster, ctx.me), *holders[first:]]
+    run = ctx.replica.run_of(value)
+    first = 0 if are_many(len(roster.seats)) else 1  # all late peers of a large run would ask the same one
+    holders = [*holders[:first], *helpers_in(roster, ctx.me), *holders[first:]]
     return await complete(
         run=run,
         value=value,
         digest=digest,
-        reduction=ctx.reduction,
-        archive=ctx.archive,
-        caller=ctx.caller,
+        reduction=ctx.aggregator.reduction,
+        archive=ctx.replica.archive,
+        caller=ctx.peer.caller,
         holders=holders,
     )
 
@@ -152,7 +234,7 @@ async def _results_of(
 async def hold(ctx: Context, held: Candidate) -> None:
     """Saves the results of a value, and gives them to peers that ask."""
     if not held.value.keeps_base and ctx.open.proposed is not held.encoded:
-        await ctx.store.save_results(held.value.round, held.digest, held.results)
+        await ctx.replica.store.save_results(held.value.round, held.digest, held.results)
     ctx.open.proposed = held.encoded
 
 
@@ -164,11 +246,11 @@ async def vote(ctx: Context, ballot: wire.Ballot, held: Candidate) -> wire.Seale
     Raises:
         ProtocolError: a result has a length that no honest owner makes.
     """
-    await lengths.check(ctx, held.encoded, held.results)
+    await ctx.means.check(held.encoded, held.results)
     await hold(ctx, held)
-    if ctx.keeps_promises and not await ctx.acceptor.accept(held.value.round, ballot, held.encoded):
+    if ctx.is_voter and not await ctx.replica.acceptor.accept(held.value.round, ballot, held.encoded):
         return None
-    return ctx.seal(wire.Vote(run_id=ctx.run.id, round=held.value.round, ballot=ballot, value_digest=held.digest))
+    return ctx.peer.seal(wire.Vote(run_id=ctx.run.id, round=held.value.round, ballot=ballot, value_digest=held.digest))
 
 
 async def commit(ctx: Context, record: bytes, held: Candidate | None, holders: Sequence[PeerId]) -> Committed:
@@ -183,9 +265,9 @@ async def commit(ctx: Context, record: bytes, held: Candidate | None, holders: S
         encoded = wire.decode(record, Record).value
         held = await candidate(ctx, encoded, [*holders, *decided.roster.peers])
         with suppress(ProtocolError):  # a quorum has decided: all that is left is to name its leader
-            await lengths.check(ctx, held.encoded, held.results)
+            await ctx.means.check(held.encoded, held.results)
         if not held.value.keeps_base:
-            await ctx.store.save_results(held.value.round, held.digest, held.results)
-    await keep(ctx.store, decided)
-    pass_on(ctx, wire.Committed(record))
+            await ctx.replica.store.save_results(held.value.round, held.digest, held.results)
+    await keep(ctx.replica.store, decided)
+    ctx.broadcast.pass_on(wire.Committed(record))
     return Committed(decided, held.successor)

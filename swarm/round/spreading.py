@@ -1,11 +1,21 @@
-"""Gets a leader's long frames to many peers, where rounds go by the clock.
+"""Gets a leader's long frames to many peers.
 
 Roster, value and record grow with the peers, so a copy for each would cost the leader their square. It sends a few
-copies. All other peers get the frame's digest, and the names of peers that pass it on (`tree.py`, `passing.py`).
+copies. All other peers get the frame's digest and the names of peers that pass it on, so those need no trust.
+
+Only dialable peers can be asked. They form a tree below the leader, and the other peers are spread evenly over them. A
+guest that gets nothing from its parent asks other forwarders, and the leader last. These differ from guest to guest, so
+the children of a bad forwarder do not all turn to one peer.
 """
 
+import asyncio
+import hashlib
+import math
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
+
+import blake3
 
 from swarm import events
 from swarm.chain.committee import VOTERS
@@ -17,12 +27,22 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from swarm.net.tasks import all_of
-from swarm.round import tree
-from swarm.round.context import Context
-from swarm.round.passing import Held
+from swarm.net.calls import Caller
+from swarm.net.tasks import Signal, all_of
+from swarm.net.transport import StreamLostError
+from swarm.round.local_peer import LocalPeer
+from swarm.round.replica import Replica
 from swarm.round.seats import Guest
 
+_HELD = 8
+"""A round has up to five: roster, candidate, proposal, certificate and record."""
+_HELD_BYTES = 2 * wire.MAX_CONTROL_BYTES
+_LEAST_PATIENCE_S = 10.0
+FAN_OUT = 8
+"""Forwarders below the leader, and below each forwarder."""
+_OTHERS, _ROOTS = 3, 2
+"""After its parent a guest asks so many of all forwarders, then so many of those right below the leader."""
+MOST_HOLDERS = 1 + _OTHERS + _ROOTS + 1
 FEW = 16
 """So many peers get a copy each from the leader. It also has so many for peers whose forwarders have all failed."""
 SHORT_BYTES = 2048
@@ -33,135 +53,122 @@ _LONGEST_WAIT_S = 60.0
 _PASSED = wire.RosterClosed | wire.AskQuality | wire.Propose | wire.Committed
 
 
-def are_many(run: Run, peers: int) -> bool:
-    return run.charter.is_clocked and peers > FEW
+@dataclass
+class Held:
+    data: bytes
+    digest: bytes
+    most_copies: float = math.inf
+    given: set[PeerId] = field(default_factory=set[PeerId])
+    """The peers that have got a copy."""
+
+
+class Passing:
+    """Holds the last long frames by their digests, gives them to peers that ask, and fetches them from others."""
+
+    def __init__(self, caller: Caller, sink: Callable[[events.AnyEvent], None]) -> None:
+        self._caller = caller
+        self._sink = sink
+        self._held: dict[bytes, Held] = {}
+        self._changed = Signal()
+        self._fetching = Counter[bytes]()
+
+    def hold(self, data: bytes) -> Held:
+        digest = blake3.blake3(data).digest()
+        held = self._held[digest] = self._held.pop(digest, None) or Held(data, digest)
+        while len(self._held) > _HELD or sum(len(each.data) for each in self._held.values()) > _HELD_BYTES:
+            del self._held[next(iter(self._held))]
+        self._changed.fire()
+        return held
+
+    async def give(self, stream: AuditedStream, digest: bytes, wait_s: float) -> None:
+        """Answers `GetPassed`. Children ask before their parent has the frame, so it waits up to `wait_s` for that."""
+        await self._until_held(digest, wait_s)
+        held = self._held.get(digest)
+        if held is None or len(held.given | {stream.remote}) > held.most_copies:
+            await stream.send(wire.Missing())
+            return
+        held.given.add(stream.remote)
+        await stream.send(wire.PassedIs(held.data))
+
+    async def fetch(self, digest: bytes, max_bytes: int, holders: Sequence[PeerId], wait_s: float) -> bytes | None:
+        """The bytes with this digest, which are held from then on; None if no holder gives them.
+
+        The next holder is asked when one fails, or after `wait_s`. Earlier ones may still answer then.
+        """
+        if self._fetching[digest]:
+            await self._until_held(digest, wait_s)  # not to its end: that fetch may ask bad holders only
+        unasked, asking = list(holders), set[asyncio.Task[None]]()
+        until_s = monotonic_s() + max(_LEAST_PATIENCE_S, (len(holders) + 2) * wait_s)
+        self._fetching[digest] += 1
+        try:
+            while digest not in self._held and (unasked or asking) and (left_s := until_s - monotonic_s()) > 0:
+                if unasked:
+                    asking.add(asyncio.create_task(self._ask(unasked.pop(0), digest, max_bytes, left_s)))
+                done, asking = await asyncio.wait(asking, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+                for task in done:
+                    task.result()
+        finally:
+            self._fetching -= Counter([digest])
+            for task in asking:
+                task.cancel()
+        held = self._held.get(digest)
+        return None if held is None else held.data
+
+    async def _until_held(self, digest: bytes, limit_s: float) -> None:
+        until_s = monotonic_s() + limit_s
+        while digest not in self._held and await self._changed.wait_within(until_s - monotonic_s()):
+            pass
+
+    async def _ask(self, holder: PeerId, digest: bytes, max_bytes: int, limit_s: float) -> None:
+        expected, limit_bytes = wire.PassedIs | wire.Missing, max_bytes + wire.KIB
+        try:
+            answer = await self._caller.ask(holder, wire.GetPassed(digest), expected, limit_bytes, limit_s)
+        except (StreamLostError, ProtocolError):
+            return
+        if isinstance(answer, wire.Missing):
+            return
+        if blake3.blake3(answer.data).digest() == digest:
+            self.hold(answer.data)
+        else:
+            self._sink(events.FrameRefused(peer=holder, reason="it passed on other bytes than were asked for"))
+
+
+def holders_for(leader: PeerId, forwarders: Sequence[PeerId], leaves: Sequence[PeerId]) -> dict[PeerId, list[PeerId]]:
+    """The peers that each guest asks, in order. The guests that are left out get the frame from the leader.
+
+    `forwarders` has the most trusted first.
+    """
+    roots, found = forwarders[:FAN_OUT], dict[PeerId, list[PeerId]]()
+
+    def below(parent: PeerId, peer: PeerId, above: Sequence[PeerId]) -> None:
+        if parent != leader:
+            others = (*drawn(above, _OTHERS, peer), *drawn(roots, _ROOTS, peer))
+            found[peer] = list(dict.fromkeys((parent, *others, leader)))
+
+    for place, peer in enumerate(forwarders[FAN_OUT:], FAN_OUT):
+        below(forwarders[place // FAN_OUT - 1], peer, forwarders[:place])
+    parents = forwarders if len(roots) == FAN_OUT else [*forwarders, leader]
+    for place, peer in enumerate(leaves):
+        below(parents[place % len(parents)], peer, forwarders)
+    return found
+
+
+def drawn(peers: Sequence[PeerId], most: int, salt: str) -> list[PeerId]:
+    """`most` different peers, or all, in an order that depends on `salt`."""
+    left, number = list(peers), int.from_bytes(hashlib.sha256(f"{salt}/{most}".encode()).digest())
+    found: list[PeerId] = []
+    while left and len(found) < most:
+        number, place = divmod(number, len(left))
+        found.append(left.pop(place))
+    return found
+
+
+def are_many(peers: int) -> bool:
+    return peers > FEW
 
 
 def is_long(data: bytes) -> bool:
     return len(data) > SHORT_BYTES
-
-
-def tell_all(ctx: Context, guests: Sequence[Guest], frame: wire.Frame) -> None:
-    """Sends a frame to the guests, along a tree if they are many and the frame is long."""
-    notices: dict[PeerId, wire.FetchFrom] = {}
-    if are_many(ctx.run, len(guests)) and is_long(data := wire.encode(frame)):
-        held = ctx.passing.hold(data)
-        held.most_copies = FEW
-        voters = _few_voters(ctx)
-        leaves = [guest.peer for guest in guests if not guest.seat.dialable and guest.peer not in voters]
-        turn = ctx.round % max(1, len(leaves))  # a bad forwarder delays other peers in each round
-        holders = tree.holders(ctx.me, _forwarders(ctx, guests, voters), leaves[turn:] + leaves[:turn])
-        children = max(Counter(asked[0] for asked in holders.values()).values(), default=0)
-        wait_s = _wait_s(ctx.run, children * len(data))
-        notices = {peer: _notice(ctx.round, held, holders[peer], wait_s) for peer in holders.keys() - voters}
-    for guest in guests:
-        guest.tell(notices.get(guest.peer, frame))
-
-
-def _few_voters(ctx: Context) -> frozenset[PeerId]:
-    """A committee, which gets every frame from the leader: its votes must not hang on strangers."""
-    return ctx.electorate.peers if len(ctx.electorate.peers) <= VOTERS else frozenset()
-
-
-def _forwarders(ctx: Context, guests: Sequence[Guest], voters: frozenset[PeerId]) -> list[PeerId]:
-    """The dialable guests, those first that have earned the most trust. Identities are free, and service is not."""
-    served = dict(ctx.electorate.origin.service)
-    seats = [guest.seat for guest in guests if guest.seat.dialable]
-    seats.sort(key=lambda seat: (seat.peer not in voters, seat.member == OPEN_MEMBER, -served.get(seat.peer, 0)))
-    return [seat.peer for seat in seats]
-
-
-def pass_on(ctx: Context, frame: wire.Frame) -> None:
-    """Holds a leader's frame for the peers that ask this one."""
-    if ctx.run.charter.is_clocked and ctx.is_dialable and isinstance(frame, _PASSED):
-        ctx.passing.hold(wire.encode(frame))
-
-
-async def give(ctx: Context, stream: AuditedStream, request: wire.GetPassed) -> None:
-    await ctx.passing.give(stream, request.digest, _LONGEST_WAIT_S + ctx.run.pass_s)
-
-
-async def fetched(ctx: Context, notice: wire.FetchFrom) -> wire.LeaderFrame | None:
-    """The frame that a notice names; None if no holder gives it.
-
-    Raises:
-        ProtocolError: the notice is beyond the limits, or names bytes that are no such frame.
-    """
-    is_in_range = 0 < notice.size <= wire.MAX_CONTROL_BYTES and notice.wait_s > 0
-    if not (is_in_range and ctx.run.charter.is_clocked and len(notice.holders) <= tree.MOST_HOLDERS):
-        raise ProtocolError("a notice of a frame beyond the limits, or in a run whose rounds do not go by the clock")
-    holders = [peer for peer in notice.holders if peer != ctx.me]
-    data = await ctx.passing.fetch(notice.digest, notice.size, holders, min(notice.wait_s, _LONGEST_WAIT_S))
-    return None if data is None else wire.decode(data, _PASSED)
-
-
-# --- records for peers that had no part in the vote -------------------------------------------------------------------
-
-
-def tell_record(ctx: Context, record: bytes, roster: Roster, guests: Sequence[Guest], others: Sequence[PeerId]) -> None:
-    """Sends a leader's new record to guests that lack its value, and pushes it to peers that are no guests."""
-    whole, pushed = wire.Committed(record), wire.PushRecord(record)
-    notices: dict[PeerId, wire.FetchFrom] = {}
-    if are_many(ctx.run, len(guests) + len(others)):
-        peers = {*(guest.peer for guest in guests), *others} - _few_voters(ctx) - ctx.electorate.witnesses
-        held = ctx.passing.hold(wire.encode(whole))
-        notices = _to_seats(ctx, held, roster, peers)
-        held.most_copies = FEW
-    for guest in guests:
-        guest.tell(notices.get(guest.peer, whole))
-
-    async def push() -> None:
-        await all_of(*(ctx.push([peer], notices.get(peer, pushed)) for peer in others))
-
-    ctx.in_background(push())
-
-
-def last_record_for(ctx: Context, peer: PeerId) -> wire.Committed | wire.FetchFrom | None:
-    """The head's record for the first few peers that ask, and other holders for later ones; None if it is missing."""
-    record = ctx.store.load_record(ctx.head.round)
-    if record is None:
-        return None
-    whole = wire.Committed(record)
-    if not ctx.run.charter.is_clocked:
-        return whole
-    held = ctx.passing.hold(wire.encode(whole))
-    if len(held.given | {peer}) <= FEW:
-        held.given.add(peer)
-        return whole
-    last = ctx.archive.committed(ctx.head.round)
-    return whole if last is None else _to_seats(ctx, held, last.roster, [peer]).get(peer, whole)
-
-
-async def take_record(ctx: Context, teller: PeerId, notice: wire.FetchFrom) -> None:
-    """Fetches the open round's record. If no holder gives it, this peer catches up from donors."""
-    if notice.round != ctx.round:
-        return
-    try:
-        frame = await fetched(ctx, notice)
-        if isinstance(frame, wire.Committed):
-            ctx.told_record(frame.record)
-        elif notice.round == ctx.round:
-            ctx.news.told_ahead(notice.round)
-    except ProtocolError as error:
-        ctx.sink(events.FrameRefused(peer=teller, reason=str(error)))
-
-
-def is_drawn(ctx: Context) -> bool:
-    """Whether this peer should do something now that all peers could do, and that a few suffice for."""
-    peers = sorted({ctx.me, *ctx.announced(), *dict(ctx.electorate.origin.service)})
-    return (
-        ctx.me in _few_voters(ctx) or len(peers) <= FEW or ctx.me in tree.drawn(peers, FEW, f"{ctx.me}/{monotonic_s()}")
-    )
-
-
-def _to_seats(ctx: Context, held: Held, roster: Roster, peers: Collection[PeerId]) -> dict[PeerId, wire.FetchFrom]:
-    """Refers peers to dialable seats of a record's roster. These hold it once they have computed its state."""
-    seats = [seat.peer for seat in roster.seats if seat.dialable and seat.peer != ctx.me]
-    if not seats:
-        return {}
-    wait_s = _wait_s(ctx.run, len(held.data) * (1 + len(peers) // len(seats))) + ctx.run.pass_s
-    asked = {peer: tree.drawn(seats, tree.MOST_HOLDERS - 1, f"{peer}/{monotonic_s()}") for peer in peers}
-    return {peer: _notice(roster.round, held, [*holders, ctx.me], wait_s) for peer, holders in asked.items()}
 
 
 def _notice(round_number: int, held: Held, holders: Sequence[PeerId], wait_s: float) -> wire.FetchFrom:
@@ -172,3 +179,123 @@ def _wait_s(run: Run, sent_bytes: int) -> float:
     """The time in which a holder on the slowest link has sent so many bytes. One such wait misses no deadline."""
     deadlines = run.charter.deadlines
     return deadlines.floor_s / 2 + 8 * sent_bytes / (deadlines.slowest_bps or _SLOWEST_BPS)
+
+
+class Broadcast:
+    def __init__(self, peer: LocalPeer, replica: Replica) -> None:
+        self._peer, self._replica = peer, replica
+        self.passing = Passing(peer.caller, peer.sink)
+
+    def tell_all(self, guests: Sequence[Guest], frame: wire.Frame) -> None:
+        """Sends a frame to the guests, along a tree if they are many and the frame is long."""
+        notices: dict[PeerId, wire.FetchFrom] = {}
+        if are_many(len(guests)) and is_long(data := wire.encode(frame)):
+            held = self.passing.hold(data)
+            held.most_copies = FEW
+            voters = self._few_voters()
+            leaves = [guest.peer for guest in guests if not guest.seat.dialable and guest.peer not in voters]
+            turn = self._replica.round % max(1, len(leaves))  # a bad forwarder delays other peers in each round
+            holders = holders_for(self._peer.me, self._forwarders(guests, voters), leaves[turn:] + leaves[:turn])
+            children = max(Counter(asked[0] for asked in holders.values()).values(), default=0)
+            wait_s = _wait_s(self._replica.run, children * len(data))
+            notices = {
+                peer: _notice(self._replica.round, held, holders[peer], wait_s) for peer in holders.keys() - voters
+            }
+        for guest in guests:
+            guest.tell(notices.get(guest.peer, frame))
+
+    def _few_voters(self) -> frozenset[PeerId]:
+        """A committee, which gets every frame from the leader: its votes must not hang on strangers."""
+        return self._replica.electorate.peers if len(self._replica.electorate.peers) <= VOTERS else frozenset()
+
+    def _forwarders(self, guests: Sequence[Guest], voters: frozenset[PeerId]) -> list[PeerId]:
+        """The dialable guests, those first that have earned the most trust. Identities are free, and service is not."""
+        served = dict(self._replica.electorate.origin.service)
+        seats = [guest.seat for guest in guests if guest.seat.dialable]
+        seats.sort(key=lambda seat: (seat.peer not in voters, seat.member == OPEN_MEMBER, -served.get(seat.peer, 0)))
+        return [seat.peer for seat in seats]
+
+    def pass_on(self, frame: wire.Frame) -> None:
+        """Holds a leader's frame for the peers that ask this one."""
+        if self._peer.is_dialable and isinstance(frame, _PASSED):
+            self.passing.hold(wire.encode(frame))
+
+    async def give(self, stream: AuditedStream, request: wire.GetPassed) -> None:
+        await self.passing.give(stream, request.digest, _LONGEST_WAIT_S + self._replica.run.pass_s)
+
+    async def fetched(self, notice: wire.FetchFrom) -> wire.LeaderFrame | None:
+        """The frame that a notice names; None if no holder gives it.
+
+        Raises:
+            ProtocolError: the notice is beyond the limits, or names bytes that are no such frame.
+        """
+        is_in_range = 0 < notice.size <= wire.MAX_CONTROL_BYTES and notice.wait_s > 0
+        if not (is_in_range and len(notice.holders) <= MOST_HOLDERS):
+            raise ProtocolError("a notice of a frame beyond the limits")
+        holders = [peer for peer in notice.holders if peer != self._peer.me]
+        data = await self.passing.fetch(notice.digest, notice.size, holders, min(notice.wait_s, _LONGEST_WAIT_S))
+        return None if data is None else wire.decode(data, _PASSED)
+
+    def tell_record(self, record: bytes, roster: Roster, guests: Sequence[Guest], others: Sequence[PeerId]) -> None:
+        """Sends a leader's new record to guests that lack its value, and pushes it to peers that are no guests."""
+        whole, pushed = wire.Committed(record), wire.PushRecord(record)
+        notices: dict[PeerId, wire.FetchFrom] = {}
+        if are_many(len(guests) + len(others)):
+            peers = (
+                {*(guest.peer for guest in guests), *others} - self._few_voters() - self._replica.electorate.witnesses
+            )
+            held = self.passing.hold(wire.encode(whole))
+            notices = self._to_seats(held, roster, peers)
+            held.most_copies = FEW
+        for guest in guests:
+            guest.tell(notices.get(guest.peer, whole))
+
+        async def push() -> None:
+            await all_of(*(self._peer.push([peer], notices.get(peer, pushed)) for peer in others))
+
+        self._peer.in_background(push())
+
+    def last_record_for(self, peer: PeerId) -> wire.Committed | wire.FetchFrom | None:
+        """The head's record for the first few peers that ask, and other holders for later ones; None if it is
+        missing."""
+        record = self._replica.store.load_record(self._replica.head.round)
+        if record is None:
+            return None
+        whole = wire.Committed(record)
+        held = self.passing.hold(wire.encode(whole))
+        if len(held.given | {peer}) <= FEW:
+            held.given.add(peer)
+            return whole
+        last = self._replica.archive.committed(self._replica.head.round)
+        return whole if last is None else self._to_seats(held, last.roster, [peer]).get(peer, whole)
+
+    async def take_record(self, teller: PeerId, notice: wire.FetchFrom) -> None:
+        """Fetches the open round's record. If no holder gives it, this peer catches up from donors."""
+        if notice.round != self._replica.round:
+            return
+        try:
+            frame = await self.fetched(notice)
+            if isinstance(frame, wire.Committed):
+                self._replica.told_record(frame.record)
+            elif notice.round == self._replica.round:
+                self._replica.news.told_ahead(notice.round)
+        except ProtocolError as error:
+            self._peer.sink(events.FrameRefused(peer=teller, reason=str(error)))
+
+    def is_drawn(self) -> bool:
+        """Whether this peer should do something now that all peers could do, and that a few suffice for."""
+        peers = sorted({self._peer.me, *self._peer.announced(), *dict(self._replica.electorate.origin.service)})
+        return (
+            self._peer.me in self._few_voters()
+            or len(peers) <= FEW
+            or self._peer.me in drawn(peers, FEW, f"{self._peer.me}/{monotonic_s()}")
+        )
+
+    def _to_seats(self, held: Held, roster: Roster, peers: Collection[PeerId]) -> dict[PeerId, wire.FetchFrom]:
+        """Refers peers to dialable seats of a record's roster. These hold it once they have computed its state."""
+        seats = [seat.peer for seat in roster.seats if seat.dialable and seat.peer != self._peer.me]
+        if not seats:
+            return {}
+        wait_s = _wait_s(self._replica.run, len(held.data) * (1 + len(peers) // len(seats))) + self._replica.run.pass_s
+        asked = {peer: drawn(seats, MOST_HOLDERS - 1, f"{peer}/{monotonic_s()}") for peer in peers}
+        return {peer: _notice(roster.round, held, [*holders, self._peer.me], wait_s) for peer, holders in asked.items()}

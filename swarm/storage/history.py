@@ -31,6 +31,8 @@ _RECENT_S, _RECENT_SHARE = 600.0, 0.1
 """Results of quick rounds stay this long, within this share of the budget: a founder needs time to choose a round."""
 _SMALL_FILES_BYTES = 4 * 2**20
 _LOOK_EVERY_S = 5.0
+_ASSUMED_ROUND_S = 60.0
+"""Spaces the checkpoints of a run whose charter does not say how long rounds take."""
 
 
 def hour_rounds(round_s: float) -> int:
@@ -162,7 +164,7 @@ class History:
 
     @property
     def _round_s(self) -> float:
-        return self._run.charter.training.round_seconds
+        return self._run.charter.training.round_seconds or _ASSUMED_ROUND_S
 
     def _older(self) -> list[int]:
         """The checkpoints that count against the budget."""

@@ -11,15 +11,8 @@ from contextlib import suppress
 import msgspec
 
 from swarm.chain.certificates import check_batch
-from swarm.chain.position import ChainPosition, is_named, kept_end, kept_mark, news_of
-from swarm.chain.records import (
-    Decided,
-    Record,
-    Value,
-    kept_rules,
-    round_of,
-    value_digest,
-)
+from swarm.chain.position import ChainPosition, is_named, kept_end, kept_mark, kept_rules, news_of
+from swarm.chain.records import Decided, Record, Value, round_of, value_digest
 from swarm.chain.roster import read_roster, result_digest
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError, StateError
@@ -135,8 +128,7 @@ class StoredChain:
                 raise ProtocolError(f"the record of round {newest.round}, which a restart names, is not here")
             mark = named.restarted(self.run, documents)
             await self.store.save_restarts(encode_restarts(mark.electorate.restarts))
-            if mark.round < self.mark.round or self.run.charter.is_clocked:
-                await going_back(mark)
+            await going_back(mark)
             self.cut(mark)
 
     @property

@@ -9,7 +9,7 @@ import msgspec
 
 from swarm import growing
 from swarm.chain.records import Record, Value
-from swarm.chain.short_seats import claims_in
+from swarm.chain.seat import claims_in
 from swarm.charter.manifest import Charter
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
@@ -30,7 +30,7 @@ def counted(charter: Charter, claims: Sequence[int]) -> int:
     training, median = charter.training, median_low(claims or [0])
     usual = training.target_tokens or training.round_steps * training.batch_size * training.sequence_length
     most, medians = _MOST_ROUNDS * usual, _MOST_MEDIANS
-    if charter.is_clocked:
+    if training.due == "seconds":
         most = max(most, int(_MOST_FLOPS * training.round_seconds / (6 * charter.model.all_parameters)))
         medians = _MOST_MEDIANS_CLOCKED
     return sum(min(tokens, most, medians * median) for tokens in claims)

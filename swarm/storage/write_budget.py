@@ -1,7 +1,8 @@
 """Says how often a peer saves its large vectors, so that a volunteer's SSD lasts. Pure, and without numpy.
 
-Where rounds go by the clock, the state and the inner optimizer's state may each cause `BYTES_A_DAY` of writes. A
-residual is stale after the next round, so it is saved in every round or only at the end. Other runs have no budget.
+Where the charter says how long rounds take, the state and the inner optimizer's state may each cause `BYTES_A_DAY` of
+writes. A residual is stale after the next round, so it is saved in every round or only at the end. Other runs have no
+budget.
 """
 
 import math
@@ -16,7 +17,7 @@ _MOST_STATES_REPLAYED = 2
 
 def pause_s(charter: Charter, size_bytes: float) -> float:
     """The least time from one save of so many bytes to the next."""
-    return DAY_S * size_bytes / BYTES_A_DAY if charter.is_clocked else 0.0
+    return DAY_S * size_bytes / BYTES_A_DAY if charter.training.round_seconds else 0.0
 
 
 def fits_every_round(charter: Charter, size_bytes: float) -> bool:
@@ -25,7 +26,7 @@ def fits_every_round(charter: Charter, size_bytes: float) -> bool:
 
 def checkpoint_rounds(charter: Charter, state_bytes: float, results_bytes: float) -> int:
     """The least number of rounds from one checkpoint to the next. `results_bytes` are those of one round."""
-    if not charter.is_clocked:
+    if not charter.training.round_seconds:
         return 0
     by_budget = math.ceil(pause_s(charter, state_bytes) / charter.training.round_seconds)
     return min(by_budget, int(_MOST_STATES_REPLAYED * state_bytes / results_bytes))

@@ -77,3 +77,11 @@ def too_slow(machine: str, step_s: float, limit_s: float) -> str:
         f"{machine} is too slow to help with training: a step takes {step_s:,.1f} s, and counts only within "
         f"{limit_s:,.1f} s. It slows nobody. It needs a faster GPU, or can help by `tapestry join --no-trainer`"
     )
+
+
+def not_upgraded(peers: Sequence[str]) -> str:
+    more = f" and {len(peers) - 8} more" if len(peers) > 8 else ""
+    return (
+        f"these peers run a release before 0.10: {', '.join(peers[:8])}{more}. Upgraded peers share no round with "
+        "them, and make rounds again as soon as they are a quorum"
+    )

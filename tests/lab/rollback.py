@@ -38,12 +38,12 @@ def main() -> None:
         async def roll_back() -> None:
             await asyncio.sleep(AT_S)
             ctx = machines[0]._engine.ctx
-            record, charter = kept_digest(ctx.store.load_record, PAST).hex(), ctx.run.genesis.charter
+            record, charter = kept_digest(ctx.replica.store.load_record, PAST).hex(), ctx.run.genesis.charter
             restart = restarts.new_restart(
                 charter, term=1, round_number=PAST, record=record, electors=[("", ctx.me)], witnesses=()
             )
             unsigned = restarts.SignedRestart(restart=replace(restart, undoes=ctx.head.round - PAST))
-            ctx.told_restarts((restarts.encode(restarts.sign_restart(unsigned, charter, charters.FOUNDER)),))
+            ctx.replica.told_restarts((restarts.encode(restarts.sign_restart(unsigned, charter, charters.FOUNDER)),))
 
         await asyncio.gather(live(machines, log, end_s, say), roll_back())
 

@@ -31,7 +31,7 @@ def narrow_tree(fan_out: int, few: int = 1) -> Generator[None]:
     with (
         patch("swarm.round.spreading.FEW", few),
         patch("swarm.round.spreading.SHORT_BYTES", 0),
-        patch("swarm.round.tree.FAN_OUT", fan_out),
+        patch("swarm.round.spreading.FAN_OUT", fan_out),
     ):
         yield
 

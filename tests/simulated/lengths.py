@@ -134,7 +134,7 @@ class Crew:
 
     async def amend(self, **tables: Any) -> None:
         ctx = context(self.sim, 0)
-        await ctx.store.save_document(f"{ctx.round}.json", amendment(ctx.run.rules, MEMBER_KEYS[:1], **tables))
+        await ctx.replica.store.save_document(f"{ctx.round}.json", amendment(ctx.run.rules, MEMBER_KEYS[:1], **tables))
 
     async def roll_back(self) -> int:
         """Restarts the run from the servers' newest checkpoint, and returns its round."""
@@ -150,7 +150,7 @@ class Crew:
         )
         signed = restarts.sign_restart(restarts.SignedRestart(restart=restart), sim.charter, MEMBER_KEYS[0])
         for server in range(SERVERS):
-            context(sim, server).told_restarts((restarts.encode(signed),))
+            context(sim, server).replica.told_restarts((restarts.encode(signed),))
         await until(lambda: context(sim, 0).electorate.term > 0)
         return number
 

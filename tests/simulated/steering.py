@@ -7,15 +7,21 @@ from typing import Any, cast
 from peers.cli.run.enacting import Outcome
 from peers.cli.run.visit import Visit
 from swarm.charter import passport as passports
+from swarm.charter import restart as restarts
+from swarm.charter.restart import Restart, SignedRestart
+from swarm.compat.charters import least_release
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.node.discovery.client_network import strangers_door
 from swarm.observer.entrance import Entrance
+from swarm.observer.rollback import Rollback
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.memory_store import MemoryStore
 from tests.simulated.home import context
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, peer_identity
+
+FOUNDER, OTHER_FOUNDER = 99, 98
 
 
 @dataclass(frozen=True)
@@ -27,7 +33,7 @@ class _InMemory(Entrance):
 def entrance_of(sim: Simulation, caller: Caller, through: int = 0) -> Entrance:
     """A visit with an invite to one peer."""
     ctx, nothing = context(sim, through), cast(Any, None)
-    return _InMemory(ctx.run.whole, b"", [ctx.me], caller, dict(ctx.announced()), MemoryStore(), nothing, nothing)
+    return _InMemory(ctx.run.whole, b"", [ctx.me], caller, dict(ctx.peer.announced()), MemoryStore(), nothing, nothing)
 
 
 def visitor_id(member: int = 0, visitor: int = 0) -> PeerId:
@@ -40,9 +46,37 @@ async def command(
     """Runs a command with a member's key and an invite to one peer. Commands at the same time need other visitors."""
     me, key = visitor_id(member, visitor), MEMBER_KEYS[member]
     passport = passports.issue(key, sim.charter, me, "DE", CREATED_S + 10**7, CREATED_S)
-    door = strangers_door(sim.network.transport(me), Ledger(None, lambda: 0.0), sim.charter.needs)
+    door = strangers_door(sim.network.transport(me), Ledger(None, lambda: 0.0), least_release(sim.charter))
     entrance = entrance_of(sim, Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport))), through)
     try:
         return await work(Visit(entrance, key, "INVITE", lambda text: None))
     finally:
         sim.network.kill(me)
+
+
+def signed(sim: Simulation, restart: Restart) -> bytes:
+    return restarts.encode(restarts.sign_restart(SignedRestart(restart=restart), sim.charter, MEMBER_KEYS[0]))
+
+
+def caller_of(sim: Simulation, number: int) -> Caller:
+    visitor = peer_identity(number)
+    passport = passports.issue(MEMBER_KEYS[0], sim.charter, visitor.peer_id, "DE", CREATED_S + 10**7, CREATED_S)
+    door = strangers_door(sim.network.transport(visitor.peer_id), Ledger(None, lambda: 0.0), least_release(sim.charter))
+    return Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport)))
+
+
+async def visit(sim: Simulation, number: int = FOUNDER, through: int = 0) -> Rollback:
+    if sim.network.is_alive(peer_identity(number).peer_id):
+        sim.network.kill(peer_identity(number).peer_id)
+    found = Rollback(entrance_of(sim, caller_of(sim, number), through), lambda text: None)
+    await found.look()
+    return found
+
+
+async def roll_back(
+    sim: Simulation, wanted: int, *, or_earlier: bool = False, through: int = 0, founder: int = FOUNDER
+) -> Restart:
+    rollback = await visit(sim, founder, through)
+    restart = await rollback.plan(wanted, or_earlier=or_earlier)
+    assert await rollback.deliver(signed(sim, restart)) > restart.round
+    return restart

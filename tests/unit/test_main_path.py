@@ -8,7 +8,7 @@ import swarm
 from benchmarks.memory_network import run_virtual
 from tests.simulation import Simulation, clocked, make_charter
 
-MOST_FILES = 110
+MOST_FILES = 90
 PEERS = 4
 SETTLED_ROUND = 4
 """By this round every peer has joined and caught up."""

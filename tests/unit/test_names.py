@@ -13,7 +13,7 @@ from swarm.errors import ProtocolError, UsageError
 from swarm.net import wire
 from swarm.storage.name_book import MAX_NAME_BYTES, NAMES_FILE, NameBook, kept_names, read_name
 from tests.processes.processes import in_process
-from tests.simulation import clocked, make_charter, peer_identity
+from tests.simulation import peer_identity
 from tests.unit.peers.page.made_up import HOSTILE
 
 RUN = "ab" * 32
@@ -70,13 +70,11 @@ def test_a_name_is_remembered_changed_and_withdrawn(tmp_path: Path) -> None:
 
 
 def test_join_says_what_becomes_public(tmp_path: Path) -> None:
-    me, released = peer_identity(0).peer_id, make_charter(1)
+    me = peer_identity(0).peer_id
     public_name.remember(tmp_path, "attic")
-    (line,) = public_name.told(tmp_path, None, me, clocked(released))
+    (line,) = public_name.told(tmp_path, None, me)
     assert line.startswith('public: the name "attic"') and me[-8:] in line and "country" in line
-    assert "attic" not in public_name.told(tmp_path, "", me, clocked(released))[0]
-    assert public_name.told(tmp_path, None, me, released) == []
-    assert "no effect" in public_name.told(tmp_path, "attic", me, released)[0]
+    assert "attic" not in public_name.told(tmp_path, "", me)[0]
 
 
 def test_a_statement_needs_its_author_its_run_and_a_country() -> None:

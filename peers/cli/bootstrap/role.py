@@ -11,6 +11,7 @@ from peers.machine.fit import Fit, compare
 from peers.machine.needs import Choices, Needs, needs_of
 from peers.machine.resources import Room, room_here
 from swarm.charter.manifest import Charter
+from swarm.compat.charters import has_plain_bootstrap
 from swarm.errors import DeviceError, StateError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, OPENING_KEY_NAME
@@ -60,7 +61,7 @@ def has_lost_state(start: Start) -> bool:
 def is_auxiliary(start: Start, warn: Callable[[str], None]) -> bool:
     """Raises a TapestryError, with the remedy, if the node can have neither role."""
     genesis, beside = start.charter.genesis, start.path.with_name
-    if not start.charter.is_clocked or start.me not in genesis.peers:
+    if has_plain_bootstrap(start.charter) or start.me not in genesis.peers:
         return False
     store = DiskStore(start.state, read_only=True)
     has_state = bool(store.snapshots())

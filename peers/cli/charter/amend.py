@@ -16,6 +16,7 @@ from swarm.charter.amendment import (
 from swarm.charter.documents import write_document
 from swarm.charter.epochs import Rules, amendment_signers
 from swarm.clock import unix_s
+from swarm.compat.charters import has_dated_passports
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
 
@@ -45,7 +46,7 @@ def new(
     amendment = proposal.next_epoch(rules, edited, reason, from_round).amendment
     write_document(out, epochs.encode(SignedAmendment(amendment=amendment)), CharterError)
     is_longer = amendment.charter.run.expires > rules.charter.run.expires
-    note = _RENEW if is_longer and not rules.charter.is_clocked else ""
+    note = _RENEW if is_longer and has_dated_passports(rules.charter) else ""
     show(
         _document(SignedAmendment(amendment=amendment), rules) | {"file": str(out)},
         f"epoch {amendment.epoch} of run {rules.run_id} from round {from_round} on, in {out}\n{note}"

@@ -17,6 +17,7 @@ from peers.founding.secure import with_ranges
 from swarm.charter import files, manifest
 from swarm.charter.needs import stated
 from swarm.charter.signing import SignedCharter, check_charter, run_id
+from swarm.compat.charters import without_older_peers
 from swarm.errors import CharterError, UsageError
 
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ def new(*typed: Any, json: bool = False, **named: Any) -> None:
             charter = charter if made.sets_rate else with_safe_rate(charter, made.wish.rounds)
             start.try_with(charter)
         charter, pacing = paced(stated(charter if made.sets_ranges else with_ranges(charter)), made.wish)
-        charter = write(replace(made, charter=charter), start, file, doing.say)
+        charter = write(replace(made, charter=without_older_peers(charter)), start, file, doing.say)
     note_places(made.out, start.places(charter))
     notes = "".join(f"note: {text}\n" for text in (*made.notes, *quorum_warnings(charter), *_small_regions(charter)))
     founders, training = charter.founders, charter.training

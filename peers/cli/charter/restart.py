@@ -70,7 +70,7 @@ def new(
         mark, last, newest, usual_term = _marks(rules, arguments.existing_file(state, "--state"), round_number)
         banned = {entry.peer for entry in newest.revoked.entries if entry.key == entry.peer}
         banned |= last.electorate.withdrawn(newest) | (mark.electorate.withdrawn(newest) - last.electorate.peers)
-        if rules.is_clocked and mark.round < last.round:
+        if mark.round < last.round:
             taken_back = {"undoes": last.round - mark.round, "epoch": last.rules.epoch}
         number, digest = mark.round, mark.digest.hex()
         known, in_force = dict(mark.electorate.members), mark.rules.charter

@@ -178,7 +178,7 @@ def _recipe(charter: Charter) -> list[tuple[str, str]]:
     falls = f"falls in rounds {decay.from_round:,} to {last:,}" if decay.from_round else "stays until an amendment"
     if decay.tokens and not decay.from_round:
         falls = f"falls in the last fifth of {decay.tokens:,} tokens"
-    whose = " of all peers" if charter.is_clocked else ""
+    whose = " of all peers" if charter.training.due == "seconds" else ""
     rate = f"the rate rises in {recipe.warmup_steps:,} steps{whose} and {falls}"
     return [("inner steps", f"{first}, betas {recipe.beta1:g} {recipe.beta2:g}{clipped}; {rate}")]
 
@@ -187,7 +187,7 @@ def _round_rule(charter: Charter) -> str:
     training = charter.training
     fate = "goes into the next round" if training.late == "carry" else "is dropped"
     end = f"at {training.target_tokens:,} tokens of the swarm" if training.target_tokens else "after the inner steps"
-    if charter.is_clocked:
+    if training.due == "seconds":
         end = f"by the clock, after {training.round_seconds:g} s or more"
     return f"ends {end}; a late update {fate}"
 

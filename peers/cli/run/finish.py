@@ -12,7 +12,7 @@ from peers.cli.run.visit import InviteArgument, KeyOption, Visit, check_member, 
 from peers.terminal.figures import counted, in_time
 from swarm.charter import proposal
 from swarm.clock import unix_s
-from swarm.errors import CharterError, UsageError
+from swarm.errors import UsageError
 
 if TYPE_CHECKING:
     from swarm.charter.manifest import Charter
@@ -49,11 +49,6 @@ async def finish_run(span: int | None, at: Visit) -> Outcome:
     steering = await steering_of(at)
     rules, end = steering.rules, steering.end
     charter = rules.charter
-    if not charter.is_clocked:
-        raise CharterError(
-            "this run's charter has no training.round_seconds, and its peers know no final round: let the rate fall "
-            "with lr_decay in `tapestry charter amend new`, then `tapestry export` the model and stop the peers"
-        )
     if span is None and charter.run.final_rounds:
         raise UsageError("the run is finishing already: give --rounds, --now or --cancel to change that")
     span = _usual_span(charter, end.round) if span is None else span
@@ -68,8 +63,9 @@ async def finish_run(span: int | None, at: Visit) -> Outcome:
     )
     outcome = described([amendment], rules)
     if span > 1:
-        takes = in_time(span * charter.training.round_seconds)
-        outcome.add(f"the learning rate falls to a hundredth in {span:,} rounds, which take at least {takes}")
+        least_s = span * charter.training.round_seconds
+        takes = f", which take at least {in_time(least_s)}" if least_s else ""
+        outcome.add(f"the learning rate falls to a hundredth in {span:,} rounds{takes}")
     if span and unix_s() + (span - 1) * charter.training.round_seconds > max(unix_s(), charter.run.expires) + 1:
         raise UsageError("the run's days end before that: give fewer --rounds, or first `tapestry run set --days N`")
     await enact(at, steering, [amendment], outcome)
@@ -84,5 +80,6 @@ async def finish_run(span: int | None, at: Visit) -> Outcome:
 def _usual_span(charter: "Charter", rounds_so_far: int) -> int:
     """Half of the time that the run has left is the most, since rounds may take longer than `round_seconds`."""
     training = charter.training
-    most = int((charter.run.expires - unix_s()) / training.round_seconds / 2)
+    round_s = training.round_seconds or max(1.0, unix_s() - charter.run.created) / max(1, rounds_so_far)
+    most = int((charter.run.expires - unix_s()) / round_s / 2)
     return max(1, min(most, max(round(USUAL_SHARE * rounds_so_far), _LEAST_TURNS * training.fragments)))

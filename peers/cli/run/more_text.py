@@ -69,7 +69,7 @@ def added(charter: Charter, text: Text) -> Charter:
             f"the run has another corpus called {entry.name}: pack this text into a folder of another name"
         )
     tokens = sum(each.tokens for each in others)
-    if text.share is None and not (old[0].share if old else charter.is_clocked):
+    if text.share is None and old and not old[0].share:
         return replace(charter, data=replace(charter.data, corpora=(*others, entry)))  # all shards are one set
     share = text.share or entry.tokens / (tokens + entry.tokens)
     if others and share == 1:
@@ -91,11 +91,11 @@ async def hand_over(at: Visit, text: Text, rules: Rules, amendment: SignedAmendm
     from swarm.net.transport import StreamLostError
 
     entrance, entry = at.entrance, text.entry
-    if not rules.charter.is_clocked:
-        outcome.add("this run has no auxiliary peers: copy the text to its server, and give it to `bootstrap` there")
-        return
     document = b"" if amendment is None else proposal.encode(proposal.signed(amendment, rules, at.key))
     hosts = at.servers
+    if not hosts and rules.charter.quorum.kind != "committee":  # the server of a run of `found` may only be away
+        outcome.add("this run has no auxiliary peers: copy the text to its server, and give it to `bootstrap` there")
+        return
     await entrance.dial(hosts)
     faults: list[str] = []
     for host in hosts:

@@ -21,6 +21,7 @@ from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Admission, Charter
 from swarm.charter.needs import stated
 from swarm.clock import unix_s
+from swarm.compat.charters import has_dated_passports, least_release
 from swarm.errors import CharterError, UsageError
 
 _FASTEST = 16
@@ -115,12 +116,11 @@ async def set_values(wanted: Wanted, at: Visit) -> Outcome:
 
 def amended(charter: Charter, wanted: Wanted) -> Charter:
     """The charter with the wanted values. Raises CharterError if its release cannot take them."""
-    for option, value in (("--inner-lr", wanted.inner_lr), ("--round-seconds", wanted.round_seconds)):
-        if value is not None and not charter.is_clocked:
-            raise CharterError(
-                f"{option}: this run's charter has no training.round_seconds, and its peers refuse such a change: "
-                "`tapestry export` the model, and go on with `tapestry found --adopt`"
-            )
+    if wanted.round_seconds is not None and charter.training.due != "seconds":
+        raise CharterError(
+            f"--round-seconds: this run's rounds are due after {charter.training.due}, and no amendment changes that "
+            "rule: `tapestry export` the model, and go on with `tapestry found --adopt`"
+        )
     if wanted.inner_lr is not None:
         charter = _with_rate(charter, wanted.inner_lr)
     if wanted.round_seconds is not None:
@@ -159,7 +159,7 @@ def _with_rate(charter: Charter, rate: float) -> Charter:
 
 def _readable(charter: Charter, option: str) -> Charter:
     """Raises CharterError if the oldest release that the run admits could not read the charter."""
-    admitted, needed = charter.needs or growing.FIRST, stated(charter).needs or growing.FIRST
+    admitted, needed = least_release(charter) or growing.FIRST, stated(charter).needs or growing.FIRST
     if growing.is_newer(needed, admitted):
         raise CharterError(
             f"{option} needs peers of release {needed}, and this run admits those of {admitted}: "
@@ -174,7 +174,7 @@ def _notes(before: Charter, after: Charter) -> list[str]:
         notes.append("built-in trainers take the new rate with the base of that round; warm-up and decay still apply")
     if after.training.inner_lr > _STEEP * before.training.inner_lr:
         notes.append("so steep a rise can ruin the model: watch the held-out loss; `tapestry run rollback` goes back")
-    if after.run.expires > before.run.expires and not after.is_clocked:
+    if after.run.expires > before.run.expires and has_dated_passports(after):
         notes.append("members' passports keep their old end: `tapestry admit` issues new ones")
     if before.admits_volunteers and not after.admits_volunteers:
         notes.append("all volunteers end. `tapestry join` then shows each the `tapestry admit` line to send you")

@@ -21,7 +21,9 @@ USUAL_OTHERS = Company(trainers=49, auxiliary=1, dialable=10)
 def days(charter: Charter, others: Company, choices: Choices, link_bps: float | None = None) -> list[Finding]:
     """Findings for a trainer beside these peers; none if the charter does not say how long rounds take."""
     found: list[Finding] = []
-    for check, is_dialable in (("a day behind NAT", False), ("a day if dialable", True)) * charter.is_clocked:
+    for check, is_dialable in (("a day behind NAT", False), ("a day if dialable", True)) * bool(
+        charter.training.round_seconds
+    ):
         company = others.joined(trains=True, is_dialable=is_dialable)
         place = PeerInRun(
             charter=charter, company=company, is_dialable=is_dialable, choices=choices, link_bps=link_bps or HOME_BPS

@@ -115,7 +115,7 @@ async def _with_daemon(joins: Sequence[Multiaddr], say: Say, days_of: Days, netw
         say(reachability(heard))
         with suppress(NetworkError, CharterError, TimeoutError):  # the findings above name what does not answer
             run = await run_at(caller, reached[0])
-            if run.charter.is_clocked:
+            if run.charter.training.round_seconds:
                 for finding in days_of(run.charter, await others_in(run, network, peers)):
                     say(finding)
 

@@ -127,11 +127,14 @@ class _Open:
 def spans_of(run: Run, steps: Iterable[Step]) -> tuple[Span, ...]:
     """Members' seats and weights over the rounds. Successive rounds with equal rosters and weights form one span."""
     decided = [step.decided for step in steps]
-    if run.charter.is_clocked and decided:
+    if run.charter.training.due == "seconds" and decided:
         return (_summed(decided),)
     found: list[_Open] = []
     for each in decided:
         roster, value = each.roster, each.value
+        if found and value.is_empty:  # nobody has a weight in it
+            found[-1].add(each)
+            continue
         seats = tuple(
             (seat.peer, seat.member, seat.region, weight)
             for seat, weight in zip(roster.seats, roster.weights, strict=True)

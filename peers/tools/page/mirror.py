@@ -113,12 +113,11 @@ class Mirror:
             if held is not None and held.documents != self._documents:
                 await governed(run, held.documents, self._store)
                 self._documents = held.documents
-        if run.charter.is_clocked:
-            roster = chain.decided(chain.end.round).roster if chain.end.round else None
-            keepers = list(dict.fromkeys([*entrance.seeds, *keepers_of(run, roster)]))
-            await entrance.dial(keepers)
-            await asyncio.gather(*(self._ask_names(entrance, keeper) for keeper in keepers))
-            self._names = {keeper: kept for keeper, kept in self._names.items() if keeper in keepers}
+        roster = chain.decided(chain.end.round).roster if chain.end.round else None
+        keepers = list(dict.fromkeys([*entrance.seeds, *keepers_of(run, roster)]))
+        await entrance.dial(keepers)
+        await asyncio.gather(*(self._ask_names(entrance, keeper) for keeper in keepers))
+        self._names = {keeper: kept for keeper, kept in self._names.items() if keeper in keepers}
 
     async def _ask_names(self, entrance: Entrance, keeper: PeerId) -> None:
         request = wire.GetNames(self._names[keeper].digest if keeper in self._names else b"")

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from swarm.chain.held_out import loss_in
-from swarm.chain.position import kept_digest
-from swarm.chain.records import Decided, Record, Value, kept_rules, rules_after, value_digest
+from swarm.chain.position import kept_digest, kept_rules
+from swarm.chain.records import Decided, Record, Value, rules_after, value_digest
 from swarm.chain.restarts import read_restart
 from swarm.chain.roster import read_roster
 from swarm.chain.run import Run

@@ -63,7 +63,7 @@ class GetRecords(Frame, frozen=True):
     count: int = 0
     """The size of a batch of old records, which shares the uplink like a download; 0 for the newest records."""
     may_refer: bool = False
-    """A peer whose head is round `first` may answer `FetchFrom`, and nothing more. Only in clocked runs."""
+    """A peer whose head is round `first` may answer `FetchFrom`, and nothing more."""
 
 
 class FetchFrom(Frame, frozen=True):
@@ -90,7 +90,7 @@ class GetState(Frame, frozen=True):
     round: int
     wanted: tuple[int, ...]
     follows: bool = False
-    """The donor need not hold this state: it may answer `Missing` once its head has moved. Only in clocked runs."""
+    """The donor need not hold this state: it may answer `Missing` once its head has moved."""
 
 
 class GetCorpus(Frame, frozen=True):
@@ -153,10 +153,12 @@ class NoQuality(Frame, frozen=True):
 
 
 class CallToAttempt(Frame, frozen=True):
-    """Leader of a later attempt to electors that are not in it yet. Not answered: electors that agree join."""
+    """Leader of an attempt to peers that are not in it yet. Not answered: peers that agree join."""
 
     round: int
     ballot: Ballot
+    awaits_steps: bool = False
+    """Whether the leader waits for trainers to finish their inner steps. Otherwise they come without an update."""
 
 
 class PushRecord(Frame, frozen=True):
@@ -186,13 +188,13 @@ class GetRestarts(Frame, frozen=True):
 
 
 class GetRestorable(Frame, frozen=True):
-    """Answered by one `Restorable` per state up to `until`, newest first, then `Missing`. Only in clocked runs."""
+    """Answered by one `Restorable` per state up to `until`, newest first, then `Missing`."""
 
     until: int
 
 
 class OfferRestart(Frame, frozen=True):
-    """A founders' rollback, to its voter first (swarm.node.rollbacks). Only in clocked runs.
+    """A founders' rollback, to its voter first (swarm.node.rollbacks).
 
     Answered by `RestartsAre` with the restart that the voter follows now, or by `Missing` if it lacks the state.
     """

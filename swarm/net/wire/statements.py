@@ -59,7 +59,7 @@ class Accepted(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     ballot: Ballot
     value: bytes
-    """Among many voters by the clock, a join has only the value's digest here (`swarm.round.joining`)."""
+    """Among many voters, a join has only the value's digest here (`swarm.round.joining`)."""
 
 
 class Join(Frame, frozen=True):
@@ -99,6 +99,11 @@ class Join(Frame, frozen=True):
     """The loss of the last base that this peer has scored on the run's held-out text (`swarm.chain.held_out`)."""
     held_out_age: int = 0
     """The rounds since that base."""
+    is_spent: bool = False
+    """Whether this peer can give nothing to this round's secure sums, since it revealed a self-mask before a
+    restart."""
+    release: str = ""
+    """Set in runs that earlier releases would run on another protocol (`swarm.compat.charters`)."""
 
 
 class Name(Frame, frozen=True):
@@ -131,13 +136,13 @@ class Roster(Frame, frozen=True):
     rules: RulesId = GENESIS_RULES
     """The rules in force for the roster and every join in it."""
     short_seats: bytes = b""
-    """Further seats, of volunteers, on the leader's word (`swarm.chain.short_seats`)."""
+    """Further seats, of volunteers, on the leader's word (`swarm.chain.seat`)."""
     refused: tuple[Sealed, ...] = ()
     """`MeanMade` of owners whose means were refused. They own no chunks under this roster if others can."""
 
 
 class MeanMade(Frame, frozen=True):
-    """`author` has made this result or sum as an owner. Only where rounds go by the clock."""
+    """`author` has made this result or sum as an owner."""
 
     run_id: str
     round: int
@@ -213,6 +218,8 @@ class Announcement(Frame, frozen=True, forbid_unknown_fields=False):
     """The cost of differential privacy for this peer's data so far; None if it trains without."""
     is_proxied: bool = False
     """Whether this peer reaches only its relays. They pass its entry on in the DHT."""
+    release: str = ""
+    """As in `Join`."""
 
 
 class KindSent(msgspec.Struct, frozen=True):

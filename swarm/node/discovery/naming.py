@@ -86,7 +86,7 @@ class Naming:
         head, has_counted = ctx.head.round, False
         for number in range(max(self._seen, head - _ROUNDS_BACK) + 1, head + 1):
             with suppress(ProtocolError, StateError):  # the rounds report a damaged record
-                if (decided := ctx.archive.committed(number)) is not None:
+                if (decided := ctx.replica.archive.committed(number)) is not None:
                     self._roster = decided.roster
                     counted = [decided.roster.peers[seat] for seat in decided.trained]
                     self._book.count(counted)

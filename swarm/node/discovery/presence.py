@@ -2,7 +2,7 @@
 
 The DHT gives addresses and progress only. The electorate is never read from it.
 
-Where rounds go by the clock, only voters and auxiliary peers read all of a large swarm's entries. The other peers read
+Only voters and auxiliary peers read all of a large swarm's entries. The other peers read
 a sample, and look up a peer when they open a stream to it (`LookupTransport`).
 """
 
@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from swarm.charter.renewal import OwnPassport
 from swarm.clock import WallClock
+from swarm.compat.charters import least_release, stated_release
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -29,7 +30,7 @@ LONGEST_LOOK_S = 15.0
 LOOKED_AT_PER_S = 64
 """Entries per second that a peer reads while it does not lead: in a large swarm it looks less often."""
 _LEADER_LOOKS = 4
-"""Where rounds go by the clock, a leader looks so many times as often as other peers."""
+"""A leader looks so many times as often as other peers."""
 _SAMPLED_RESTS = 2
 """A peer reads a sample so much more rarely than all entries. Entries are renewed after one rest, and last three."""
 _PATIENCE_S = 2.0
@@ -119,7 +120,7 @@ class Presence:
 
     async def announce(self) -> None:
         """Announces this peer now. Raises TimeoutError or OSError when the DHT does not take it."""
-        me, mine = self._identity.peer_id, self.mine
+        me, mine, charter = self._identity.peer_id, self.mine, self._rulebook.run.charter
         entry = wire.Announcement(
             run_id=self._rulebook.run.id,
             peer=me,
@@ -129,7 +130,8 @@ class Presence:
             dialable=mine.is_dialable,
             relays=mine.relays,
             # The first release would pass over an entry with this field.
-            is_proxied=mine.is_proxied and bool(self._rulebook.run.charter.needs),
+            is_proxied=mine.is_proxied and bool(least_release(charter)),
+            release=stated_release(charter),
             round=self._open_round(),
             tokens=mine.tokens,
             tokens_per_s=mine.tokens_per_s,
@@ -158,7 +160,7 @@ class Presence:
 
     async def look(self, named: Collection[PeerId] = ()) -> None:
         """Refreshes the view of other peers, or only of `named`. Entries that do not verify or are old are ignored."""
-        reads_all = not self._rulebook.run.charter.is_clocked or self.needs_all()
+        reads_all = self.needs_all()
         try:
             found, total = Some(await self._dht.announcements(), 0) if reads_all else await self._dht.some(named)
         except (TimeoutError, OSError):

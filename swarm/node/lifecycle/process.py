@@ -26,6 +26,7 @@ from swarm.charter.documents import read_document
 from swarm.charter.passport import Passport, SignedPassport
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import process_began_s, process_s, unix_s
+from swarm.compat.charters import least_release
 from swarm.corpora.uploading import HOSTED_NAME, HostedCorpora
 from swarm.errors import CharterError, ProtocolError
 from swarm.identity.key import Identity
@@ -37,7 +38,6 @@ from swarm.net.libp2p import LibP2PTransport
 from swarm.net.nat.relayed import Relayed
 from swarm.net.offered import parse_announced
 from swarm.node import provided
-from swarm.node.auxiliary import require_clock
 from swarm.node.discovery.address_book import AddressBook, Remembering
 from swarm.node.discovery.announcements import rest_s
 from swarm.node.discovery.charters import ask_documents, governed
@@ -69,7 +69,7 @@ from swarm.node.training.link import NodeEnd
 from swarm.node.training.privacy import PrivateTraining
 from swarm.node.training.reports import Reports
 from swarm.node.training.shared_vectors import SharedVectors
-from swarm.round import ending
+from swarm.round import handover
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import LEDGER_NAME, Ledger
 from swarm.storage.store import DiskStore
@@ -140,8 +140,6 @@ class Node:
         await self._clocks.check(Caller(door), [peer_of(address) for address in self._entries])
         charter_bytes, charter = await papers.charter(door, self._entries)
         require_label(self._config.policy, charter)
-        if not self._config.has_trainer:
-            require_clock(charter)
         run = Run(charter)
         documents = await ask_documents(Caller(door), self._entries, self._say)
         self._run_at_start = await governed(run, documents, DiskStore(self._state))
@@ -222,7 +220,7 @@ class Node:
             session.begin(self._config, self._ledger, store, payload.member, self._sink)
         self._services.open(gate, run, self._identity.peer_id, payload.region)
         self._stack.push_async_callback(self._services.close)
-        door = AuditedTransport(transport, self._ledger, gate.standing, run.charter.needs)
+        door = AuditedTransport(transport, self._ledger, gate.standing, least_release(run.charter))
         caller = Caller(door, lambda: wire.Hello(run.id, engine.passport.encoded()))
         relayed = Relayed(transport, caller, self._identity, run.id)
         relayed.lost = reaching.doubt
@@ -299,10 +297,9 @@ class Node:
             sink=self._sink,
         )
         relayed.dial = contacts.dial
-        if run.charter.is_clocked:
-            engine.naming = Naming(run, self._identity, payload.jurisdiction, self._state, unix_s(), self._say)
-            self._keeping.append(asyncio.create_task(engine.naming.keep(engine.caller, lambda: engine.ctx)))
-            self._stack.callback(self._keeping[-1].cancel)
+        engine.naming = Naming(run, self._identity, payload.jurisdiction, self._state, unix_s(), self._say)
+        self._keeping.append(asyncio.create_task(engine.naming.keep(engine.caller, lambda: engine.ctx)))
+        self._stack.callback(self._keeping[-1].cancel)
         await engine.start(seeds, contacts.enter_anew)
         self._hand_restart(engine)
         self._stack.push_async_callback(leave, engine, self._sink)
@@ -346,10 +343,10 @@ class Node:
 
     async def _rounds(self, engine: Engine, link: NodeEnd | None) -> None:
         assert engine.ctx is not None, "it has started"
-        if self._hosting is not None and ending.is_over(engine.ctx):
+        if self._hosting is not None and handover.is_over(engine.ctx):
             self._say(f"the run has finished with round {engine.head.round}: this node gives its model until Ctrl+C")
             await engine.until_taken_back()
-        if link is not None and not ending.is_over(engine.ctx):
+        if link is not None and not handover.is_over(engine.ctx):
             charter = engine.run_info.genesis.charter
             link.tokens_at = TokensOnRecord(charter, engine.load_record, self._state / TOKENS_NAME).at
             await link.hello

@@ -16,7 +16,7 @@ from swarm.node.lifecycle.config import TRAINER_STOP_LIMIT_S
 from swarm.node.lifecycle.spawn import CUT_OFF
 from swarm.node.membership import RunExpiredError
 from swarm.node.training.link import NodeEnd
-from swarm.round import ending, handover
+from swarm.round import handover
 
 _SOON_S = 1.5
 """The user is told if the trainer needs longer than this to end its step."""
@@ -81,7 +81,7 @@ class Stopping:
             reason = "the last round is done" if rounds.done() else "asked to stop"
             assert engine.ctx is not None, "it has started"
             if rounds.done():
-                ended = ending.ended(engine.ctx)
+                ended = handover.ended(engine.ctx)
             else:
                 await self._hand_over(engine, rounds, watching)
             if ended is not None:
@@ -90,8 +90,8 @@ class Stopping:
                 rounds.cancel()
                 await asyncio.gather(rounds, return_exceptions=True)
                 await self._end_training(link.stop(engine.head, reason, TRAINER_STOP_LIMIT_S), listening)
-            if (ended and ended.is_final) or ending.ends_as_planned(engine.ctx):
-                await self.unless_asked(ending.stay(engine.ctx), watching)
+            if (ended and ended.is_final) or handover.ends_as_planned(engine.ctx):
+                await self.unless_asked(handover.stay(engine.ctx), watching)
         finally:
             for task in tasks:
                 task.cancel()

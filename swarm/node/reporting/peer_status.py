@@ -29,7 +29,6 @@ class PeerStatus:
         """Whether every observer of this run can read held-out losses."""
         self._identity = identity
         self._facts = Facts()
-        self._tells_troubles = run.charter.is_clocked
         self._fault: tuple[int, bool] | None = None
         self._too_slow_s: tuple[float, float] | None = None
 
@@ -39,8 +38,7 @@ class PeerStatus:
         told = sorted(facts.rounds)[-ROUNDS_KEPT:]
         self._facts = msgspec.structs.replace(facts, rounds={number: facts.rounds[number] for number in told})
 
-        if self._tells_troubles:
-            self._note_trouble(event)
+        self._note_trouble(event)
 
     def _note_trouble(self, event: events.AnyEvent) -> None:
         if isinstance(event, events.HardwareFault) and event.peer == self._identity.peer_id:

@@ -65,7 +65,7 @@ class LossAlarm:
     def look(self, head: Head) -> None:
         """Call it whenever the head has moved, also backwards."""
         charter = self._run.charter
-        if not (charter.is_clocked and charter.data.corpora) or head.record_digest == self._digest:
+        if not charter.data.corpora or head.record_digest == self._digest:
             return
         before, last = self._curve.jump, self._archive.committed(head.round)
         if last is not None and last.value.previous == self._digest:

@@ -239,19 +239,17 @@ class NodeEnd:
         since_s = None if seconds is None or charter.training.waits else process_s()
         rate = charter.training.inner_lr if head.rules.epoch else None
         order = Base(self._round, seconds, head.rules.lr_decay, keeps, is_fresh, since_s=since_s, inner_lr=rate)
-        record = head.record_digest if charter.lr_decay.tokens or charter.is_clocked else None
-        self._giving = asyncio.create_task(self._give_base(order, record, head.base_N.pin()))
+        self._giving = asyncio.create_task(self._give_base(order, head.record_digest, head.base_N.pin()))
         return self._update
 
-    async def _give_base(self, order: Base, record: bytes | None, base_N: StoredVector) -> None:
-        """`record` is the digest of the base's record, if the schedule follows tokens."""
+    async def _give_base(self, order: Base, record_digest: bytes, base_N: StoredVector) -> None:
         with base_N:
-            if record is not None:  # in a thread, since a newcomer's first count reads all records
-                tokens = await asyncio.to_thread(self.tokens_at, order.round - 1, record)
-                order = msgspec.structs.replace(order, tokens=tokens)
-                if self._told_plan < order.lr_decay.tokens <= tokens:
-                    self._told_plan = order.lr_decay.tokens
-                    self._on_message(Warned(_PLAN_IS_DONE))
+            # In a thread, since a newcomer's first count reads all records.
+            tokens = await asyncio.to_thread(self.tokens_at, order.round - 1, record_digest)
+            order = msgspec.structs.replace(order, tokens=tokens)
+            if self._told_plan < order.lr_decay.tokens <= tokens:
+                self._told_plan = order.lr_decay.tokens
+                self._on_message(Warned(_PLAN_IS_DONE))
             await self._give(order, base_N)
 
     async def _give(self, order: Base | Stop, base_N: Readable) -> None:

@@ -20,7 +20,6 @@ from swarm.node.training.messages import (
     Warned,
 )
 from swarm.node.training.privacy import PrivateTraining
-from swarm.round.trainer import HeldOutScore
 from swarm.sandbox.levels import UNCONFINED, typed
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import Ledger
@@ -93,10 +92,8 @@ class Reports:
                     )
                 )
             case HeldOut(round_number, loss):
-                ctx = None if self.engine is None else self.engine.ctx
-                if message.is_shared and ctx is not None and round_number <= ctx.head.round:
-                    stated = math.inf if loss is None else loss
-                    ctx.trainer.held_out = HeldOutScore(ctx.electorate.term, round_number, stated)
+                if message.is_shared and self.engine is not None and self.engine.training is not None:
+                    self.engine.training.scored(round_number, math.inf if loss is None else loss)
                 if loss is not None:
                     self._sink(events.HeldOutLoss(round=round_number, loss=loss))
             case _:

@@ -1,4 +1,4 @@
-"""Plans how long a round's inner steps take, so that the swarm meets its token target in time. Pure functions.
+"""Plans how long a round's inner steps take, so that the swarm meets its token target in time.
 
     planned seconds = the charter's target_tokens / sum of the paces in the last committed roster
 
@@ -9,9 +9,14 @@ In a run's first round no pace is known: the round then has the charter's `inner
 progress that peers announce in the DHT ends the round.
 """
 
-from collections.abc import Mapping, Sequence, Set
+import asyncio
+from collections.abc import Callable, Mapping, Sequence, Set
 from statistics import median_low
 
+from swarm import events
+from swarm.chain.roster import Roster
+from swarm.charter.manifest import Training
+from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 
@@ -24,6 +29,8 @@ OLDEST_PROGRESS_S = 5.0
 """Announced progress is extrapolated by at most this long, whatever clocks say."""
 OVERRUN = 0.01
 """Share of a round that a peer may take longer, so that it still makes a step that almost fits."""
+_ONE_STEP_S = 0.001
+"""Asks for an update as soon as it has one step. With 0 seconds, a trainer hands over even none."""
 
 
 def planned_s(target_tokens: int, paces: Sequence[float]) -> float | None:
@@ -77,3 +84,87 @@ def is_round_over(
 def another_fits(*, elapsed_s: float, step_s: float, planned_s: float) -> bool:
     """Whether a step that takes `step_s` ends in time."""
     return elapsed_s + step_s <= planned_s * (1 + OVERRUN)
+
+
+class StepBudget:
+    """The seconds that a trainer gets for its next update, where rounds are due after steps or tokens."""
+
+    is_open_ended = False
+    """Whether a trainer that is cut off makes steps without a limit."""
+
+    def __init__(self, sink: Callable[[events.AnyEvent], None]) -> None:
+        self._sink = sink
+        self._has_warned = False
+        self._began_s: float | None = None
+        """When the steps of the next update began."""
+        self._seconds: float | None = None
+        """None: the trainer makes the charter's number of steps."""
+        self.step_s = 0.0
+        """Seconds that the trainer's shortest step takes."""
+
+    def plan(self, training: Training, round_number: int, last: Roster | None, due_in_s: float) -> None:
+        """Begins a round after the record with roster `last`."""
+        if last is not None and not last.has_updates and self._began_s is not None:
+            return  # the same steps go on
+        if training.waits or self._began_s is None:
+            self._began_s = monotonic_s()
+        paces = () if last is None else [seat.tokens_per_s for seat in last.seats if seat.contributes]
+        self._seconds = planned_s(training.target_tokens, paces)
+        if self._seconds is not None:
+            pace = swarm_pace(paces)
+            self._sink(events.RoundPlanned(round=round_number, seconds=self._seconds, swarm_tokens_per_s=pace))
+
+    def seconds(self, *, is_late: bool, has_carried: bool) -> float | None:
+        """The time for more steps. `is_late`: earlier steps wait for a round. `has_carried`: some are in the
+        residual."""
+        # A late update would stay late for ever if it were given as many steps again.
+        return 0.0 if is_late and (self._left_s is None or self._left_s < self.step_s) else self._left_s
+
+    async def wait_out(self) -> None:
+        """Holds a late update back: an early join starts the leader's deadline, and would make the other peers late."""
+        await asyncio.sleep(self._left_s or 0.0)
+
+    def warn_if_slow(self, round_number: int, limit_s: float) -> None:
+        """Tells the user, one time, of steps that are dropped because each outlasts the rounds that could count it."""
+        if 0 < limit_s < self.step_s and not self._has_warned:
+            self._has_warned = True
+            self._sink(events.TooSlow(round=round_number, step_s=self.step_s, limit_s=limit_s))
+
+    def restart(self) -> None:
+        """Notes that the steps of another update begin."""
+        self._began_s = monotonic_s()
+
+    def run_out(self) -> None:
+        """Notes that the round is due. It still waits for a trainer that begins its steps anew."""
+
+    @property
+    def _left_s(self) -> float | None:
+        if self._seconds is None or self._began_s is None:
+            return None
+        return max(0.0, self._seconds - (monotonic_s() - self._began_s))
+
+
+class TimeBudget(StepBudget):
+    """The same where rounds are due after seconds: a trainer gets the time until then."""
+
+    is_open_ended = True
+
+    def plan(self, training: Training, round_number: int, last: Roster | None, due_in_s: float) -> None:
+        self._began_s, self._seconds = monotonic_s(), due_in_s
+
+    def seconds(self, *, is_late: bool, has_carried: bool) -> float | None:
+        seconds = super().seconds(is_late=is_late, has_carried=has_carried)
+        return seconds if seconds or (is_late and has_carried) else _ONE_STEP_S
+
+    async def wait_out(self) -> None:
+        """The round holds every update back until it is due."""
+
+    def restart(self) -> None:
+        self.run_out()
+
+    def run_out(self) -> None:
+        self._seconds = 0.0
+
+
+def step_budget(training: Training, sink: Callable[[events.AnyEvent], None]) -> StepBudget:
+    return TimeBudget(sink) if training.due == "seconds" else StepBudget(sink)

@@ -16,23 +16,36 @@ Shapes: N elements of the model, F of a round's fragment.
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
-from dataclasses import dataclass
-from enum import Enum, auto
+from collections.abc import Callable
 
 from swarm import events
 from swarm.chain.records import Decided
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.clock import monotonic_s
 from swarm.errors import StateError
 from swarm.identity.peer_id import PeerId
-from swarm.node.training.interface import Trainer, Update
-from swarm.node.training.round_length import planned_s, swarm_pace
+from swarm.node.training.interface import Trainer
+from swarm.node.training.round_length import step_budget
+from swarm.node.training.update_states import (
+    DAMAGED,
+    ISLAND,
+    LEFT,
+    NO_ROOM,
+    NOT_IN_ROSTER,
+    NOT_READY,
+    RESTARTED,
+    SPENT,
+    TAKEN_BACK,
+    TOO_LARGE,
+    TOO_OLD,
+    UNKNOWN,
+    Asked,
+    Steps,
+    Unasked,
+)
 from swarm.reduce.reduction import Reduction
+from swarm.round.aggregation import settle
 from swarm.round.outcome import Offer
-from swarm.round.settle import settle
 from swarm.storage.documents import Rulebook
 from swarm.storage.head import Head
 from swarm.storage.residual import Residual
@@ -40,22 +53,7 @@ from swarm.vector import turns
 from swarm.vector.grid import Readable
 from swarm.vector.turns import rms_by_turns
 
-NOT_READY = "it was not ready when the round was committed"
-NOT_IN_ROSTER = "the round's roster was closed without it"
-TOO_OLD = "three rounds in a row were committed without it"
-ISLAND = "it was made while this peer was cut off"
-TOO_LARGE = "it is above the charter's norm bound"
-SPENT = "its self-mask had gone out when its secure sum failed"
-DAMAGED = "a bit of its base had flipped"
-RESTARTED = "the round counted one from before this peer's restart"
-TAKEN_BACK = "founders have taken back the rounds that it was made on"
-LEFT = "this peer left before the next round"
-NO_ROOM = "the disk has no room for it"
-UNKNOWN = "rounds went by without this peer, and nobody can say what they counted"
-
 MOST_MISSED = 3
-_ONE_STEP_S = 0.001
-"""Asks for an update as soon as it has one step. With 0 seconds, a trainer hands over even none."""
 
 
 def most_missed(run: Run) -> int:
@@ -63,33 +61,8 @@ def most_missed(run: Run) -> int:
     return MOST_MISSED * run.fragments.count
 
 
-@dataclass(frozen=True)
-class Asked:
-    """The trainer was asked for the update of a round. The update may come when that round is over."""
-
-    round: int
-    update: asyncio.Future[Update]
-
-
-class Unasked(Enum):
-    """The trainer owes no update. It goes from `HANDED_OVER` to `Asked` and back, or to `ISLAND` until a round ends."""
-
-    HANDED_OVER = auto()
-    ISLAND = auto()
-    """It was sent on to make more steps, because no quorum could be reached."""
-
-
-class Steps(Enum):
-    """The fate of the trainer's steps since its last update, when it gets the next base."""
-
-    KEPT = auto()
-    DROPPED = auto()
-    DIVERGED = auto()
-    """They are dropped, and the inner optimizer forgets its state."""
-
-
 class UpdateTracker:
-    """The trainer's side of the rounds. In each round call `begin` and `bring`, then `ended` and `end`."""
+    """The trainer's side of the rounds. In each round call `begin` and `next_offer`, then `ended` and `end`."""
 
     def __init__(
         self,
@@ -100,12 +73,7 @@ class UpdateTracker:
         sink: Callable[[events.AnyEvent], None],
         carried_tokens: int = 0,
     ) -> None:
-        """Takes the residual that earlier rounds have left.
-
-        Args:
-            residual: only this object changes it.
-            carried_tokens: tokens of whole updates in the residual that no round has counted.
-        """
+        """Takes over the residual that earlier rounds have left, with the tokens of the whole updates in it."""
         self._rulebook = rulebook
         self._me = me
         self._trainer = trainer
@@ -115,77 +83,58 @@ class UpdateTracker:
         """Tokens of whole updates in the residual, by fragment."""
         self._carried_before = carried_tokens
         self.spent_round = 0
-        """The last round for which an earlier process revealed its self-mask: new updates up to it are spent, too."""
+        """The last round for which an earlier process revealed its self-mask: a new update for it is spent, too."""
         self._rounds = 0
         """Rounds that this process has begun. An earlier process may have given an update to the first of them."""
         self._missed = 0
         """Rounds in a row that were committed without any update of this peer."""
         self._left_out = 0
         """Rounds in a row whose owners all left out this peer's update."""
-        self._began_s = 0.0
-        """When the steps of the next update began."""
-        self._seconds: float | None = None
-        self._step_s = 0.0
-        """Seconds that the trainer's shortest step takes."""
+        self._budget = step_budget(rulebook.run.charter.training, sink)
+        self._is_carried_over = False
+        """Whether the last record had no updates, and this peer's offer for it is in the residual."""
         self._state: Asked | Unasked = Unasked.HANDED_OVER
         self._steps = Steps.KEPT
-        self._is_too_slow = False
         self._scale = 1.0
         """The factor for this peer's updates, from the last round in which it had tokens (`Run.update_scale`)."""
-        self._at_rest = asyncio.Event()
-        """Cleared while vectors are added up: a task that is cancelled in the middle would leave half a sum."""
-        self._at_rest.set()
+        self._adding = asyncio.Lock()
+        """Held while vectors are added up: a task that is cancelled in the middle would leave half a sum."""
 
     def begin(self, head: Head, last: Roster | None, due_in_s: float = 0.0) -> None:
-        """Plans the round after a head.
-
-        Args:
-            last: the last committed roster, if there is one.
-            due_in_s: seconds until the update is due, if rounds go by the clock.
-        """
+        """Plans the round after a head, whose record has the roster `last`."""
         self._rounds += 1
         self._carried[self._fragment(head.round + 1)] += self._carried_before
         self._carried_before = 0
-        if self.run.charter.training.waits or self._rounds == 1:
-            self._began_s = monotonic_s()
-        self._seconds = self._plan(head.round + 1, last)
+        self._budget.plan(self.run.charter.training, head.round + 1, last, due_in_s)
         if last is not None and self._me in last.index and (tokens := last.seats[last.index[self._me]].tokens):
             most_tokens = max((seat.tokens for seat in last.seats if seat.contributes), default=0)
             self._scale = self.run.update_scale(tokens, most_tokens)
-        if self.run.charter.is_clocked:
-            self._began_s, self._seconds = monotonic_s(), due_in_s
 
-    async def bring(self, head: Head) -> Offer:
+    async def next_offer(self, head: Head) -> Offer:
         """Returns this peer's offer for the round after `head`, once the trainer has made its update."""
         await self._trainer.release()
         await self._take_late()
         keeps = self._steps is Steps.KEPT
-        is_late = self._missed > 0 and keeps
-        left_s = self._left_s()
-        # A late update would stay late for ever if it were given as many steps again.
-        seconds = 0.0 if is_late and (left_s is None or left_s < self._step_s) else left_s
-        is_clocked = self.run.charter.is_clocked
-        if is_clocked and not (seconds or (is_late and self._carried[self._fragment(head.round + 1)])):
-            seconds = _ONE_STEP_S
         round_number = head.round + 1
+        fragment = self._fragment(round_number)
+        is_late = keeps and (self._missed > 0 or (self._is_carried_over and self._carried[fragment] > 0))
+        seconds = self._budget.seconds(is_late=is_late, has_carried=self._carried[fragment] > 0)
         coming = self._trainer.begin(head, seconds, keeps=keeps, is_fresh=self._steps is Steps.DIVERGED)
         self._state, self._steps = Asked(round_number, coming), Steps.KEPT
         update = await asyncio.shield(coming)
-        if is_late and left_s is not None and not is_clocked:
-            # An early join starts the leader's clock, and would make the other peers late.
-            await asyncio.sleep(self._left_s() or 0.0)
-        self._state, self._began_s, self._step_s = Unasked.HANDED_OVER, monotonic_s(), update.step_s
-        fragment, x_F = self._fragment(round_number), update.update_N
-        is_void = (
-            is_clocked and update.tokens > 0 and await turns.is_zero(x_F, self.run.fragments.grid(fragment).elements)
-        )
+        if is_late:
+            await self._budget.wait_out()
+        self._budget.restart()
+        self._state, self._budget.step_s, self._is_carried_over = Unasked.HANDED_OVER, update.step_s, False
+        x_F = update.update_N
+        is_void = update.tokens > 0 and await turns.is_zero(x_F, self.run.fragments.grid(fragment).elements)
         if is_void:  # it must not weigh, or earn the ownership of chunks
             text = f"round {round_number}: the trainer's steps have changed no weight, so they count for nothing"
             self._sink(events.Note(text=f"{text}. Look at its device and its script", is_warning=True))
         tokens = (0 if is_void else update.tokens) + self._carried[fragment]
-        with self._adding():
+        async with self._adding:
             await self._residual.add_to(fragment, x_F, self._scale)
-        is_spent = round_number <= self.spent_round
+        is_spent = round_number == self.spent_round
         return Offer(x_F, tokens, update.tokens_per_s, update.receipt, is_spent=is_spent)
 
     async def _take_late(self) -> None:
@@ -193,13 +142,14 @@ class UpdateTracker:
         if not (isinstance(self._state, Asked) and self._state.update.done()):
             return
         round_number, update, self._state = self._state.round, self._state.update.result(), Unasked.HANDED_OVER
-        if self.run.charter.is_clocked:
-            self._step_s = update.step_s
+        self._budget.step_s = update.step_s
         if self._steps is not Steps.KEPT:
-            self._say_if_too_slow(round_number, update.step_s)
+            self._budget.warn_if_slow(
+                round_number, (most_missed(self.run) - 1) * self.run.charter.training.round_seconds
+            )
             return
         fragment, x_F = self._fragment(round_number), update.update_N
-        with self._adding():
+        async with self._adding:
             await self._residual.add_to(fragment, x_F, self._scale)
             self._carried[fragment] += update.tokens
             if await self._is_within(x_F, round_number):
@@ -207,13 +157,6 @@ class UpdateTracker:
             else:
                 self._drop(round_number, self._carried[fragment], TOO_LARGE)
                 self._steps = Steps.DIVERGED
-
-    def _say_if_too_slow(self, round_number: int, step_s: float) -> None:
-        """Tells the user, one time, of steps that are dropped because each outlasts the rounds that could count it."""
-        limit_s = (most_missed(self.run) - 1) * self.run.charter.training.round_seconds
-        if 0 < limit_s < step_s and not self._is_too_slow:
-            self._is_too_slow = True
-            self._sink(events.TooSlow(round=round_number, step_s=step_s, limit_s=limit_s))
 
     def train_on(self) -> bool:
         """Lets a trainer make more steps while no round can come. Returns False if the trainer is at work already."""
@@ -223,7 +166,7 @@ class UpdateTracker:
         self._trainer.go_on()
         return True
 
-    async def bring_anew(self, head: Head, lost: Offer) -> Offer:
+    async def replace_offer(self, head: Head, lost: Offer) -> Offer:
         """Returns a new offer, after one has diverged or was spent in vain.
 
         Nothing of the lost offer is used again. That includes the residual of earlier rounds, which was part of it.
@@ -235,22 +178,18 @@ class UpdateTracker:
             self._steps = Steps.DIVERGED
         elif lost.is_damaged:
             self._steps = Steps.DROPPED
-        if not self.run.charter.is_clocked:
-            self._began_s = monotonic_s()
-        else:
-            self._seconds = 0.0
-        return await self.bring(head)
+        self._budget.restart()
+        return await self.next_offer(head)
 
     async def ended(self, pending: "asyncio.Future[Offer]", offer: Offer | None) -> Offer | None:
         """The offer that the ended round was given, or would have been given; None if there was none."""
-        await self._at_rest.wait()
-        is_there = pending.done() and not pending.cancelled() and pending.exception() is None
+        async with self._adding:
+            is_there = pending.done() and not pending.cancelled() and pending.exception() is None
         return pending.result() if offer is None and is_there else offer
 
     def hurry(self) -> None:
         """Asks the trainer for its update now, because the other peers are ready."""
-        if self.run.charter.is_clocked:
-            self._seconds = 0.0  # the trainer may not have this round's base yet
+        self._budget.run_out()  # the trainer may not have this round's base yet
         if isinstance(self._state, Asked) and not self._state.update.done():
             self._trainer.finish()
 
@@ -263,14 +202,14 @@ class UpdateTracker:
             decided: the round's outcome; None if nobody can say what the round counted.
             tokens: of the steps since the last update.
         """
-        if self.run.charter.is_clocked and decided is not None and decided.value.is_empty:
+        if decided is not None and decided.value.is_empty:
             await self._carry_over(round_number, offer)
             return
         if decided is not None and self._has_counted_earlier(offer, decided):
             if not await self._take_residual_out(round_number, offer):
                 self._end_island(round_number, tokens)
                 return
-        elif offer is not None and decided is not None and self._contributes(decided):
+        elif offer is not None and decided is not None and decided.roster.is_giver(self._me):
             await self._settle(offer, decided, reduction)
             self._end_island(round_number, tokens)
             return
@@ -288,14 +227,10 @@ class UpdateTracker:
         """The run under the rules in force."""
         return self._rulebook.run
 
-    def _contributes(self, decided: Decided) -> bool:
-        seat = decided.roster.index.get(self._me)
-        return seat is not None and decided.roster.seats[seat].contributes
-
     def _has_counted_earlier(self, offer: Offer | None, decided: Decided) -> bool:
         """Whether a round counted an update that an earlier process of this peer had given."""
         is_other = offer is None or decided.roster.ballot not in offer.ballots
-        if not (self._rounds == 1 and is_other and self._contributes(decided)):
+        if not (self._rounds == 1 and is_other and decided.roster.is_giver(self._me)):
             return False
         return decided.roster.index[self._me] in decided.averaged
 
@@ -325,7 +260,7 @@ class UpdateTracker:
             is_fit = True  # nothing of an unfit update is written
             text = f"round {decided.value.round}: what is left over of this peer's update is dropped: {error}"
             self._sink(events.Note(text=text, is_warning=True))
-        self._left_out = self._left_out + 1 if self._is_left_out(decided) else 0
+        self._left_out = self._left_out + 1 if decided.has_left_out(self._me) else 0
         if self._left_out >= most_missed(self.run):
             self._left_out = 0
             self._forget_all()
@@ -337,10 +272,15 @@ class UpdateTracker:
 
     async def _carry_over(self, round_number: int, offer: Offer | None) -> None:
         """Keeps an offer past a record without updates. That round has asked for none, so none is late."""
+        if self._state is Unasked.ISLAND:
+            self._state = Unasked.HANDED_OVER
         if offer is None:
-            return
-        if await self._is_within(offer.x_N, round_number):
-            await self._keep(round_number, offer.x_N, offer.tokens)
+            if round_number == self.spent_round and self._steps is Steps.KEPT:
+                self._steps = Steps.DROPPED  # they repeat the batches of the update that was spent
+        elif offer.is_spent:
+            self._drop(round_number, offer.tokens, SPENT)
+        elif await self._is_within(offer.x_N, round_number):
+            self._is_carried_over = await self._keep(round_number, offer.x_N, offer.tokens)
         else:
             self._drop(round_number, offer.tokens, TOO_LARGE)
             self._steps = Steps.DIVERGED
@@ -352,8 +292,8 @@ class UpdateTracker:
         if self._state is Unasked.ISLAND:
             self._state = Unasked.HANDED_OVER
         is_old = self._carries and self._is_too_old
-        # One step may outlast many clocked rounds. It stays too old until the trainer has heard so.
-        is_old |= self._carries and self._steps is Steps.DROPPED and self.run.charter.is_clocked
+        # One step may outlast many rounds. It stays too old until the trainer has heard so.
+        is_old |= self._carries and self._steps is Steps.DROPPED
         if self._steps is not Steps.DIVERGED:
             self._steps = Steps.KEPT if self._carries and not is_old else Steps.DROPPED
         if is_old and self.carried_tokens:
@@ -397,6 +337,8 @@ class UpdateTracker:
 
     def drop_all(self, round_number: int, tokens: int) -> None:
         """Drops all uncounted steps: the head has jumped far from the base that they were made on."""
+        if not self._budget.is_open_ended:
+            return  # they are few, and `training.late` decides
         self._say(round_number, max(tokens, self.carried_tokens), TOO_OLD, kept=False)
         self._forget_all()
         self._missed = 0
@@ -408,7 +350,7 @@ class UpdateTracker:
         if tokens := max(tokens, self.carried_tokens):
             self._say(round_number, tokens, TAKEN_BACK, kept=False)
         self._forget_all()
-        self._missed = self._left_out = self._carried_before = 0
+        self._missed = self._left_out = self._carried_before = self.spent_round = 0
         self._steps = Steps.DIVERGED
         if self._state is Unasked.ISLAND:
             self._state = Unasked.HANDED_OVER
@@ -435,12 +377,6 @@ class UpdateTracker:
             self._residual.forget(fragment)
         self._carried.clear()
 
-    def _is_left_out(self, decided: Decided) -> bool:
-        """Whether a round counted updates of this peer's region, and no chunk of its own. A small region only waits."""
-        seats, seat = decided.roster.seats, decided.roster.index[self._me]
-        counted = decided.averaged
-        return seat not in counted and any(seats[other].region == seats[seat].region for other in counted)
-
     @property
     def _is_too_old(self) -> bool:
         return self._missed >= most_missed(self.run)
@@ -448,26 +384,6 @@ class UpdateTracker:
     @property
     def _carries(self) -> bool:
         return self.run.charter.training.late == "carry"
-
-    def _left_s(self) -> float | None:
-        return None if self._seconds is None else max(0.0, self._seconds - (monotonic_s() - self._began_s))
-
-    @contextmanager
-    def _adding(self) -> Generator[None]:
-        self._at_rest.clear()
-        try:
-            yield
-        finally:
-            self._at_rest.set()
-
-    def _plan(self, round_number: int, last: Roster | None) -> float | None:
-        target = self.run.charter.training.target_tokens
-        paces = () if last is None else [seat.tokens_per_s for seat in last.seats if seat.contributes]
-        seconds = planned_s(target, paces)
-        if seconds is not None:
-            pace = swarm_pace(paces)
-            self._sink(events.RoundPlanned(round=round_number, seconds=seconds, swarm_tokens_per_s=pace))
-        return seconds
 
     async def _is_within(self, update_F: Readable, round_number: int) -> bool:
         """Whether the gate would let an update out. An update that is too large would spoil the residual."""

@@ -21,7 +21,7 @@ class MaskedOwner(Owner):
 
     async def room_for(self, chunk: int, given: Given) -> None:
         """Waits until this peer owns the chunk. There is no window: all sums stay open until the last part is here."""
-        while chunk not in self._attempt.results and chunk not in self._places:
+        while chunk not in self._attempt.results and chunk not in self._queue:
             await self._attempt.changed.wait()
 
     def awaited(self) -> dict[int, float]:

@@ -31,7 +31,13 @@ class Standing:
         """The last round in which an earlier process of this peer revealed a self-mask; 0 if there was none."""
 
     def may_give(self, run: Run, round_number: int) -> bool:
-        return round_number > self.spent_before and self.ranges(run, round_number) is not None
+        return round_number != self.spent_before and self.ranges(run, round_number) is not None
+
+    async def forget_spent(self) -> None:
+        """Lets this peer give to every round again: after a rollback, their numbers name other bases and batches."""
+        if self._store.load_spent():
+            await self._store.save_spent(0)
+        self.spent_before = 0
 
     def mask_key(self, ballot: wire.Ballot) -> bytes:
         """The public key of fresh secrets for an attempt that this peer joins and gives to."""

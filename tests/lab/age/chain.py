@@ -13,12 +13,11 @@ from msgspec.structs import replace
 
 from benchmarks.home import charters
 from swarm.chain.committee import service_after
-from swarm.chain.electorate import Electorate
+from swarm.chain.electorate import Electorate, roster_for
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import Record, Value, packed, value_digest
 from swarm.chain.roster import Roster, read_join
 from swarm.chain.run import Run
-from swarm.chain.seating import roster_for
 from swarm.charter import files, manifest
 from swarm.charter import passport as passports
 from swarm.charter.renewal import VOLUNTEER_S
@@ -56,7 +55,7 @@ class OldRun:
         self.run = Run(charter)
         self.keys = [charters.identity(number, 0) for number in range(PEERS)]
         server, *volunteers = self.keys
-        code, until_s = charters.JURISDICTION, passports.whole_run(charter)
+        code, until_s = charters.JURISDICTION, passports.RUN_END
         signed = [passports.issue(charters.FOUNDER, charter, server.peer_id, code, until_s, now_s)]
         signed += [passports.volunteer(key, charter, code, now_s + VOLUNTEER_S, now_s) for key in volunteers]
         self.passports = [passports.encode(each) for each in signed]
@@ -98,9 +97,9 @@ class OldRun:
                 chunk_digests=tuple(made_up[at : at + 32] for at in range(0, 32 * chunks, 32)),
                 contributors=(everyone,) * chunks,
                 state_digest=self._state if number in stops else made_up[-32:],
-                service=service_after(run, mark.electorate.service, roster, [everyone]),
+                service=service_after(mark.electorate.service, roster, [everyone]),
             )
-            encoded = packed(run, value)
+            encoded = packed(value)
             vote = wire.Vote(run.id, number, ballot, value_digest(encoded))
             voters: list[Identity] = [keys[peer] for peer in sorted(mark.electorate.voters)]
             yield wire.encode(Record(encoded, tuple(wire.seal(key, vote) for key in voters)))

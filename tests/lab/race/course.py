@@ -112,6 +112,6 @@ def _found(run: Path, link_mbit: int) -> Charter:
     write_state0(path.with_suffix(".state0.safetensors"), state.base)
     founder, (node,) = Identity.load(Path(found["identity"])), charter.genesis.peers
     path.write_text(files.encode_toml(signing.sign_charter(signing.SignedCharter(charter=charter), founder)))
-    admitted = passport.issue(founder, charter, node, "DE", passport.whole_run(charter), charter.run.created)
+    admitted = passport.issue(founder, charter, node, "DE", passport.RUN_END, charter.run.created)
     (run / "bootstrap.passport").write_bytes(passport.encode(admitted))
     return charter

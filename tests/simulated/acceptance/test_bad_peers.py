@@ -141,7 +141,7 @@ def test_forged_amendment() -> None:
         documents = forged(sim)
         for name, data in documents.items():
             await sim.peers[1].store.save_document(f"{name}.json", data)
-        await context(sim, 2).push([sim.peers[0].id], wire.PushDocuments(tuple(documents.values())))
+        await context(sim, 2).peer.push([sim.peers[0].id], wire.PushDocuments(tuple(documents.values())))
         await sim.until_round(sim.committed(0) + 3)
         for number in (0, 1):
             said = sim.peers[number].of(events.DocumentRefused)
@@ -209,7 +209,7 @@ def test_wrong_mask_within_the_range_of_a_sum(monkeypatch: pytest.MonkeyPatch) -
         def lying(self: MaskedParts, chunk: int) -> Words:
             found = masked(self, chunk)
             ctx = context(sim, 1)
-            is_liar = ctx.reduction is not None and ctx.reduction.delivery is self
+            is_liar = ctx.aggregator.reduction is not None and ctx.aggregator.reduction.delivery is self
             return found + np.uint16(180) if is_liar and ctx.round == 2 else found
 
         monkeypatch.setattr(MaskedParts, "masked", lying)

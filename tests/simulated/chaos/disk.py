@@ -26,6 +26,8 @@ class Disk:
     """Every state of the acceptor that was ever written, in order."""
     results: dict[bytes, tuple[bytes, ...]] = field(default_factory=dict[bytes, tuple[bytes, ...]])
     """Every set of results that was ever written, by value digest; `files` forgets old ones."""
+    records: list[bytes] = field(default_factory=list[bytes])
+    """Every record that was ever written; a rollback takes some out of `files`."""
 
 
 class Mount:
@@ -86,6 +88,7 @@ class Mount:
 
     async def save_record(self, round_number: int, data: bytes) -> None:
         await self._before()
+        self._disk.records.append(data)
         await self._disk.files.save_record(round_number, data)
         self._after()
 

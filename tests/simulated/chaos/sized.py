@@ -13,7 +13,8 @@ import msgspec
 from benchmarks.memory_network import Link
 from swarm.chain.run import Run
 from swarm.charter.manifest import MEASURED_DEADLINES, Deadlines, Reduce
-from swarm.round import successors
+from swarm.round import replica
+from swarm.round.lengths import MeanChecks
 from swarm.storage.head import Head, Successor, foresee
 from swarm.vector.bounds import Buffer
 from tests.simulation import REGIONS, Simulation, make_charter
@@ -59,7 +60,7 @@ class SizedSimulation(Simulation):
 
     def _is_reducing(self, number: int, round_number: int) -> bool:
         engine = self.peers[number].engine
-        reduction = None if engine is None or engine.ctx is None else engine.ctx.reduction
+        reduction = None if engine is None or engine.ctx is None else engine.ctx.aggregator.reduction
         return reduction is not None and reduction.roster.round == round_number
 
     def left_out(self, round_number: int) -> set[int]:
@@ -83,5 +84,6 @@ class SizedSimulation(Simulation):
             await asyncio.sleep(4 * ELEMENTS * (1 + run.rule.vectors) * self.scale / WORK_BYTES_PER_S)
             return await foresee(run, head, results, peers)
 
-        with patch.object(successors, "foresee", slowly):
+        # An owner's signature is a third of a chunk here, and a thousandth of a real one.
+        with patch.object(replica, "foresee", slowly), patch.object(MeanChecks, "inspector_of", lambda *_: None):
             yield

@@ -14,6 +14,7 @@ import pytest
 
 from benchmarks.memory_network import Link, run_virtual
 from swarm import events
+from swarm.compat.charters import ONE_PROTOCOL
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.node.training.interface import Update
@@ -21,7 +22,7 @@ from swarm.reduce import exchange as exchanges
 from swarm.reduce.attempt import Attempt
 from swarm.reduce.plan import ReducePlan
 from swarm.reduce.reduction import Reduction
-from swarm.round.deadlines import Phase
+from swarm.round.deadlines import DeadlineBook, Phase
 from swarm.storage.head import Head
 from tests.long import lab_after, long_after
 from tests.memo import memoised
@@ -97,7 +98,8 @@ async def a_sum_for_others(attempt: Attempt, stream: AuditedStream, chunks: Sequ
     """Sends a sum in everybody's name: the rogue's own numbers with the weight of all peers."""
     everyone = attempt.roster.bitmap(range(len(attempt.roster.seats)))
     permit = attempt.permit(attempt.roster.members_in(everyone), stream.remote)
-    await stream.send(wire.Sum(chunks[0], everyone, memoryview(body(attempt, chunks[0]))), permit)  # pyright: ignore
+    forged = attempt.inspector.signed(wire.Sum(chunks[0], everyone, memoryview(body(attempt, chunks[0]))))
+    await stream.send(forged, permit)  # pyright: ignore
 
 
 NAN_BF16, INF_BF16, SCALE_1E38_BF16 = 0x7FC0, 0x7F80, 0x7E96
@@ -225,8 +227,8 @@ def test_a_peer_that_joins_and_gives_nothing_for_ever_costs_a_deadline(monkeypat
         late = [event for number in HONEST for event in sim.peers[number].of(events.PeerLost)]
         assert {event.peer for event in late if "did not come within" in event.reason} == {peer_identity(ROGUE).peer_id}
         for number in HONEST:
-            limit_s = ctx_of(sim, number).limit_s(Phase.REDUCE, 1)
-            assert all(e.reduce_s <= 2 * limit_s + 1 for e in sim.peers[number].of(events.Reduced) if e.round > 1)
+            for event in sim.peers[number].of(events.Reduced):  # the first guess of the deadline is the longest
+                assert event.reduce_s <= DeadlineBook().of_run(sim.run_info, Phase.REDUCE, event.attempt) + 1
         await check_without_rogue(sim, least=3)
 
     with memoised():
@@ -301,6 +303,12 @@ def test_links_that_became_slower_are_learnt(
         run_virtual(main())
 
 
+def led_by_honest_peers(sim: Simulation, rounds: int) -> list[int]:
+    """A leader may leave any peer out, so rounds that the rogue has led say nothing about owners."""
+    rogue = peer_identity(ROGUE).peer_id
+    return [number for number in range(1, rounds + 1) if sim.decided(0, number).roster.ballot.leader != rogue]
+
+
 def missed_in(sim: Simulation, number: int) -> int:
     """Parts of honest peers that a round's chunks lack, in all."""
     decided = sim.decided(0, number)
@@ -336,6 +344,7 @@ def test_a_peer_that_announces_itself_and_never_comes_costs_a_deadline_and_is_sh
                     at=CREATED_S + 1000 + asyncio.get_running_loop().time(),
                     dialable=True,
                     relays=(),
+                    release=ONE_PROTOCOL,
                 )
                 sealed = wire.encode_sealed(wire.seal(absent, entry))
                 sim.dht.put(absent.peer_id, sealed, 30.0)
@@ -483,7 +492,7 @@ def test_a_claim_of_a_thousand_million_tokens_buys_no_more_than_the_cap(
         mine = decided.roster.index[peer_identity(ROGUE).peer_id]
         claims = [seat.tokens for seat in decided.roster.seats]
         assert claims[mine] == 10**9 and sum(claims) < 10**9 + 10_000
-        share = decided.value.weights[mine] / sum(decided.value.weights)
+        share = decided.roster.weights[mine] / sum(decided.roster.weights)
         assert share == 0.25 if policy == "uniform" else share <= 0.4
         capped = () if policy == "uniform" else (decided.roster.seats[mine].member,)
         for number in HONEST:
@@ -504,7 +513,8 @@ def test_a_silent_peer_takes_nobody_elses_parts_out_with_it(levels: int, monkeyp
     async def main() -> None:
         sim = await unequal_links(levels, 20)
         await sim.until_round(6, *HONEST, within_s=1000)
-        assert [missed_in(sim, number) for number in range(1, 7)] == [0] * 6
+        led = led_by_honest_peers(sim, 6)
+        assert len(led) >= 3 and [missed_in(sim, number) for number in led] == [0] * len(led)
         await sim.finish()
         sim.check()
 

@@ -12,7 +12,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.reduce.reduction import Reduction
 from tests.memo import memoised
-from tests.simulated.chaos.test_bad_input import HONEST, NAN_BF16, ROGUE, SCALE, first_scale, four
+from tests.simulated.chaos.test_bad_input import HONEST, NAN_BF16, ROGUE, first_scale, four
 from tests.simulated.chaos.test_rogue_voices import Rogue, ctx_of, until
 from tests.simulation import Simulation, make_charter, peer_identity
 
@@ -78,7 +78,7 @@ def test_an_owner_that_gives_a_bad_result_is_refused_and_its_chunks_are_taken_ov
     async def send_result(self: Reduction, stream: AuditedStream, result: wire.ChunkResult) -> None:
         if self.roster.peers[self.seat] == rogue:
             data = first_scale(NAN_BF16)(bytearray(result.data))
-            result = wire.ChunkResult(result.chunk, result.contributors, memoryview(data))
+            result = msgspec.structs.replace(result, data=memoryview(data))
         await honest(self, stream, result)
 
     monkeypatch.setattr(Reduction, "send_result", send_result)
@@ -87,7 +87,7 @@ def test_an_owner_that_gives_a_bad_result_is_refused_and_its_chunks_are_taken_ov
         sim = await four()
         await sim.until_round(4, *HONEST, within_s=120)
         refused = refused_by(sim)
-        assert refused and all(peer == rogue and SCALE in why for peer, why in refused), refused
+        assert refused and all(peer == rogue and "its owner has signed" in why for peer, why in refused), refused
         lost = [event for n in HONEST for event in sim.peers[n].of(events.PeerLost)]
         assert any(event.peer == rogue and event.role == "owner" for event in lost)
         await sim.finish()
@@ -105,7 +105,7 @@ def test_a_lane_for_a_past_round_is_late_if_its_peer_was_in_it_and_refused_if_no
         await sim.until_round(3)
         ballot = sim.decided(0, 1).roster.ballot
         reduction = wire.OpenReduce(1, ballot)
-        await ctx_of(sim, 1).caller.open_bulk(sim.peers[0].id, reduction, 5.0)
+        await ctx_of(sim, 1).peer.caller.open_bulk(sim.peers[0].id, reduction, 5.0)
         await sim.until_round(max(map(sim.committed, HONEST)) + 1)
         assert not refused_by(sim)
         await Rogue(sim).send(0, reduction)

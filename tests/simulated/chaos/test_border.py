@@ -34,6 +34,7 @@ class Tag(msgspec.Struct):
 class Sent(msgspec.Struct):
     data: bytes
     contributors: bytes = b""
+    made: msgspec.Raw = msgspec.field(default_factory=msgspec.Raw)
 
 
 @dataclass
@@ -50,7 +51,8 @@ class Border:
     chunk_bytes: Counter[str] = field(default_factory=Counter[str])
     """Encoded chunks that left each region, nothing around them counted."""
     frame_bytes: Counter[str] = field(default_factory=Counter[str])
-    """The same with the frames they travelled in: chunk number, bitmap and field names."""
+    """The same with the frames they travelled in: chunk number, bitmap and field names. Owners' signatures are
+    left out, since they have a fixed size and the chunks here are tiny."""
     smallest: int | None = None
     """Members in the smallest aggregate that crossed and was not empty."""
 
@@ -65,7 +67,8 @@ class Border:
             return
         sent = msgspec.msgpack.decode(frame, type=Sent)
         self.chunk_bytes[self.region_of[source]] += len(sent.data)
-        self.frame_bytes[self.region_of[source]] += len(frame)
+        self.frame_bytes[self.region_of[source]] += len(frame) - len(sent.made)
+        assert len(sent.made) < 512, "an owner's signed statement"
         members = int.from_bytes(sent.contributors, "little").bit_count()
         if members:
             self.smallest = members if self.smallest is None else min(self.smallest, members)

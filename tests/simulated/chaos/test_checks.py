@@ -97,10 +97,10 @@ def test_an_acceptor_that_forgets_on_restart_is_seen() -> None:
             await sim.start(number)
         for _ in range(40):
             await asyncio.sleep(sim.random.uniform(0.1, 1.0))
-            number = sim.random.randrange(3)
-            sim.kill(number)
-            sim.peers[number].disk.files._acceptor = None
-            await sim.start(number)
+            for number in sim.random.sample(range(3), sim.random.randint(1, 3)):
+                sim.kill(number)
+                sim.peers[number].disk.files._acceptor = None
+                await sim.start(number)
         await sim.finish()
         sim.check()
 

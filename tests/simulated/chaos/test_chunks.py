@@ -10,7 +10,7 @@ from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.errors import StateError
 from swarm.node.lifecycle.full_disk import _is_of_full_disk
-from swarm.round import successors
+from swarm.round import round as rounds
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.vector import chunk_store
 from swarm.vector.digest import state_digest
@@ -66,15 +66,15 @@ def test_room_for_one_more_fragment_is_all_that_stays(placement: Placement, monk
 
 
 def test_successors_do_not_pile_up_and_a_released_one_is_computed_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    adopt, grown = successors.adopt, list[int]()
+    adopt, grown = rounds.adopt, list[int]()
 
     async def after_other_values(ctx, outcome) -> None:
         if (results := outcome.successor.results) is not None:
-            used = ctx.store.chunks.used_slots
+            used = ctx.replica.store.chunks.used_slots
             for _ in range(3):
-                await successors.compute(ctx, results[::-1], outcome.successor.peers)
+                await ctx.replica.compute(results[::-1], outcome.successor.peers)
             assert outcome.successor.is_released
-            grown.append(ctx.store.chunks.used_slots - used)
+            grown.append(ctx.replica.store.chunks.used_slots - used)
         await adopt(ctx, outcome)
 
     async def main() -> None:

@@ -237,7 +237,7 @@ def test_no_step_is_counted_twice_if_residuals_are_saved_only_at_a_stop(
             sim.network.heal()
             for _ in range(100):  # until a whole update lies in its residual
                 await asyncio.sleep(0.05)
-                if sim.peers[number].engine._work.carried_tokens:
+                if sim.peers[number].engine.training.updates.carried_tokens:
                     break
             for is_clean in (True, rng.random() < 0.3):
                 await interrupt(sim, number) if is_clean else sim.kill(number)

@@ -6,7 +6,7 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.node.training.interface import Update
-from swarm.node.training.updates import TOO_LARGE
+from swarm.node.training.update_states import TOO_LARGE
 from swarm.storage.head import Head
 from tests.simulation import FakeTrainer, Simulation, make_charter
 

@@ -97,8 +97,8 @@ class Strike:
 
     def _cast(self, ctx: Context) -> None:
         """Finds the peer with the role, by the plan of the roster that has just been closed."""
-        assert ctx.reduction is not None
-        roster, plan = ctx.reduction.roster, ctx.reduction.plan
+        assert ctx.aggregator.reduction is not None
+        roster, plan = ctx.aggregator.reduction.roster, ctx.aggregator.reduction.plan
         leader = roster.index[roster.ballot.leader]
         seat = seats_of(plan, leader, ctx.run.grid.chunks)[self.role] if self.role != "sender" else None
         number = self._numbers[roster.peers[seat]] if seat is not None else UNDIALABLE

@@ -11,7 +11,7 @@ from swarm.chain.position import last_mark
 from swarm.charter.epochs import Rules
 from swarm.errors import PassportError
 from swarm.identity.peer_id import PeerId
-from swarm.round.ruling import told_documents
+from swarm.round.asking import told_documents
 from tests.governing import amendment, revocation
 from tests.simulation import MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
 
@@ -197,12 +197,16 @@ def test_a_value_that_has_votes_is_judged_by_the_rules_it_was_made_under() -> No
             if message["t"] == "Propose" and not proposed and sim.committed(numbers[source]) == opened - 1:
                 proposed.extend((numbers[source], numbers[target]))
                 sim.kill(numbers[target])  # it has voted for nothing, and what it reduced is gone
-            elif message["t"] == "CastVote" and proposed and not voted.is_set():
-                for number in {numbers[source], proposed[0]}:
-                    sim.kill(number)
+
+        def on_write(number: int) -> None:
+            """The leader votes last, when another peer has confirmed its value."""
+            states = sim.peers[number].disk.promises
+            if proposed[:1] == [number] and states[-1].accepted is not None and not voted.is_set():
+                for each in set(sim.peers) - {proposed[1]}:
+                    sim.kill(each)
                 voted.set()
 
-        sim.network.on_frame = on_frame
+        sim.network.on_frame, sim.on_write = on_frame, on_write
         async with asyncio.timeout(60):
             await voted.wait()
         leader, third = proposed

@@ -31,7 +31,7 @@ def test_what_a_round_left_out_is_still_whole_when_the_next_update_comes(monkeyp
         nonlocal late
         if isinstance(frame, wire.Part) and self._stream.local in slow:  # type: ignore[attr-defined]
             await asyncio.sleep(0.2)
-            if sim.peers[SLOW].engine.ctx.reduction.delivery.is_over:
+            if sim.peers[SLOW].engine.ctx.aggregator.reduction.delivery.is_over:
                 late += 1
         await send(self, frame, permit)
 
@@ -80,13 +80,13 @@ def test_an_attempt_ends_with_its_round_unless_it_is_the_one_that_was_committed(
             await sim.start(number)
         await sim.until_round(3)
         ctx = sim.peers[0].engine.ctx
-        here = ctx.reduction
+        here = ctx.aggregator.reduction
         assert here is not None and here.delivery.is_over
         others = sim.decided(0, here.roster.round - 1)
         with monkeypatch.context() as patch:
-            patch.setattr(ctx.archive, "committed", lambda _round: others)
+            patch.setattr(ctx.replica.archive, "committed", lambda _round: others)
             ctx.begin_round()
-        assert ctx.reduction is None
+        assert ctx.aggregator.reduction is None
         await sim.finish()
 
     run_virtual(main())

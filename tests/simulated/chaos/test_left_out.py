@@ -18,11 +18,12 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, QualityVotes
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from swarm.round import lead, quality, reproposing
-from swarm.round.context import Context
-from swarm.round.quality import Verdict
+from swarm.round import joining
+from swarm.round.outcome import ComputedState
+from swarm.round.quality import QualityFloor, Verdict
+from swarm.round.replica import Replica
+from swarm.round.scorer import Scorer
 from swarm.round.seats import Guest
-from swarm.round.successors import ComputedState
 from swarm.sovereignty.gate import InForce
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
@@ -45,23 +46,26 @@ class Rogue:
         self.me = Electorate.genesis(run).ballot(run.id, 1, 1).leader
         self.number = made.genesis.peers.index(self.me)
         self.led = 0
-        self._honest = lead.put_to_members
+        self._honest = QualityFloor.put_to_members
         self._asks, self._waits = asks, waits
-        monkeypatch.setattr(lead, "put_to_members", self._put)
-        is_void = reproposing._is_void
-        monkeypatch.setattr(reproposing, "_is_void", lambda ctx, *rest: ctx.me != self.me and is_void(ctx, *rest))
+        self._replica: Replica | None = None
+        monkeypatch.setattr(QualityFloor, "put_to_members", lambda *given: self._put(*given))
+        is_void = joining._is_void
+        monkeypatch.setattr(joining, "_is_void", lambda own, *rest: own is not self._replica and is_void(own, *rest))
 
-    async def _put(self, ctx: Context, roster: Roster, guests: Sequence[Guest], held: ComputedState) -> Verdict:
-        if ctx.me != self.me:
-            return await self._honest(ctx, roster, guests, held)
-        self.led += 1
+    async def _put(
+        self, floor: QualityFloor, roster: Roster, guests: Sequence[Guest], held: ComputedState, scorer: Scorer | None
+    ) -> Verdict:
+        if floor._peer.me != self.me:
+            return await self._honest(floor, roster, guests, held, scorer)
+        self.led, self._replica = self.led + 1, floor._replica
         candidate = held.successor.state_digest
         if self._waits:
-            await self._honest(ctx, roster, guests, held)
+            await self._honest(floor, roster, guests, held, scorer)
         elif self._asks:
             for guest in guests:
                 guest.tell(wire.AskQuality(held.chunk_digests, candidate))
-        word = await quality.own_word(ctx, held, candidate)
+        word = await floor.own_word(held, candidate, scorer)
         assert isinstance(word.frame, wire.CastQuality)
         return Verdict(candidate, (word.frame.vote,), False, held.successor)
 
@@ -189,7 +193,7 @@ def test_a_word_that_is_not_its_authors_is_refused_and_keeps_nobody_from_voting(
             vote = wire.QualityVote(sim.run_info.id, ctx.round, ctx.head.state_digest, bytes(32), False, 101)
         sealed = wire.seal(peer_identity(2) if bad == "another's" else author, vote)
         with pytest.raises(ProtocolError, match="quality vote"):
-            quality.told_quality(ctx, author.peer_id, wire.CastQuality(sealed))
+            ctx.quality.told_quality(author.peer_id, wire.CastQuality(sealed))
         await sim.finish()
 
     run_virtual(main())

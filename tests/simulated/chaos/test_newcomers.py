@@ -61,14 +61,14 @@ def test_a_kill_does_not_lose_an_update_that_a_round_was_committed_without() -> 
         sim.network.heal()
         await sim.until_round(2, 0, within_s=30)
         await asyncio.sleep(5)
-        before = sim.peers[0].engine._work  # type: ignore[union-attr]
+        before = sim.peers[0].engine.training.updates  # type: ignore[union-attr]
         assert [event.kept for event in sim.peers[0].of(events.UpdateLate)] == [True, True]
         assert before is not None and before.carried_tokens == 1000
         residual_N = await before._residual.values(0)
         sim.kill(0)
         await sim.start(0, training_s=lambda: 10.0)
         await asyncio.sleep(2)
-        after = sim.peers[0].engine._work  # type: ignore[union-attr]
+        after = sim.peers[0].engine.training.updates  # type: ignore[union-attr]
         assert after is not None and after.carried_tokens == 1000
         assert np.array_equal(await after._residual.values(0), residual_N)
         assert np.abs(residual_N).max() > 0.01

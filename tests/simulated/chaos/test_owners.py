@@ -13,11 +13,11 @@ from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.chain.committee import barred
-from swarm.chain.proofs import BARRED_ROUNDS
+from swarm.chain.seat import BARRED_ROUNDS
 from swarm.net import wire
 from swarm.reduce.guarded_sum import GuardedSum, Merged
 from swarm.reduce.inspector import Inspector, Mean, rms_of
-from swarm.round import lengths
+from swarm.round.lengths import MeanChecks
 from swarm.storage.stored_chain import Archive
 from tests.faulty_owner import Fault, faulty_owners
 from tests.long import LAB
@@ -53,7 +53,7 @@ def is_sound(sim: Simulation, number: int, first: int) -> bool:
 
 
 def owned(sim: Simulation, number: int) -> int:
-    reduction = context(sim, number).reduction
+    reduction = context(sim, number).aggregator.reduction
     assert reduction is not None
     return reduction.plan.root.owned[reduction.seat]
 
@@ -103,7 +103,7 @@ def test_a_fault_before_the_scaling_is_found_too(fault: Fault) -> None:
 
         def wrong(self: GuardedSum) -> Merged:
             merged = merge(self)
-            merged.values_n[:] *= 1000 if self._judge is context(sim, 3).judge else 1
+            merged.values_n[:] *= 1000 if self._judge is context(sim, 3).aggregator.judge else 1
             return merged
 
         with patch.object(GuardedSum, "merge", wrong):
@@ -159,17 +159,19 @@ def test_an_owner_that_hides_its_length_is_refused_but_no_record_bars_it(fault: 
 
 
 def test_voters_refuse_a_leader_that_proposes_its_own_wrong_result(fault: Fault) -> None:
-    summary = lengths.summary
+    summary = MeanChecks.summary
 
     async def main() -> None:
         sim = await home_run(3)
         number = victim(sim, leads=True)
         fault.factors[sim.peers[number].id] = 50.0
 
-        async def unchecked(ctx, value, roster, results):
-            return value.lengths if ctx is context(sim, number) else await summary(ctx, value, roster, results)
+        async def unchecked(means, value, roster, results):
+            return (
+                value.lengths if means is context(sim, number).means else await summary(means, value, roster, results)
+            )
 
-        with hiding(), patch.object(lengths, "summary", unchecked):
+        with hiding(), patch.object(MeanChecks, "summary", unchecked):
             await more_rounds(sim, 1)
         other = (number + 1) % 4
         assert is_sound(sim, other, 4) and named(sim, other) == {sim.peers[number].id}

@@ -14,7 +14,7 @@ from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.chain.position import last_mark
 from swarm.charter.manifest import Admission, Charter, Quorum
-from swarm.node.training.updates import ISLAND
+from swarm.node.training.update_states import ISLAND
 from swarm.sync.forks import weight_of
 from tests.long import LONG, lab_after
 from tests.memo import memoised

@@ -16,6 +16,7 @@ from swarm.charter.signing import run_id
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from tests.simulated.chaos.checks import check_records
 from tests.simulation import MEMBER_KEYS, SimPeer, Simulation, make_charter, peer_identity
 
 FOUNDERS = MEMBER_KEYS[:3]
@@ -96,8 +97,8 @@ def test_a_lost_majority_comes_back_by_the_founders_and_not_without_them() -> No
     run_virtual(main())
 
 
-def test_what_the_dead_may_have_decided_is_decided_again() -> None:
-    """A quorum has voted, and no peer has the certificate. All voters but one die, and its vote binds the next term."""
+def test_what_the_dead_may_have_decided_is_given_up() -> None:
+    """A quorum has voted, and no peer has the certificate. All voters but one die, and the next term begins anew."""
 
     async def main() -> None:
         sim = Simulation(charter())
@@ -126,9 +127,14 @@ def test_what_the_dead_may_have_decided_is_decided_again() -> None:
         assert stood == 3
         give(sim.peers[left[1]], document(sim.charter, stood, record, (left[0], left[1])))
         await sim.until_round(6, *left)
-        assert {value_on_disk(sim, number, 4) for number in left} == {voted[left[0]]}
+        (value,) = {value_on_disk(sim, number, 4) for number in left}
+        assert value != voted[left[0]]
+        for number in set(range(5)) - set(left):
+            await sim.start(number)
+        await sim.until_round(sim.committed(left[0]) + 3)
+        assert {value_on_disk(sim, number, 4) for number in range(5)} == {value}
         await sim.finish()
-        sim.check()
+        check_records(sim)
 
     run_virtual(main())
 
@@ -246,13 +252,13 @@ def test_what_is_refused_and_why() -> None:
                 give(peer, bad)
         give(peer, document(rules, stood, bytes(32), (0, 1)))
         await asyncio.sleep(10)
-        refused = peer.of(events.RestartRefused)
-        assert refused and "unknown record" in refused[0].reason
+        assert any("waits for a peer with that chain" in note.text for note in peer.of(events.Note))
         assert sim.committed(0) == stood
+        good = document(rules, stood, record, (0, 1), term=2)
         give(peer, good)
         await sim.until_round(stood + 1, 0, 1)
-        with pytest.raises(ProtocolError, match="a second restart of term 1"):
-            give(peer, document(rules, stood, record, (0, 1, 2)))
+        with pytest.raises(ProtocolError, match="a second restart of term 2"):
+            give(peer, document(rules, stood, record, (0, 1, 2), term=2))
         give(peer, good)  # known already: nothing happens
         await sim.finish()
         sim.check()

@@ -159,7 +159,7 @@ def check_unchanged(target: SimPeer, abandoned: list[FakeTrainer]) -> None:
     assert target.engine is not None and target.engine.ctx is not None and target.task is not None
     moved = (events.AttemptStarted, events.RoundAborted, events.RoundCommitted, events.CaughtUp, events.UpdateLate)
     assert not any(isinstance(event, moved) for event in target.seen)
-    assert target.engine.ctx.acceptor.state == AcceptorState(0)
+    assert target.engine.ctx.replica.acceptor.state == AcceptorState(0)
     assert abandoned == [] and not target.task.done()
 
 

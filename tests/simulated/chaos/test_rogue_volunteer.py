@@ -11,9 +11,9 @@ from swarm import events
 from swarm.charter import passport as passports
 from swarm.net import wire
 from swarm.round import follow, joining, shared_steps
-from swarm.round import round as attempts
 from swarm.round.context import Context
-from swarm.round.outcome import Aborted
+from swarm.round.lead import Leader
+from swarm.round.outcome import AttemptError
 from swarm.sovereignty.privacy import Spent
 from tests.long import LONG
 from tests.simulated.home import context, counted, end, home_run, more_rounds, voters
@@ -30,8 +30,8 @@ async def with_rogue() -> tuple[Simulation, int]:
 
 
 def passport(ctx: Context, from_s: float, until_s: float) -> dict[str, Any]:
-    now_s = ctx.wall_clock()
-    signed = passports.volunteer(ctx.identity, ctx.run.charter, "DE", now_s + until_s, now_s + from_s)
+    now_s = ctx.peer.wall_clock()
+    signed = passports.volunteer(ctx.peer.identity, ctx.run.charter, "DE", now_s + until_s, now_s + from_s)
     return {"passport": passports.encode(signed)}
 
 
@@ -53,7 +53,7 @@ def test_a_join_that_would_spoil_the_roster_gets_no_seat(fault: str, monkeypatch
             sealed = honest(ctx, *given)
             if ctx.me != sim.peers[rogue].id:
                 return sealed
-            return ctx.seal(replace(wire.decode(sealed.payload, wire.Join), privacy=SPENT, **JOINS[fault](ctx)))
+            return ctx.peer.seal(replace(wire.decode(sealed.payload, wire.Join), privacy=SPENT, **JOINS[fault](ctx)))
 
         monkeypatch.setattr(follow, "sealed_join", changed)
         await more_rounds(sim, 2, *voters(sim, 0))
@@ -68,9 +68,9 @@ def test_a_statement_of_an_impossible_round_stops_no_peer() -> None:
     async def main() -> None:
         sim, rogue = await with_rogue()
         ctx = context(sim, rogue)
-        proof = ctx.seal(wire.MeanMade(ctx.run.id, -1, b"", 0, False, b"", 9.0, 0.0, 1.0))
+        proof = ctx.peer.seal(wire.MeanMade(ctx.run.id, -1, b"", 0, False, b"", 9.0, 0.0, 1.0))
         join = follow.sealed_join(ctx, ctx.ballot(1), None)
-        await ctx.push([sim.peers[number].id for number in voters(sim, 0)], wire.JoinRound(join, (proof,)))
+        await ctx.peer.push([sim.peers[number].id for number in voters(sim, 0)], wire.JoinRound(join, (proof,)))
         await more_rounds(sim, 2)
         assert any("impossible round" in event.reason for event in sim.peers[0].of(events.FrameRefused))
         await end(sim)
@@ -86,7 +86,7 @@ def test_a_voter_that_reports_a_vote_for_a_made_up_value_stops_no_round(monkeypa
         sim = await home_run(2, rounds=2)
         ctx, proposed = context(sim, 1), dict[int, wire.Accepted]()
         honest_vote, honest_report = shared_steps.vote, joining._reported_vote
-        honest_lead = attempts.lead
+        honest_form = Leader.form
 
         async def vote(own: Context, ballot: wire.Ballot, held: shared_steps.Candidate) -> wire.Sealed | None:
             if ballot.attempt > 1:
@@ -98,12 +98,14 @@ def test_a_voter_that_reports_a_vote_for_a_made_up_value_stops_no_round(monkeypa
         def report(own: Context) -> wire.Accepted | None:
             return proposed.get(own.round) if own is ctx else honest_report(own)
 
-        async def lead(own: Context, ballot: wire.Ballot, offer: Any) -> Any:
-            return Aborted("it never leads") if own is ctx else await honest_lead(own, ballot, offer)
+        async def form(leader: Leader) -> None:
+            if leader._ctx is ctx:
+                raise AttemptError("it never leads")
+            await honest_form(leader)
 
         monkeypatch.setattr(follow, "vote", vote)
         monkeypatch.setattr(joining, "_reported_vote", report)
-        monkeypatch.setattr(attempts, "lead", lead)
+        monkeypatch.setattr(Leader, "form", form)
         await more_rounds(sim, 2)
         assert proposed and counted(sim, 0) == {1, 2}
         await end(sim)

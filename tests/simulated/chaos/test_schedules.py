@@ -13,15 +13,17 @@ import pytest
 from benchmarks.memory_network import VirtualDeadlockError, run_virtual
 from swarm.charter.manifest import Charter, Mean
 from tests.long import LONG, lab_after, long_after
-from tests.simulated.chaos import schedules
-from tests.simulated.chaos.schedules import Schedule, play
+from tests.simulated.chaos import faults, schedules
+from tests.simulated.chaos.faults import Schedule
+from tests.simulated.chaos.schedules import play
 from tests.simulated.chaos.seeds import Outcome, OverdueError, at_most, play_all
+from tests.simulated.chaos.upgraded import has_history
 from tests.summary import Spread
 
 SEEDS = 130
 IN_CI = range(5, 15)
 PER_TEST = 5
-FOUND = (*schedules.UNSTREAMED, 31)
+FOUND = (*faults.UNSTREAMED, 31)
 """Further seeds, each of which has found a fault: an owner that failed when its heir had just made its result; a value
 that was proposed again and had the votes of more electors than it has seats; a newcomer that stayed one round behind a
 quick elector that was alone; the last peer of a region, which cannot be dialled and whose sum no owner would take;
@@ -44,7 +46,19 @@ def test_a_schedule_that_once_failed_does_not_fail_again(seed: int) -> None:
 
 @pytest.mark.parametrize("offset", long_after(1, (0, 3, 5, 31, 48, 662)))
 def test_schedules_with_rounds_by_the_clock_keep_one_state_and_recover(offset: int) -> None:
-    assert play(schedules.CLOCKED + offset).rounds >= schedules.MORE_ROUNDS
+    assert play(schedules.CLOCKED + offset).rounds >= faults.MORE_ROUNDS
+
+
+@pytest.mark.parametrize("offset", long_after(2, range(8)))
+def test_schedules_under_any_rules_end_on_one_chain(offset: int) -> None:
+    assert play(schedules.ANY_RULES + offset).rounds >= faults.MORE_ROUNDS
+
+
+@LONG
+@pytest.mark.skipif(not has_history(), reason="the sources of earlier releases come from git")
+@pytest.mark.parametrize("offset", range(4))
+def test_a_run_that_an_earlier_release_left_in_the_middle_of_a_vote_goes_on(offset: int) -> None:
+    assert play(schedules.UPGRADED + offset).rounds >= faults.MORE_ROUNDS
 
 
 def test_the_seeds_of_ci_draw_what_found_writes_and_its_parts() -> None:
@@ -74,7 +88,7 @@ def test_a_seed_means_the_same_run_in_every_process() -> None:
 
 
 def test_what_fails_is_printed_with_the_command_that_replays_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(schedules, "RECOVERY_LIMIT_S", 0.0)
+    monkeypatch.setattr(faults, "RECOVERY_LIMIT_S", 0.0)
     with pytest.raises(AssertionError, match="no progress") as failure:
         play(12)
     hash_seed = os.environ["PYTHONHASHSEED"]
@@ -102,7 +116,7 @@ def test_no_end_is_what_is_said_when_its_alarm_breaks_something_else() -> None:
 
 
 def test_a_failed_seed_is_in_the_summary(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(schedules, "RECOVERY_LIMIT_S", 0.0)
+    monkeypatch.setattr(faults, "RECOVERY_LIMIT_S", 0.0)
     monkeypatch.setattr(sys, "argv", ["schedules", "--seed", "12", "--summary", str(tmp_path / "found.json")])
     assert schedules.main() == 1
     found = json.loads((tmp_path / "found.json").read_text())

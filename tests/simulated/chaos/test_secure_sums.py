@@ -74,7 +74,7 @@ class Tap:
 
     def givers_of(self, source: PeerId, group: bytes) -> set[PeerId]:
         peer = next(peer for peer in self.sim.peers.values() if peer.id == source)
-        reduction = context(peer).reduction
+        reduction = context(peer).aggregator.reduction
         assert reduction is not None and isinstance(reduction.sums, MaskedSums)
         circles = reduction.sums.stage.circles
         assert circles.group == group
@@ -112,7 +112,7 @@ def test_the_committed_mean_is_that_of_everybodys_codes_exactly(across: bool) ->
 
         def watch(peer: SimPeer, event: events.AnyEvent) -> None:
             if isinstance(event, events.Reduced):
-                reduction = context(peer).reduction
+                reduction = context(peer).aggregator.reduction
                 assert reduction is not None
                 delivery = reduction.delivery
                 assert isinstance(delivery, MaskedParts)
@@ -193,10 +193,9 @@ def watch_spending(monkeypatch: pytest.MonkeyPatch) -> set[tuple[PeerId, bytes]]
 
     def watched(self: Masking, offer: Offer | None) -> Stage:
         if offer is not None:
-            ctx = self.ctx
-            update = (ctx.me, offer.x_N.tobytes())
+            update = (self._peer.me, offer.x_N.tobytes())
             assert update not in spent, "a spent update in another sum"
-            last[ctx.masks] = update
+            last[self._masks] = update
         return stage(self, offer)
 
     async def noted(self: Standing, round_number: int) -> None:
@@ -240,7 +239,7 @@ def test_a_wrong_mask_ends_the_sum_and_new_updates_make_the_next_one(monkeypatch
             found = masked(self, chunk)
             ctx = context(sim.peers[1])
             group = self.stage.circles.group
-            is_liar = ctx.reduction is not None and ctx.reduction.delivery is self
+            is_liar = ctx.aggregator.reduction is not None and ctx.aggregator.reduction.delivery is self
             if is_liar and ctx.round == 2 and (not liars or group in liars):
                 liars.add(group)
                 return found + np.arange(found.size).astype(np.uint16) * np.uint16(977)
@@ -264,7 +263,7 @@ def test_what_a_gate_keeps_from_everybody_is_not_waited_for(monkeypatch: pytest.
     """
 
     def unpaid(self: Gate, receipt: Receipt | None) -> Denied | None:
-        is_spent = self is context(sims[0].peers[1]).gate
+        is_spent = self is context(sims[0].peers[1]).peer.gate
         return Denied(Reason.PRIVACY_BUDGET_SPENT, "spent") if is_spent else None
 
     async def main() -> None:

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.charter.manifest import Corpus, Data
-from swarm.round.trainer import HeldOutScore
 from tests.simulated.features.test_observatory import Watched
 from tests.simulated.home import ROUND_S, context, end, more_rounds
 from tests.simulation import Simulation, clocked, make_charter
@@ -20,7 +19,7 @@ async def score(sim: Simulation, number: int, loss_of: Callable[[int], float]) -
     while True:
         ctx = context(sim, number)
         scored = ctx.head.round - 1  # a slow trainer's score comes after the next commit
-        ctx.trainer.held_out = HeldOutScore(ctx.electorate.term, scored, loss_of(scored))
+        sim.peers[number].engine.training.scored(scored, loss_of(scored))
         await asyncio.sleep(0.5)
 
 

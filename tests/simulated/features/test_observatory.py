@@ -15,6 +15,7 @@ from swarm.charter import passport as passports
 from swarm.charter.manifest import Admission, Charter
 from swarm.charter.passport import Passport, issue
 from swarm.clock import monotonic_s
+from swarm.compat.charters import ONE_PROTOCOL
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -190,6 +191,7 @@ def test_an_observer_has_no_seat_in_a_round_and_no_place_in_the_directory(role: 
         down_bps=0,
         accepted=None,
         rules=run.rules.in_force,
+        release=ONE_PROTOCOL,
     )
     entry = wire.Announcement(
         run_id=run.id,

@@ -24,8 +24,8 @@ from swarm.storage.tokens import TokensOnRecord
 from tests.governing import amendment, revocation
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.features.test_loss_alarm import score
-from tests.simulated.features.test_recovery import signed
 from tests.simulated.home import ROUND_S, context, counted, home_run, more_rounds, until
+from tests.simulated.steering import signed
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter
 
 TEXT = Corpus(name="text", digest="ab" * 32, bytes=1, tokens=1, licences=("CC0-1.0",))
@@ -88,7 +88,7 @@ def test_keepers_hold_the_newest_name_of_each_peer_that_has_counted(tmp_path: Pa
         await until(lambda: named.said)
         assert named.kept(0) == {1: "", 2: "cellar"} and b"attic" not in (tmp_path / "0/names").read_bytes()
 
-        caller, keeper = context(sim, 1).caller, sim.peers[0].id
+        caller, keeper = context(sim, 1).peer.caller, sim.peers[0].id
         held = await caller.ask(keeper, wire.GetNames(b""), wire.NamesAre, 10_000, 5.0)
         assert await caller.ask(keeper, wire.GetNames(held.digest), wire.Missing, 10_000, 5.0) == wire.Missing()
         abroad = wire.seal(sim.peers[1].identity, wire.Name(sim.run_info.id, "pc", "JP", 1))
@@ -178,7 +178,7 @@ def test_the_page_follows_a_jump_a_rollback_a_ban_and_a_pause(tmp_path: Path) ->
         electors, record = [("", sim.peers[0].id)], sim.decided(0, 3).digest.hex()
         restart = new_restart(sim.charter, term=1, round_number=3, record=record, electors=electors, witnesses=())
         for number in sim.peers:
-            context(sim, number).told_restarts((signed(sim, restart),))
+            context(sim, number).replica.told_restarts((signed(sim, restart),))
         await until(lambda: all(context(sim, number).electorate.term for number in sim.peers))
         await more_rounds(sim, 2)
         back = await copy.figures(names)

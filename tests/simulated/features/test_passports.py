@@ -9,7 +9,7 @@ from swarm.charter.passport import RUN_END
 from swarm.charter.renewal import VOLUNTEER_S
 from swarm.errors import CharterError, PassportError
 from swarm.node.membership import OVERTIME_S
-from swarm.round.ruling import told_documents
+from swarm.round.asking import told_documents
 from tests.governing import amendment, changed, revocation
 from tests.simulated.home import ROUND_S, context, counted, end, more_rounds, until
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter
@@ -21,7 +21,7 @@ async def run_of(days: int, round_s: float = ROUND_S) -> Simulation:
     """A server and three volunteers, with the passports that `found` and `join` make."""
     charter = clocked(make_charter(1, ceiling_s=10.0), round_s)
     sim = Simulation(changed(charter, run={"expires": CREATED_S + days * DAY_S}))
-    await sim.start(0, trains=False, expires_in_s=passports.whole_run(charter) - CREATED_S)
+    await sim.start(0, trains=False, expires_in_s=passports.RUN_END - CREATED_S)
     for number in (1, 2, 3):
         await sim.start(number, dialable=number < 3, expires_in_s=VOLUNTEER_S)
     await sim.until_round(2)
@@ -49,10 +49,10 @@ def test_volunteers_and_the_server_lose_no_round_in_a_run_that_is_extended() -> 
         rounds = [n for n in range(first, sim.committed(0) + 1) if not sim.decided(0, n).value.is_empty]
         assert len(rounds) >= 8 and all(counted(sim, 0, number) == {1, 2, 3} for number in rounds)
         assert min(served for _, served in sim.decided(0, rounds[-1]).value.service) >= len(rounds)
-        assert context(sim, 0).passport.signed().payload.expires == RUN_END
+        assert context(sim, 0).peer.passport.signed().payload.expires == RUN_END
         assert not any(ended(sim, number) or sim.peers[number].of(events.FrameRefused) for number in range(4))
-        await until(lambda: sim.peers[3].id in context(sim, 0).announced())
-        announced = passports.decode(context(sim, 0).announced()[sim.peers[3].id].passport).payload
+        await until(lambda: sim.peers[3].id in context(sim, 0).peer.announced())
+        announced = passports.decode(context(sim, 0).peer.announced()[sim.peers[3].id].passport).payload
         assert announced.expires > CREATED_S + 80 * DAY_S
         await end(sim)
 
@@ -81,7 +81,7 @@ def test_a_ban_outlasts_renewals_and_starts() -> None:
     async def main() -> None:
         sim = await run_of(90)
         keys = [sim.peers[number].id for number in (2, 3)]
-        of_passport = passports.digest(context(sim, 3).passport.signed())
+        of_passport = passports.digest(context(sim, 3).peer.passport.signed())
         bans = [
             revocation(sim.run_info.id, keys[0], MEMBER_KEYS[:1]),
             revocation(sim.run_info.id, keys[1], MEMBER_KEYS[:1], passport=of_passport),
@@ -91,7 +91,7 @@ def test_a_ban_outlasts_renewals_and_starts() -> None:
         await more_rounds(sim, 2, 0, 1, 2)
         sim.skipped_s += 20 * DAY_S
         await more_rounds(sim, 1, 0, 1, 2)
-        assert passports.digest(context(sim, 3).passport.signed()) == of_passport
+        assert passports.digest(context(sim, 3).peer.passport.signed()) == of_passport
         told_documents(context(sim, 2), bans[:1])
         await until(lambda: ended(sim, 2))
         assert all(isinstance(ended(sim, number), PassportError) for number in (2, 3))

@@ -56,8 +56,8 @@ def test_a_clean_stop_saves_all_and_the_next_start_uses_the_residual_once() -> N
         assert residual_N.any()
         await sim.start(2, dialable=False)
         await until(lambda: pc.store.load_residual(0, 1) is None, every_s=0.01)
-        assert pc.engine is not None and pc.engine._work is not None
-        assert (await pc.engine._work._residual.values(0) == residual_N).all()
+        assert pc.engine is not None and pc.engine.training is not None
+        assert (await pc.engine.training.updates._residual.values(0) == residual_N).all()
         await more_rounds(sim, 2)
         assert pc.store.load_residual(0, 1) is None, "a crash now finds nothing to add again"
         await end(sim)

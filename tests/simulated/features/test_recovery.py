@@ -12,7 +12,8 @@ from swarm.chain.position import kept_chain, kept_mark
 from swarm.chain.restarts import ballot_term
 from swarm.charter import passport as passports
 from swarm.charter import restart as restarts
-from swarm.charter.restart import Restart, SignedRestart
+from swarm.charter.restart import Restart
+from swarm.compat.charters import least_release
 from swarm.errors import NetworkError, StateError
 from swarm.net import wire
 from swarm.net.calls import Caller
@@ -24,14 +25,10 @@ from tests.long import LAB
 from tests.simulated.chaos import checks
 from tests.simulated.chaos.disk import Disk
 from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until, voters
-from tests.simulated.steering import entrance_of
-from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter, peer_identity
+from tests.simulated.steering import entrance_of, signed
+from tests.simulation import CREATED_S, Simulation, clocked, make_charter, peer_identity
 
 VISITOR = peer_identity(99)
-
-
-def signed(sim: Simulation, restart: Restart) -> bytes:
-    return restarts.encode(restarts.sign_restart(SignedRestart(restart=restart), sim.charter, MEMBER_KEYS[0]))
 
 
 def naming(sim: Simulation, number: int, term: int = 1) -> Restart:
@@ -49,7 +46,7 @@ def naming(sim: Simulation, number: int, term: int = 1) -> Restart:
 
 async def recover(sim: Simulation, through: int, *, anyway: bool = False) -> Plan:
     passport = passports.volunteer(VISITOR, sim.charter, "DE", CREATED_S + 10**7, CREATED_S)
-    door = strangers_door(sim.network.transport(VISITOR.peer_id), Ledger(None, lambda: 0.0), sim.charter.needs)
+    door = strangers_door(sim.network.transport(VISITOR.peer_id), Ledger(None, lambda: 0.0), least_release(sim.charter))
     caller = Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport)))
     recovery = Recovery(entrance_of(sim, caller, through), lambda text: None)
     try:
@@ -121,7 +118,7 @@ def test_a_restart_whose_record_nobody_gives_holds_until_the_next() -> None:
     async def main() -> None:
         sim = await home_run(1, rounds=1)
         stood = sim.committed(0)
-        context(sim, 0).told_restarts((signed(sim, replace(naming(sim, 0), round=9, record="a" * 64)),))
+        context(sim, 0).replica.told_restarts((signed(sim, replace(naming(sim, 0), round=9, record="a" * 64)),))
         await asyncio.sleep(3 * ROUND_S)
         assert sim.committed(0) == stood
         assert (await recover(sim, 0)).restart.term == 2
@@ -154,7 +151,7 @@ def test_lost_voters_that_return_give_up_their_later_records(lost_rounds: int, t
         await sim.until_round(restart.round + 3, 2)
         if terms == 2:  # it names a record that the lost voters have never seen
             restart = naming(sim, 2, term=2)
-            context(sim, 2).told_restarts((signed(sim, restart),))
+            context(sim, 2).replica.told_restarts((signed(sim, restart),))
         sim.network.heal()
         returned = [await sim.start(0, trains=False), await sim.start(1)]
         await until(lambda: all(peer.of(events.ChainSwitched) for peer in returned))
@@ -174,8 +171,8 @@ def test_of_two_restarts_of_one_term_all_follow_the_same(later_wins: bool) -> No
         while (ballot_term(sim.run_info, naming(sim, 0)) > ballot_term(sim.run_info, early)) != later_wins:
             await more_rounds(sim, 1, 0, 1)  # another record gives another digest
         later = naming(sim, 0)
-        context(sim, 2).told_restarts((signed(sim, early),))
-        context(sim, 0).told_restarts((signed(sim, later),))
+        context(sim, 2).replica.told_restarts((signed(sim, early),))
+        context(sim, 0).replica.told_restarts((signed(sim, later),))
         await asyncio.sleep((sim.run_info.kept_rounds + 4) * ROUND_S)
         assert min(sim.committed(2) - early.round, sim.committed(0) - later.round) > sim.run_info.kept_rounds
         sim.network.heal()
@@ -191,7 +188,7 @@ def test_a_point_long_after_a_restart_is_read_from_few_records(kind: str, most: 
         store, read = (await sim.start(0)).store, list[int]()
         for term in (1, 2):
             await more_rounds(sim, 2)
-            context(sim, 0).told_restarts((signed(sim, naming(sim, 0, term)),))
+            context(sim, 0).replica.told_restarts((signed(sim, naming(sim, 0, term)),))
         await sim.until_round(24)
         await end(sim)
         for mark, _ in kept_chain(sim.run_info, store.load_record):

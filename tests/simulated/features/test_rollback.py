@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Callable
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -12,27 +11,20 @@ from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.chain.restarts import ballot_term
 from swarm.charter import epochs, proposal
-from swarm.charter import passport as passports
 from swarm.charter.restart import Restart
 from swarm.charter.revocation import Revocation, SignedRevocation
-from swarm.errors import NetworkError, StateError, UsageError
-from swarm.net import wire
-from swarm.net.calls import Caller
-from swarm.node.discovery.client_network import strangers_door
-from swarm.node.training.updates import TAKEN_BACK
+from swarm.errors import NetworkError, StateError
+from swarm.node.training.update_states import TAKEN_BACK
 from swarm.observer.model_download import ModelDownload
-from swarm.observer.rollback import GoneError, Rollback
-from swarm.round.ruling import told_documents
-from swarm.sovereignty.ledger import Ledger
+from swarm.observer.rollback import GoneError
+from swarm.round.asking import told_documents
 from swarm.storage.history import History, room_for_rounds, state_bytes
 from tests.long import LAB, LONG
 from tests.simulated.chaos import checks
-from tests.simulated.features.test_recovery import signed
 from tests.simulated.home import ROUND_S, context, counted, more_rounds, voters
-from tests.simulated.steering import entrance_of
-from tests.simulation import CREATED_S, MEMBER_KEYS, FakeTrainer, Simulation, clocked, make_charter, peer_identity
+from tests.simulated.steering import FOUNDER, OTHER_FOUNDER, caller_of, roll_back, signed, visit
+from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, clocked, make_charter, peer_identity
 
-FOUNDER, OTHER_FOUNDER = 99, 98
 _PLENTY_BYTES = 10**9
 
 
@@ -53,28 +45,6 @@ async def long_run(trainers: int, rounds: int = 20, round_s: float = ROUND_S) ->
         await sim.start(number)
     await sim.until_round(rounds, within_s=2 * rounds * round_s + 60)
     return sim
-
-
-def caller_of(sim: Simulation, number: int) -> Caller:
-    visitor = peer_identity(number)
-    passport = passports.issue(MEMBER_KEYS[0], sim.charter, visitor.peer_id, "DE", CREATED_S + 10**7, CREATED_S)
-    door = strangers_door(sim.network.transport(visitor.peer_id), Ledger(None, lambda: 0.0), sim.charter.needs)
-    return Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport)))
-
-
-async def visit(sim: Simulation, number: int = FOUNDER, through: int = 0) -> Rollback:
-    if sim.network.is_alive(peer_identity(number).peer_id):
-        sim.network.kill(peer_identity(number).peer_id)
-    found = Rollback(entrance_of(sim, caller_of(sim, number), through), print)
-    await found.look()
-    return found
-
-
-async def roll_back(sim: Simulation, wanted: int, *, or_earlier: bool = False, through: int = 0) -> Restart:
-    founder = await visit(sim, through=through)
-    restart = await founder.plan(wanted, or_earlier=or_earlier)
-    assert await founder.deliver(signed(sim, restart)) > restart.round
-    return restart
 
 
 async def all_follow(sim: Simulation, winner: Restart) -> None:
@@ -255,7 +225,7 @@ def test_a_banned_peer_is_no_voter_even_if_only_it_has_the_state() -> None:
         assert restart.peers == (sim.peers[3].id,)
         revocation = Revocation(run_id=sim.run_info.id, key=restart.peers[0], peer=restart.peers[0], reason="broken")
         document = proposal.signed(SignedRevocation(revocation=revocation), sim.run_info.rules, MEMBER_KEYS[0])
-        context(sim, 1).rulebook.shelf.hold([epochs.encode(document)])
+        context(sim, 1).replica.rulebook.shelf.hold([epochs.encode(document)])
         await founder.look()
         with pytest.raises(NetworkError, match="away or banned"):
             await founder.deliver(signed(sim, restart))
@@ -349,7 +319,7 @@ def test_a_full_disk_costs_old_checkpoints_and_no_round() -> None:
 def test_a_small_budget_keeps_hourly_checkpoints_and_the_last_before_a_damage(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarm.storage.history.HOUR_S", 2 * ROUND_S)
     monkeypatch.setattr(
-        "swarm.round.joining._held_out", lambda ctx: (9.0 if ctx.head.round > 6 else 5 - ctx.head.round / 9, 0)
+        "swarm.round.joining._held_out", lambda ctx, _: (9.0 if ctx.head.round > 6 else 5 - ctx.head.round / 9, 0)
     )
 
     async def main() -> None:
@@ -382,8 +352,3 @@ def test_members_with_a_witness_go_back() -> None:
         assert voters(sim, 0) == {0, 1, 2}
 
     run_virtual(main())
-
-
-def test_a_run_without_a_clock_is_sent_to_charter_restart() -> None:
-    with pytest.raises(UsageError, match="charter restart new"):
-        Rollback(SimpleNamespace(run=Simulation(make_charter(1)).run_info), print)

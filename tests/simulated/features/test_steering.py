@@ -20,8 +20,8 @@ from swarm.charter.documents import read_document
 from swarm.charter.manifest import Founders
 from swarm.errors import CharterError, PassportError, StateError, UsageError
 from swarm.observer.steering import ConflictError
-from swarm.round import ending
-from swarm.round.ruling import told_documents
+from swarm.round import handover
+from swarm.round.asking import told_documents
 from tests.governing import amendment, changed
 from tests.long import LAB, LONG
 from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, until, voters
@@ -131,7 +131,7 @@ def test_six_peers_of_one_person_are_banned_with_the_quorum_that_they_hold(obeyi
         assert len(voters(sim, 0) & {*bad}) == 2
         obedient = sorted(bad, key=lambda number: number in voters(sim, 0))[:obeying]
         for number in {*bad} - {*obedient}:
-            context(sim, number).rulebook.shelf.take = lambda rules, documents: []
+            context(sim, number).replica.rulebook.shelf.take = lambda rules, documents: []
         short = [f"…{sim.peers[number].id[-8:]}" for number in bad]
         said = await command(sim, partial(ban_peers, short, "they send noise"))
         assert said.fields["restart"]["voters"] == (sim.peers[0].id,) and "--closed" in said.lines[-1]
@@ -228,10 +228,10 @@ def test_a_peer_that_wakes_after_all_have_ended_ends_too() -> None:
         await until(lambda: has_ended(sim, 0) and has_ended(sim, 1))
         sim.kill(0)
         sim.kill(1)
-        with patch.object(ending, "ALONE_S", 60.0):
+        with patch.object(handover, "ALONE_S", 60.0):
             await sim.start(2, dialable=False)
             await until(lambda: has_ended(sim, 2))
-        ended = ending.ended(context(sim, 2))
+        ended = handover.ended(context(sim, 2))
         assert ended is not None and not ended.is_final and "no other peer answers" in ended.reason
         await sim.finish()
 
@@ -262,11 +262,8 @@ def test_members_sign_one_after_the_other(round_s: float, tmp_path: Path, monkey
         with pytest.raises(ConflictError):
             await signs(sim, 1, rival)
         if not round_s:
-            for wanted in (Wanted(inner_lr=0.1), Wanted(tokens=10**6)):
-                with pytest.raises(CharterError, match="found --adopt"):
-                    await command(sim, partial(set_values, wanted))
-            with pytest.raises(CharterError, match="no final round"):
-                await command(sim, partial(finish_run, None))
+            with pytest.raises(CharterError, match="due after steps"):
+                await command(sim, partial(set_values, Wanted(round_seconds=5.0)))
         await end(sim)
 
     monkeypatch.chdir(tmp_path)

@@ -12,8 +12,7 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
-from swarm.chain.seat import Seat
-from swarm.chain.short_seats import pack
+from swarm.chain.seat import Seat, pack
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -99,7 +98,7 @@ def test_a_bad_forwarder_costs_its_children_a_wait_and_no_round(fault: Any) -> N
             asked.append(stream.remote)
             await fault(sim, bad, stream)
 
-        context(sim, bad).passing.give = give
+        context(sim, bad).broadcast.passing.give = give
         began_s = monotonic_s()
         await more_rounds(sim, 1, *(sim.peers.keys() - {bad}))
         assert asked and counted(sim, 0) >= set(range(1, 13)) - {bad}
@@ -118,7 +117,7 @@ def test_if_all_forwarders_lie_the_leader_gives_a_few_copies_and_rounds_go_on() 
         sim = await crowd(12)
         liars = [number for number in (0, 3, 6, 9, 12) if sim.peers[number].id != context(sim, 0).ballot(1).leader]
         for number in liars:
-            context(sim, number).passing.give = lambda stream, *_: _lies(sim, 0, stream)
+            context(sim, number).broadcast.passing.give = lambda stream, *_: _lies(sim, 0, stream)
         leader = next(context(sim, number) for number in {0, 3, 6, 9, 12} - set(liars))
         round_number = leader.round
         await sim.until_round(round_number, *voters(sim, 0))
@@ -186,7 +185,7 @@ def test_a_volunteer_sends_no_update_under_a_seat_that_differs_from_its_join(lie
         def forged(seats: Sequence[Seat]) -> bytes:
             return pack(replace(seat, **lie) if seat.peer == peer_identity(victim).peer_id else seat for seat in seats)
 
-        with patch("swarm.chain.seating.pack", forged):
+        with patch("swarm.chain.electorate.pack", forged):
             await more_rounds(sim, 1)
         assert counted(sim, 0) == {1, 2, 3, 4, 5} - {victim}
         assert any("seat differs from its join" in each.reason for each in sim.peers[victim].of(events.FrameRefused))

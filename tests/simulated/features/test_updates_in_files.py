@@ -34,13 +34,13 @@ CHARTERS = {
 
 
 def moved_by_rounds(charter: Charter, placement: Placement = IN_MEMORY) -> np.ndarray:
-    """The change of the Shared Base. Where rounds go by the clock, the first peer is an auxiliary one."""
+    """The change of the Shared Base. Under a committee, the first peer is an auxiliary one."""
 
     async def main() -> np.ndarray:
         sim = Simulation(charter, seed=1, rounds=ROUNDS)
         sim.placement = placement
         for number in range(3):
-            await sim.start(number, trains=number > 0 or not charter.is_clocked)
+            await sim.start(number, trains=number > 0 or charter.quorum.kind != "committee")
         await sim.until_round(ROUNDS)
         check_all(sim)
         assert len(sim.peers[1].of(events.RoundCommitted)[-1].contributors) >= 2

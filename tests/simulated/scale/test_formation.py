@@ -9,6 +9,7 @@ import pytest
 
 from benchmarks.memory_network import Link, run_virtual
 from swarm import events
+from swarm.compat.charters import ONE_PROTOCOL
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.node.discovery.announcements import ANNOUNCEMENT_LIFETIME_S, MAX_CLOCK_SKEW_S
@@ -135,6 +136,7 @@ def announcement(sim: Simulation, author: Identity, passport: bytes, round_numbe
         at=at,
         dialable=True,
         relays=(),
+        release=ONE_PROTOCOL,
     )
     return wire.encode_sealed(wire.seal(author, entry))
 
@@ -199,7 +201,7 @@ async def joining_twice(sim: Simulation) -> None:
     while all(guest.peer != member.id for guest in table.at(ctx.round, ctx.ballot(1))):  # noqa: ASYNC110 - virtual time
         await asyncio.sleep(0.01)
     join = sealed_join(ctx, ctx.ballot(1), None)
-    stream = await ctx.caller.open(leader.id, wire.JoinRound(join), 3.0)
+    stream = await ctx.peer.caller.open(leader.id, wire.JoinRound(join), 3.0)
     await asyncio.sleep(0.2)
     stream.close()
     await sim.until_round(WARM_ROUNDS + 3)

@@ -13,7 +13,7 @@ def test_it_follows_a_peer_and_leaves_a_chain_that_has_lost() -> None:
         lost = await home_run(1, rounds=2)
         run, store = Run(lost.charter), MemoryStore()
         chain = StoredChain(run, store)
-        await follow(chain, context(lost, 1).caller, lost.peers[0].id)
+        await follow(chain, context(lost, 1).peer.caller, lost.peers[0].id)
         first = store.load_record(1)
         assert first is not None
         await end(lost)
@@ -22,7 +22,7 @@ def test_it_follows_a_peer_and_leaves_a_chain_that_has_lost() -> None:
         for _ in range(2):
             await more_rounds(won, 2)
             head = won.committed(0)
-            await follow(chain, context(won, 1).caller, won.peers[0].id)
+            await follow(chain, context(won, 1).peer.caller, won.peers[0].id)
             assert chain.mark.round >= head and chain.mark.digest == won.decided(0, chain.mark.round).digest
         assert store.load_record(1) != first and StoredChain(run, store).mark == chain.mark
         await end(won)

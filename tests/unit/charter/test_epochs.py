@@ -131,7 +131,7 @@ def test_members_may_let_the_learning_rate_fall_in_a_run_whose_charter_needs_rel
     decay = RateDecay(from_round=90, rounds=10)
     rules = Rules.genesis(changed(CHARTER, training={"recipe": Recipe(max_grad_norm=1.0)}, needs="0.3"))
     assert epochs.plus(rules, amendment(rules, ALL, lr_decay=decay)).charter.lr_decay == decay
-    assert "needs" in refused(GENESIS, amendment(GENESIS, ALL, lr_decay=decay))
+    assert epochs.plus(GENESIS, amendment(GENESIS, ALL, lr_decay=decay)).charter.lr_decay == decay, "peers upgrade"
     assert "changes needs" in refused(GENESIS, amendment(GENESIS, ALL, lr_decay=decay, needs="0.3"))
 
 
@@ -207,8 +207,6 @@ def test_an_amendment_waits_for_its_round_and_a_revocation_does_not() -> None:
     seven, used = holdings.in_force_for(GENESIS, held, 7)
     assert (seven.epoch, set(used)) == (1, set(held))
     assert epochs.followed(GENESIS, used, 7) == epochs.followed(GENESIS, used, 7)
-    with pytest.raises(CharterError, match="counts from round 7"):
-        epochs.followed(GENESIS, used, 6)
     with pytest.raises(CharterError, match="in force already"):
         epochs.followed(GENESIS, (held[1], held[1]), 7)
 

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from swarm import growing
+from swarm.charter.data_rules import MAX_CORPORA, MAX_LICENCES
 from swarm.charter.manifest import (
     AdamW,
     Admission,
@@ -23,7 +24,7 @@ from swarm.charter.manifest import (
     Training,
     Weights,
 )
-from swarm.charter.rules import MAX_CONFIG_BYTES, MAX_CORPORA, MAX_LICENCES, check_charter
+from swarm.charter.rules import MAX_CONFIG_BYTES, check_charter
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
 from tests.unit.charter.samples import ADA, BO, PEERS, STRANGER, charter

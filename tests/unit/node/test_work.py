@@ -19,10 +19,9 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Training
 from swarm.net import wire
 from swarm.node.training.interface import Update
-from swarm.node.training.updates import (
+from swarm.node.training.update_states import (
     ISLAND,
     LEFT,
-    MOST_MISSED,
     NO_ROOM,
     NOT_IN_ROSTER,
     NOT_READY,
@@ -31,9 +30,8 @@ from swarm.node.training.updates import (
     TOO_LARGE,
     TOO_OLD,
     UNKNOWN,
-    UpdateTracker,
-    most_missed,
 )
+from swarm.node.training.updates import MOST_MISSED, UpdateTracker, most_missed
 from swarm.round.outcome import Offer
 from swarm.storage.documents import DocumentStore, Rulebook
 from swarm.storage.head import Head

@@ -9,16 +9,16 @@ from msgspec.structs import replace
 from peers.founding.pacing import with_codec
 from swarm.chain.committee import PROVEN_ROUNDS, barred, refused, service_after, unproven
 from swarm.chain.lengths import MOST_REACHES, Lengths, Limits, agree
-from swarm.chain.proofs import BARRED_ROUNDS, MOST_REFUSED, convicted, read_refused
 from swarm.chain.roster import Roster, Seat
 from swarm.chain.run import Run
+from swarm.chain.seat import BARRED_ROUNDS, MOST_REFUSED, convicted, read_refused
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.inspector import Inspector, WrongMeanError
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.plan import Owning, ReducePlan
-from swarm.round.suspects import Suspects
+from swarm.round.lengths import Suspects
 from tests.simulation import clocked, make_charter, peer_identity
 
 KEYS = tuple(map(peer_identity, range(4)))
@@ -123,13 +123,13 @@ def test_voters_allow_for_rounding_in_a_summary_and_for_nothing_else() -> None:
 
 def test_only_a_proof_bars_its_author_and_only_for_a_while() -> None:
     roster = roster_of(10, statements=(statement(5.0), statement(0.01, by=2)))
-    service = service_after(RUN, ((IDS[1], 500),), roster, [ALL])
+    service = service_after(((IDS[1], 500),), roster, [ALL])
     assert barred(service) == {IDS[1]: BARRED_ROUNDS - 1} and refused(roster, ()) == set(IDS[1:3])
     for _ in range(BARRED_ROUNDS - 1):
         assert refused(ROSTER, service) == {IDS[1]}
-        service = service_after(RUN, service, ROSTER, [ALL])
+        service = service_after(service, ROSTER, [ALL])
     assert not barred(service) and unproven(ROSTER, service) == {IDS[1]}
-    assert not barred(service_after(RUN, service, roster_of(9 + BARRED_ROUNDS, statements=roster.refused), [ALL]))
+    assert not barred(service_after(service, roster_of(9 + BARRED_ROUNDS, statements=roster.refused), [ALL]))
 
 
 def test_a_leader_takes_only_proofs_against_peers_that_it_knows() -> None:
@@ -149,13 +149,13 @@ def test_an_owner_cannot_shorten_its_bar_with_an_older_proof() -> None:
     suspects.hear((proof, older), {IDS[1]})
     assert suspects.statements == (proof,)
     late = roster_of(BARRED_ROUNDS, statements=(older,))
-    assert barred(service_after(RUN, ((IDS[1], -200),), late, [ALL])) == {IDS[1]: 199}
+    assert barred(service_after(((IDS[1], -200),), late, [ALL])) == {IDS[1]: 199}
 
 
 def test_service_takes_tokens_and_most_chunks() -> None:
     few = [ROSTER.bitmap(seats) for seats in ((0, 1, 2), (0, 1, 2), (0, 1), (0,), (), ())]
-    assert dict(service_after(RUN, (), ROSTER, few)).keys() == set(IDS[:2])
-    assert not service_after(RUN, (), roster_of(tokens=0), [ALL])
+    assert dict(service_after((), ROSTER, few)).keys() == set(IDS[:2])
+    assert not service_after((), roster_of(tokens=0), [ALL])
 
 
 @pytest.mark.parametrize(("proven", "bad", "owners"), [("01", "", "01"), ("01", "0", "1"), ("0", "0", "12")])

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from swarm.chain.electorate import Electorate
 from swarm.charter.manifest import Deadlines
 from swarm.identity.peer_id import PeerId
-from swarm.round.closing import Close, Wait, decide
 from swarm.round.deadlines import DeadlineBook, Phase, deadline_s
+from swarm.round.forming import Close, Wait, decide
 
 RULE = Deadlines(floor_s=2.0, ceiling_s=60.0, mad_factor=6.0)
 NAMES = [PeerId(name) for name in "abcdefg"]

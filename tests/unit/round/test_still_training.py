@@ -3,7 +3,7 @@
 import msgspec
 
 from swarm.net import wire
-from swarm.round.still_training import RENEWED_WITHIN_S, StillTraining
+from swarm.round.due import RENEWED_WITHIN_S, StillTraining
 
 ALL = {"a", "b", "c"}
 ENTRY = wire.Announcement(

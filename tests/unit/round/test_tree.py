@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from swarm.identity.peer_id import PeerId
-from swarm.round.tree import FAN_OUT, MOST_HOLDERS, holders
+from swarm.round.spreading import FAN_OUT, MOST_HOLDERS, holders_for
 
 LEADER = PeerId("leader")
 
@@ -17,7 +17,7 @@ def guests(dialable: int, others: int) -> tuple[list[PeerId], list[PeerId]]:
 @pytest.mark.parametrize("peers", [50, 1000, 4096])
 def test_no_peer_sends_more_copies_in_a_larger_run(peers: int) -> None:
     forwarders, leaves = guests(peers // 5, peers - peers // 5)
-    found = holders(LEADER, forwarders, leaves)
+    found = holders_for(LEADER, forwarders, leaves)
     assert {*forwarders, *leaves} - found.keys() == set(forwarders[:FAN_OUT])
     assert max(Counter(asked[0] for asked in found.values()).values()) <= FAN_OUT + 5
     place = {peer: number for number, peer in enumerate((LEADER, *forwarders, *leaves))}
@@ -30,11 +30,11 @@ def test_no_peer_sends_more_copies_in_a_larger_run(peers: int) -> None:
 def test_if_half_of_the_forwarders_fail_the_others_share_their_children() -> None:
     forwarders, leaves = guests(200, 800)
     bad = set(forwarders[::2])
-    asked = holders(LEADER, forwarders, leaves).values()
+    asked = holders_for(LEADER, forwarders, leaves).values()
     copies = Counter(next(holder for holder in each if holder not in bad) for each in asked)
     assert max(copies.values()) < 50 and copies[LEADER] < 20
 
 
 @pytest.mark.parametrize(("dialable", "from_leader"), [(0, 60), (1, 31), (3, 18)])
 def test_a_leader_with_few_forwarders_takes_its_share(dialable: int, from_leader: int) -> None:
-    assert dialable + 60 - len(holders(LEADER, *guests(dialable, 60))) == from_leader
+    assert dialable + 60 - len(holders_for(LEADER, *guests(dialable, 60))) == from_leader

@@ -8,6 +8,7 @@ from itertools import count
 import msgspec
 import numpy as np
 
+from swarm.chain.committee import service_after
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import Record, Value, value_digest, verify_record
 from swarm.chain.roster import Roster, read_roster, result_digest
@@ -16,6 +17,7 @@ from swarm.charter import passport as passports
 from swarm.charter.epochs import followed
 from swarm.charter.manifest import Charter
 from swarm.charter.passport import issue
+from swarm.compat.charters import stated_release
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.storage.head import Head, foresee, head_after
@@ -66,6 +68,7 @@ def join_of(run: Run, head: Head, identity: Identity, ballot: wire.Ballot, *, me
         down_bps=0,
         accepted=None,
         rules=run.rules.in_force,
+        release=stated_release(run.charter),
     )
 
 
@@ -141,12 +144,13 @@ async def make_round(
         previous=head.record_digest,
         base_digest=head.state_digest,
         roster=sealed,
-        weights=roster.weights,
+        weights=(),
         chunk_digests=tuple(result_digest(everyone, data) for data in results),
         contributors=(everyone,) * run.grid.chunks,
         state_digest=successor.state_digest,
         documents=documents,
         amended_in=before.rules.since,
+        service=service_after(head.electorate.origin.service, roster, (everyone,) * run.grid.chunks),
     )
     encoded = wire.encode(value)
     vote = vote_for(run, value.round, ballot, value_digest(encoded))

@@ -6,7 +6,6 @@ import pytest
 
 from swarm.chain.committee import committee, service_after, unproven
 from swarm.chain.roster import Roster
-from swarm.chain.run import Run
 from swarm.chain.seat import Seat
 from swarm.charter.manifest import Quorum
 from swarm.charter.rules import check_charter
@@ -59,9 +58,9 @@ def test_three_vote_with_two_dialable_or_one(kinds: tuple[str, ...], chosen: str
 
 
 def test_service_grows_with_counted_rounds_and_fades_without_them() -> None:
-    run, roster = Run(clocked(make_charter(1))), roster_of("member auxiliary", "", "")
+    roster = roster_of("member auxiliary", "", "")
     before = ((PeerId("1"), 1), (PeerId("2"), 3), (PeerId("gone"), 1))
-    after = service_after(run, before, roster, [roster.bitmap([1])])
+    after = service_after(before, roster, [roster.bitmap([1])])
     assert dict(after) == {"0": 1, "1": 2, "2": 1}
     assert unproven(roster, after) == {"2"}
 
@@ -101,7 +100,7 @@ def test_an_auxiliary_peers_rounding_does_not_add_up() -> None:
     assert np.linalg.norm(total_n - 20 * mean_n) < 2 * np.linalg.norm(codec.decode(codec.encode(mean_n), 512) - mean_n)
 
 
-@pytest.mark.parametrize("seconds", [-1.0, 0.01, 1e9, float("nan"), 0.0])
+@pytest.mark.parametrize("seconds", [-1.0, 0.01, 1e9, float("nan")])
 def test_a_committee_needs_rounds_of_a_sensible_length(seconds: float) -> None:
     with pytest.raises(CharterError, match="round_seconds"):
         check_charter(clocked(make_charter(1), seconds))

@@ -9,7 +9,7 @@ from benchmarks.memory_network import run_virtual
 from swarm.chain.run import Run
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from swarm.round.results import complete
+from swarm.round.shared_steps import complete
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.placement import IN_FILES

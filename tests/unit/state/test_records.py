@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from swarm.chain.committee import service_after
 from swarm.chain.electorate import Electorate
 from swarm.chain.records import (
     NO_RECORD,
@@ -154,7 +155,6 @@ def test_another_history_is_refused() -> None:
         ("round", 2**63),
         ("previous", bytes(32)),
         ("base_digest", b""),
-        ("weights", ()),
         ("weights", (1, 1, 2)),
         ("weights", (-1, 1, 1)),
         ("chunk_digests", MADE.value.chunk_digests[:-1]),
@@ -203,7 +203,9 @@ def value_of(crew: Sequence[Identity], ballot: wire.Ballot) -> bytes:
     roster = read_roster(sealed, RUN, MADE.before.state_digest)
     everyone = (roster.bitmap(set(range(len(crew)))),) * RUN.grid.chunks
     return wire.encode(
-        msgspec.structs.replace(MADE.value, roster=sealed, weights=roster.weights, contributors=everyone)
+        msgspec.structs.replace(
+            MADE.value, roster=sealed, weights=(), contributors=everyone, service=service_after((), roster, everyone)
+        )
     )
 
 
@@ -269,10 +271,10 @@ def test_a_value_goes_without_its_roster_and_is_whole_again_byte_for_byte() -> N
     value = wire.decode(made.encoded, Value)
     brief = without_roster(made.encoded)
     assert len(brief) < len(made.encoded) / 3
-    assert with_roster(brief, value.roster, value.weights) == made.encoded
-    assert with_roster(made.encoded, value.roster, ()) == made.encoded
+    assert with_roster(brief, value.roster) == made.encoded
+    assert with_roster(made.encoded, value.roster) == made.encoded
     with pytest.raises(ProtocolError):
-        with_roster(b"no value", value.roster, ())
+        with_roster(b"no value", value.roster)
 
 
 def test_in_a_base_are_all_that_one_of_its_chunks_counts_and_nobody_of_a_rejected_candidate() -> None:

@@ -107,7 +107,6 @@ def test_records_bring_their_documents_and_a_chain_verifies_from_the_charter_alo
         ({"amended_in": 1}, "amended in round 1"),
         ({"documents": (document, document)}, "has its amendment"),
         ({"documents": (amendment(RUN.rules, MEMBERS[:2]),)}, "members in force and has 2"),
-        ({"documents": (amendment(RUN.rules, MEMBERS, from_round=9),)}, "from round 9"),
     ):
         with pytest.raises(ProtocolError, match=cause):
             start.verify(RUN, governed(made[1], **changes))

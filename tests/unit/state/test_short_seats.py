@@ -10,12 +10,12 @@ import pytest
 
 from swarm.chain.certificates import check_batch
 from swarm.chain.committee import service_after
+from swarm.chain.electorate import roster_for
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import Record, Value, packed, value_digest
 from swarm.chain.roster import read_join, read_roster
 from swarm.chain.run import Run
-from swarm.chain.seating import roster_for
-from swarm.chain.short_seats import SEAT_BYTES, has_short_seats, pack, says_the_same, unpack
+from swarm.chain.seat import SEAT_BYTES, has_short_seats, pack, says_the_same, unpack
 from swarm.charter import passport as passports
 from swarm.charter.epochs import followed
 from swarm.charter.manifest import Admission, Quorum
@@ -87,11 +87,11 @@ class Table:
             chunk_digests=tuple(draw.randbytes(32) for _ in bitmaps),
             contributors=bitmaps,
             state_digest=draw.randbytes(32),
-            service=service_after(self.run, self.mark.electorate.service, roster, bitmaps),
+            service=service_after(self.mark.electorate.service, roster, bitmaps),
         )
 
     def record(self, listed: wire.Roster | None = None) -> bytes:
-        data, voters = packed(self.run, self.value(listed or self.listed)), self.mark.electorate
+        data, voters = packed(self.value(listed or self.listed)), self.mark.electorate
         vote = wire.Vote(self.run.id, self.mark.round + 1, self.ballot, value_digest(data))
         quorum = voters.first_quorum(sorted(voters.peers))
         return wire.encode(Record(data, tuple(wire.seal(self.keys[peer], vote) for peer in quorum)))
@@ -126,7 +126,7 @@ def test_a_value_in_short_forms_reads_like_the_value_and_its_tokens_count() -> N
     table = Table(20, Table(20, Table(20).committed()).committed())
     table.joins = [join for join in table.joins if join[1].dialable]
     value = table.value(table.listed)
-    assert len(value.service) == 20 and wire.decode(packed(RUN, value), Value) == value
+    assert len(value.service) == 20 and wire.decode(packed(value), Value) == value
     first = Table(12)
     tokens = TokensOnRecord(RUN.charter, lambda _: first.record()).at(1, first.committed().digest)
     assert tokens == sum(seat.tokens for _, seat in first.joins)
@@ -136,7 +136,7 @@ def test_a_value_in_short_forms_reads_like_the_value_and_its_tokens_count() -> N
 def test_short_forms_that_do_not_fit_are_refused(forms: dict[str, object]) -> None:
     table = Table(12)
     with pytest.raises(ProtocolError, match="a value with"):
-        table.mark.read(RUN, wire.with_fields(packed(RUN, table.value(table.listed)), **forms))
+        table.mark.read(RUN, wire.with_fields(packed(table.value(table.listed)), **forms))
 
 
 def test_members_and_statements_of_privacy_keep_their_signatures() -> None:
@@ -194,7 +194,6 @@ def test_a_short_seat_keeps_the_limits_of_a_join(place: int, data: bytes) -> Non
         {"regions": REGIONS},
         {"admission": Admission(kind="member")},
         {"quorum": Quorum(kind="majority")},
-        {"training": msgspec.structs.replace(RUN.charter.training, round_seconds=0.0)},
     ],
 )
 def test_other_runs_take_signed_joins_only(changes: dict[str, object]) -> None:

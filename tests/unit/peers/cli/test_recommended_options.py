@@ -82,7 +82,6 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.running.messages._skipped": ("bootstrap", "demo"),
     "peers.running.messages.sentences": ("bootstrap", "demo"),
     "swarm.corpora.supply.ShardSupply": ("bootstrap",),
-    "swarm.node.auxiliary.require_clock": ("bootstrap",),
     "swarm.node.lifecycle.credentials.Credentials": ("bootstrap",),
     "swarm.node.lifecycle.credentials._only_jurisdiction": ("bootstrap",),
     "swarm.node.provided.labelled": ("bootstrap",),

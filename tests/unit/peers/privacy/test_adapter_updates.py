@@ -78,7 +78,7 @@ def updates_RPN(founded: tuple[Path, Charter, str]) -> NDArray[np.float32]:
 @LONG
 def test_secure_sums_keep_uniform_weights_and_waiting_trainers(founded: tuple[Path, Charter, str]) -> None:
     _, charter, said = founded
-    assert (charter.weights.policy, charter.training.waits, charter.is_clocked) == ("uniform", True, False)
+    assert (charter.weights.policy, charter.training.waits, charter.training.due) == ("uniform", True, "steps")
     assert "--round-seconds is not used" in said
 
 

@@ -1,0 +1,52 @@
+"""Checks a charter's `data` table: the licences that it allows, and the corpora that the run provides."""
+
+from collections.abc import Sequence
+
+from swarm.charter.checks import (
+    HEX_DIGEST,
+    check_count,
+    check_name,
+    check_number,
+    check_once,
+    folded,
+)
+from swarm.charter.manifest import (
+    Charter,
+)
+from swarm.errors import CharterError
+
+MAX_LICENCES = 256
+MAX_CORPORA = 64
+MAX_CORPUS_BYTES = 2**50
+MAX_LICENCE_CHARACTERS = 200
+"""Characters of a corpus's licences together; policies have the same limit."""
+
+
+def check_licences(key: str, licences: Sequence[str]) -> None:
+    check_count(key, len(licences), 0, MAX_LICENCES)
+    for licence in licences:
+        check_name(key, licence)
+    check_once("licence", licences)
+
+
+def check_corpora(charter: Charter) -> None:
+    corpora = charter.data.corpora
+    check_count("data.corpora", len(corpora), 0, MAX_CORPORA)
+    for corpus in corpora:
+        check_name("data.corpora.name", corpus.name)
+        if HEX_DIGEST.fullmatch(corpus.digest) is None:
+            raise CharterError("data.corpora.digest must be 64 lowercase hexadecimal digits")
+        check_number("data.corpora.bytes", corpus.bytes, 1, MAX_CORPUS_BYTES)
+        check_number("data.corpora.tokens", corpus.tokens, 1, MAX_CORPUS_BYTES)
+        check_number("data.corpora.share", corpus.share, 0.0, 1.0)
+        if bool(corpus.share) != bool(corpora[0].share):
+            raise CharterError("data.corpora.share is set for some corpora only: give each corpus a share")
+        check_licences("data.corpora.licences", corpus.licences)
+        if not corpus.licences:
+            raise CharterError(f"corpus {corpus.name} has no licence: text without one cannot be passed on")
+        if len(" AND ".join(corpus.licences)) > MAX_LICENCE_CHARACTERS:
+            raise CharterError(f"corpus {corpus.name} is under too many licences: make several corpora of it")
+    check_once("corpus name", (folded(corpus.name) for corpus in corpora))
+    check_once("corpus digest", (corpus.digest for corpus in corpora))
+    if corpora and not charter.model.tokenizer_digest:
+        raise CharterError("data.corpora hold tokens, and model.tokenizer_digest does not say of which tokenizer")

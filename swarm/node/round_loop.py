@@ -1,0 +1,199 @@
+"""Takes a peer from round to round: gives its trainer work, runs the round, catches up, and saves checkpoints."""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from functools import partial
+
+from swarm import events
+from swarm.identity.peer_id import PeerId
+from swarm.net import tasks
+from swarm.node.chain_switch import ChainSwitch
+from swarm.node.chain_sync import ChainSync, let_others_follow
+from swarm.node.discovery.presence import Presence
+from swarm.node.reporting.round_reports import LossAlarm
+from swarm.node.training.interface import Trainer
+from swarm.node.training.round_length import is_round_over
+from swarm.node.training.update_states import SPENT, TOO_OLD
+from swarm.node.training.updates import UpdateTracker, most_missed
+from swarm.round import handover
+from swarm.round.asking import read_documents
+from swarm.round.context import Context
+from swarm.round.outcome import HeldOutScore, NoTrainer, Offer, TrainerLink
+from swarm.round.round import Behind, run_round
+from swarm.round.scorer import Scorer
+from swarm.storage.checkpoints import Checkpoints
+from swarm.storage.head import Head
+from swarm.storage.history import History
+from swarm.storage.residual import LeftOver, Residual
+from swarm.sync.donor import Donor
+
+
+class TrainerRounds:
+    """The rounds' link to a trainer (`TrainerLink`). In each round call `begin`, then `end`."""
+
+    def __init__(
+        self, ctx: Context, trainer: Trainer, left: LeftOver, presence: Presence, checkpoints: Checkpoints, donor: Donor
+    ) -> None:
+        """`left` is the residual that an earlier process has saved."""
+        self._ctx, self._presence, self._checkpoints, self._donor = ctx, presence, checkpoints, donor
+        spent_round = ctx.aggregator.masks.spent_before
+        is_spent = spent_round == ctx.round  # the residual was in a secure sum that may have been opened
+        if is_spent or (left.carried_tokens and ctx.head.round - left.round >= most_missed(ctx.run)):
+            if left.carried_tokens:
+                reason = SPENT if is_spent else TOO_OLD
+                ctx.sink(events.UpdateLate(round=ctx.round, tokens=left.carried_tokens, kept=False, reason=reason))
+            left = LeftOver(Residual(ctx.run.fragments, ctx.replica.store.chunks))
+        self._residual = left.residual
+        self.updates = UpdateTracker(
+            ctx.replica.rulebook, ctx.me, trainer, left.residual, ctx.sink, left.carried_tokens
+        )
+        self.updates.spent_round = spent_round
+        self.scorer = Scorer(trainer.score)
+        self.held_out: HeldOutScore | None = None
+        self.pending: asyncio.Future[Offer] = asyncio.get_running_loop().create_future()
+        self._round = 0
+
+    async def begin(self) -> None:
+        """Sets the trainer to work for the open round."""
+        ctx = self._ctx
+        last = ctx.replica.archive.committed(ctx.head.round)
+        self.updates.begin(ctx.head, None if last is None else last.roster, ctx.due.left_s)
+        self._presence.mine.tokens = 0
+        self._presence.enter("training")
+        await self.save()
+        self._round = ctx.round
+        self._bring(self.updates.next_offer)
+
+    async def end(self, offer: Offer | None) -> None:
+        """Settles the offer by the record of its round, or drops the steps if the head has jumped far."""
+        ctx, mine = self._ctx, self._presence.mine
+        decided = ctx.replica.archive.committed(self._round)
+        await self.updates.end(self._round, offer, decided, ctx.aggregator.reduction, mine.tokens)
+        if not 0 <= ctx.head.round - self._round < most_missed(ctx.run):
+            self.updates.drop_all(ctx.head.round, mine.tokens)
+
+    async def save(self) -> None:
+        await self._checkpoints.keep(self._ctx.head, self._residual, self.updates.carried_tokens)
+
+    def scored(self, round_number: int, loss: float) -> None:
+        """Takes the trainer's loss of a base on the run's held-out text, for the next joins."""
+        if round_number <= self._ctx.head.round:
+            self.held_out = HeldOutScore(self._ctx.electorate.term, round_number, loss)
+
+    def heed_announcements(self) -> None:
+        """Ends the inner steps, whatever their plan, when other peers say that the round has its tokens."""
+        ctx = self._ctx
+        target = ctx.run.charter.training.target_tokens
+        if is_round_over(target, ctx.round, ctx.electorate.peers, self._presence.known, ctx.peer.wall_clock()):
+            self.hurry()
+
+    @property
+    def offer(self) -> Offer | None:
+        return self.pending.result() if self.pending.done() else None
+
+    async def until_offer(self) -> None:
+        await tasks.ended(self.pending)
+
+    def hurry(self) -> None:
+        self.updates.hurry()
+
+    def train_on(self) -> bool:
+        is_sent = self.updates.train_on()
+        if is_sent:
+            self._presence.mine.tokens = 0
+        return is_sent
+
+    def start_over(self) -> None:
+        self._bring(partial(self.updates.replace_offer, lost=self.pending.result()))
+        self._presence.enter("training")
+
+    def _bring(self, bring: Callable[[Head], Coroutine[None, None, Offer]]) -> None:
+        head = self._ctx.head.pin()  # the round may commit before the trainer has got its base
+        self.pending = asyncio.ensure_future(self._announced(bring(head)))
+        self.pending.add_done_callback(lambda _: head.release())
+
+    async def _announced(self, coming: Coroutine[None, None, Offer]) -> Offer:
+        offer = await coming
+        await let_others_follow(self._ctx, self._donor.gave_s)
+        self._presence.mine.tokens = offer.tokens
+        self._presence.mine.privacy = None if offer.receipt is None else offer.receipt.spent
+        self._presence.enter("ready")
+        return offer
+
+
+@dataclass
+class RoundLoop:
+    """Runs rounds until the peer's last one, or the run's."""
+
+    ctx: Context
+    presence: Presence
+    sync: ChainSync
+    switch: ChainSwitch
+    checkpoints: Checkpoints
+    donor: Donor
+    history: History | None
+    training: TrainerRounds | None = None
+    _voters: frozenset[PeerId] = frozenset()
+
+    def __post_init__(self) -> None:
+        self._alarm = LossAlarm(self.ctx.run.genesis, self.ctx.replica.archive, self.ctx.sink)
+
+    async def assist(self, ended: Callable[[], None]) -> None:
+        """Takes part as an auxiliary peer, and calls `ended` after each round."""
+        ctx = self.ctx
+        ctx.peer.is_auxiliary = True
+        while self._goes_on:
+            read_documents(ctx)
+            self.presence.enter("auxiliary")
+            await self.checkpoints.keep_head(ctx.head)
+            if self.history is not None and self.history.is_due(ctx.head.round):
+                self.checkpoints.keep_state(ctx.head)
+            await self._round(NoTrainer())
+            ended()
+
+    async def train(self, trainer: Trainer, ended: Callable[[], None]) -> None:
+        """Takes part with a trainer, and calls `ended` after each round."""
+        ctx = self.ctx
+        left = await self.checkpoints.left_over_at(ctx.head)
+        training = self.training = TrainerRounds(ctx, trainer, left, self.presence, self.checkpoints, self.donor)
+        self._drop_if_taken_back(training)
+        while self._goes_on:
+            read_documents(ctx)
+            await training.begin()
+            try:
+                given = await self._round(training, trainer.pause)
+                offer = await training.updates.ended(training.pending, given)
+            finally:
+                training.pending.cancel()
+            if not self._drop_if_taken_back(training):
+                await training.end(offer)
+            ended()
+        await training.save()
+
+    def _drop_if_taken_back(self, training: TrainerRounds) -> bool:
+        has_gone_back, self.switch.has_gone_back = self.switch.has_gone_back, False
+        if has_gone_back:
+            training.updates.give_up(self.ctx.head.round, self.presence.mine.tokens)
+        return has_gone_back
+
+    async def _round(self, trainer: TrainerLink, pause_trainer: Callable[[], None] = lambda: None) -> Offer | None:
+        """Returns when the head has moved, with the offer that the open round was given."""
+        ctx = self.ctx
+        if ctx.electorate.voters != self._voters:
+            self._voters = ctx.electorate.voters
+            ctx.sink(events.VotersChanged(round=ctx.round, voters=tuple(sorted(self._voters))))
+            self.presence.roles_changed()
+        self._alarm.look(ctx.head)
+        await ctx.replica.store.chunks.trim(ctx.run.fragments, ctx.run.rule.vectors)
+        end = await run_round(ctx, trainer)
+        # Other peers claim to be ahead. The inner steps go on until records prove it.
+        while isinstance(end, Behind) and not await self.sync.follow(ctx, self.switch, pause_trainer):
+            ctx.news.doubt_claims()
+            end = await run_round(ctx, trainer)
+        return end.offer
+
+    @property
+    def _goes_on(self) -> bool:
+        ctx = self.ctx
+        return (ctx.last_round is None or ctx.head.round < ctx.last_round) and not handover.is_over(ctx)

@@ -1,0 +1,280 @@
+"""Tells when the updates of the open round are due. The charter names the rule.
+
+    seconds          `round_seconds` after the last roster with updates. Trainers then give the steps that they have
+    made steps, tokens    when every trainer has made its update, or at a deadline that follows the earlier rounds
+
+Under a token target, trainers plan their steps so that they end together (`swarm.node.training.round_length`).
+"""
+
+from collections import deque
+from collections.abc import Callable, Mapping, Set
+from dataclasses import dataclass, field
+from statistics import median
+from typing import Protocol
+
+from swarm.chain.electorate import Electorate
+from swarm.chain.roster import Roster
+from swarm.chain.run import Run
+from swarm.charter.rules import SECURE_MEMBERS
+from swarm.clock import monotonic_s
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.round.attendance import TRAINING_PHASES
+from swarm.round.deadlines import Phase, with_size
+from swarm.round.seats import Seats
+
+RENEWED_WITHIN_S = 30.0
+"""Peers announce themselves every few seconds. The DHT keeps an announcement for this long."""
+_QUIET = 0.2
+"""The least share of `round_seconds` after a commit. Late peers catch up then, even if the all-reduce took longer."""
+_POLLS_A_ROUND = 20
+_SHORTEST_POLL_S, _LONGEST_POLL_S = 0.5, 15.0
+_UNTIMED_POLL_S = 2.0
+"""Without a time to agree on, a poll only finds a dead leader or a missed record."""
+_LONG_CEILINGS, _LONG_ROUNDS = 10, 3
+"""A leader waits for peers at their inner steps for so many of the charter's ceilings, or usual rounds if longer."""
+
+Announced = Callable[[], Mapping[PeerId, wire.Announcement]]
+
+
+def poll_s(run: Run) -> float:
+    """The least seconds between two questions to the leader."""
+    return min(max(run.charter.training.round_seconds / _POLLS_A_ROUND, _SHORTEST_POLL_S), _LONGEST_POLL_S)
+
+
+def usual_pause_s(run: Run, round_s: float) -> float:
+    """The seconds between two such questions, in rounds that take about `round_s`."""
+    if run.charter.training.due == "seconds":
+        return poll_s(run)
+    return min(max(round_s / _POLLS_A_ROUND, _UNTIMED_POLL_S), _LONGEST_POLL_S)
+
+
+def grace_s(run: Run) -> float:
+    """How long a round waits for an update that is due. A slower machine gives its update to a later round."""
+    return max(poll_s(run), run.charter.deadlines.floor_s + run.pass_s)
+
+
+@dataclass(frozen=True)
+class StepsWait:
+    """A leader's wait for the trainers that have not joined yet."""
+
+    since_s: float | None
+    """When its deadline began to run; None until half of the trainers have joined."""
+    training: frozenset[PeerId]
+    """Peers at their inner steps that the round cannot do without. The wait begins when they are done."""
+
+
+class DueRule(Protocol):
+    """One peer's view of when the open round is due."""
+
+    @property
+    def left_s(self) -> float:
+        """Seconds until leaders take updates."""
+        ...
+
+    @property
+    def stated_s(self) -> float | None:
+        """`left_s` for other peers; None if this peer does not know the time, or there is none to agree on."""
+        ...
+
+    @property
+    def pause_s(self) -> float:
+        """Seconds between two questions to the leader."""
+        ...
+
+    @property
+    def ends_steps(self) -> bool:
+        """Whether the trainer should give its update now, with the steps that it has made."""
+        ...
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a round of fixed work is under way, which a record without updates would only disturb."""
+        ...
+
+    @property
+    def early_s(self) -> float:
+        """Until this time, the open round could not do without peers that were at their inner steps; 0 if never."""
+        ...
+
+    def begin(self, run: Run, electorate: Electorate, number: int, last: Roster | None, seated_s: float | None) -> None:
+        """Opens round `number`, after the record with roster `last`. `seated_s` is when this peer got that roster."""
+        ...
+
+    def told(self, left_s: float) -> None:
+        """Takes another peer's `stated_s`."""
+        ...
+
+    def wait_for_steps(self, ballot: wire.Ballot, here: Set[PeerId], dead: Set[PeerId]) -> StepsWait | None:
+        """The wait of a leader whom the peers `here` have joined; None if no round waits for inner steps."""
+        ...
+
+    def needs_training(self, dead: Set[PeerId]) -> bool:
+        """Whether any leader still has to wait for peers at their inner steps. Its followers then wait as well."""
+        ...
+
+
+def due_rule(run: Run, announced: Announced, seats: Seats) -> DueRule:
+    """The rule of a run. No amendment changes its kind."""
+    return AfterSeconds(run) if run.charter.training.due == "seconds" else AfterSteps(run, announced, seats)
+
+
+class AfterSeconds:
+    """Every peer of a roster has seen it within moments, so no wall clocks are compared. Others ask the leader."""
+
+    is_busy, early_s = False, 0.0
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self._is_known = False
+        self._due_s = monotonic_s() + run.charter.training.round_seconds
+
+    @property
+    def left_s(self) -> float:
+        return max(0.0, self._due_s - monotonic_s())
+
+    @property
+    def stated_s(self) -> float | None:
+        return self.left_s if self._is_known else None
+
+    @property
+    def pause_s(self) -> float:
+        return poll_s(self._run)
+
+    @property
+    def ends_steps(self) -> bool:
+        return not self.left_s
+
+    def begin(self, run: Run, electorate: Electorate, number: int, last: Roster | None, seated_s: float | None) -> None:
+        self._run = run
+        if seated_s is not None and last is not None and not last.has_updates:
+            return
+        now_s, round_s = monotonic_s(), run.charter.training.round_seconds
+        self._is_known = seated_s is not None
+        self._due_s = max((now_s if seated_s is None else seated_s) + round_s, now_s + _QUIET * round_s)
+
+    def told(self, left_s: float) -> None:
+        self._is_known = True
+        if 0 <= left_s < self.left_s:  # no peer can put rounds off
+            self._due_s = monotonic_s() + left_s
+
+    def wait_for_steps(self, ballot: wire.Ballot, here: Set[PeerId], dead: Set[PeerId]) -> None:
+        return None
+
+    def needs_training(self, dead: Set[PeerId]) -> bool:
+        return False
+
+
+@dataclass
+class StillTraining:
+    """Tells which peers are at their inner steps, by their own announcements.
+
+    No round may wait for a dead peer, so an announcement counts only for a short while unless it is renewed.
+    """
+
+    _renewed: dict[PeerId, tuple[float, float]] = field(default_factory=dict[PeerId, tuple[float, float]])
+    """For each author, the time in its newest announcement, and this peer's time when that arrived."""
+    doubted: set[PeerId] = field(default_factory=set[PeerId])
+    """Peers whose announcements are not believed: a trainer that hangs looks like a slow one."""
+
+    def of_round(
+        self, peers: Set[PeerId], announced: Mapping[PeerId, wire.Announcement], round_number: int, now_s: float
+    ) -> frozenset[PeerId]:
+        """Those of `peers` that have lately announced that they train for this round."""
+        entries = {peer: announced[peer] for peer in peers & announced.keys()}
+        for peer, entry in entries.items():
+            known = self._renewed.get(peer)
+            if known is None or entry.at > known[0]:
+                self._renewed[peer] = entry.at, now_s
+        return frozenset(
+            peer
+            for peer, entry in entries.items()
+            if (entry.round, entry.phase) == (round_number, "training")
+            and now_s - self._renewed[peer][1] <= RENEWED_WITHIN_S
+            and peer not in self.doubted
+        )
+
+
+class AfterSteps:
+    """Peers are unequal, and a round may take hours.
+
+    So the deadline runs only from the join of half of the trainers, and not while the round cannot do without those
+    that still train.
+    """
+
+    left_s, stated_s, ends_steps = 0.0, None, False
+
+    def __init__(self, run: Run, announced: Announced, seats: Seats) -> None:
+        self._run, self._announced, self._seats = run, announced, seats
+        self._electorate, self._round = Electorate.genesis(run), 0
+        self._trainers: dict[PeerId, str] = {}
+        """The peers that are known to train for the open round, with their members."""
+        self._began_s = monotonic_s()
+        self.early_s = 0.0
+        self._rounds_s = deque[float](maxlen=5)
+        self._still_training = StillTraining()
+
+    @property
+    def pause_s(self) -> float:
+        return usual_pause_s(self._run, max(self._usual_s, monotonic_s() - self._began_s))
+
+    @property
+    def is_busy(self) -> bool:
+        phases = (entry.phase for entry in self._announced().values())
+        return not self._is_overlong and any(phase in TRAINING_PHASES for phase in phases)
+
+    def begin(self, run: Run, electorate: Electorate, number: int, last: Roster | None, seated_s: float | None) -> None:
+        now_s = monotonic_s()
+        if self._round and last is not None and last.has_updates:
+            self._rounds_s.append(now_s - self._began_s)
+            self._still_training.doubted -= {seat.peer for seat in last.seats if seat.contributes}
+        self._run, self._electorate, self._round, self._began_s, self.early_s = run, electorate, number, now_s, 0.0
+        members = dict(electorate.members)
+        self._trainers = {peer: members.get(peer, peer) for peer in electorate.peers}
+        if last is not None and not electorate.restarts:  # a committee is only a few of the trainers
+            self._trainers |= {seat.peer: seat.member for seat in last.seats if not seat.leaves}
+
+    def told(self, left_s: float) -> None:
+        return None
+
+    def wait_for_steps(self, ballot: wire.Ballot, here: Set[PeerId], dead: Set[PeerId]) -> StepsWait:
+        training = self._needed(here, dead)
+        if training and self._is_overlong:
+            self._still_training.doubted |= training
+            training = frozenset[PeerId]()
+        # On average, half of all peers join before any given peer does. So each peer can measure this wait: it is the
+        # time from its own join to the last one, however early the first peer came.
+        trainers = self._training_peers()
+        half_s = self._seats.waiting_since_s(self._round, ballot, trainers, max(1, len(trainers) // 2))
+        return StepsWait(None if half_s is None else max(half_s, self.early_s), training)
+
+    def needs_training(self, dead: Set[PeerId]) -> bool:
+        return bool(self._needed(frozenset(), dead))
+
+    def _needed(self, here: Set[PeerId], dead: Set[PeerId]) -> frozenset[PeerId]:
+        """The peers at their inner steps, if they are most trainers, or if a quorum or a secure sum needs them."""
+        announced, voters, now_s = self._announced(), self._electorate.voters - dead, monotonic_s()
+        anybody = self._still_training.of_round(announced.keys() - dead, announced, self._round, now_s) - here
+        trainers, quorum = self._training_peers() - dead, self._electorate.has_quorum
+        training, others = anybody & trainers, trainers - anybody
+        if self._run.secure is not None and len({self._trainers[peer] for peer in others}) < SECURE_MEMBERS:
+            training = anybody  # a member that returns is in no record yet
+        elif quorum(voters - training) and len(training) <= len(others):
+            return frozenset()
+        if not (training and quorum(voters)):
+            return frozenset()
+        self.early_s = now_s
+        return training
+
+    def _training_peers(self) -> set[PeerId]:
+        announced = self._announced()
+        return {peer for peer in self._trainers if peer not in announced or announced[peer].phase != "auxiliary"}
+
+    @property
+    def _usual_s(self) -> float:
+        return median(self._rounds_s) if self._rounds_s else 0.0
+
+    @property
+    def _is_overlong(self) -> bool:
+        ceiling_s = with_size(self._run, Phase.JOIN).ceiling_s
+        return monotonic_s() - self._began_s > max(_LONG_CEILINGS * ceiling_s, _LONG_ROUNDS * self._usual_s)

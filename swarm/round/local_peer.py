@@ -1,0 +1,84 @@
+"""This peer as other peers meet it: its identity, its connections, and the gate that its frames pass."""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from dataclasses import dataclass, field
+
+from swarm import events
+from swarm.charter.renewal import OwnPassport
+from swarm.clock import WallClock
+from swarm.errors import ProtocolError
+from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.audited import AuditedTransport
+from swarm.net.calls import Caller
+from swarm.net.transport import StreamLostError
+from swarm.sovereignty.gate import Gate
+from swarm.sovereignty.permit import Permit
+
+SHORT_CALL_S = 3.0
+"""Limit for one small question to one peer."""
+
+
+@dataclass
+class LocalPeer:
+    """It knows nothing about the chain or the open round."""
+
+    identity: Identity
+    passport: OwnPassport
+    caller: Caller
+    link: AuditedTransport
+    gate: Gate
+    sink: Callable[[events.AnyEvent], None]
+    wall_clock: WallClock
+    announced: Callable[[], Mapping[PeerId, wire.Announcement]]
+    """The freshest verified announcement of each peer, including this one."""
+    is_dialable: bool
+    seeds: tuple[PeerId, ...] = ()
+    """Peers through which this one joined. It sends new rules to them as well, for newcomers that join there later."""
+    is_part_time: bool = False
+    is_auxiliary: bool = False
+    warned: set[str] = field(default_factory=set[str])
+    """Warnings that later attempts of a round need not repeat."""
+    _background: set[asyncio.Task[None]] = field(default_factory=set[asyncio.Task[None]])
+
+    @property
+    def me(self) -> PeerId:
+        return self.identity.peer_id
+
+    def warn(self, text: str) -> None:
+        """Shows a warning, once in a round."""
+        if text not in self.warned:
+            self.warned.add(text)
+            self.sink(events.Note(text=text, is_warning=True))
+
+    def seal(self, statement: wire.Frame) -> wire.Sealed:
+        return wire.seal(self.identity, statement)
+
+    async def push(self, peers: Iterable[PeerId], request: wire.Frame, permit: Permit | None = None) -> None:
+        """Sends a request that needs no answer to all `peers` at once. Peers that cannot be reached are passed over."""
+        await asyncio.gather(*(self._push_to(peer, request, permit) for peer in peers))
+
+    async def _push_to(self, peer: PeerId, request: wire.Frame, permit: Permit | None) -> None:
+        try:
+            stream = await self.caller.open(peer, request, SHORT_CALL_S, permit)
+        except StreamLostError:
+            return
+        try:
+            async with asyncio.timeout(SHORT_CALL_S):
+                await stream.receive(wire.Missing, wire.MAX_REQUEST_BYTES)  # the other end just closes once it has read
+        except (StreamLostError, ProtocolError, TimeoutError):
+            return
+        finally:
+            stream.close()
+
+    def in_background(self, work: Coroutine[None, None, None]) -> None:
+        """Runs work that no caller waits for; `close` ends it."""
+        task = asyncio.create_task(work)
+        self._background.add(task)
+        task.add_done_callback(self._background.discard)
+
+    def close(self) -> None:
+        for task in self._background:
+            task.cancel()

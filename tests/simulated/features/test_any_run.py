@@ -1,0 +1,203 @@
+"""Auxiliary peers and steering work in every run: under secure sums too, and with any rule for when a round is due."""
+
+import asyncio
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+from unittest.mock import patch
+
+import numpy as np
+import pytest
+from msgspec.structs import replace
+
+from benchmarks.memory_network import run_virtual
+from peers.cli.run import sign
+from peers.cli.run.finish import finish_run
+from peers.cli.run.set_ import Wanted, set_values
+from swarm import events
+from swarm.charter import proposal
+from swarm.charter.manifest import Charter, Governance, SecureSum
+from swarm.compat.charters import without_older_peers
+from swarm.errors import ProtocolError
+from swarm.net import wire
+from swarm.round.joining import sealed_join
+from tests.simulated.chaos.checks import check_bugs, check_records, check_replay
+from tests.simulated.chaos.interrupt import say_goodbye
+from tests.simulated.chaos.test_secure_sums import Tap, watch_spending
+from tests.simulated.home import context, counted, end, until, voters
+from tests.simulated.steering import command, roll_back
+from tests.simulation import CREATED_S, REGIONS, FakeTrainer, Simulation, make_charter
+
+MEMBERS = (0, 1, 2)
+AUXILIARY = 3
+
+
+@pytest.fixture(autouse=True)
+def _simulated_date() -> Iterator[None]:
+    with patch("peers.cli.run.finish.unix_s", lambda: CREATED_S), patch("peers.cli.run.set_.unix_s", lambda: CREATED_S):
+        yield
+
+
+def secure(ceiling_s: float = 10.0) -> Charter:
+    rule = SecureSum(block_elements=64, initial_rms=0.1)
+    made = make_charter(3, members=3, aggregation=rule, regions=REGIONS[:1], ceiling_s=ceiling_s)
+    return replace(made, governance=Governance(amend_threshold=2))
+
+
+async def started(charter: Charter) -> Simulation:
+    sim = Simulation(charter, seed=1)
+    for number in MEMBERS:
+        await sim.start(number)
+    return sim
+
+
+async def rounds_of_updates(sim: Simulation, count: int, number: int = 0, within_s: float = 120.0) -> None:
+    peer = sim.peers[number]
+    wanted = len(peer.of(events.RoundCommitted)) + count
+    async with asyncio.timeout(within_s):
+        while len(peer.of(events.RoundCommitted)) < wanted:  # noqa: ASYNC110 - virtual time
+            await asyncio.sleep(0.1)
+
+
+def _read(file: Path) -> bytes:
+    return file.read_bytes()
+
+
+async def agreed(sim: Simulation, work: partial) -> None:
+    """One member proposes, and another signs."""
+    file = Path(str((await command(sim, work)).fields["file"]))
+    signing = partial(sign.sign_documents, proposal.decode(_read(file)), file)
+    assert (await command(sim, signing, member=1)).fields["in_force"]
+
+
+@pytest.mark.parametrize("is_upgraded", [False, True], ids=["a new run", "a run of an earlier release"])
+def test_members_under_secure_sums_raise_the_rate_roll_back_and_finish(
+    is_upgraded: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    watch_spending(monkeypatch)
+
+    async def main() -> None:
+        sim = await started(secure() if is_upgraded else without_older_peers(secure()))
+        await sim.until_round(3)
+        await agreed(sim, partial(set_values, Wanted(inner_lr=0.004)))
+        assert context(sim, 0).run.charter.training.inner_lr == 0.004
+        await rounds_of_updates(sim, 2)
+        restart = await roll_back(sim, sim.committed(0) - 2, or_earlier=True)
+        await rounds_of_updates(sim, 2)
+        assert sim.decided(0, restart.round + 1).value.previous.hex() == restart.record
+        assert counted(sim, 0) == set(MEMBERS) == voters(sim, 0)
+        await agreed(sim, partial(finish_run, 3))
+        await asyncio.wait_for(asyncio.gather(*(sim.peers[number].task for number in MEMBERS)), 120)
+        heads = [context(sim, number).head for number in MEMBERS]
+        assert {(head.round, head.state_digest) for head in heads} == {
+            (heads[0].rules.last_round, heads[0].state_digest)
+        }
+        assert counted(sim, 0) == set(MEMBERS), "the last rounds have updates"
+        await sim.finish()
+        check_bugs(sim)
+        check_replay(sim, check_records(sim))
+
+    run_virtual(main())
+
+
+def test_an_auxiliary_peer_owns_chunks_of_secure_sums_and_gets_masked_parts_only(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Every trainer gives the same number in every place, so a part without masks would have few different words."""
+    monkeypatch.setattr(FakeTrainer, "made", _constant(FakeTrainer.made))
+
+    async def main() -> None:
+        sim = await started(secure())
+        helper, tap, received = await sim.start(AUXILIARY, trains=False), Tap(sim), list[bytes]()
+
+        def on_frame(source: str, target: str, frame: bytes) -> None:
+            parts = len(tap.parts)
+            tap.on_frame(source, target, frame)
+            if target == helper.id and len(tap.parts) > parts:
+                received.append(bytes(tap.parts[-1][1].data))
+
+        sim.network.on_frame = on_frame
+        await sim.until_round(4)
+        assert counted(sim, AUXILIARY) == set(MEMBERS) and AUXILIARY in voters(sim, 0)
+        assert len(received) >= 3 * len(MEMBERS)
+        for words in (np.frombuffer(data, np.uint16) for data in received):
+            assert len(set(words.tolist())) > 0.95 * len(words)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def _constant(made):
+    def constant(trainer: FakeTrainer, head):
+        update = made(trainer, head)
+        update.update_N[:] = 0.05
+        return update
+
+    return constant
+
+
+def test_a_member_that_is_ten_times_slower_is_in_every_secure_sum_and_the_wait_names_it() -> None:
+    async def main() -> None:
+        sim = Simulation(secure(ceiling_s=5.0), seed=1)
+        for number in MEMBERS:
+            await sim.start(number, training_s=lambda number=number: 30.0 if number == 2 else 3.0)
+        await sim.until_round(4)
+        assert [counted(sim, 0, number) for number in range(1, 5)] == [set(MEMBERS)] * 4
+        assert not any(peer.of(events.RoundAborted) for peer in sim.peers.values())
+        waits = {note.text for peer in sim.peers.values() for note in peer.of(events.Note) if note.holds_up}
+        assert waits and all(sim.peers[2].id in text and "inner steps" in text for text in waits)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_the_third_member_dies_after_its_self_mask_and_returns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It may give nothing more to that round, and two members make no sum. A record without updates ends the round."""
+    spent = watch_spending(monkeypatch)
+
+    async def main() -> None:
+        sim = await started(secure())
+        await sim.until_round(2)
+        sim.on_write = lambda number: sim.kill(2) if number == 2 and sim.peers[2].store.load_spent() == 3 else None
+        await until(lambda: not sim.is_alive(2))
+        sim.on_write, sim.draws_anew = None, True
+        await asyncio.sleep(20)
+        assert sim.committed(0) == 2
+        assert any("3 distinct members" in event.reason for event in sim.peers[0].of(events.RoundAborted))
+        await sim.start(2)
+        await rounds_of_updates(sim, 2)
+        assert spent and sim.decided(0, 3).value.is_empty and counted(sim, 0, 4) == set(MEMBERS)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_voter_that_leaves_during_long_inner_steps_is_replaced_and_costs_no_step() -> None:
+    async def main() -> None:
+        sim = Simulation(make_charter(3), seed=1)
+        for number in MEMBERS:
+            await sim.start(number, training_s=lambda: 200.0)
+        await sim.until_round(1)
+        await asyncio.sleep(50)
+        await say_goodbye(sim, 2)
+        assert sim.decided(0, 2).value.is_empty and voters(sim, 0) == {0, 1}
+        await sim.until_round(3, within_s=160)
+        assert counted(sim, 0, 3) == {0, 1} and not sim.peers[0].of(events.UpdateLate)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_join_of_an_earlier_release_is_told_to_upgrade() -> None:
+    async def main() -> None:
+        sim = await started(make_charter(3))
+        await sim.until_round(1)
+        ctx = context(sim, 0)
+        with patch("swarm.round.joining.stated_release", lambda charter: ""):
+            old = sealed_join(ctx, ctx.ballot(1), None)
+        with pytest.raises(ProtocolError, match="upgrade this machine"):
+            await ctx.peer.caller.ask(sim.peers[1].id, wire.JoinRound(old), wire.Waiting, wire.MAX_REQUEST_BYTES, 3.0)
+        await end(sim)
+
+    run_virtual(main())

@@ -1,0 +1,86 @@
+"""Records that releases before 0.10 made without a clock keep the rules that they were made under."""
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+from msgspec.structs import replace
+
+from swarm.chain.records import Record, Value, packed, value_digest
+from swarm.chain.roster import read_roster
+from swarm.chain.run import Run
+from swarm.charter.epochs import followed
+from swarm.compat.charters import ONE_PROTOCOL, without_older_peers
+from swarm.errors import ProtocolError
+from swarm.net import wire
+from tests.governing import amendment
+from tests.simulation import MEMBER_KEYS, peer_identity
+from tests.unit.state.samples import join_of, make_round, roster_of, small_charter, vote_for, zero_head
+
+CREW = [peer_identity(number) for number in range(3)]
+
+
+@dataclass
+class OldRound:
+    """Round 1 of a run, with joins as an earlier release wrote them. The last peer gives no update."""
+
+    run: Run
+    documents: tuple[bytes, ...] = ()
+
+    def value(self, **of_last_join: object) -> Value:
+        head, under = zero_head(self.run), self.run.under(followed(self.run.rules, self.documents, 1))
+        made = asyncio.run(make_round(self.run, head, CREW, documents=self.documents))
+        joins = [replace(join_of(under, head, one, made.ballot, member=n), release="") for n, one in enumerate(CREW)]
+        joins[-1] = replace(joins[-1], contributes=False, **of_last_join)
+        leader = next(one for one in CREW if one.peer_id == made.ballot.leader)
+        sealed = roster_of(under, list(map(wire.seal, CREW, joins)), leader, made.ballot, head)
+        roster = read_roster(sealed, under, head.state_digest)
+        contributors = (roster.givers,) * len(made.value.contributors)
+        return replace(made.value, roster=sealed, weights=roster.weights, contributors=contributors, service=())
+
+    def verify(self, encoded: bytes) -> tuple[int, ...]:
+        """The weights of a value for which all have voted."""
+        ballot = wire.unseal(wire.decode(encoded, Value).roster, wire.Roster).ballot
+        vote = vote_for(self.run, 1, ballot, value_digest(encoded))
+        record = wire.encode(Record(encoded, tuple(wire.seal(one, vote) for one in CREW)))
+        return zero_head(self.run).mark.verify(self.run, record).roster.weights
+
+
+OLD = OldRound(Run(small_charter()))
+
+
+def test_a_seat_without_an_update_keeps_its_weight() -> None:
+    assert all(OLD.verify(wire.encode(OLD.value())))
+
+
+def test_a_charter_that_needs_this_release_has_no_such_records() -> None:
+    new = OldRound(Run(without_older_peers(small_charter())))
+    with pytest.raises(ProtocolError, match="another service"):
+        new.verify(wire.encode(new.value()))
+
+
+@pytest.mark.parametrize("changes", [{"weights": ()}, {"service": ((CREW[0].peer_id, 1),)}])
+def test_todays_fields_are_refused_in_such_a_value(changes: dict[str, object]) -> None:
+    with pytest.raises(ProtocolError, match=r"weights|earlier release"):
+        OLD.verify(wire.encode(replace(OLD.value(), **changes)))
+
+
+def test_short_forms_are_refused_in_such_a_value() -> None:
+    value = OLD.value()
+    with pytest.raises(ProtocolError, match="short forms"):
+        OLD.verify(wire.with_fields(packed(value), weights=value.weights))
+
+
+@pytest.mark.parametrize(
+    ("changes", "cause"), [({"release": ONE_PROTOCOL}, "before and after"), ({"is_auxiliary": True}, "could not have")]
+)
+def test_a_roster_is_of_one_protocol(changes: dict[str, object], cause: str) -> None:
+    with pytest.raises(ProtocolError, match=cause):
+        OLD.value(**changes)
+
+
+def test_an_amendment_is_not_on_such_a_record_before_its_round() -> None:
+    members = MEMBER_KEYS[: len(OLD.run.charter.members)]
+    early = OldRound(OLD.run, (amendment(OLD.run.rules, members, from_round=9),))
+    with pytest.raises(ProtocolError, match="from round 9"):
+        early.verify(wire.encode(early.value()))
