@@ -30,8 +30,9 @@ from peers.data.shards.sampler import PackedSampler
 from peers.demo.consortium import Consortium
 from peers.demo.own_text import scored_text
 from peers.demo.peer import Peer, rounds_seen
-from peers.demo.result import LanguageScore
+from peers.demo.result import LanguageScore, Steering
 from peers.demo.settings import Settings
+from peers.demo.training import SharedRounds
 from peers.machine.device import probe
 from peers.models.model import build, load_vector
 from peers.models.packing import PackedText
@@ -57,6 +58,7 @@ class Replay:
     untrained: Any
     """State 0."""
     options: StepOptions
+    steering: Steering | None
     batches: Mapping[str, Callable[[], Batches]]
     """By peer, its batches from the first one on."""
     stopped: threading.Event
@@ -88,25 +90,26 @@ class Replay:
         return InnerStep(deepcopy(self.untrained), self.charter.training, probe("cpu"), self.options)
 
     def _train(self, step: InnerStep, batches: Batches, number: int, steps: int) -> None:
-        training = self.charter.training
+        training, steering = self.charter.training, self.steering
+        rate = steering.inner_lr if steering and 0 < (steering.from_round or 0) < number else training.inner_lr
         for made in range(steps):
             if self.stopped.is_set():
                 raise InterruptedError
             for group in step.inner.param_groups:
-                group["lr"] = training.inner_lr * share_at(training, self.charter.lr_decay, number, made)
+                group["lr"] = rate * share_at(training, self.charter.lr_decay, number, made)
             step(torch.from_numpy(next(batches)))
 
 
 def score_all(
     settings: Settings,
     consortium: Consortium,
-    peers: Sequence[Peer],
+    run: SharedRounds,
     held_out: Mapping[str, Path],
     say: Callable[[str], None],
 ) -> dict[str, LanguageScore]:
     """Bits per byte by language: of state 0, of the Shared Base in `settings.out`, and of the baselines."""
     torch.set_num_threads(1)
-    charter, training = consortium.charter, consortium.charter.training
+    charter, training, peers = consortium.charter, consortium.charter.training, run.peers
     untrained, state0_N = build(charter.model.config_json), read_state_zero(consortium.state0_path)
     assert state0_N is not None, "`charter new` has written it"
     load_vector(untrained, state0_N)
@@ -119,7 +122,8 @@ def score_all(
         return PackedSampler(texts[peer].shards, training.batch_size, training.sequence_length, seed).batches()
 
     options = StepOptions(boundary=texts[peers[0].id].boundary)
-    replay = Replay(charter, untrained, options, {peer: partial(batches, peer) for peer in texts}, threading.Event())
+    drawn = {peer: partial(batches, peer) for peer in texts}
+    replay = Replay(charter, untrained, options, run.steering, drawn, threading.Event())
     models: dict[str, Callable[[], Any]] = {"untrained": partial(deepcopy, untrained), "shared": lambda: shared}
     regions = list(dict.fromkeys(peer.region for peer in peers))
     for region in regions:

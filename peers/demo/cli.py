@@ -38,7 +38,7 @@ def demo(
     """Run the pilot: three regions train one shared model on their own languages, with no coordinator.
 
     Fetches real text once, and starts a bootstrap node and three peers on loopback, under secure aggregation. Lets a
-    fresh peer join, steers the run with `tapestry run set`, kills a peer with SIGKILL, and compares the Shared Base
+    fresh peer join, lowers the rate with `tapestry run set`, kills a peer with SIGKILL, and compares the Shared Base
     with each region training alone. The report is OUT/report.html.
     """
     import signal

@@ -56,7 +56,7 @@ def run_pilot(settings: Settings, screen: Screen) -> dict[str, Any]:
     screen.say("training each region alone for comparison, and scoring on held-out text")
     from peers.demo.baselines import score_all  # imports torch, whose memory the peers needed until now
 
-    scores = score_all(settings, consortium, peers, ground.corpus.held_out, screen.say)
+    scores = score_all(settings, consortium, run, ground.corpus.held_out, screen.say)
     own = _own_models(settings, consortium, run, scores, screen) if settings.build else None
     result = Result(
         rounds_committed=max(peer.round for peer in survivors),

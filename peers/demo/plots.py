@@ -181,7 +181,7 @@ def _rounds(result: Result, theme: Theme) -> Figure:
     axes.bar_label(bars, shown, padding=2, fontsize=7.5, color=theme.muted)
     happened = {
         "peer joined": findings.joined_in_round(result),
-        "run steered": result.steering and result.steering.from_round,
+        "rate changed": result.steering and result.steering.from_round,
         "peer killed": findings.killed_before_round(result),
     }
     for place, (text, number) in enumerate(happened.items()):

@@ -85,11 +85,12 @@ class PrivacyOfRun(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Steering(msgspec.Struct, frozen=True, kw_only=True):
-    """The command with which a founder changed the run while it went on."""
+    """The command with which a founder changed the learning rate while the run went on."""
 
     command: str
-    from_round: int | None
-    """The round whose record carries the change; None if the run ended before that."""
+    inner_lr: float
+    from_round: int | None = None
+    """The round whose record carries the change, which trainers get with its base. None if no record does."""
 
 
 class OwnScore(msgspec.Struct, frozen=True, kw_only=True):

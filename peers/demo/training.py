@@ -1,13 +1,17 @@
 """The pilot's shared rounds: a bootstrap node and a peer per member, and three things that happen to them.
 
 1. One member starts a second peer, which has only its folder, its passport and the invite.
-2. A founder changes the run with `tapestry run set`.
+2. A founder lowers the learning rate with `tapestry run set`.
 3. That member's first peer is killed. A secure sum needs three members, so this waits for the second peer if it can.
 
 The pilot only watches the peers' events: killing it would not change what they agree on.
 """
 
 import json
+from contextlib import suppress
+from subprocess import TimeoutExpired
+
+from msgspec.structs import replace
 
 from peers.demo.commands import Command, Commands, typed
 from peers.demo.consortium import Consortium
@@ -23,6 +27,9 @@ from swarm.errors import TapestryError
 _LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 _POLL_S = 0.1
 _BOOTSTRAP_LIMIT_S = 90.0
+_STEERING_LIMIT_S = 10.0
+_STEERED_SHARE = 0.75
+"""Of the charter's learning rate."""
 _ROUND_LIMIT_S = 600.0
 """Round 1 includes the start of every trainer, nine of them under `--privacy secagg`."""
 
@@ -39,21 +46,13 @@ class SharedRounds:
         self.peers: list[Peer] = []
         self.joined: Peer | None = None
         self.killed: Peer | None = None
+        self.steering: Steering | None = None
         self._invite = ""
-        self._steered = ""
-        """The steering command, once it is typed."""
-        self._steering: Command | None = None
+        self._run_set: Command | None = None
 
     @property
     def survivors(self) -> list[Peer]:
         return [peer for peer in self.peers if not peer.is_killed]
-
-    @property
-    def steering(self) -> Steering | None:
-        if not self._steered:
-            return None
-        amended = (event.round for peer in self.peers for event in peer.of(events.RulesInForce) if event.epoch)
-        return Steering(command=self._steered, from_round=min(amended, default=None))
 
     def run(self) -> None:
         """Returns when the peers have committed the last round. Raises TapestryError if one fails, or rounds stall."""
@@ -70,6 +69,18 @@ class SharedRounds:
             if process_s() - since_s > _ROUND_LIMIT_S:
                 raise PilotError(f"no round was committed in {_ROUND_LIMIT_S:.0f} s; see {self._settings.peers}")
             pause_s(_POLL_S)
+        self._hear_founder()
+
+    def _hear_founder(self) -> None:
+        """Takes the round of the change from the founder's command. In a short run that may have come too late."""
+        if self.steering is None or self._run_set is None:
+            return
+        with suppress(TimeoutExpired):
+            self._run_set.process.wait(_STEERING_LIMIT_S)
+        if self._run_set.process.returncode == 0:
+            self.steering = replace(self.steering, from_round=self._run_set.document()["from_round"])
+        elif not self._run_set.is_running:
+            self._screen.say(f"the founder's command failed: {self._run_set.cause}")
 
     def _intervene(self, front: int) -> None:
         """Does what is due after the commit of round `front`."""
@@ -77,12 +88,13 @@ class SharedRounds:
         if self.joined is None and front >= settings.join_after_round:
             say(f"round {front}: {member.name} starts a second peer, with only its folder, a passport and the invite")
             self.joined = self._start_peer(member, f"{member.name}-fresh")
-        if not self._steered and front >= settings.steer_after_round:
+        if self.steering is None and front >= settings.steer_after_round:
             key = self._consortium.key(f"member-{self._consortium.members[0].name}")
-            change = typed({"--days": 7})
-            self._steered = " ".join(("tapestry run set INVITE --identity", key.name, *change))
-            say(f"round {front}: a founder types `{self._steered}`")
-            self._steering = self._commands.start("run", "set", self._invite, "--identity", key, *change)
+            rate = round(_STEERED_SHARE * settings.terms.inner_lr, 6)
+            line = f"tapestry run set INVITE --identity {key.name} --inner-lr {rate}"
+            self.steering = Steering(command=line, inner_lr=rate)
+            say(f"round {front}: a founder types `{line}`")
+            self._run_set = self._commands.start("run", "set", self._invite, "--identity", key, "--inner-lr", rate)
         if self.joined is not None and self.killed is None:
             is_counted = any(self.joined.id in each.contributors for each in self.peers[0].of(events.RoundCommitted))
             if is_counted or front >= settings.kill_by_round:
@@ -102,9 +114,6 @@ class SharedRounds:
                 self._screen.tell(peer, event, speaks_for_all=peer is self.peers[0])
             if peer not in running and peer.command.process.returncode:
                 raise PilotError(f"the peer of {peer.region} stopped: {peer.command.cause}")
-        if self._steering is not None and self._steering.process.poll():
-            self._screen.say(f"the founder's command failed: {self._steering.cause}")
-            self._steering = None
         self._screen.draw(self.peers)
         return bool(running)
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from peers.data.shards.sampler import PackedSampler
 from peers.demo.baselines import Replay
+from peers.demo.result import Steering
 from peers.models.model import build
 from peers.training.step import StepOptions
 from swarm.charter.manifest import Nesterov
@@ -19,7 +20,7 @@ from tests.unit.peers.training.test_trainer_steps import CONFIG, DECAY, NEW, sam
 __all__ = ["shard"]
 
 
-def replay(shard: Path, outer_lr: float = 1.0) -> Replay:
+def replay(shard: Path, outer_lr: float = 1.0, steering: Steering | None = None) -> Replay:
     """Ada draws the batches of `trained`, and Bo draws others."""
     model, charter = build(CONFIG, seed=2), samples.charter()
     charter = replace(
@@ -33,7 +34,7 @@ def replay(shard: Path, outer_lr: float = 1.0) -> Replay:
         "ada": lambda: sampler_of(shard).batches(),
         "bo": lambda: PackedSampler([shard], NEW.batch_size, NEW.sequence_length, seed=6).batches(),
     }
-    return Replay(charter, model, StepOptions(), batches, threading.Event())
+    return Replay(charter, model, StepOptions(), steering, batches, threading.Event())
 
 
 def test_a_replay_makes_the_steps_of_the_built_in_trainer(shard: Path, tmp_path: Path) -> None:
@@ -52,6 +53,14 @@ def test_two_peers_in_the_clear_move_the_base_by_their_mean(shard: Path) -> None
     ada_N, bo_N = (vector_of(replay(shard).alone([(1, peer, NEW.inner_steps)])) for peer in ("ada", "bo"))
     assert np.abs(ada_N - bo_N).max() > 1e-4
     np.testing.assert_allclose(vector_of(replay(shard).together({1: ["ada", "bo"]})), (ada_N + bo_N) / 2, atol=1e-6)
+
+
+def test_a_steered_rate_counts_after_the_round_that_carries_it(shard: Path) -> None:
+    updates = [(number, "ada", NEW.inner_steps) for number in (1, 2)]
+    stopped = replay(shard, steering=Steering(command="", inner_lr=0.0, from_round=1)).alone(updates)
+    np.testing.assert_array_equal(vector_of(stopped), vector_of(replay(shard).alone(updates[:1])))
+    never = replay(shard, steering=Steering(command="", inner_lr=0.0)).alone(updates)
+    np.testing.assert_array_equal(vector_of(never), vector_of(replay(shard).alone(updates)))
 
 
 def test_a_replay_ends_when_it_is_told_to(shard: Path) -> None:

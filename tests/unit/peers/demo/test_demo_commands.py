@@ -81,7 +81,7 @@ def test_the_kill_waits_for_the_second_peer_but_not_for_ever(
         run._intervene(number)
     joined, steered, killed = shown.getvalue().splitlines()
     assert joined.startswith("round 3: sea starts a second peer")
-    assert steered.startswith("round 8: a founder types `tapestry run set INVITE")
+    assert steered == "round 8: a founder types `tapestry run set INVITE --identity member-eu --inner-lr 0.003`"
     assert killed.startswith(f"round {killed_after}: SIGKILL")
     assert ("needs three members" in killed) == (killed_after < counted_from)
     assert [peer.id for peer in run.peers if peer.command.process.kill.called] == ["sea"]

@@ -85,7 +85,7 @@ def made_up(rounds: int = 12) -> Result:
             )
             for number in range(1, rounds + 1)
         ),
-        steering=Steering(command="tapestry run set INVITE --inner-lr 0.003", from_round=6),
+        steering=Steering(command="tapestry run set INVITE --inner-lr 0.003", inner_lr=0.003, from_round=6),
     )
 
 
@@ -201,7 +201,7 @@ def test_everything_from_the_document_is_escaped(tmp_path: Path) -> None:
         regions={EU: evil, ASIA: "east-asia", SEA: "southeast-asia", LATE: "southeast-asia"},
         bytes_sent={evil: {evil: 5}},
         base_digests={evil: evil},
-        steering=Steering(command=evil, from_round=None),
+        steering=Steering(command=evil, inner_lr=0.003),
     )
     html = write_report(document(result), tmp_path).read_text("utf-8")
     assert "<script" not in html
