@@ -135,7 +135,7 @@ class Stage:
 
     async def begin(self, after: int, last: Any = None) -> "asyncio.Task[Offer]":
         self.work.begin(self.head(after), last)
-        task = asyncio.create_task(self.work.bring(self.head(after)))
+        task = asyncio.create_task(self.work.next_offer(self.head(after)))
         await asyncio.sleep(0.1)
         return task
 
@@ -367,7 +367,7 @@ def test_a_spent_update_is_replaced_by_steps_that_were_not_in_it() -> None:
         await stage.leave(np.eye(1, N, N - 1)[0])
         offer = await stage.offer(0, 5)
         assert offer.tokens == 70 and whole(offer.x_N[N - 1 :]) == [1]
-        coming = asyncio.create_task(stage.work.bring_anew(stage.head(0), offer))
+        coming = asyncio.create_task(stage.work.replace_offer(stage.head(0), offer))
         await asyncio.sleep(0.1)
         stage.trainer.step(2)
         stage.trainer.hand_over()
@@ -411,7 +411,7 @@ def test_what_an_earlier_process_had_counted_is_gone_though_nothing_new_was_read
 def test_with_a_plan_late_steps_go_on_and_none_come_before_the_others() -> None:
     async def scene() -> None:
         stage = Stage(target_tokens=1000)
-        last: Any = SimpleNamespace(index={}, seats=[SimpleNamespace(tokens_per_s=50.0, contributes=True)])
+        last: Any = SimpleNamespace(has_updates=True, index={}, seats=[SimpleNamespace(tokens_per_s=50.0, contributes=True)])
         (await stage.begin(1, last)).cancel()
         await asyncio.sleep(19.9)
         await stage.miss(2, tokens=70)
@@ -457,7 +457,7 @@ def test_a_slow_peer_scales_a_late_update_like_one_in_time() -> None:
         stage = Stage()
         seats = [SimpleNamespace(tokens=tokens, tokens_per_s=1.0, contributes=True) for tokens in (10, 40)]
         seats.append(SimpleNamespace(tokens=90, tokens_per_s=1.0, contributes=False))
-        (await stage.begin(0, SimpleNamespace(index={ME: 0}, seats=seats))).cancel()
+        (await stage.begin(0, SimpleNamespace(has_updates=True, index={ME: 0}, seats=seats))).cancel()
         stage.trainer.step(1)
         await stage.miss(1, tokens=10)
         stage.trainer.hand_over()

@@ -258,7 +258,7 @@ def test_a_new_charter_has_a_recipe_for_its_inner_steps(
     _tapestry(*words, "--min-contributors", "1", "--inner-steps", "50", *more)
     charter = files.read(tmp_path / "run.toml").charter
     assert (charter.training.recipe, charter.lr_decay) == (recipe, decay)
-    assert charter.needs == "0.7"
+    assert charter.needs == "0.10"
     shown = _tapestry("charter", "show", tmp_path / "run.toml")[0]
     assert ("gradients clipped to 1;" in shown) == (recipe != Recipe())
 

@@ -79,7 +79,7 @@ def test_a_charter_names_what_the_run_provides(tmp_path: Path) -> None:
     (named,) = charter.data.corpora
     packed = read_manifest(corpus)
     assert (named.name, named.tokens, named.licences) == ("laws", packed.tokens, ("CC0-1.0",))
-    assert charter.model.tokenizer_digest == packed.tokenizer and charter.needs == "0.7"
+    assert charter.model.tokenizer_digest == packed.tokenizer and charter.needs == "0.10"
     names = {path.relative_to(corpus).as_posix() for path in corpus.rglob("*") if path.is_file()}
     encoded, contents = contents_kept(corpus, packed)
     assert digest_of(encoded) == named.digest

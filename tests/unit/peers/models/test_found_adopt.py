@@ -131,7 +131,7 @@ def test_charter_new_takes_the_safe_rate_unless_one_is_typed(typed: tuple[object
     people = ("--open", "--name", "x", "--region", "eu=DE", "--founder", key, "--genesis", key)
     tapestry("charter", "new", "run.toml", *ADOPT, *people, "--sequence-length", 32, *typed)
     charter = files.read(Path("run.toml")).charter
-    assert (charter.training.inner_lr, charter.outer.lr, charter.needs) == (rate, 1.0, "0.9")
+    assert (charter.training.inner_lr, charter.outer.lr, charter.needs) == (rate, 1.0, "0.10")
 
 
 @pytest.mark.parametrize(
