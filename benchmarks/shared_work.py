@@ -23,7 +23,7 @@ from swarm.net import wire
 from swarm.net.wire import codec
 from swarm.reduce.plan import ReducePlan
 from swarm.round import deadlines
-from swarm.vector.bounds import Buffer
+from swarm.vector.grid import Buffer
 from swarm.vector.topped import ToppedCodec
 
 _SMALL_BYTES = 4096
@@ -66,8 +66,8 @@ def shared_work(run: Run) -> Generator[None]:
         patch("swarm.round.shared_steps.reduce_limit_s", lru_cache(8)(deadlines.reduce_limit_s)),
         patch("swarm.round.aggregation.unproven", lru_cache(8)(committee.unproven)),
         patch("swarm.round.aggregation.refused", lru_cache(8)(committee.refused)),
-        patch("swarm.round.lengths.Limits", lru_cache(8)(Limits)),
-        patch("swarm.round.lengths.helpers", lru_cache(8)(helpers)),
+        patch("swarm.round.checks.Limits", lru_cache(8)(Limits)),
+        patch("swarm.round.checks.helpers", lru_cache(8)(helpers)),
         patch("swarm.chain.roster._remembered_roster", lru_cache(256)(roster._read_roster)),
         patch("swarm.chain.records._remembered", lru_cache(256)(records._verify)),
         patch("swarm.chain.records._remembered_value", lru_cache(256)(records._read_value)),

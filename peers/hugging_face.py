@@ -26,7 +26,7 @@ from transformers import TrainerCallback, TrainerControl, TrainerState, Training
 import swarm
 from peers.models.lora import adapter
 from peers.models.lora.frozen_sources import FrozenSearch, frozen_of
-from swarm.charter.manifest import Model
+from swarm.charter.model import Model
 from swarm.corpora import mailbox
 from swarm.diloco.handle import log_note
 from swarm.errors import UsageError

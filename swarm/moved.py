@@ -50,9 +50,11 @@ MOVED = {
     **went("peers", "peers.training", "inner_loop inner_optimizer learning_rate skipped_steps:inner_loop"),
     **went("peers", "peers.training.state", "inner_state"),
 }
+MOVED_TYPES = went("swarm.charter.manifest", "swarm.charter.model", "Adapter Model")
+"""Stored types that went to another module, while theirs stayed."""
 
 
-def today(name: str, moved: Mapping[str, str] = MOVED) -> str:
+def today(name: str, moved: Mapping[str, str] = MOVED | MOVED_TYPES) -> str:
     """Today's dotted name of a module, or of something in it."""
     module = name
     while module and module not in moved:

@@ -27,7 +27,6 @@ from swarm.charter.manifest import (
     Genesis,
     Mean,
     Member,
-    Model,
     Nesterov,
     Quorum,
     Reduce,
@@ -35,6 +34,7 @@ from swarm.charter.manifest import (
     RunTable,
     Weights,
 )
+from swarm.charter.model import Model
 from swarm.charter.needs import stated
 from swarm.charter.passport import Passport, issue, volunteer
 from swarm.errors import NetworkError

@@ -28,7 +28,8 @@ from peers.models.model import build
 from peers.models.weights import weightless
 from peers.training.step import InnerStep, StepOptions, model_for
 from peers.training.streamed.accumulator import StreamedAccumulator
-from swarm.charter.manifest import Charter, Founders, Genesis, Model, RunTable, Training
+from swarm.charter.manifest import Charter, Founders, Genesis, RunTable, Training
+from swarm.charter.model import Model
 from swarm.vector import corrected
 
 MEASURED_S = 1.0

@@ -7,8 +7,7 @@ from collections.abc import Sequence
 from itertools import accumulate
 
 from swarm.storage.memory_store import MemoryStore
-from swarm.vector.bounds import Buffer
-from swarm.vector.grid import Readable
+from swarm.vector.grid import Buffer, Readable
 from swarm.vector.stored import StoredVector
 
 

@@ -18,8 +18,7 @@ from swarm.storage import write_budget
 from swarm.storage.history import state_bytes
 from swarm.storage.memory_store import MemoryStore
 from swarm.sync.partial import Partial, Partials
-from swarm.vector.bounds import Buffer
-from swarm.vector.grid import Readable
+from swarm.vector.grid import Buffer, Readable
 
 _SYNC_S = 0.01
 PC = Choices(on_accelerator=True, device_bytes=12 * 2**30, memory_bytes=32 * 2**30)

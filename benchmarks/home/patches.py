@@ -26,7 +26,7 @@ from swarm.storage import head, write_budget
 from swarm.storage.head import Head, Successor
 from swarm.sync import catchup, download, upload
 from swarm.sync.donor import Donor
-from swarm.vector.bounds import Buffer
+from swarm.vector.grid import Buffer
 from swarm.vector.stored import pin_all
 
 _COLLECTED_EVERY = 100_000, 20, 50

@@ -59,7 +59,7 @@ def shown(name: str, value: object) -> str:
 
 def title(document: Document) -> str:
     setup = document.setup
-    pace = f"rounds of {document.round_seconds:g} s" if document.round_seconds else "rounds without a clock"
+    pace = f"rounds of {document.round_seconds:g} s" if document.round_seconds else "rounds by steps"
     return (
         f"{document.parameters:,} parameters, {pace}; {setup.peers} PCs at {setup.up_mbit:g}/{setup.down_mbit:g} "
         f"Mbit/s, {100 * setup.nat_share:.0f} % behind NAT; {counted(setup.servers, 'server')}"

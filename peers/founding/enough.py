@@ -42,7 +42,8 @@ class Enough(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def predicted(charter: Charter) -> Enough:
-    """The limits of a charter whose rounds go by the clock. Without planned tokens, the run is compute-optimal."""
+    """The limits of a charter whose rounds are due after seconds. Without planned tokens, the run is
+    compute-optimal."""
     training, parameters = charter.training, charter.model.all_parameters
     assert training.round_seconds
     tokens = min(charter.lr_decay.tokens or TOKENS_A_PARAMETER * parameters, _MOST_TOKENS_A_PARAMETER * parameters)

@@ -7,7 +7,8 @@ from typing import Literal
 from peers.founding.first_model import Shape, config_of
 from peers.founding.recipe import PEERS, Chosen
 from peers.founding.settings import with_settings
-from swarm.charter.manifest import Charter, Founders, Genesis, Model, RunTable
+from swarm.charter.manifest import Charter, Founders, Genesis, RunTable
+from swarm.charter.model import Model
 from swarm.charter.model_config import text_config
 from swarm.charter.rules import MAX_PARAMETERS
 from swarm.errors import ModelError

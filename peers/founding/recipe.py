@@ -11,7 +11,8 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from swarm.charter.manifest import WARM_UP_SHARE, AdamW, Charter, Codec, Corpus, Model, RateDecay, Training
+from swarm.charter.manifest import WARM_UP_SHARE, AdamW, Charter, Codec, Corpus, RateDecay, Training
+from swarm.charter.model import Model
 from swarm.charter.model_config import context_of
 from swarm.charter.rules import MAX_BATCH_SEQUENCES, MAX_RUN_TOKENS
 

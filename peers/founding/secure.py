@@ -5,7 +5,6 @@ from msgspec.structs import replace
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.errors import CharterError
 
-NO_CLOCK = "secure sums need waiting trainers, so --round-seconds is not used: a round is due after --inner-steps"
 _FIRST_SHARE = 0.5
 """The root mean square of a first update, as a share of its steps' rates together. Measured: 0.37 after ten steps."""
 _FLOOR_SHARE = 1 / 8

@@ -11,7 +11,8 @@ from peers.founding.enough import in_words, predicted
 from peers.founding.recipe import MOST_EPOCHS, TOKENS_A_PARAMETER, Chosen, epochs, rate_of, step_seconds
 from peers.founding.settings import link_round_seconds, transfer_seconds
 from peers.terminal.figures import counted
-from swarm.charter.manifest import DECAY_SHARE, Adapter, Charter, Nesterov, Outer
+from swarm.charter.manifest import DECAY_SHARE, Charter, Nesterov, Outer
+from swarm.charter.model import Adapter
 from swarm.charter.model_config import text_config
 
 _DAY_S = 86_400

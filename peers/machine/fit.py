@@ -10,7 +10,8 @@ from peers.machine.needs import DRIVER_BYTES, Choices, Needs, needs_of, rungs_fo
 from peers.machine.resources import Room
 from peers.terminal.figures import in_bytes, in_mbit_s
 from swarm.charter import files
-from swarm.charter.manifest import Charter, Model
+from swarm.charter.manifest import Charter
+from swarm.charter.model import Model
 from swarm.errors import CharterError, DeviceError, UsageError
 
 _TOO_LITTLE = 0.85

@@ -13,7 +13,7 @@ from peers.models.files import CARD_NAME
 from peers.models.hub import is_commit
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
-from swarm.charter.manifest import Model
+from swarm.charter.model import Model
 from swarm.printable import printable
 
 CHARTER_COPY = "tapestry-charter.toml"

@@ -45,7 +45,8 @@ from peers.models.model import (
     vector_parameters,
 )
 from peers.models.weights import buffers_of, generation_settings, load_each, outline_of
-from swarm.charter.manifest import Adapter, Dtype, Outer, Reduce
+from swarm.charter.manifest import Outer, Reduce
+from swarm.charter.model import Adapter, Dtype
 from swarm.charter.rules import MAX_CONFIG_BYTES
 from swarm.corpora import contents, frozen
 from swarm.diloco.sketch import SKETCH_NAME, sketch_of

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from peers.data.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, tokenizer_of
 from peers.models.lora.frozen_sources import only_listed
-from swarm.charter.manifest import Model
+from swarm.charter.model import Model
 from swarm.charter.rules import MAX_ORIGIN_CHARACTERS
 from swarm.corpora import frozen, mailbox, model_files
 from swarm.errors import ModelError, NetworkError

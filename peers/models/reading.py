@@ -17,7 +17,7 @@ from peers.data.shards.encoding import Encoding, InBytes, InWords
 from peers.data.tokenizer import tokenizer_digest_of
 from peers.data.tokens import TextTokenizer, boundary_of, read_tokenizer
 from peers.models.scoring import MAX_SCORED_BYTES, WINDOWS_AT_ONCE, bits_per_byte, bits_per_byte_of_tokens, pieces_of
-from swarm.charter.manifest import Model
+from swarm.charter.model import Model
 from swarm.errors import ModelError
 
 Encode = Callable[[bytes], Sequence[int]]

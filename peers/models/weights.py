@@ -27,7 +27,7 @@ from peers.models.mapped import forget_pages, mapped_tensors
 from peers.models.model import Say, build, first_line, quiet
 from peers.models.outline import Outline, Take, weightless
 from peers.models.shard_writer import save_weights
-from swarm.charter.manifest import Dtype, Model
+from swarm.charter.model import Dtype, Model
 from swarm.errors import ModelError
 from swarm.vector.flatten import check_length, gather, named_parameters, places, put
 from swarm.vector.grid import Readable

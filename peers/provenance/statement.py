@@ -86,7 +86,7 @@ class Counted(_Part, frozen=True, kw_only=True):
 
 
 class Span(_Part, frozen=True, kw_only=True):
-    """Successive rounds with one roster and the same weights; or all rounds by the clock, with summed weights."""
+    """Successive rounds with one roster and the same weights; or all rounds, where they are due after seconds."""
 
     first: int
     last: int

@@ -25,7 +25,8 @@ from peers.terminal.figures import in_bytes, in_mbit_s, in_words
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter.countries import code_of, listed, named
-from swarm.charter.manifest import Charter, Model, Training
+from swarm.charter.manifest import Charter, Training
+from swarm.charter.model import Model
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.clock import unix_s
 from swarm.errors import UsageError

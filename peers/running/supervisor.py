@@ -30,7 +30,7 @@ from peers.training.trainer import TrainerConfig
 from peers.training.watchdog import LastWords, Movement
 from swarm import events
 from swarm.charter import files
-from swarm.charter.manifest import Model
+from swarm.charter.model import Model
 from swarm.clock import process_s, unix_s
 from swarm.corpora.frozen import FOLDER_NAME as FROZEN
 from swarm.corpora.model_files import FOLDER_NAME as MODEL_FILES

@@ -30,6 +30,7 @@ from peers.training.lean.weights import is_corrected, is_lean
 from peers.training.muon import Muon
 from peers.training.side_by_side import SideBySide
 from swarm.charter.manifest import Recipe, Training
+from swarm.compat.charters import has_plain_muon
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.errors import DeviceError
 
@@ -194,7 +195,7 @@ def _hidden_matrices(model: nn.Module, training: Training) -> list[Tensor]:
     apart = {id(parameter) for module in (*outside, *heads) if module is not None for parameter in module.parameters()}
     apart |= set(map(id, model.parameters())) - set(map(id, trained(model)))
     inside = {name: each for name, each in model.named_parameters() if id(each) not in apart and each.numel()}
-    if not training.round_seconds:  # as in the releases, whose stored states must fit
+    if has_plain_muon(training):
         return [each for each in inside.values() if each.ndim == 2]
     # Experts' matrices and biases are stacked, so they have one dimension more. Convolutions have three, too.
     return [each for name, each in inside.items() if each.ndim == 2 + ("experts" in name.split("."))]

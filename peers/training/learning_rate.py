@@ -14,7 +14,7 @@ LEAST = 0.01
 
 def set_rate(optimizer: SwarmOptimizer, training: Training) -> None:
     """Gives the optimizer the rate of its next inner step."""
-    if training.round_seconds:
+    if training.due == "seconds":
         share = share_by_tokens(training, optimizer.lr_decay, optimizer.round, optimizer.tokens_of_run)
     else:
         share = share_at(training, optimizer.lr_decay, optimizer.round, optimizer.steps, optimizer.tokens_on_record)
@@ -23,7 +23,7 @@ def set_rate(optimizer: SwarmOptimizer, training: Training) -> None:
 
 
 def share_by_tokens(training: Training, decay: RateDecay, round_number: int, tokens: int) -> float:
-    """The share of `inner_lr` after so many tokens of all peers, where rounds go by the clock.
+    """The share of `inner_lr` after so many tokens of all peers, where rounds are due after seconds.
 
     Such a round holds any number of steps, or none. Its number matters only if members name a round for the decay.
     """
@@ -35,7 +35,7 @@ def share_by_tokens(training: Training, decay: RateDecay, round_number: int, tok
 
 
 def share_at(training: Training, decay: RateDecay, round_number: int, step: int, tokens: int = 0) -> float:
-    """The share of `inner_lr` in a step of a run without a clock: above 0, and at most 1.
+    """The share of `inner_lr` in a step, where rounds are due after steps or tokens: above 0, and at most 1.
 
     Args:
         round_number: the round that is being trained for, 1 for the first.

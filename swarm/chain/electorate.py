@@ -1,7 +1,7 @@
 """The voters of a round, their quorum, and the leader of each attempt.
 
 All of it follows from the last record (or the charter), so every peer computes the same. A quorum is more than half of
-the voices, which belong to members (`voices.py`). All code that counts votes asks here.
+the voices, which belong to members (`seat.Voices`). All code that counts votes asks here.
 """
 
 import hashlib
@@ -12,8 +12,7 @@ from functools import cached_property, lru_cache
 from swarm.chain.committee import Service, committee, service_after
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.chain.seat import Seat, has_short_seats, may_be_short, pack
-from swarm.chain.voices import Voices, voices
+from swarm.chain.seat import Seat, Voices, has_short_seats, may_be_short, pack, voices
 from swarm.charter.admission import Admitted
 from swarm.charter.epochs import GENESIS_RULES, Rules
 from swarm.charter.passport import SignedPassport

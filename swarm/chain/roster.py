@@ -9,8 +9,17 @@ from statistics import median_high
 import blake3
 
 from swarm.chain.run import Run
-from swarm.chain.seat import MAX_BPS, MAX_HELD_OUT, MAX_HELD_OUT_AGE, SEAT_BYTES, Seat, read_refused, unpack
-from swarm.chain.voices import Voices, voices
+from swarm.chain.seat import (
+    MAX_BPS,
+    MAX_HELD_OUT,
+    MAX_HELD_OUT_AGE,
+    SEAT_BYTES,
+    Seat,
+    Voices,
+    read_refused,
+    unpack,
+    voices,
+)
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Refused
 from swarm.charter.epochs import RulesId

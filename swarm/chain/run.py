@@ -14,9 +14,8 @@ from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Mean, Nesterov, Oute
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.gate import Border
-from swarm.vector.bounds import Buffer
 from swarm.vector.codec import Codec, make_codec
-from swarm.vector.grid import Fragments, Grid
+from swarm.vector.grid import Buffer, Fragments, Grid
 from swarm.vector.outer import AdamWRule, NesterovRule, OuterRule
 from swarm.vector.secure_codes import WORD, SecureCodes
 from swarm.vector.weights import capped_members, capped_weights

@@ -1,4 +1,4 @@
-"""What a roster holds: each peer's seat, and the statements of owners whose means were refused. Pure.
+"""A roster's contents: each peer's seat and voice, and the statements of owners whose means were refused. Pure.
 
 A volunteer signs its own passport, so its signature proves little. Its seat may therefore be a short one of 66 bytes
 instead of a signed join of a kilobyte. That is the leader's word, and the volunteer checks it before it sends an
@@ -10,8 +10,10 @@ the fault to anybody, without the mean's bytes. Rosters carry such statements, a
 
 import math
 import struct
-from collections.abc import Iterable, Iterator
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
+from fractions import Fraction
 from functools import lru_cache
 from typing import Any
 
@@ -73,7 +75,7 @@ class Seat:
     held_out_age: int = 0
     """The rounds from that base to the one of this round."""
     is_short: bool = False
-    """Whether the seat is its leader's word, without a signed join and so without a passport (`short_seats.py`)."""
+    """Whether the seat is its leader's word, without a signed join and so without a passport."""
 
 
 def read_made(sealed: wire.Sealed, run_id: str) -> wire.MeanMade:
@@ -218,3 +220,55 @@ def is_banned(volunteer: PeerId, rules: Rules) -> bool:
         run_id=rules.run_id, peer_id=volunteer, member=OPEN_MEMBER, jurisdiction="", region="", not_before=0, expires=0
     )
     return rules.revoked.withdraws(SignedPassport(payload=own, signer=volunteer, signature=""))
+
+
+@dataclass(frozen=True, eq=False)
+class Voices:
+    """The shares of one electorate. Votes count by member, since a member gives passports to as many peers as it likes.
+
+        a member                          one voice, split evenly among its peers
+        all volunteers                    one member
+        a witness that a charter names    a voice of its own; so has a peer whose member is not named
+        an electorate of one member       its one voice, split evenly among its peers and the witnesses
+
+    Beside a single member, witnesses have no voices of their own. Otherwise each would be needed for every commit.
+
+    More than half of all voices is a majority. Every voter's share is fixed for an electorate and counted once. So two
+    majorities always have a voter in common, which is all that Paxos needs. Shares are whole numbers.
+    """
+
+    shares: Mapping[PeerId, int]
+    """Each voter's share, in parts of a voice."""
+    parts: int
+    """Parts that make a voice."""
+
+    @property
+    def all(self) -> int:
+        """How many voices there are."""
+        return sum(self.shares.values()) // self.parts
+
+    def count(self, peers: Iterable[PeerId]) -> Fraction:
+        """The voices of these peers together; a peer that has none counts for nothing."""
+        return Fraction(self._parts_of(peers), self.parts)
+
+    def is_majority(self, peers: Iterable[PeerId], among: Iterable[PeerId] | None = None) -> bool:
+        """Whether `peers` have more than half of all voices, or of the voices of `among`, to which they belong."""
+        total = sum(self.shares.values()) if among is None else self._parts_of(among)
+        return 2 * self._parts_of(peers) > total
+
+    def _parts_of(self, peers: Iterable[PeerId]) -> int:
+        return sum(self.shares.get(peer, 0) for peer in set(peers))
+
+
+def voices(peers: Collection[PeerId], witnesses: Collection[PeerId], members: Mapping[PeerId, str]) -> Voices:
+    """The shares of an electorate; `members` names each peer's member, where it is known."""
+    of_members = {peer: members[peer] for peer in peers if peer in members and peer not in witnesses}
+    alone = {*peers, *witnesses} - of_members.keys()
+    sizes = Counter(of_members.values())
+    if len(sizes) == 1 and alone <= set(witnesses):
+        voters = {*peers, *witnesses}
+        return Voices(dict.fromkeys(voters, 1), len(voters))
+    parts = math.lcm(*sizes.values())
+    return Voices(
+        {peer: parts // sizes[member] for peer, member in of_members.items()} | dict.fromkeys(alone, parts), parts
+    )

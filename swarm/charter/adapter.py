@@ -3,7 +3,7 @@
 import re
 
 from swarm.charter.checks import HEX_DIGEST, check_count, check_number, check_once
-from swarm.charter.manifest import Adapter, Model
+from swarm.charter.model import Adapter, Model
 from swarm.errors import CharterError
 
 MAX_RANK = 1024

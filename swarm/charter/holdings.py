@@ -3,8 +3,8 @@
 Revocations count at once, an amendment from its `from_round` on. The rules depend on the set of documents only. So two
 peers with the same documents follow the same rules, in whatever order they came.
 
-Two amendments may claim one epoch. The one on record stands. Until there is a record, a peer keeps the first that it
-took. Where rounds go by the clock, the lower digest wins instead, so that peers with different firsts agree again.
+Two amendments may claim one epoch. The one on record stands. Until there is a record, the lower digest wins, so
+that peers that took different ones first agree again.
 """
 
 from collections.abc import Iterable, Sequence

@@ -8,7 +8,7 @@ voter. So a round has one record, whichever side makes it.
 import msgspec
 
 from swarm import growing
-from swarm.charter.manifest import Charter
+from swarm.charter.manifest import Charter, Training
 
 ONE_PROTOCOL = "0.10"
 """The first release that runs every charter on the same protocol."""
@@ -20,8 +20,10 @@ def _is_old(charter: Charter) -> bool:
 
 
 def without_older_peers(charter: Charter) -> Charter:
-    """A new charter, with a `needs` that keeps out the releases that would run it differently."""
-    return msgspec.structs.replace(charter, needs=ONE_PROTOCOL) if _is_old(charter) else charter
+    """A new charter, with a `needs` that keeps out the releases that would run it differently, or refuse it."""
+    is_refused = charter.training.round_seconds and (charter.training.waits or charter.quorum.kind == "available")
+    is_kept_out = _is_old(charter) or (is_refused and growing.is_newer(ONE_PROTOCOL, charter.needs or growing.FIRST))
+    return msgspec.structs.replace(charter, needs=ONE_PROTOCOL) if is_kept_out else charter
 
 
 def stated_release(charter: Charter) -> str:
@@ -52,6 +54,11 @@ def has_dated_passports(charter: Charter) -> bool:
 def has_plain_bootstrap(charter: Charter) -> bool:
     """Whether a bootstrap node among the genesis peers only opens the run. Its folder may lack a passport."""
     return _is_old(charter)
+
+
+def has_plain_muon(training: Training) -> bool:
+    """Whether Muon steps only tensors of two dimensions, and no stacked experts. Stored optimizer states must fit."""
+    return not training.round_seconds
 
 
 def rate_binds_loops(charter: Charter) -> bool:

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from swarm import events
-from swarm.charter.manifest import Adapter
+from swarm.charter.model import Adapter
 from swarm.clock import process_s
 from swarm.corpora import contents, model_files
 from swarm.corpora.fetching import FileFetch, Report

@@ -28,9 +28,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.reduce.delivery import share_in
 from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.judge import Judge
-from swarm.vector.bounds import Buffer
 from swarm.vector.codec import Codec
-from swarm.vector.grid import Grid, Vector
+from swarm.vector.grid import Buffer, Grid, Vector
 from swarm.vector.weights import effective_peers
 
 
@@ -108,7 +107,7 @@ class DiLoCo:
         judges = {replica.name: replica.judge for replica in givers} if run.is_guarded else None
         reduced = all_reduce(run.of_round(number).grid, run.codec, x_MF, number, judges, run.result_codec, weights)
 
-        # 5. Real peers now vote (round/round.py). Only a committed round changes residuals (round/settle.py).
+        # 5. Real peers now vote (round/round.py). Only a committed round changes residuals (round/aggregation.py).
         most_tokens = max(replica.tokens for replica in givers)
         for replica, residual_F in zip(givers, reduced.residuals_MF, strict=True):
             replica.scale = run.update_scale(replica.tokens, most_tokens)

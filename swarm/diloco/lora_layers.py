@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from swarm.charter.manifest import Adapter
+from swarm.charter.model import Adapter
 from swarm.errors import ModelError
 
 _WRAPPERS = re.compile(r"\b(_orig_mod|_checkpoint_wrapped_module|base_layer)(\.|$)")

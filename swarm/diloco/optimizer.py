@@ -373,7 +373,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._count.follow(base.round, base.tokens)
         self._pace.begin_round(base.seconds, base.since_s)
         self._is_awaited, self._is_called = True, False
-        if base.seconds == 0.0 or (self.steps and self._pace.is_due(self.least_tokens)):
+        may_be_empty = self.receipt is None  # a receipt for no steps says that the privacy budget is spent
+        if (base.seconds == 0.0 and may_be_empty) or (self.steps and self._pace.is_due(self.least_tokens)):
             self._hand_over()
 
     def _start_counting(self) -> None:

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from swarm.charter.manifest import Model
+from swarm.charter.model import Model
 from swarm.diloco.lora_layers import adapter_parameters
 from swarm.errors import ModelError
 from swarm.vector.flatten import TensorSpan, gather, named_parameters, schema, schema_digest

@@ -101,6 +101,6 @@ class DHT(Protocol):
     async def some(self, named: Collection[PeerId] = ()) -> Some:
         """The announcements of up to 64 named peers, or else a sample, with those found before that have not expired.
 
-        In a small swarm a sample has all. Only nodes of runs whose rounds go by the clock are sure to answer.
+        In a small swarm a sample has all. Nodes of releases before 0.9 may not answer.
         """
         ...

@@ -12,7 +12,6 @@ from pathlib import Path
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter.passport import Passport, SignedPassport
-from swarm.charter.renewal import OwnPassport
 from swarm.clock import WallClock
 from swarm.compat.charters import least_release
 from swarm.corpora.giving import Giver
@@ -35,15 +34,14 @@ from swarm.node.discovery.reachability import Reach
 from swarm.node.membership import Membership
 from swarm.node.reporting.evidence import Evidence
 from swarm.node.reporting.observatory import Observatory
-from swarm.node.reporting.round_reports import BytesOut
 from swarm.node.rollbacks import say_rollback, serve_rollback
-from swarm.node.round_loop import RoundLoop, TrainerRounds
+from swarm.node.round_loop import BytesOut, RoundLoop, TrainerRounds
 from swarm.node.training.interface import Trainer
 from swarm.round import handover
 from swarm.round.acceptor import Acceptor
 from swarm.round.asking import keep_polling
 from swarm.round.context import Context
-from swarm.round.local_peer import LocalPeer
+from swarm.round.local_peer import LocalPeer, OwnPassport
 from swarm.round.replica import Replica
 from swarm.round.service import serve_round
 from swarm.sovereignty.gate import Gate

@@ -1,6 +1,6 @@
 """Chooses the owners of a large region's cohorts, and counts the auxiliary peers that a swarm needs. Pure.
 
-For runs whose rounds go by the clock. An owner *carries* as many peers as its link can send all results to in half a
+For charters with `round_seconds`. An owner *carries* as many peers as its link can send all results to in half a
 round. The other half is for forming, voting, late peers, and the cohort of an owner that is lost.
 
 The fastest owners are taken until they carry all peers. A server gets a cohort of its own, and home PCs share one. So

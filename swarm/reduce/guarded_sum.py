@@ -18,9 +18,8 @@ import numpy as np
 
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.judge import ALIKE, Agreements, Judge, Pattern, likenesses, pattern, structure
-from swarm.vector.bounds import Buffer, squares
 from swarm.vector.codec import Codec
-from swarm.vector.grid import Vector, add_weighted
+from swarm.vector.grid import Buffer, Vector, add_weighted, squares
 
 MOST_LENGTHS = 2.0
 """An update may be this many median lengths long. One with k times the usual weight has more steps, and may be

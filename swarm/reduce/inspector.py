@@ -4,7 +4,7 @@
     a receiver        checks the signature, measures the bytes, and refuses a mean of more than twice the limit
 
 Quantising makes no vector twice as long. So no updates, however wrong, can make an honest owner fail the check.
-Only runs whose rounds go by the clock do this.
+Secure sums have no such check, since their owners cannot read a mean.
 """
 
 import math
@@ -25,9 +25,8 @@ from swarm.net import wire
 from swarm.reduce.delivery import Rounding
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.plan import ReducePlan
-from swarm.vector.bounds import Buffer, squares
 from swarm.vector.codec import Codec
-from swarm.vector.grid import Vector
+from swarm.vector.grid import Buffer, Vector, squares
 
 QUANTISED = 2.0
 """Quantising makes a vector at most this many times as long."""

@@ -16,12 +16,11 @@ from swarm.chain.seat import is_proof
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from swarm.reduce.attempt import Attempt
+from swarm.reduce.attempt import Attempt, Speakers
 from swarm.reduce.delivery import Rounding
 from swarm.reduce.inspector import Mean, WrongMeanError
 from swarm.reduce.open_sums import ClosedSum, OpenSums
 from swarm.reduce.plan import Group
-from swarm.reduce.speakers import Speakers
 from swarm.vector.codec import Codec, Encoded
 
 _STALL_S = 20.0

@@ -10,7 +10,7 @@ level up, and the root's owner makes the result.
 
 How many chunks a peer owns follows from measured rates. Among n peers, a peer that owns the share w of N bytes sends
 and receives N * (1 + (n - 2) * w) bytes. A closed form gives the shares that minimise the longest transfer time.
-Where rounds go by the clock, cohorts are as large as their owners' links allow (`cohorts.py`).
+Where rounds are due after seconds, cohorts are as large as their owners' links allow (`cohorts.py`).
 """
 
 import hashlib

@@ -17,6 +17,7 @@ before the round's proposal has named its digest. Peers with another result then
 import asyncio
 import math
 from collections.abc import Callable, Coroutine, Iterable
+from contextlib import AbstractContextManager, nullcontext
 
 from swarm import events
 from swarm.chain.roster import Roster
@@ -30,11 +31,13 @@ from swarm.net.calls import Caller
 from swarm.net.tasks import Signal
 from swarm.net.transport import StreamLostError
 from swarm.reduce.attempt import Arrivals, Attempt, ChunkResults, check_asked
+from swarm.reduce.delivery import Delivery
 from swarm.reduce.exchange import exchange
 from swarm.reduce.flow import Pace, Silence
 from swarm.reduce.inspector import Inspector
+from swarm.reduce.open_sums import OpenSums
+from swarm.reduce.owner import Owner
 from swarm.reduce.plan import ReducePlan
-from swarm.reduce.sums import Sums
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied
 from swarm.vector.chunk_store import ChunkStore
@@ -46,6 +49,32 @@ _PACE_LIMIT_S = 5.0
 """How long a lane may wait for another that does not move, in runs that watch for silent peers."""
 _SILENT = "it has fallen silent"
 _GIVEN = wire.Part | wire.Sum | wire.GetReduced
+
+
+class Sums:
+    """One attempt's sums in the open: owners read the parts that they add. `MaskedSums` has the same methods."""
+
+    def __init__(self, delivery: Delivery, open_sums: OpenSums) -> None:
+        self.delivery = delivery
+        self._open_sums = open_sums
+
+    def owner(self, attempt: Attempt) -> Owner:
+        return Owner(attempt, self._open_sums)
+
+    def begin(self, abandon: Callable[[str], None]) -> None:
+        """Called when the reduction begins. Sums that can fail as a whole call `abandon` with a reason when they do."""
+
+    def lane(self, stream: AuditedStream, seat: int) -> AbstractContextManager[AuditedStream]:
+        """The stream on which parts and results go to or from a seat."""
+        return nullcontext(stream)
+
+    def go_on_without(self, lost: str) -> bool:
+        """Whether the sums can go on without a lost peer. If not, they fail with `lost` as the reason."""
+        return True
+
+    def close(self) -> None:
+        """Called when the attempt has ended and is settled."""
+        self.delivery.close()
 
 
 class Reduction:
@@ -148,8 +177,6 @@ class Reduction:
         """Ends the attempt and all its lanes, because its sums have failed."""
         self._break(ProtocolError(reason))
         self._stop()
-
-    # --- for those below ----------------------------------------------------------------------------------------------
 
     async def serve(self, stream: AuditedStream) -> None:
         """The owner's side of a lane: takes parts and sums, sends results, until the sender closes it or is lost.
@@ -259,8 +286,6 @@ class Reduction:
             self._attempt.report_lost(seat, "owner", "another peer speaks for it, and it does not answer")
             self._owner.lose(seat)
 
-    # --- going up -----------------------------------------------------------------------------------------------------
-
     def _assign(self, chunks: Iterable[int], *, is_takeover: bool) -> None:
         """Starts a lane to each owner above for its chunks, and the work on this peer's own chunks."""
         lanes: dict[int, list[int]] = {}
@@ -353,8 +378,6 @@ class Reduction:
         except (StreamLostError, ProtocolError, TimeoutError):
             return  # this peer has no results to give; the chunks are reduced anew
 
-    # --- tasks --------------------------------------------------------------------------------------------------------
-
     def _settled(self, chunk: int) -> None:
         self._owner.settled(chunk)
         self._changed.fire()
@@ -367,8 +390,7 @@ class Reduction:
     def _ended(self, task: asyncio.Task[None]) -> None:
         """Ends the attempt if one of its tasks has failed: `run` raises the task's error."""
         self._tasks.discard(task)
-        error = None if task.cancelled() else task.exception()
-        if error is not None:
+        if not task.cancelled() and (error := task.exception()) is not None:
             self._break(error)
 
     def _break(self, error: BaseException) -> None:

@@ -22,12 +22,11 @@ from swarm.reduce.delivery import Contribution, Delivery, Rounding, loss_of
 from swarm.reduce.judge import Judge
 from swarm.reduce.open_sums import GuardedOpenSums, OpenSums
 from swarm.reduce.plan import Owning, ReducePlan
-from swarm.reduce.reduction import Reduction
+from swarm.reduce.reduction import Reduction, Sums
 from swarm.reduce.secure.circles import Circles, circles_of, members_in
 from swarm.reduce.secure.stage import Stage
 from swarm.reduce.secure.standing import Standing
 from swarm.reduce.secure.sums import MaskedSums
-from swarm.reduce.sums import Sums
 from swarm.round.deadlines import DeadlineBook, Phase
 from swarm.round.local_peer import LocalPeer
 from swarm.round.outcome import Offer

@@ -20,11 +20,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.round.aggregation import Aggregator
-from swarm.round.attendance import Attendance
+from swarm.round.checks import HardwareCheck, MeanChecks
 from swarm.round.deadlines import DeadlineBook, Phase, with_size
-from swarm.round.due import due_rule
-from swarm.round.hardware import HardwareCheck
-from swarm.round.lengths import MeanChecks
+from swarm.round.due import Attendance, due_rule
 from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
 from swarm.round.quality import QualityFloor
 from swarm.round.replica import AWAITING_STEPS, FORMING, MAX_STEP, News, Replica

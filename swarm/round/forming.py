@@ -19,7 +19,7 @@ from swarm.net.transport import StreamLostError
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.due import grace_s
-from swarm.round.entering import is_about_due
+from swarm.round.handover import is_about_due
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import AttemptError
 from swarm.round.replica import AWAITING_STEPS, FORMING

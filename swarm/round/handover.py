@@ -1,4 +1,10 @@
-"""Makes records without updates: they replace voters that leave or are gone, and they end a finishing run.
+"""Decides when a peer enters an attempt, and makes the records without updates that hand a run over or end it.
+
+    with its update      as soon as it has one that is due (`due.py`)
+    without an update    if others want an attempt, or this voter wants a record. A trainer whose update is about due
+                         gets the grace time to make it first
+
+So a run without trainers makes no rounds, and a slow trainer votes and takes results without holding up a round.
 
 Every record names the next voters. If no round of updates is due, a record without updates does that while a quorum
 remains. Such a record also carries amendments, revocations and restarts while nobody trains, and counts down a run's
@@ -6,6 +12,7 @@ final rounds (`run.final_rounds`). So the end of a run needs no trainer.
 """
 
 import asyncio
+from collections.abc import Sequence
 
 from swarm import events
 from swarm.chain.committee import service_after
@@ -15,10 +22,15 @@ from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
-from swarm.round.asking import ask_status
+from swarm.net import wire
+from swarm.net.tasks import first_of
+from swarm.round.asking import ask_status, pause_s
 from swarm.round.context import Context
+from swarm.round.deadlines import Phase
 from swarm.round.due import grace_s, poll_s
 from swarm.round.local_peer import SHORT_CALL_S
+from swarm.round.outcome import TrainerLink
+from swarm.round.seats import Guest
 
 NOT_NEEDED = "not_needed"
 """Code of a leader's refusal: the roster has no update, and would change nothing else."""
@@ -27,6 +39,10 @@ _GRACES = 8
 ALONE_S = 600.0
 """In a finishing run, a trainer that meets no other peer for so long ends: they have probably ended before it."""
 _LEAST_STAY_S = 5.0
+_LEAST_WAIT_S = 0.001
+"""Event loops round shorter waits down to none."""
+_EMPTY_EVERY = 8
+"""Every so many attempts one takes no updates. Updates that cap or gate refuse must not block hand-overs too."""
 
 
 def limit_s(run: Run) -> float:
@@ -187,3 +203,78 @@ def ended(ctx: Context) -> events.RunEnded | None:
         "the run was finishing, and no other peer answers: start this peer again while one does, for the final model"
     )
     return events.RunEnded(round=ctx.head.round, is_final=False, reason=reason)
+
+
+async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
+    """Returns when this peer should enter the attempt, or when there is news."""
+    has_hurried = False
+    while not ctx.replica.has_news:
+        if ctx.news.is_state_suspect:  # without that newcomer, no round may come that would find the damage
+            await ctx.hardware.ensure_intact()
+            continue
+        called = max(attempt, ctx.news.called_attempt)
+        if called != ctx.open.attempt:
+            ctx.enter_attempt(called)
+        if wants_record(ctx) or _has_guests(ctx):
+            ctx.open.want()
+        if ctx.due.ends_steps and not has_hurried:
+            has_hurried = True
+            trainer.hurry()
+        wait_s = _wait_s(ctx, has_update=trainer.offer is not None)
+        if wait_s <= 0:
+            return
+        sleep = asyncio.sleep(max(_LEAST_WAIT_S, min(wait_s, ctx.due.left_s or wait_s)))
+        update = () if trainer.offer is not None else (trainer.until_offer(),)
+        await first_of(*update, ctx.news.changed.wait(), ctx.seats.changed.wait(), sleep)
+
+
+def takes_updates(ctx: Context) -> bool:
+    """Whether peers bring their updates to the current attempt."""
+    return is_about_due(ctx) and ctx.open.attempt % _EMPTY_EVERY != 0
+
+
+def is_about_due(ctx: Context) -> bool:
+    """Whether updates are due within the grace time. Timers of different peers differ a little."""
+    return ctx.due.left_s <= grace_s(ctx.run)
+
+
+def _wait_s(ctx: Context, *, has_update: bool) -> float:
+    left_s, wanted_s = ctx.due.left_s, ctx.open.wanted_s
+    if ctx.is_leaving and not ctx.is_voter:
+        return poll_s(ctx.run)
+    if wanted_s is not None and (ctx.peer.is_auxiliary or ctx.is_leaving or not is_about_due(ctx)):
+        return 0.0
+    if has_update:
+        return min(left_s, pause_s(ctx))
+    if wanted_s is not None:
+        return wanted_s + grace_s(ctx.run) - monotonic_s()
+    return poll_s(ctx.run) if ctx.seats.at(ctx.round, ctx.ballot(ctx.open.attempt)) else pause_s(ctx)
+
+
+def _has_guests(ctx: Context) -> bool:
+    """Whether guests wait for this leader: with updates that are due, or voters that want a record."""
+    ballot = ctx.ballot(ctx.open.attempt)
+    guests = ctx.seats.at(ctx.round, ballot)
+    if any(guest.seat.contributes for guest in guests):
+        if ctx.due.stated_s is None:
+            ctx.due.told(0.0)
+        return not ctx.due.left_s and (ctx.peer.is_auxiliary or _are_steps_overdue(ctx, ballot, guests))
+    if guests and ctx.open.attempt % _EMPTY_EVERY == 0:
+        return True
+    if ctx.due.is_busy and not any(guest.seat.leaves for guest in guests):
+        return False
+    if any(guest.peer in ctx.electorate.peers for guest in guests):
+        return True
+    for guest in guests if ctx.open.wanted_s is None else ():
+        guest.dismiss()  # it follows a late call, and would still sit here when its update is due
+    return False
+
+
+def _are_steps_overdue(ctx: Context, ballot: wire.Ballot, guests: Sequence[Guest]) -> bool:
+    """Whether guests have waited long enough for this leader's own steps. One that comes much too early has not."""
+    here = {guest.peer for guest in guests}
+    wait = ctx.due.wait_for_steps(ballot, here, (ctx.others.unheard() | ctx.others.shunned()) - here)
+    if wait is None:
+        return True
+    limit_s = ctx.limit_s(Phase.JOIN, ballot.attempt)
+    return not wait.training and wait.since_s is not None and monotonic_s() - wait.since_s >= limit_s

@@ -1,6 +1,6 @@
 """The recipe of a round. Read this first.
 
-    wait until the round is due, or for a reason to act without an update      due.py, entering.py
+    wait until the round is due, or for a reason to act without an update      due.py, handover.py
     attempt 1, 2, ...   as its leader or as a follower                         lead.py, follow.py
         form                signed joins -> one signed roster                  forming.py
         reduce              all-reduce with error feedback                     aggregation.py, swarm.reduce
@@ -31,8 +31,8 @@ from swarm.net.transport import StreamLostError
 from swarm.round.aggregation import crossed
 from swarm.round.asking import ask_around
 from swarm.round.context import Context
-from swarm.round.entering import takes_updates, until_due
 from swarm.round.follow import Follower
+from swarm.round.handover import takes_updates, until_due
 from swarm.round.lead import Leader
 from swarm.round.outcome import Aborted, AttemptError, Committed, InDoubt, Offer, Outcome, TrainerLink
 from swarm.round.shared_steps import commit

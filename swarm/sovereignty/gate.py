@@ -38,8 +38,7 @@ from swarm.sovereignty.permit import PROTOCOL_KINDS, Decision, Denied, Kind, Per
 from swarm.sovereignty.privacy import Budget, Receipt, judge
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
-from swarm.vector.bounds import all_fit
-from swarm.vector.grid import Grid, Readable
+from swarm.vector.grid import Grid, Readable, all_fit
 from swarm.vector.turns import largest_rms, rms_by_turns
 
 

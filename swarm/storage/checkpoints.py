@@ -25,8 +25,8 @@ from swarm.storage.head import Head
 from swarm.storage.residual import LeftOver, Residual, read_left_over
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import Archive
-from swarm.vector.bounds import Buffer
 from swarm.vector.digest import leaves_by_turns
+from swarm.vector.grid import Buffer
 
 _MARGIN_ROUNDS = 2
 """Rounds that writing a checkpoint may take before `keep` waits for it."""

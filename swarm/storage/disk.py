@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 from swarm.errors import StateError
 
 if TYPE_CHECKING:  # it brings numpy, which a command that only writes files does not need
-    from swarm.vector.bounds import Buffer
+    from swarm.vector.grid import Buffer
 
 _WRITES = count()
 _SYNC_EVERY_BYTES = 32 * 1024 * 1024

@@ -7,8 +7,7 @@ import numpy as np
 from swarm.chain.run import KEPT_ROUNDS
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.store import KEPT_SNAPSHOTS, oldest_kept
-from swarm.vector.bounds import Buffer
-from swarm.vector.grid import Readable
+from swarm.vector.grid import Buffer, Readable
 
 
 class MemoryStore:

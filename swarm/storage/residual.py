@@ -17,9 +17,8 @@ import numpy as np
 
 from swarm.errors import ProtocolError
 from swarm.storage.chunk_stores import ChunkStores
-from swarm.vector.bounds import Buffer
 from swarm.vector.chunk_store import ChunkStore
-from swarm.vector.grid import Fragments, Readable, Vector, Writable
+from swarm.vector.grid import Buffer, Fragments, Readable, Vector, Writable
 from swarm.vector.stored import INT8_CODEC, Int8Chunks, int8_slot_bytes
 from swarm.vector.turns import Turns, in_memory, lie_on_disk, on_disk
 

@@ -42,8 +42,7 @@ from swarm.storage.disk import (
     write_file,
 )
 from swarm.storage.tensors import open_vectors, safetensors_header, safetensors_parts
-from swarm.vector.bounds import Buffer
-from swarm.vector.grid import Readable
+from swarm.vector.grid import Buffer, Readable
 
 KEPT_SNAPSHOTS = 2
 """The newest, and the one before it in case the newest is damaged."""

@@ -18,8 +18,8 @@ from swarm.chain.run import Run
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
 from swarm.storage.store import Store
-from swarm.vector.bounds import Buffer
 from swarm.vector.chunk_store import ChunkStore
+from swarm.vector.grid import Buffer
 
 
 async def keep(store: Store, decided: Decided) -> None:

@@ -16,9 +16,8 @@ import numpy as np
 
 from swarm.errors import StateError
 from swarm.storage.disk import disk_errors
-from swarm.vector.bounds import Buffer
 from swarm.vector.digest import chunk_bytes
-from swarm.vector.grid import Readable, Vector
+from swarm.vector.grid import Buffer, Readable, Vector
 
 _PIECE_ELEMENTS = 2**20
 _ALIGNMENT = 8

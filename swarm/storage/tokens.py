@@ -17,8 +17,8 @@ from swarm.storage.disk import read_file, replace_file
 
 _MOST_ROUNDS, _MOST_MEDIANS = 16, 4
 """Nobody can check a claim. So an update counts for at most so many usual updates, and so many medians of its round."""
-_MOST_FLOPS, _MOST_MEDIANS_CLOCKED = 2e15, 32
-"""Where rounds go by the clock, claims follow speeds. The limits are a round's work of 200 gaming GPUs, and three
+_MOST_FLOPS, _MOST_MEDIANS_BY_SPEED = 2e15, 32
+"""Where rounds are due after seconds, claims follow speeds. The limits are a round's work of 200 gaming GPUs, and three
 rounds' work of a peer with ten times the median speed."""
 TOKENS_NAME = "tokens"
 SUM_EVERY = 128
@@ -32,7 +32,7 @@ def counted(charter: Charter, claims: Sequence[int]) -> int:
     most, medians = _MOST_ROUNDS * usual, _MOST_MEDIANS
     if training.due == "seconds":
         most = max(most, int(_MOST_FLOPS * training.round_seconds / (6 * charter.model.all_parameters)))
-        medians = _MOST_MEDIANS_CLOCKED
+        medians = _MOST_MEDIANS_BY_SPEED
     return sum(min(tokens, most, medians * median) for tokens in claims)
 
 

@@ -30,7 +30,7 @@ from swarm.sync.client import ChainClient, Survey, survey
 from swarm.sync.download import Download
 from swarm.sync.partial import Partials, Target
 from swarm.sync.results import fetch_results
-from swarm.vector.bounds import Buffer
+from swarm.vector.grid import Buffer
 
 _MOST_LOOKS = 6
 """Most tries to catch up with rounds that are quicker than a try. The leader hands over the last records."""

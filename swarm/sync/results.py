@@ -18,7 +18,7 @@ from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.tasks import Signal, all_of, first_of
 from swarm.net.transport import StreamLostError
-from swarm.vector.bounds import Buffer
+from swarm.vector.grid import Buffer
 
 _STALL_LIMIT_S = 10.0
 _ALONE_S = 1.0

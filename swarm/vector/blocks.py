@@ -20,8 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from swarm.errors import ProtocolError
-from swarm.vector.bounds import MAX_MAGNITUDE, Buffer, Codes, Quantised, ScaleBits, check_size, squares, unfit
-from swarm.vector.grid import Vector
+from swarm.vector.grid import MAX_MAGNITUDE, Buffer, Codes, Quantised, ScaleBits, Vector, check_size, squares, unfit
 from swarm.vector.kernels import kernels
 
 _SCALE = np.dtype("<u2")

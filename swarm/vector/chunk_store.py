@@ -29,7 +29,7 @@ import numpy as np
 import numpy.typing as npt
 
 from swarm.errors import StateError
-from swarm.vector.bounds import Buffer
+from swarm.vector.grid import Buffer
 
 Bytes = npt.NDArray[np.uint8]
 _FIRST_SEGMENT = 16

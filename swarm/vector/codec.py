@@ -9,9 +9,8 @@ Codecs without blocks own scratch memory: use one instance per thread.
 from typing import Protocol
 
 from swarm.vector.blocks import Int4Block, Int8Block
-from swarm.vector.bounds import MAX_MAGNITUDE, Buffer
 from swarm.vector.floats import Bfloat16Codec, Float32Codec
-from swarm.vector.grid import Vector
+from swarm.vector.grid import MAX_MAGNITUDE, Buffer, Vector
 from swarm.vector.topped import Int2Block, Int3Block
 
 __all__ = [

@@ -21,8 +21,7 @@ from typing import Protocol, cast
 import numpy as np
 import numpy.typing as npt
 
-from swarm.vector.bounds import ScaleBits
-from swarm.vector.grid import Vector
+from swarm.vector.grid import ScaleBits, Vector
 
 Bytes = npt.NDArray[np.uint8]
 

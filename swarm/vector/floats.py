@@ -10,8 +10,7 @@ from collections.abc import Callable, Iterator
 import numpy as np
 
 from swarm.errors import ProtocolError
-from swarm.vector.bounds import MAX_MAGNITUDE, Buffer, all_fit, check_size, unfit
-from swarm.vector.grid import Vector
+from swarm.vector.grid import MAX_MAGNITUDE, Buffer, Vector, all_fit, check_size, unfit
 
 OnTile = Callable[[slice, Vector], None]
 """A function for one tile: takes the tile's place in the slice, and the memory of its values."""

@@ -9,8 +9,7 @@ scale is the bits of a bfloat16: zero, or a positive normal number.
 
 from typing import Literal, Protocol, cast
 
-from swarm.vector.bounds import Codes, ScaleBits
-from swarm.vector.grid import Vector
+from swarm.vector.grid import Codes, ScaleBits, Vector
 
 
 class Kernels(Protocol):

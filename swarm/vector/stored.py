@@ -7,9 +7,8 @@ from typing import Self
 import numpy as np
 
 from swarm.vector.blocks import Int8Block
-from swarm.vector.bounds import Buffer
 from swarm.vector.chunk_store import Bytes, ChunkStore, Version
-from swarm.vector.grid import Grid, Readable, Vector
+from swarm.vector.grid import Buffer, Grid, Readable, Vector
 from swarm.vector.turns import Turns, in_memory, lie_on_disk, on_disk
 
 INT8_CODEC = Int8Block(128)

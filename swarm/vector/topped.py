@@ -12,10 +12,9 @@ import numpy as np
 import numpy.typing as npt
 
 from swarm.errors import ProtocolError
-from swarm.vector.bounds import MAX_MAGNITUDE, MIN_SCALE_BITS, Buffer, ScaleBits, check_size, squares, unfit
 from swarm.vector.fallback.few_bits import SIZES, unpacked
 from swarm.vector.few_bits import few_bits
-from swarm.vector.grid import Vector
+from swarm.vector.grid import MAX_MAGNITUDE, MIN_SCALE_BITS, Buffer, ScaleBits, Vector, check_size, squares, unfit
 
 _BFLOAT16 = np.dtype("<u2")
 _HEAD_BYTES = 5

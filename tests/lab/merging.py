@@ -33,7 +33,8 @@ from peers.models.lora.merge import save_merged
 from peers.models.lora.options import Lora
 from peers.models.loss import loss_of_one
 from peers.models.model import vector_parameters
-from swarm.charter.manifest import Adapter, Model, Nesterov, Reduce
+from swarm.charter.manifest import Nesterov, Reduce
+from swarm.charter.model import Adapter, Model
 from swarm.vector.flatten import elements, gather, schema, schema_digest
 from tests.lab.consortium.conversations import write_conversations
 from tests.summary import write_summary

@@ -14,7 +14,7 @@ from peers.cli.option_names import said_with_options
 from peers.cli.output import JsonFlag
 from peers.founding.pacing import Wish
 from peers.founding.recipe import Chosen
-from peers.founding.secure import NO_CLOCK, refuse_contradictions
+from peers.founding.secure import refuse_contradictions
 from peers.founding.usual_recipe import usual_decay, usual_recipe
 from peers.models.lora.options import Lora, wished
 from swarm.charter import countries, manifest
@@ -103,7 +103,6 @@ class Draft:
     """How rounds and inner steps fit together."""
     sets_ranges: bool = False
     """Whether the founder has asked for the first range of secure sums."""
-    notes: Sequence[str] = ()
 
 
 def draft(
@@ -186,11 +185,10 @@ def draft(
     licences = tuple(data_licence or ())
     shared = _shared(corpus or (), licences) if share else ()
     usual_quorum = "available" if open_ and not witness else "majority"
-    notes = (NO_CLOCK,) if round_seconds and aggregation == "secure_sum" else ()
     if aggregation == "secure_sum":
         refuse_contradictions(weights=weights, waits=wait, fragments=fragments, quorum=quorum)
-        round_seconds = None
-    if round_seconds:
+        wait = True if round_seconds else wait
+    elif round_seconds:
         usual_quorum = "committee" if len(members) <= 1 and not witness else "majority"
         weights = weights if arguments.is_typed(context, "weights") else "tokens"
         wait = bool(wait)
@@ -278,7 +276,6 @@ def draft(
         ),
         wish=wish,
         sets_ranges=arguments.is_typed(context, "initial_rms"),
-        notes=notes,
     )
 
 

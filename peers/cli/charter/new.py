@@ -44,7 +44,7 @@ def new(*typed: Any, json: bool = False, **named: Any) -> None:
         charter, pacing = paced(stated(charter if made.sets_ranges else with_ranges(charter)), made.wish)
         charter = write(replace(made, charter=without_older_peers(charter)), start, file, doing.say)
     note_places(made.out, start.places(charter))
-    notes = "".join(f"note: {text}\n" for text in (*made.notes, *quorum_warnings(charter), *_small_regions(charter)))
+    notes = "".join(f"note: {text}\n" for text in (*quorum_warnings(charter), *_small_regions(charter)))
     founders, training = charter.founders, charter.training
     size = f"{charter.model.parameters:,} parameters"
     if charter.model.is_adapter:

@@ -157,7 +157,8 @@ TargetTokens = Annotated[
     ),
 ]
 RoundSeconds = Annotated[
-    float | None, typer.Option(metavar="S", min=0, rich_help_panel=_TRAINING, help="End rounds by the clock.")
+    float | None,
+    typer.Option(metavar="S", min=0, rich_help_panel=_TRAINING, help="Rounds are due after S seconds."),
 ]
 BatchSize = Annotated[
     int, typer.Option(metavar="N", min=1, rich_help_panel=_TRAINING, help="Sequences per inner step.")

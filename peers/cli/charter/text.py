@@ -10,13 +10,13 @@ from swarm.charter.manifest import (
     Corpus,
     Deadlines,
     Mean,
-    Model,
     Nesterov,
     NoFloor,
     Quality,
     RateDecay,
     Recipe,
 )
+from swarm.charter.model import Model
 from swarm.charter.signing import SignedCharter, run_id, valid_signers
 
 _MOST_CODES, _FEW_CODES = 40, 10
@@ -188,7 +188,7 @@ def _round_rule(charter: Charter) -> str:
     fate = "goes into the next round" if training.late == "carry" else "is dropped"
     end = f"at {training.target_tokens:,} tokens of the swarm" if training.target_tokens else "after the inner steps"
     if training.due == "seconds":
-        end = f"by the clock, after {training.round_seconds:g} s or more"
+        end = f"after {training.round_seconds:g} s or more"
     return f"ends {end}; a late update {fate}"
 
 

@@ -13,7 +13,7 @@ from torch import nn
 from transformers.pytorch_utils import Conv1D
 
 from peers.models.lora.nf4 import import_bitsandbytes
-from swarm.charter.manifest import Adapter
+from swarm.charter.model import Adapter
 from swarm.errors import ModelError
 from swarm.printable import printable
 from swarm.vector.flatten import trained_parameters

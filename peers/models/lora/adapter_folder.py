@@ -20,7 +20,7 @@ from peers.models.lora.frozen import adapted
 from peers.models.model import build, load_vector, vector_parameters
 from peers.models.outline import weightless
 from peers.models.weights import save_tensors, with_settings, without_memory
-from swarm.charter.manifest import Model
+from swarm.charter.model import Model
 from swarm.errors import ModelError
 from swarm.vector.flatten import gather, named_parameters, schema, schema_digest
 from swarm.vector.grid import Readable

@@ -24,7 +24,7 @@ from peers.models.lora.nf4 import quantised
 from peers.models.mapped import forget_pages
 from peers.models.model import cast_experts
 from peers.models.weights import load_mapped
-from swarm.charter.manifest import Adapter
+from swarm.charter.model import Adapter
 
 
 def adapted(folder: Path, adapter: Adapter, form: Form = "bf16", kind: Kind = "cpu") -> Any:

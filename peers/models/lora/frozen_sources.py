@@ -25,7 +25,7 @@ from peers.models import hub, resolver
 from peers.models.locate import resolve
 from peers.models.resolver import MISSING, Hub, Source, fault_of, fill, from_folder
 from swarm import events
-from swarm.charter.manifest import Model
+from swarm.charter.model import Model
 from swarm.clock import process_s
 from swarm.corpora import frozen, mailbox, model_files
 from swarm.corpora.contents import Count, contents_of, digest_of, encode, uncounted

@@ -23,7 +23,7 @@ from peers.models.hub import weight_names
 from peers.models.lora.adapter_folder import hollow, put_adapter
 from peers.models.shard_writer import shard_names, write_index
 from peers.models.weights import save_tensors, write_config
-from swarm.charter.manifest import Dtype, Model
+from swarm.charter.model import Dtype, Model
 from swarm.errors import ModelError
 from swarm.vector.grid import Readable
 

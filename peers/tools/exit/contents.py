@@ -27,7 +27,7 @@ from peers.provenance.mark import MODEL_FOLDER
 from peers.provenance.subjects import STATEMENT_NAME, digests, files_of
 from peers.tools.build.record import WORK_FOLDER
 from peers.tools.exit.manifest import BUILDS_FOLDER, STATE_FOLDER
-from swarm.charter.manifest import Model
+from swarm.charter.model import Model
 from swarm.errors import LineageError
 from swarm.node.training.spending import MARK
 from swarm.sovereignty.heads import HEADS_NAME

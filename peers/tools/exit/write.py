@@ -39,7 +39,7 @@ from peers.tools.lineage.words import NOT_KNOWN
 from swarm import growing
 from swarm.chain.run import Run
 from swarm.charter.documents import read_document
-from swarm.charter.manifest import Model
+from swarm.charter.model import Model
 from swarm.charter.passport import MAX_PASSPORT_BYTES
 from swarm.errors import LineageError, PassportError, UsageError
 from swarm.identity.key import Identity

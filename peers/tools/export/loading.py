@@ -33,7 +33,7 @@ from peers.tools.export.source import BaseFetcher, read_source
 from peers.tools.lineage.base import longest_in
 from peers.tools.lineage.history import read_run, run_in
 from swarm.chain.run import Run
-from swarm.charter.manifest import Model
+from swarm.charter.model import Model
 from swarm.errors import ModelError, TapestryError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.net.invite import Invite

@@ -17,7 +17,7 @@ from peers.terminal.figures import in_bytes
 from peers.tools.lineage.base import Verified, put_byte_tokenizer, verify_base, write_loadable
 from peers.tools.lineage.weights import holds_base, write_model
 from swarm.chain.run import Run
-from swarm.charter.manifest import Dtype
+from swarm.charter.model import Dtype
 from swarm.errors import ModelError, StateError, TapestryError
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.storage.disk import free_bytes, sync_folder

@@ -19,7 +19,7 @@ from peers.tools.lineage.replay import restore
 from peers.tools.lineage.weights import holds_base, write_model
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
-from swarm.charter.manifest import Dtype
+from swarm.charter.model import Dtype
 from swarm.errors import LineageError, ModelError, StateError, UsageError
 from swarm.storage.shared_base import EXPORT
 from swarm.storage.store import snapshot_rounds

@@ -146,7 +146,7 @@ def spans_of(run: Run, steps: Iterable[Step]) -> tuple[Span, ...]:
 
 
 def _summed(decided: Sequence[Decided]) -> Span:
-    """One span of the peers whose updates counted, for rounds by the clock.
+    """One span of the peers whose updates counted, for rounds that are due after seconds.
 
     Their weights differ in every round. A span for each would outgrow a statement within weeks.
     """

@@ -12,7 +12,7 @@ from peers.models.files import ADAPTER_CONFIG_NAME, files_of, put_files
 from peers.models.lora.frozen_sources import frozen_of
 from peers.provenance.statement import FrozenRelation
 from swarm.chain.run import Run
-from swarm.charter.manifest import Dtype
+from swarm.charter.model import Dtype
 from swarm.errors import LineageError, ModelError
 from swarm.storage.disk import replace_file
 from swarm.storage.tensors import safetensors_parts

@@ -62,7 +62,7 @@ class Status(Frame, frozen=True, forbid_unknown_fields=False):
     term: int = 0
     """Number of the founders' restart in force."""
     due_in_s: float | None = None
-    """Seconds until the updates of the open round are due, if rounds go by the clock and the peer knows."""
+    """Seconds until the updates of the open round are due, if the charter counts seconds and the peer knows."""
 
 
 class Waiting(Frame, frozen=True):
@@ -138,7 +138,7 @@ class Sum(Frame, frozen=True):
     length: float = 0.0
     """Mean length of the updates, if the charter has guards."""
     made: Sealed | None = None
-    """Its owner's `MeanMade`, where rounds go by the clock."""
+    """Its owner's `MeanMade`, unless sums are masked."""
 
 
 class ChunkResult(Frame, frozen=True):
@@ -148,7 +148,7 @@ class ChunkResult(Frame, frozen=True):
     contributors: bytes
     data: memoryview
     made: Sealed | None = None
-    """Its owner's `MeanMade`, where rounds go by the clock. Left out for a result that was asked for by its digest."""
+    """Its owner's `MeanMade`, unless sums are masked. Left out for a result that was asked for by its digest."""
 
 
 class KeptIs(Frame, frozen=True):

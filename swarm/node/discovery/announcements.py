@@ -20,7 +20,7 @@ _REMEMBERED = 2
 
 
 def rest_s(run: Run) -> float:
-    """Seconds that a peer may leave the DHT alone; 0 unless rounds go by the clock. Long rounds need little news."""
+    """Seconds that a peer may leave the DHT alone; 0 without `round_seconds`. Long rounds need little news."""
     # By the genesis charter, so that authors and DHT nodes agree on lifetimes while an amendment spreads.
     return min(run.genesis.charter.training.round_seconds / _RENEWALS_A_ROUND, _LONGEST_REST_S)
 

@@ -1,6 +1,6 @@
 """Tells a few keepers this peer's name and country, and keeps those that other peers tell this one.
 
-The keepers are the charter's first peers and auxiliary peers. Only runs whose rounds go by the clock have names.
+The keepers are the charter's first peers and auxiliary peers.
 """
 
 import asyncio

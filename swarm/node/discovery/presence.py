@@ -11,7 +11,6 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 
-from swarm.charter.renewal import OwnPassport
 from swarm.clock import WallClock
 from swarm.compat.charters import least_release, stated_release
 from swarm.identity.key import Identity
@@ -21,6 +20,7 @@ from swarm.net.audited import AuditedDHT
 from swarm.net.dht.listing import WHOLE_ENTRIES
 from swarm.net.transport import Some, Stream, StreamHandler, Transport
 from swarm.node.discovery.announcements import MAX_CLOCK_SKEW_S, lifetime_s, read_announcement, rest_s
+from swarm.round.local_peer import OwnPassport
 from swarm.sovereignty.privacy import Spent
 from swarm.storage.documents import Rulebook
 

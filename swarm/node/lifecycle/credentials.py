@@ -18,7 +18,6 @@ from swarm.charter.countries import code_of, listed, named
 from swarm.charter.documents import read_document, write_document
 from swarm.charter.manifest import Charter
 from swarm.charter.passport import SignedPassport
-from swarm.charter.renewal import VOLUNTEER_S
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.clock import unix_s
 from swarm.corpora import model_files
@@ -29,6 +28,7 @@ from swarm.net.calls import Caller
 from swarm.node.discovery.charters import ask_charter, verified
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import BROUGHT_NAME
+from swarm.round.local_peer import VOLUNTEER_S
 from swarm.sovereignty.dispatch import Request, check_dispatch, protections_of
 from swarm.sovereignty.gate import InForce
 from swarm.sovereignty.reasons import Reason

@@ -2,7 +2,7 @@
 
     hand-over   x = scale * update + residual       it stays as it is until the record of its round is known
     commit      the trainer takes the new base under the steps that it has made since (diloco/inner_steps.py)
-    settle      residual = x - the counted values   settle.py
+    settle      residual = x - the counted values   round/aggregation.py
 
 So every inner step is in one place: the trainer's weights, x, the residual, a committed mean, or an event that says it
 is lost. A round may be committed without this peer's steps or update. The charter's `training.late` then decides:

@@ -18,8 +18,7 @@ from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.phases import Code
 from swarm.reduce.secure.stage import Stage
 from swarm.vector import masks
-from swarm.vector.bounds import Buffer, check_size
-from swarm.vector.grid import Vector
+from swarm.vector.grid import Buffer, Vector, check_size
 from swarm.vector.secure_codes import WORD, Words
 
 

@@ -7,13 +7,13 @@ from swarm.chain.run import Run
 from swarm.net.audited import AuditedStream
 from swarm.reduce.attempt import Attempt
 from swarm.reduce.delivery import Contribution
+from swarm.reduce.reduction import Sums
 from swarm.reduce.secure.lane import MaskedLane
 from swarm.reduce.secure.masked_open_sums import MaskedOpenSums
 from swarm.reduce.secure.owner import MaskedOwner
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.phases import Code
 from swarm.reduce.secure.stage import Stage
-from swarm.reduce.sums import Sums
 from swarm.vector.chunk_store import ChunkStore
 
 

@@ -5,8 +5,7 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
-from swarm.vector.bounds import MIN_SCALE_BITS, ScaleBits
-from swarm.vector.grid import Vector
+from swarm.vector.grid import MIN_SCALE_BITS, ScaleBits, Vector
 
 _LANES = 16
 _PAIRS, _SINGLES = np.arange(0, 8, 2, dtype=np.uint8)[:, None], np.arange(8, dtype=np.uint8)[:, None]

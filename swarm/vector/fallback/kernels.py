@@ -12,8 +12,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from swarm.vector.bounds import MIN_SCALE_BITS, Codes, ScaleBits
-from swarm.vector.grid import Vector
+from swarm.vector.grid import MIN_SCALE_BITS, Codes, ScaleBits, Vector
 
 _TILE_ELEMENTS = 262_144
 """As long as a default chunk. Smaller tiles fit a nearer cache, but their additional calls cost more than they gain."""

@@ -9,8 +9,7 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from swarm.vector.bounds import Quantised
-from swarm.vector.grid import Vector
+from swarm.vector.grid import Quantised, Vector
 from swarm.vector.kernels import kernels
 
 Mean = Vector | Quantised

@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from peers.machine.accelerator import Form, Precision
 from peers.machine.needs import DRIVER_BYTES, Choices, Holding, Needs, needs_of
-from swarm.charter.manifest import Adapter, Charter
+from swarm.charter.manifest import Charter
+from swarm.charter.model import Adapter
 from tests.lab.sizes.rows import LENGTH, ROWS, Row
 
 RANK = 16

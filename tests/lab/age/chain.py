@@ -20,11 +20,11 @@ from swarm.chain.roster import Roster, read_join
 from swarm.chain.run import Run
 from swarm.charter import files, manifest
 from swarm.charter import passport as passports
-from swarm.charter.renewal import VOLUNTEER_S
 from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.clock import unix_s
 from swarm.identity.key import Identity
 from swarm.net import wire
+from swarm.round.local_peer import VOLUNTEER_S
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid
 

@@ -15,7 +15,8 @@ from peers.founding.recipe import rate_of
 from peers.founding.usual_recipe import usual_decay, usual_recipe
 from peers.models.locate import resolve
 from peers.models.lora.options import Lora
-from swarm.charter.manifest import Adapter, Model, Nesterov, Training
+from swarm.charter.manifest import Nesterov, Training
+from swarm.charter.model import Adapter, Model
 from tests.lab.consortium.conversations import Pair, fetch_conversations
 from tests.lab.factors.training import Example, Plan, adapted_model, score, train
 

@@ -18,7 +18,8 @@ from peers.models.lora.adapter import add_adapter, targets_in
 from peers.models.lora.options import Lora
 from peers.models.weights import load_model
 from peers.training.learning_rate import share_at
-from swarm.charter.manifest import Adapter, Nesterov, RateDecay, Training
+from swarm.charter.manifest import Nesterov, RateDecay, Training
+from swarm.charter.model import Adapter
 from tests.lab.factors.merges import Factors, mean_of_factors, mean_of_products, nearest_to_products
 
 Example = tuple[list[int], int]

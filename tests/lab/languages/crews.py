@@ -15,9 +15,8 @@ from swarm.charter.manifest import BLOCK_ELEMENTS
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.guarded_sum import GuardedSum, Merged
 from swarm.reduce.judge import Judge
-from swarm.vector.bounds import squares
 from swarm.vector.codec import Codec, make_codec
-from swarm.vector.grid import Grid, Vector
+from swarm.vector.grid import Grid, Vector, squares
 from tests.lab.languages.updates import LANGUAGES, Training
 
 HONEST = ((0, 1, 3), (0, 1, 2, 4), (0, 1, 2, 5), (0, 1, 2), (0, 1, 2, 3, 4, 5), (0, 1, 2, 6), (0, 3, 4, 5, 6))

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
 
-from swarm.chain.voices import voices
+from swarm.chain.seat import voices
 from swarm.identity.peer_id import PeerId
 
 JOIN_SHARE = 0.6

@@ -14,9 +14,9 @@ from benchmarks.memory_network import Link
 from swarm.chain.run import Run
 from swarm.charter.manifest import MEASURED_DEADLINES, Deadlines, Reduce
 from swarm.round import replica
-from swarm.round.lengths import MeanChecks
+from swarm.round.checks import MeanChecks
 from swarm.storage.head import Head, Successor, foresee
-from swarm.vector.bounds import Buffer
+from swarm.vector.grid import Buffer
 from tests.simulation import REGIONS, Simulation, make_charter
 
 ELEMENTS = 163_840

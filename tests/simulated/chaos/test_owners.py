@@ -17,7 +17,7 @@ from swarm.chain.seat import BARRED_ROUNDS
 from swarm.net import wire
 from swarm.reduce.guarded_sum import GuardedSum, Merged
 from swarm.reduce.inspector import Inspector, Mean, rms_of
-from swarm.round.lengths import MeanChecks
+from swarm.round.checks import MeanChecks
 from swarm.storage.stored_chain import Archive
 from tests.faulty_owner import Fault, faulty_owners
 from tests.long import LAB

@@ -24,8 +24,7 @@ from swarm.node.training.link import NodeEnd
 from swarm.node.training.messages import MAX_REPORT_BYTES, read_order
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.storage.head import Head
-from swarm.vector.bounds import Buffer
-from swarm.vector.grid import Fragments, Grid
+from swarm.vector.grid import Buffer, Fragments, Grid
 from swarm.vector.stored import StoredVector
 from tests.memo import memoised
 from tests.simulation import REGIONS, FakeTrainer, Simulation, make_charter

@@ -1,6 +1,7 @@
 """A small valid charter and its people, which the charter tests bend in one place each."""
 
-from swarm.charter.manifest import Charter, Founders, Genesis, Member, Model, Reduce, Region, RunTable
+from swarm.charter.manifest import Charter, Founders, Genesis, Member, Reduce, Region, RunTable
+from swarm.charter.model import Model
 from swarm.charter.signing import SignedCharter, sign_charter
 from swarm.identity.key import Identity
 

@@ -4,7 +4,7 @@ import json
 import random
 from pathlib import Path
 
-from swarm.charter.manifest import Adapter, Model
+from swarm.charter.model import Adapter, Model
 from swarm.corpora import contents, frozen
 from swarm.corpora.contents import PIECE_BYTES
 from swarm.corpora.folder import CorpusFolder

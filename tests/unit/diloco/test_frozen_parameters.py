@@ -15,7 +15,7 @@ from peers.models.lora.adapter import lora_config
 from peers.models.lora.frozen import adapted
 from peers.models.lora.options import Lora
 from peers.models.model import vector_parameters
-from swarm.charter.manifest import Model
+from swarm.charter.model import Model
 from swarm.diloco.parameters import unwrapped, vector_in
 from swarm.diloco.sketch import SKETCH_NAME, check_frozen
 from swarm.errors import ModelError

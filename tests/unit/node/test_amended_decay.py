@@ -19,8 +19,8 @@ from tests.governing import changed
 from tests.unit.state.samples import small_charter, zero_head
 
 
-@pytest.mark.parametrize(("decay", "tokens"), [(RateDecay(from_round=5, rounds=3), 0), (RateDecay(tokens=900), 70)])
-def test_the_rules_of_the_head_count_and_not_those_of_the_first_charter(decay: RateDecay, tokens: int) -> None:
+@pytest.mark.parametrize("decay", [RateDecay(from_round=5, rounds=3), RateDecay(tokens=900)])
+def test_the_rules_of_the_head_count_and_not_those_of_the_first_charter(decay: RateDecay) -> None:
     async def heard() -> object:
         ours, theirs = socket.socketpair()
         trainer, head = TrainerEnd(theirs), zero_head(Run(small_charter()))
@@ -35,7 +35,7 @@ def test_the_rules_of_the_head_count_and_not_those_of_the_first_charter(decay: R
         finally:
             theirs.close()
 
-    assert asyncio.run(heard()) == Base(1, None, decay, tokens=tokens)
+    assert asyncio.run(heard()) == Base(1, None, decay, tokens=70)
 
 
 def test_the_trainer_gets_an_amended_rate_and_the_end_of_the_plan_is_reported() -> None:

@@ -411,7 +411,8 @@ def test_what_an_earlier_process_had_counted_is_gone_though_nothing_new_was_read
 def test_with_a_plan_late_steps_go_on_and_none_come_before_the_others() -> None:
     async def scene() -> None:
         stage = Stage(target_tokens=1000)
-        last: Any = SimpleNamespace(has_updates=True, index={}, seats=[SimpleNamespace(tokens_per_s=50.0, contributes=True)])
+        seats = [SimpleNamespace(tokens_per_s=50.0, contributes=True)]
+        last: Any = SimpleNamespace(has_updates=True, index={}, seats=seats)
         (await stage.begin(1, last)).cancel()
         await asyncio.sleep(19.9)
         await stage.miss(2, tokens=70)

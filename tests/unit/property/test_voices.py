@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from swarm.chain.electorate import Electorate
-from swarm.chain.voices import Voices, voices
+from swarm.chain.seat import Voices, voices
 from swarm.identity.peer_id import PeerId
 
 sizes = st.dictionaries(st.sampled_from(["a", "b", "c", "d", "open"]), st.integers(1, 7), min_size=1)

@@ -18,7 +18,7 @@ from swarm.net import wire
 from swarm.reduce.inspector import Inspector, WrongMeanError
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.plan import Owning, ReducePlan
-from swarm.round.lengths import Suspects
+from swarm.round.checks import Suspects
 from tests.simulation import clocked, make_charter, peer_identity
 
 KEYS = tuple(map(peer_identity, range(4)))

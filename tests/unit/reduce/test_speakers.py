@@ -9,9 +9,9 @@ import pytest
 from swarm.chain.roster import Roster
 from swarm.errors import ProtocolError
 from swarm.net import wire
+from swarm.reduce.attempt import Speakers
 from swarm.reduce.open_sums import OpenSums
 from swarm.reduce.plan import ReducePlan
-from swarm.reduce.speakers import Speakers
 from tests.unit.round.crew import RUN, roster_of
 
 HOME, AWAY = frozenset({0, 1, 2}), frozenset({3, 4, 5})

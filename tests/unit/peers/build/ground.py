@@ -12,7 +12,8 @@ import numpy as np
 
 from benchmarks.memory_network import run_virtual
 from swarm.charter import files
-from swarm.charter.manifest import Charter, Model
+from swarm.charter.manifest import Charter
+from swarm.charter.model import Model
 from swarm.charter.signing import SignedCharter, sign_charter
 from tests.processes.papers import MODEL
 from tests.simulation import MEMBER_KEYS, Simulation, make_charter

@@ -122,15 +122,18 @@ def test_the_founder_of_an_open_run_amends_the_clock_and_revokes_a_volunteer(
     assert rules.revoked.withdraws(passport.volunteer(volunteer, rules.charter, "DE", 2, 1, run=rules.run_id))
 
 
-def test_charter_new_takes_the_clock_only_when_asked(tmp_path: Path, config: Path) -> None:
+def test_charter_new_counts_seconds_only_when_asked(tmp_path: Path, config: Path) -> None:
     ada, bo, peer = (Identity.generate().peer_id for _ in range(3))
     usual = f"--name x --region eu=DE --founder {ada} --member a={ada} --genesis a={peer} --config {config}"
 
     def new(name: str, words: str) -> str:
         return CliRunner().invoke(app, f"charter new {tmp_path / name} {usual} {words}".split()).output
 
-    assert "(--round-seconds)" in new("none", "--quorum committee")
-    assert "(--wait)" in new("none", "--round-seconds 30 --wait")
+    new("steps", "--quorum committee")
+    new("waits", "--round-seconds 30 --wait")
+    for name, due in (("steps", "steps"), ("waits", "seconds")):
+        charter = files.read(tmp_path / name).charter
+        assert (charter.training.due, charter.training.waits, charter.needs) == (due, True, "0.10")
     assert "witness" not in new("one", "--round-seconds 30")
     assert "add a witness" in new("two", f"--round-seconds 30 --member b={bo}")
     for name, kind in (("one", "committee"), ("two", "majority")):

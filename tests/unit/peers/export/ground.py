@@ -14,7 +14,7 @@ from transformers import AutoModelForCausalLM
 from peers.models.checkpoint import Checkpoint, adopt
 from peers.models.hub import weight_names
 from peers.models.lora.options import Lora
-from swarm.charter.manifest import Model
+from swarm.charter.model import Model
 from swarm.corpora import frozen, model_files
 from tests.simulation import make_charter
 from tests.unit.peers.build.ground import ROUNDS, play

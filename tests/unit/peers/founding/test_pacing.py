@@ -4,7 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from peers.founding.pacing import ADAPTER, BESIDE, LONG, PRETRAINED, SHORT, Wish, paced
-from swarm.charter.manifest import Adapter, Charter, SecureSum
+from swarm.charter.manifest import Charter, SecureSum
+from swarm.charter.model import Adapter
 from swarm.charter.rules import check_charter
 from tests.unit.charter.samples import charter
 

@@ -11,7 +11,8 @@ from peers.data.formats.remarks import Remarks
 from peers.models.model import initial_state
 from peers.tools.lineage.measured import held_out, held_out_text
 from swarm.chain.run import Run
-from swarm.charter.manifest import Model, Nesterov, Reduce
+from swarm.charter.manifest import Nesterov, Reduce
+from swarm.charter.model import Model
 from swarm.errors import DataError, UsageError
 from tests.processes.papers import MODEL
 from tests.simulation import make_charter

@@ -18,7 +18,8 @@ from peers.models.lora.frozen import adapted
 from peers.tools.doctor.needs import needs as doctor_needs
 from peers.tools.doctor.needs import planned_here
 from swarm.charter import files
-from swarm.charter.manifest import Adapter, Charter
+from swarm.charter.manifest import Charter
+from swarm.charter.model import Adapter
 from swarm.errors import DeviceError
 from tests.lab.adapter_memory.cases import GPU_BAR_BYTES, LARGE, MEMORY_BAR_BYTES, Case
 from tests.lab.adapter_memory.tracker import peak_bytes

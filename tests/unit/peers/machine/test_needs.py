@@ -17,16 +17,8 @@ from peers.tools.doctor.finding import Verdict
 from peers.tools.doctor.needs import as_typed, planned_here
 from peers.tools.doctor.needs import needs as doctor_needs
 from swarm.charter import files
-from swarm.charter.manifest import (
-    MEASURED_DEADLINES,
-    AdamW,
-    Charter,
-    Model,
-    Nesterov,
-    QualityVotes,
-    Reduce,
-    Training,
-)
+from swarm.charter.manifest import MEASURED_DEADLINES, AdamW, Charter, Nesterov, QualityVotes, Reduce, Training
+from swarm.charter.model import Model
 from swarm.errors import DeviceError
 from swarm.vector.codec import make_codec
 from tests.lab.sizes.rows import ROWS

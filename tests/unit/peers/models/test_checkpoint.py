@@ -13,7 +13,8 @@ from transformers import AutoModelForCausalLM
 from peers.models.checkpoint import adopt
 from peers.models.model import build, load_vector
 from peers.models.reading import read_as
-from swarm.charter.manifest import Model, Nesterov, Reduce
+from swarm.charter.manifest import Nesterov, Reduce
+from swarm.charter.model import Model
 from swarm.errors import ModelError, UsageError
 from tests.long import LONG
 from tests.processes.processes import tapestry

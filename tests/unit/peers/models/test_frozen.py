@@ -24,7 +24,8 @@ from peers.models.weights import load_model
 from peers.training.accumulation import computes_activations_twice
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.step import InnerStep, StepOptions
-from swarm.charter.manifest import Adapter, Training
+from swarm.charter.manifest import Training
+from swarm.charter.model import Adapter
 from swarm.errors import DeviceError, ModelError
 from swarm.vector.flatten import trained_parameters
 from tests.long import LAB

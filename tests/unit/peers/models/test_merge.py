@@ -21,7 +21,8 @@ from peers.models.lora.merge import is_merge_of, save_merged
 from peers.models.lora.options import Lora
 from peers.models.model import load_vector
 from peers.models.weights import load_model
-from swarm.charter.manifest import Model, Nesterov, Reduce
+from swarm.charter.manifest import Nesterov, Reduce
+from swarm.charter.model import Model
 from tests.long import lab_after
 from tests.unit.peers.export.ground import model_of
 from tests.unit.peers.models.architectures import CONFIGS, make_model

@@ -20,7 +20,8 @@ from peers.models.outline import Outline, weightless
 from peers.models.state0_file import new_state0
 from peers.models.weights import flat, load_model, save_model
 from peers.tools.lineage.weights import is_base
-from swarm.charter.manifest import Model, Nesterov, Reduce
+from swarm.charter.manifest import Nesterov, Reduce
+from swarm.charter.model import Model
 from swarm.errors import ModelError, StateError
 from swarm.storage.resume import read_state_zero
 from swarm.vector.grid import Readable, Vector

@@ -45,7 +45,7 @@ def new(folder: Path, *more: object, code: int = 0) -> str:
 @pytest.fixture(scope="module")
 def founded(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Charter, str]:
     folder = make_checkpoint(tmp_path_factory.mktemp("run") / "model").parent
-    said = new(folder, "--round-seconds", 60)
+    said = new(folder)
     return folder, files.read(folder / "charter.toml").charter, said
 
 
@@ -76,10 +76,11 @@ def updates_RPN(founded: tuple[Path, Charter, str]) -> NDArray[np.float32]:
 
 
 @LONG
-def test_secure_sums_keep_uniform_weights_and_waiting_trainers(founded: tuple[Path, Charter, str]) -> None:
-    _, charter, said = founded
-    assert (charter.weights.policy, charter.training.waits, charter.training.due) == ("uniform", True, "steps")
-    assert "--round-seconds is not used" in said
+def test_secure_sums_keep_uniform_weights_and_waiting_trainers(tmp_path: Path) -> None:
+    make_checkpoint(tmp_path / "model")
+    new(tmp_path, "--round-seconds", 60)
+    charter = files.read(tmp_path / "charter.toml").charter
+    assert (charter.weights.policy, charter.training.waits, charter.training.due) == ("uniform", True, "seconds")
 
 
 @pytest.mark.parametrize("typed", ["--weights tokens", "--no-wait", "--fragments 2", "--quorum committee"])

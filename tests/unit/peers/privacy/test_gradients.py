@@ -20,7 +20,8 @@ from peers.privacy.keystream import Keystream
 from peers.privacy.records import find_records
 from peers.training.accumulation import computes_activations_twice
 from peers.training.private_loop import PrivateSteps, private_recipe
-from swarm.charter.manifest import Adapter, Recipe, Training
+from swarm.charter.manifest import Recipe, Training
+from swarm.charter.model import Adapter
 from swarm.errors import DataError, ModelError, PolicyError
 from swarm.sovereignty.privacy import Budget
 from swarm.vector.flatten import trained_parameters

@@ -75,10 +75,8 @@ def test_hours_make_a_part_time_peer(machine: Any, monkeypatch: pytest.MonkeyPat
     assert machine.type(f"{INVITE} --hours 22-7").exit_code == 0 and machine.node.is_part_time
 
 
-def test_an_auxiliary_peer_needs_the_clock_and_takes_no_data(machine: Any) -> None:
+def test_an_auxiliary_peer_takes_no_data(machine: Any) -> None:
     assert "leave out --data, --device" in machine.type(f"{INVITE} --no-trainer").stderr
-    refused = CliRunner().invoke(app, f"{machine.command} {INVITE} --identity key --no-trainer")
-    assert refused.exit_code == 2 and "takes no auxiliary peers" in refused.stderr
 
 
 def test_anyway_starts_a_machine_that_is_too_small(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:

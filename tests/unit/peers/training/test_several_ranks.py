@@ -18,7 +18,8 @@ from peers.models.model import build, initial_state
 from peers.training.launcher import Launch
 from peers.training.trainer import TrainerConfig
 from swarm.charter import files
-from swarm.charter.manifest import Model, Recipe, Training
+from swarm.charter.manifest import Recipe, Training
+from swarm.charter.model import Model
 from swarm.charter.needs import stated
 from swarm.errors import DeviceError
 from swarm.node.training.messages import Begin, FromTrainer, HeldOut, Imported, SetUp, UpdateMade

@@ -21,7 +21,8 @@ from peers.models.model import build
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.sharding import local
 from peers.training.step import InnerStep, StepOptions, model_for
-from swarm.charter.manifest import Adapter, Recipe, Training
+from swarm.charter.manifest import Recipe, Training
+from swarm.charter.model import Adapter
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.vector.flatten import named_parameters, scatter
 from tests.unit.diloco.fake_node import vector_of
