@@ -90,8 +90,14 @@ timing: setup #: bars on wall-clock time: joining, stopping, shaped links (needs
 chaos: setup #: 10,000 random fault schedules on the in-memory network, on all cores (six hours of one)
 	$(BIN)/python -m tests.simulated.chaos.schedules --count 10000 --processes $$(nproc)
 
-clocked: setup #: 2,000 random fault schedules with rounds by the clock, on all cores (an hour of one)
+clocked: setup #: 2,000 random fault schedules with rounds that are due after seconds, on all cores (an hour of one)
 	$(BIN)/python -m tests.simulated.chaos.schedules --seed 10000000 --count 2000 --processes $$(nproc)
+
+anyrules: setup #: 3,000 schedules under any due rule and quorum, with secure sums and rollbacks (two hours of a core)
+	$(BIN)/python -m tests.simulated.chaos.schedules --seed 20000000 --count 3000 --processes $$(nproc)
+
+upgraded: setup #: 300 schedules that begin from stored states of 0.8 and 0.9 (20 minutes of one core)
+	$(BIN)/python -m tests.simulated.chaos.schedules --seed 30000000 --count 300 --processes $$(nproc)
 
 age: setup #: a newcomer and a restart on 26,000 signed records, with short seats and with signed joins (3 GB of disk)
 	$(BIN)/python -m tests.lab.age --out benchmarks/results/home/age.json
@@ -118,7 +124,7 @@ rollback: setup #: the public run of `bench home` goes back, and 48 PCs download
 thousand: setup #: ten rounds of 1,000 home PCs on shared uplinks, in virtual time (ten minutes of one core)
 	$(BIN)/python -m tests.lab.thousand --out benchmarks/results/home/thousand.json
 
-simulate: setup #: 200 peers in four regions under churn, with a majority and no clock, in virtual time
+simulate: setup #: 200 peers in four regions under churn, with a majority and rounds by steps, in virtual time
 	$(BIN)/python -m tests.simulated.scale
 
 unequal: setup #: two peers, and the same two with one ten times slower, on loopback (about five minutes)

@@ -155,7 +155,7 @@ class PeerInRun:
         if not self.charter.training.round_seconds:
             return [1 / max(dialable, seats // MAX_GROUP_PEERS)] * dialable
         if seats > MAX_GROUP_PEERS:
-            loads = cohorts.owners(dict(enumerate(rates_bps)), {}, seats, cohorts.peer_bps(run))
+            loads = cohorts.owners(dict(enumerate(rates_bps)), {}, seats, run.peer_bps)
             weights = [loads.get(number, 0) for number in range(dialable)]
         else:
             if min(self._reduced(1 / dialable)) < _MEASURED_BYTES:

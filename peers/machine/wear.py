@@ -33,7 +33,7 @@ def placement_in_words(needs: Needs) -> str:
 
 
 def least_round_s(charter: Charter, needs: Needs, link_bps: float | None = None) -> float:
-    """A round lasts as long as the clock says, or else at least as long as the link needs."""
+    """A round lasts as long as the charter says, or else at least as long as the link needs."""
     return charter.training.round_seconds or needs.round_s(link_bps or HOME_BPS)
 
 

@@ -1,1 +1,1 @@
-"""What a model folder says about its origin: the signed statement (`statement.py`), and the mark of private weights."""
+"""States a model folder's origin: the signed statement (`statement.py`), and the mark of private weights."""

@@ -1,4 +1,4 @@
-"""What an invite adds to a start: a look at the run and its cost, consent, and a jurisdiction or a passport."""
+"""Starts by an invite: shows the run and its cost, and asks for consent and a jurisdiction or a passport."""
 
 import asyncio
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""What a command needs to visit a run without taking part: a short-lived passport, and an interruptible event loop."""
+"""Lets a command visit a run without taking part, with a short-lived passport and an interruptible event loop."""
 
 import asyncio
 import signal

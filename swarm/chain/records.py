@@ -155,8 +155,7 @@ class Decided:
         return frozenset(seat for bitmap in bitmaps for seat in self.roster.contributors(bitmap))
 
     def has_left_out(self, peer: PeerId) -> bool:
-        """Whether it counts updates of a seated peer's region, and no chunk of that peer's. A small region only
-        waits."""
+        """Whether it counts a seated peer's region, and no chunk of that peer's. A small region only waits."""
         seats, seat = self.roster.seats, self.roster.index[peer]
         return seat not in self.averaged and any(seats[other].region == seats[seat].region for other in self.averaged)
 

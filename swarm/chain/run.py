@@ -137,6 +137,12 @@ class Run:
         return KEPT_ROUNDS * self.fragments.count
 
     @property
+    def peer_bps(self) -> int:
+        """The rate that an owner needs for each peer: it carries a vector in half of `round_seconds`."""
+        bits = 8 * max(self.encoded_bytes_total, self.part_bytes_total)
+        return 2000 * bits // int(1000 * self.charter.training.round_seconds) + 1
+
+    @property
     def beat_s(self) -> float:
         """The least pause between heartbeats and similar signs of life; 0 without `round_seconds`."""
         return min(self.genesis.charter.training.round_seconds / _BEATS_A_ROUND, _LONGEST_BEAT_S)

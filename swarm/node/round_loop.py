@@ -38,6 +38,12 @@ MOST_RECIPIENTS_TOLD = 64
 """Recipients listed in one event; in a larger swarm the ledger has the rest."""
 
 
+def _has_same_base(ctx: Context, round_number: int) -> bool:
+    """Whether only records without updates have come since a round began. A trainer may then repeat its update."""
+    since = map(ctx.replica.archive.committed, range(round_number, ctx.round))
+    return 0 < round_number <= ctx.round and all(each is not None and each.value.is_empty for each in since)
+
+
 class TrainerRounds:
     """The rounds' link to a trainer (`TrainerLink`). In each round call `begin`, then `end`."""
 
@@ -47,7 +53,7 @@ class TrainerRounds:
         """`left` is the residual that an earlier process has saved."""
         self._ctx, self._presence, self._checkpoints, self._donor = ctx, presence, checkpoints, donor
         spent_round = ctx.aggregator.masks.spent_before
-        is_spent = spent_round == ctx.round  # the residual was in a secure sum that may have been opened
+        is_spent = spent_round > left.round  # the residual was in a secure sum that may have been opened
         if is_spent or (left.carried_tokens and ctx.head.round - left.round >= most_missed(ctx.run)):
             if left.carried_tokens:
                 reason = SPENT if is_spent else TOO_OLD
@@ -57,7 +63,7 @@ class TrainerRounds:
         self.updates = UpdateTracker(
             ctx.replica.rulebook, ctx.me, trainer, left.residual, ctx.sink, left.carried_tokens
         )
-        self.updates.spent_round = spent_round
+        self.updates.spent_round = ctx.round if _has_same_base(ctx, spent_round) else spent_round
         self.scorer = Scorer(trainer.score)
         self.held_out: HeldOutScore | None = None
         self.pending: asyncio.Future[Offer] = asyncio.get_running_loop().create_future()

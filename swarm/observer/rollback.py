@@ -24,6 +24,7 @@ from swarm.charter.admission import Admitted
 from swarm.charter.restart import Restart, new_restart
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import monotonic_s
+from swarm.compat.charters import is_outdated
 from swarm.errors import NetworkError, ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -164,6 +165,7 @@ class Rollback:
         Raises:
             StateError: no peer can restore such a state, or another restart has come meanwhile.
         """
+        self._refuse_if_outdated()
         chain, found = self._chain, await self.states(wanted) if wanted < self.head else []
         if not found or not (or_earlier or found[-1].round == wanted):
             await self._refuse(wanted, or_earlier)
@@ -188,6 +190,7 @@ class Rollback:
         """
         entrance, restart = self._entrance, read_restart(document, self._run)
         voter, kept = restart.peers[0], "Nothing was changed"
+        self._refuse_if_outdated()
         if not self._may_vote(voter):
             await self._refuse_if_overtaken()
             raise NetworkError(f"{voter}, the rollback's voter, is away or banned. {kept}: begin the rollback again")
@@ -263,6 +266,12 @@ class Rollback:
 
     async def _follow(self) -> None:
         await self._entrance.follow(self._chain, sorted(set(self._asked)))
+
+    def _refuse_if_outdated(self) -> None:
+        """Voters that cannot read a rollback would go on with a chain of their own."""
+        old = {peer for peer, entry in self._announced.items() if is_outdated(self._run.charter, entry.release)}
+        if voters := sorted(old & self._chain.voters.peers):
+            raise StateError(f"these voters cannot follow a rollback: {', '.join(voters)}. Upgrade them first")
 
     async def _refuse_if_overtaken(self) -> None:
         await self._follow()

@@ -24,15 +24,9 @@ Loads = dict[int, int]
 """By seat, the peers that an owner carries."""
 
 
-def peer_bps(run: Run) -> int:
-    """The rate that an owner needs for each peer of its cohort."""
-    bits = 8 * max(run.encoded_bytes_total, run.part_bytes_total)
-    return 2000 * bits // int(1000 * run.charter.training.round_seconds) + 1
-
-
 def peers_a_server(run: Run, server_bps: int = SERVER_BPS) -> int:
     """The trainers that one auxiliary peer carries."""
-    return max(1, _load(server_bps, peer_bps(run.of_round(1))) // _UNITS - 1)
+    return max(1, _load(server_bps, run.of_round(1).peer_bps) // _UNITS - 1)
 
 
 def auxiliary_peers(run: Run, trainers: int, server_bps: int = SERVER_BPS) -> int:

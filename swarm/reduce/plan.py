@@ -56,7 +56,7 @@ class Owning:
         unknown_bps = run.charter.deadlines.slowest_bps or MAX_RATE_BPS
         if not busy_ms:
             return cls(unproven, 0, unknown_bps, 0, refused)
-        return cls(unproven, 1000 * bits // busy_ms + 1, unknown_bps, cohorts.peer_bps(run), refused)
+        return cls(unproven, 1000 * bits // busy_ms + 1, unknown_bps, run.peer_bps, refused)
 
     def halved(self, weights: list[int], rates_bps: Sequence[int], peers: int) -> list[int]:
         """Shares in which no owner has more than half, if the other owners can carry the rest within the round.

@@ -181,14 +181,13 @@ class Aggregator:
         """For this peer's join: whether it gives an update, and the key of its masks."""
         if offer is None or self._replica.run.secure is None:
             return offer is not None, b""
-        gives = not (offer.is_spent or self._withholds(offer)) and self.masks.may_give(
-            self._replica.run, self._replica.round
-        )
+        # An update without tokens is publicly zero. As the third of a sum, it would hide nothing of the other two.
+        is_fit = not (offer.is_spent or self._withholds(offer)) and offer.tokens > 0
+        gives = is_fit and self.masks.may_give(self._replica.run, self._replica.round)
         return gives, self.masks.mask_key(ballot) if gives else b""
 
     def _withholds(self, offer: Offer) -> bool:
-        """Whether the gate keeps an update back from any secure sum. Asked before the join, so that no sum waits for
-        it."""
+        """Whether the gate keeps an update back from secure sums. Asked before the join, so that no sum waits."""
         if not offer.is_withheld:
             denied = self._peer.gate.keep(
                 round_number=self._replica.round,

@@ -1,4 +1,4 @@
-"""What the gate answers: a permit, without which no frame leaves a machine, or a denial; and its line in the ledger."""
+"""The gate's answers: a permit, without which no frame leaves a machine, or a denial; and its line in the ledger."""
 
 from dataclasses import InitVar, dataclass
 from enum import StrEnum

@@ -90,7 +90,7 @@ def is_auxiliary(start: Start, warn: Callable[[str], None]) -> bool:
         if each.fit is not Fit.GOOD:
             warn(f"{each.sentence}, which is {each.fit}")
     if start.needs.placement != IN_MEMORY:  # nobody is asked: a server starts unattended, and the run hangs on it
-        warn(f"{wear.wear(start.needs, start.charter.training.round_seconds)}; {wear.remedy(start.needs)}")
+        warn(f"{wear.wear(start.needs, wear.least_round_s(start.charter, start.needs))}; {wear.remedy(start.needs)}")
     state0 = [] if has_state or start.joins else [start.path.with_suffix(".state0.safetensors")]
     for path in (beside(BOOTSTRAP_PASSPORT_NAME), *state0):
         if not path.exists():

@@ -1,1 +1,1 @@
-"""What a node reports: its event log, its traffic, its published status, and evidence about its ledger."""
+"""Writes a node's reports: its event log, its traffic, its published status, and evidence about its ledger."""

@@ -115,10 +115,11 @@ class StepBudget:
             self._sink(events.RoundPlanned(round=round_number, seconds=self._seconds, swarm_tokens_per_s=pace))
 
     def seconds(self, *, is_late: bool, has_carried: bool) -> float | None:
-        """The time for more steps. `is_late`: earlier steps wait for a round. `has_carried`: some are in the
-        residual."""
-        # A late update would stay late for ever if it were given as many steps again.
-        return 0.0 if is_late and (self._left_s is None or self._left_s < self.step_s) else self._left_s
+        """The time for more steps. `is_late`: a round went by without them. `has_carried`: the residual has some."""
+        left_s = self._left_s
+        if is_late and (left_s is None or left_s < self.step_s):
+            left_s = 0.0  # a late update would stay late for ever if it were given as many steps again
+        return _ONE_STEP_S if left_s == 0.0 and not (is_late and has_carried) else left_s
 
     async def wait_out(self) -> None:
         """Holds a late update back: an early join starts the leader's deadline, and would make the other peers late."""
@@ -151,10 +152,6 @@ class TimeBudget(StepBudget):
 
     def plan(self, training: Training, round_number: int, last: Roster | None, due_in_s: float) -> None:
         self._began_s, self._seconds = monotonic_s(), due_in_s
-
-    def seconds(self, *, is_late: bool, has_carried: bool) -> float | None:
-        seconds = super().seconds(is_late=is_late, has_carried=has_carried)
-        return seconds if seconds or (is_late and has_carried) else _ONE_STEP_S
 
     async def wait_out(self) -> None:
         """The round holds every update back until it is due."""

@@ -294,8 +294,9 @@ class UpdateTracker:
         is_old = self._carries and self._is_too_old
         # One step may outlast many rounds. It stays too old until the trainer has heard so.
         is_old |= self._carries and self._steps is Steps.DROPPED
+        is_spent = round_number == self.spent_round  # the steps repeat the batches of an update that was spent
         if self._steps is not Steps.DIVERGED:
-            self._steps = Steps.KEPT if self._carries and not is_old else Steps.DROPPED
+            self._steps = Steps.KEPT if self._carries and not (is_old or is_spent) else Steps.DROPPED
         if is_old and self.carried_tokens:
             tokens += self.carried_tokens
             self._forget_all()

@@ -26,6 +26,7 @@ from tests.unit.state.samples import make_chain, small_charter
 
 MADE = make_chain(Run(small_charter()), 1)[0]
 VALUE = wire.decode(MADE.encoded, Value)
+REQUIRED = [field for field in msgspec.structs.fields(Value) if field.required]
 ROSTER = wire.decode(VALUE.roster.payload, wire.Roster)
 JOIN = wire.decode(ROSTER.joins[0].payload, wire.Join)
 RECORD = wire.decode(MADE.record, Record)
@@ -43,9 +44,9 @@ KINDS: list[tuple[msgspec.Struct, Callable[[Any], bytes]]] = [
     (AMENDMENT, amendment_bytes),
     (REVOCATION, revocation_bytes),
     (RESTART, growing.to_canonical),
-    (JOIN, wire.encode),
+    (msgspec.structs.replace(JOIN, release=""), wire.encode),
     (ROSTER, wire.encode),
-    (VALUE, wire.encode),
+    (Value(**{field.name: getattr(VALUE, field.name) for field in REQUIRED}), wire.encode),
     (RECORD, wire.encode),
     (HEAD, growing.to_msgpack),
     (Subject("model.safetensors", {"sha256": "a" * 64}), growing.to_json),
@@ -107,7 +108,7 @@ def test_a_value_comes_back_with_its_roster_in_the_bytes_it_was_made_of() -> Non
     """This holds for a value of a newer release, too, whose other fields this release cannot read."""
     newer = grown(VALUE, newer=7)
     brief = without_roster(wire.encode(newer))
-    assert with_roster(brief, VALUE.roster, VALUE.weights) == wire.encode(newer)
+    assert with_roster(brief, VALUE.roster) == wire.encode(newer)
     with pytest.raises(ProtocolError, match="newer"):
         wire.decode(brief, Value)
 

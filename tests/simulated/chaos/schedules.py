@@ -2,7 +2,7 @@
 
 seeds from     schedule
 0              rounds by steps under a majority (`faults.py`)
-10,000,000     rounds by the clock, with auxiliary peers, goodbyes, flipped bits and faulty owners
+10,000,000     rounds due after seconds, with auxiliary peers, goodbyes, flipped bits and faulty owners
 20,000,000     any due rule and quorum, secure sums and rollbacks (`any_rules.py`)
 30,000,000     the same, from the stored states of releases 0.8 and 0.9 (`upgraded.py`)
 """

@@ -129,12 +129,13 @@ def test_who_is_cut_off_with_its_update_in_a_roster_trains_on_beside_it() -> Non
         assert began.trains
         sim.network.heal()
         healed = sim.committed(1)
-        await sim.until_round(healed + 2, within_s=60)
+        await sim.until_round(healed + 5, within_s=60)
+        (caught_up,) = sim.peers[0].of(events.CaughtUp)
         assert [event.updates for event in sim.peers[0].of(events.IslandEnded)] == [1]
         late = [(event.round, event.kept, event.reason) for event in sim.peers[0].of(events.UpdateLate)]
         assert IDS[0] in sim.decided(1, opened).roster.peers, "it may have been counted"
         assert late == [(opened, True, ISLAND)], "what was made beside it, and nothing twice"
-        assert IDS[0] in sim.decided(1, healed + 2).roster.peers
+        assert caught_up.to_round <= healed + 3 and IDS[0] in sim.decided(1, caught_up.to_round + 1).roster.peers
         await sim.finish()
         sim.check()
 

@@ -1,7 +1,7 @@
 """Auxiliary peers and steering work in every run: under secure sums too, and with any rule for when a round is due."""
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from unittest.mock import patch
@@ -18,14 +18,16 @@ from swarm import events
 from swarm.charter import proposal
 from swarm.charter.manifest import Charter, Governance, SecureSum
 from swarm.compat.charters import without_older_peers
-from swarm.errors import ProtocolError
+from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
+from swarm.node.training.interface import Update
 from swarm.round.joining import sealed_join
+from swarm.storage.head import Head
 from tests.simulated.chaos.checks import check_bugs, check_records, check_replay
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.chaos.test_secure_sums import Tap, watch_spending
 from tests.simulated.home import context, counted, end, until, voters
-from tests.simulated.steering import command, roll_back
+from tests.simulated.steering import FOUNDER, command, roll_back, visit
 from tests.simulation import CREATED_S, REGIONS, FakeTrainer, Simulation, make_charter
 
 MEMBERS = (0, 1, 2)
@@ -128,8 +130,8 @@ def test_an_auxiliary_peer_owns_chunks_of_secure_sums_and_gets_masked_parts_only
     run_virtual(main())
 
 
-def _constant(made):
-    def constant(trainer: FakeTrainer, head):
+def _constant(made: Callable[[FakeTrainer, Head], Update]) -> Callable[[FakeTrainer, Head], Update]:
+    def constant(trainer: FakeTrainer, head: Head) -> Update:
         update = made(trainer, head)
         update.update_N[:] = 0.05
         return update
@@ -184,6 +186,19 @@ def test_a_voter_that_leaves_during_long_inner_steps_is_replaced_and_costs_no_st
         assert sim.decided(0, 2).value.is_empty and voters(sim, 0) == {0, 1}
         await sim.until_round(3, within_s=160)
         assert counted(sim, 0, 3) == {0, 1} and not sim.peers[0].of(events.UpdateLate)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_rollback_waits_until_the_voters_of_an_old_run_are_upgraded() -> None:
+    async def main() -> None:
+        sim = await started(make_charter(3))
+        await sim.until_round(3)
+        rollback, old = await visit(sim, FOUNDER, 0), sim.peers[1].id
+        rollback._announced = {**rollback._announced, old: replace(rollback._announced[old], release="")}
+        with pytest.raises(StateError, match=f"cannot follow a rollback: {old}"):
+            await rollback.plan(1, or_earlier=True)
         await end(sim)
 
     run_virtual(main())

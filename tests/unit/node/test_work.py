@@ -5,6 +5,7 @@ Step i of the trainer here adds 1 to element i, so that a sum shows what was cou
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from types import SimpleNamespace
 from typing import Any, Literal
 from unittest.mock import patch
@@ -15,10 +16,12 @@ import pytest
 
 from benchmarks.memory_network import run_virtual
 from swarm import events
+from swarm.chain.records import Decided
 from swarm.chain.run import Run
 from swarm.charter.manifest import Training
 from swarm.net import wire
 from swarm.node.training.interface import Update
+from swarm.node.training.round_length import StepBudget
 from swarm.node.training.update_states import (
     ISLAND,
     LEFT,
@@ -156,12 +159,15 @@ class Stage:
             ballot=ballot,
             round=round_number,
             seats=seats,
+            is_giver=lambda peer: with_me,
             contributors=lambda bitmap: {counted} if with_me else set(),
         )
         contributors = (b"\x01" if with_me else b"",) * self.run.grid.chunks
-        value = SimpleNamespace(round=round_number, is_rejected=is_rejected, contributors=contributors)
+        value = SimpleNamespace(round=round_number, is_rejected=is_rejected, is_empty=False, contributors=contributors)
         averaged = {counted} if with_me else set()
-        return SimpleNamespace(value=value, roster=roster, averaged=averaged)
+        decided: Any = SimpleNamespace(value=value, roster=roster, averaged=averaged)
+        decided.has_left_out = partial(Decided.has_left_out, decided)
+        return decided
 
     async def miss(self, round_number: int, offer: Offer | None = None, tokens: int = 0) -> None:
         await self.work.end(round_number, offer, self.decided(round_number, with_me=False), None, tokens)
@@ -439,6 +445,25 @@ def test_who_leaves_says_which_late_steps_nobody_will_get() -> None:
         assert stage.said[1:] == [(2, 75, False, LEFT)]
 
     play(scene)
+
+
+def test_steps_that_repeat_a_spent_update_enter_no_later_round() -> None:
+    async def scene() -> None:
+        stage = Stage()
+        stage.work.spent_round = 1
+        (await stage.begin(0)).cancel()
+        stage.trainer.step(2)
+        await stage.miss(1, tokens=20)
+        assert whole((await stage.offer(1, 1)).x_N[:3]) == [0, 0, 1]
+
+    play(scene)
+
+
+@pytest.mark.parametrize(("has_carried", "is_empty"), [(False, False), (True, True)])
+def test_a_late_trainer_is_asked_for_no_steps_only_beside_a_carried_update(has_carried: bool, is_empty: bool) -> None:
+    """An update of no steps would be the third member of a secure sum, and hide nothing."""
+    seconds = StepBudget(lambda _: None).seconds(is_late=True, has_carried=has_carried)
+    assert seconds is not None and seconds < 0.01 and (seconds == 0) == is_empty
 
 
 def test_hurry_ends_training_and_nothing_else() -> None:
