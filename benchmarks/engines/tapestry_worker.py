@@ -111,10 +111,10 @@ class TapestryWorker(Worker):
 
     async def collect(self) -> None:
         context = self._context
-        committed = context.archive.committed(context.head.round)
+        committed = context.replica.archive.committed(context.head.round)
         assert committed is not None
         for chunk in range(self._run.grid.chunks):
-            data = context.archive.result(committed.value, committed.digest, chunk)
+            data = context.replica.archive.result(committed.value, committed.digest, chunk)
             assert data is not None
             self._run.result_codec.decode_into(data, self._seat.vector.numpy()[self._run.grid.bounds(chunk)])
 
@@ -189,7 +189,7 @@ class FilesWorker(StoredWorker):
 
 def counted_peers(engine: Engine, round_number: int) -> list[int]:
     """For each chunk of a committed round, the number of peers that it counted."""
-    committed = engine.ctx and engine.ctx.archive.committed(round_number)
+    committed = engine.ctx and engine.ctx.replica.archive.committed(round_number)
     assert committed is not None
     return [int.from_bytes(bitmap, "little").bit_count() for bitmap in committed.value.contributors]
 

@@ -57,7 +57,7 @@ def common_digest(result: Result) -> str | None:
 
 
 def bytes_by_kind(result: Result) -> Counter[str]:
-    """What all peers sent together."""
+    """The bytes that all peers sent together."""
     return sum(map(Counter, result.bytes_sent.values()), Counter[str]())
 
 

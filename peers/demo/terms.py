@@ -58,7 +58,7 @@ class Terms:
 
     @property
     def crossing(self) -> str:
-        """What crosses borders, in words for the screen and the report."""
+        """Says what crosses borders, for the screen and the report."""
         if self.masks_across_regions:
             return "no single update crosses a border: the members of all regions mask theirs together"
         return f"only sums of {SECURE_MEMBERS} members or more cross borders"
