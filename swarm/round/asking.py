@@ -108,7 +108,8 @@ async def ask_status(ctx: Context, peer: PeerId) -> wire.Status | None:
 
 
 async def _ask_record(ctx: Context, peer: PeerId) -> None:
-    request = wire.GetRecords(ctx.round, may_refer=True)
+    # Early releases refuse a request with this field.
+    request = wire.GetRecords(ctx.round, may_refer=peer not in ctx.others.outdated())
     expected = wire.RecordIs | wire.FetchFrom | wire.Missing
     answer = await ctx.peer.caller.ask(peer, request, expected, wire.MAX_CONTROL_BYTES, SHORT_CALL_S)
     if isinstance(answer, wire.RecordIs):
