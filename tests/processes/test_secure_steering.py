@@ -1,0 +1,141 @@
+"""Three members steer a run under secure sums, from the charter to the final model. One of them trains privately."""
+
+import json
+import shlex
+from collections.abc import Iterator
+from contextlib import ExitStack
+from itertools import pairwise
+from pathlib import Path
+from pydoc_data.topics import topics
+from typing import Any
+
+import pytest
+
+from swarm import events
+from tests.processes.conftest import LOOPBACK
+from tests.processes.papers import MODEL
+from tests.processes.processes import Peer, digests_of, done, entrance_of
+
+COUNTRIES = {"berlin": "DE", "paris": "FR", "madrid": "ES"}
+PRIVATE = "berlin"
+AUXILIARY = "helper"
+"""A second machine of Berlin, without a trainer."""
+STEPS = 4
+_KEEPING = ("--no-trainer", "--checkpoints", 1000)
+"""Rounds go on while members sign a rollback. Its checkpoint has to stay, however quick they are."""
+_POLICY = """version = 2
+
+[[dataset]]
+name = "reference"
+files = ["*.txt"]
+label = "sovereign"
+residency = "{country}"
+licence = "PSF-2.0"
+language = "en"
+uses = ["shared-base"]
+"""
+_PRIVACY = 'privacy = "dp"\n[dp]\nepsilon = 8.0\nnoise_multiplier = 1.0\nmax_grad_norm = 1.0\n'
+
+
+class Consortium:
+    """The run of docs/tutorial.md with a tiny model, in the current folder. Every member has a region of its own."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self._stack = stack
+        self._write_papers()
+        self.invite = entrance_of(self._start("server", "bootstrap", "--charter", "charter.toml", "--json"))["invite"]
+        self.peers: dict[str, Peer] = {}
+        for name in (AUXILIARY, *COUNTRIES):
+            work = _KEEPING if name == AUXILIARY else ("--data", write_text(name))
+            papers = ("--identity", f"{name}-peer.key", "--passport", f"{name}.pass")
+            self.peers[name] = self._start(name, "join", self.invite, *papers, *work)
+
+    def agree(self, command: str, *words: object) -> dict[str, Any]:
+        """One member proposes, and the others type the printed line. Returns the last signer's document."""
+        first, *others = COUNTRIES
+        said = done("run", command, self.invite, "--identity", f"{first}.key", *words)
+        for signed, name in enumerate(others, start=1):
+            assert said["missing_signatures"] == len(COUNTRIES) - signed
+            said = done(*(f"{name}.key" if word == "KEY" else word for word in shlex.split(said["next"])[1:]))
+        assert said["in_force"]
+        return said
+
+    def _write_papers(self) -> None:
+        Path("model.json").write_text(json.dumps(MODEL))
+        words: list[object] = ["--config", "model.json", "--aggregation", "secure_sum", "--mask-across-regions"]
+        words += ["--inner-steps", STEPS, "--batch-size", 2, "--sequence-length", 32]
+        ids = {name: done("keys", "new", f"{name}-peer.key")["peer_id"] for name in (AUXILIARY, *COUNTRIES)}
+        for name, country in COUNTRIES.items():
+            member = done("keys", "new", f"{name}.key")["peer_id"]
+            words += [f"--region={name}={country}", f"--member={name}={member}", f"--genesis={name}={ids[name]}"]
+        done("charter", "new", "charter.toml", "--name", "reference", *words)
+        for name in COUNTRIES:
+            done("charter", "sign", "charter.toml", "--identity", f"{name}.key")
+        for name, peer_id in ids.items():
+            issuer = "berlin" if name == AUXILIARY else name
+            whose = ("--identity", f"{issuer}.key", "--peer", peer_id, "--jurisdiction", COUNTRIES[issuer])
+            done("passport", "issue", f"{name}.pass", "--charter", "charter.toml", *whose)
+
+    def _start(self, name: str, command: str, *words: object) -> Peer:
+        peer = Peer(Path(name).absolute(), *words, "--listen", LOOPBACK, by=command)
+        self._stack.callback(peer.kill)
+        return peer
+
+
+def write_text(name: str) -> Path:
+    """A third of Python's language reference, which every installation has."""
+    folder = Path(f"{name}-text")
+    folder.mkdir()
+    pages = list(topics.values())[list(COUNTRIES).index(name) :: len(COUNTRIES)]
+    (folder / "text.txt").write_text("\n".join(pages), "utf-8")
+    (folder / "policy.toml").write_text(_POLICY.format(country=COUNTRIES[name]) + _PRIVACY * (name == PRIVATE))
+    return folder
+
+
+@pytest.fixture
+def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Consortium]:
+    monkeypatch.chdir(tmp_path)  # proposals are written into the current folder
+    with ExitStack() as stack:
+        yield Consortium(stack)
+
+
+@pytest.mark.timeout(900)
+def test_members_raise_the_rate_roll_back_finish_and_export_one_model(run: Consortium) -> None:
+    trainers, private = [run.peers[name] for name in COUNTRIES], run.peers[PRIVATE]
+    peers = list(run.peers.values())
+    past = run.peers[AUXILIARY].wait_for(events.CheckpointSaved, lambda event: event.round > 0).round
+
+    raised = run.agree("set", "--inner-lr", 0.004)
+    assert raised["changes"] == {"training.inner_lr": {"old": 0.002, "new": 0.004}}
+    for peer in peers:
+        peer.wait_for_round(raised["from_round"])
+    given_up = digests_of(*peers)
+
+    back = run.agree("rollback", "--round", past)
+    assert back["round"] == past < back["committed"] and back["lost_tokens"] > 0
+    for peer in peers:
+        assert peer.wait_for(events.ChainSwitched).fork_round == past
+
+    last = run.agree("finish", "--rounds", 3)["last_round"]
+    for peer in peers:
+        assert peer.end() == 0, peer.stderr
+        assert f"the final model, of round {last}, is verified" in peer.stdout + peer.stderr
+        assert peer.happened(events.RulesInForce)[-1].epoch == 2, "the rollback has left the new rate in force"
+
+    exported = [done("export", peer.state, "--out", f"{peer.state.name}-model") for peer in peers]
+    final = private.happened(events.RoundCommitted)[-1].state_digest
+    assert {(each["round"], each["state_digest"]) for each in exported} == {(last, final)}
+    assert {final} not in given_up.values()
+    folders = [folder for peer in peers for folder in (peer.state / "final-model", Path(f"{peer.state.name}-model"))]
+    assert len({(folder / "model.safetensors").read_bytes() for folder in folders}) == 1
+
+    for peer in trainers:
+        assert {(len(each.trained), each.crossed) for each in peer.happened(events.RoundCommitted)} == {(3, "masked")}
+        done("audit", "verify", peer.state)
+    losses = [event.loss for event in run.peers["paris"].happened(events.HeldOutLoss)]
+    assert losses[-1] < losses[0] - 1
+
+    spent = private.happened(events.PrivacySpent)
+    assert any(later.round <= earlier.round for earlier, later in pairwise(spent)), "no round was made twice"
+    for earlier, later in pairwise(spent):
+        assert later.epsilon > earlier.epsilon and later.steps >= earlier.steps + STEPS
