@@ -3,7 +3,7 @@
 import json
 import random
 import socket
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -11,7 +11,7 @@ import pytest
 
 from swarm import events
 from tests.processes.papers import Papers
-from tests.processes.processes import STAND_IN, Peer, Running, digests_of, wait_for
+from tests.processes.processes import COMMAND, STAND_IN, Peer, Running, digests_of, wait_for
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
 
@@ -33,13 +33,14 @@ class Bootstrap:
         self.port = free_port()
         self.running: Running | None = None
 
-    def start(self) -> str:
+    def start(self, command: Sequence[str] = COMMAND) -> str:
         """Starts the node if it does not run; returns the address to join."""
         if self.running is None or not self.running.is_running:
             papers = self._papers
             self.running = Running(
                 *("bootstrap", "--json", "--charter", papers.charter_path, "--identity", papers.bootstrap_key),
                 *("--state", self._folder, "--listen", f"/ip4/127.0.0.1/tcp/{self.port}"),
+                command=command,
             )
         running = self.running
 

@@ -1,136 +1,217 @@
-"""Peers of the first release and of this one in one run. Both lead, and they are upgraded one after the other.
+"""Runs that an earlier release has begun are upgraded peer by peer, with the same commands.
 
-The first release is taken from git. Where its history is missing, as in an archive of the sources, the test is skipped.
+With `round_seconds`, peers of both releases share rounds. Without it they share none, and the side with a quorum goes
+on. The releases are taken from git. Where the history is missing, as in an archive of the sources, tests are skipped.
 """
 
 import compileall
 import io
+import os
+import shlex
 import signal
 import subprocess
-import sys
 import tarfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
 
 from swarm import events, growing
-from swarm.chain.records import Record, Value
+from swarm.chain.records import Record
 from swarm.net import wire
+from swarm.telemetry.warnings import not_upgraded
 from tests.compat.released.stored import FIRST
+from tests.compat.released.stored_runs import INVITE, SERVER, StoredRun
 from tests.extensions import CAN_COMPILE, compile_into
 from tests.lab.screens.swarm import Dashboard, observer_papers
-from tests.processes.conftest import LOOPBACK, Bootstrap
+from tests.processes.conftest import LOOPBACK, Bootstrap, free_port
 from tests.processes.papers import Papers
-from tests.processes.processes import COMMAND, STAND_IN, Peer, wait_for
+from tests.processes.processes import COMMAND, STAND_IN, Peer, descendants, done, entrance_of, is_alive, wait_for
 
 ROOT = Path(growing.__file__).parents[1]
 KERNELS = Path("swarm/vector/_kernels.c")
+RELEASE_0_9 = "4de837a"
 NAMES = ("ada", "bo", "cy")
 
 
-@pytest.fixture(scope="module")
-def first_release(tmp_path_factory: pytest.TempPathFactory) -> Sequence[str]:
-    """The command `tapestry` of the first release."""
+def install(commit: str, folder: Path, *more: str) -> Sequence[str]:
+    """Unpacks a release, with `more` of its files. Returns its command `tapestry`."""
     archived = subprocess.run(
-        ["git", "-C", ROOT, "archive", FIRST, "swarm", "peers", "bootstrap", "benchmarks"],
+        ["git", "-C", ROOT, "archive", commit, "swarm", "peers", "bootstrap", "benchmarks", *more],
         capture_output=True,
         check=False,
     )
     if archived.returncode:
-        pytest.skip(f"the history of commit {FIRST} is not here: {archived.stderr.decode().strip()}")
-    folder = tmp_path_factory.mktemp("release") / "site-packages"  # a name that the sandbox takes for a library
+        pytest.skip(f"the history of commit {commit} is not here: {archived.stderr.decode().strip()}")
     with tarfile.open(fileobj=io.BytesIO(archived.stdout)) as sources:
         sources.extractall(folder, filter="data")
     if CAN_COMPILE:  # or every process would import torch
         compile_into(folder / KERNELS.parent, folder / KERNELS, "-ffp-contract=off")
     compileall.compile_dir(folder, quiet=1)  # once, instead of in every process
-    return ("env", "-C", str(folder), f"PYTHONPATH={folder}", sys.executable, "-m", "peers")
-
-
-class Mixed:
-    """A bootstrap node and three peers, some of the first release and some of this one."""
-
-    def __init__(self, papers: Papers, folder: Path, older: Sequence[str]) -> None:
-        self.papers = papers
-        self.folder = folder
-        self.older = older
-        self.bootstrap = Bootstrap(papers, folder / "bootstrap")
-        self.peers: dict[str, Peer] = {}
-
-    def start(self, name: str, *more: str, command: Sequence[str] = COMMAND) -> None:
-        """Starts a peer of either release on its state folder."""
-        words = [*self.papers.of(name).words(), "--join", self.bootstrap.start(), "--listen", LOOPBACK]
-        self.peers[name] = Peer(self.folder / name, *words, *more, command=command)
-
-    def upgrade(self, name: str) -> None:
-        """Ends a peer with Ctrl+C, and starts it with this release's command."""
-        assert self.peers[name].end(signal.SIGINT) == 0, self.peers[name].stderr
-        self.start(name, *(STAND_IN if name == "bo" else ()))
-
-    def together(self) -> int:
-        """Waits for a round that holds the updates of all three; returns its number."""
-        three = {self.papers.peers[name].peer_id for name in NAMES}
-        front = max(peer.round for peer in self.peers.values())
-        return max(
-            peer.wait_for(
-                events.RoundCommitted, lambda event: event.round > front and three <= set(event.contributors)
-            ).round
-            for peer in self.peers.values()
-        )
-
-    def leaders(self) -> set[str]:
-        """Peers that have led a committed round."""
-        records = (self.folder / "cy" / "records").glob("[0-9]*[0-9]")
-        values = (wire.decode(wire.decode(path.read_bytes(), Record).value, Value) for path in records)
-        return {value.roster.author for value in values}
-
-    def end(self) -> None:
-        for peer in self.peers.values():
-            peer.kill()
-        self.bootstrap.kill()
+    return ("env", f"PYTHONPATH={folder}", *COMMAND)
 
 
 @pytest.fixture
-def mixed(papers: Papers, first_release: Sequence[str], tmp_path: Path) -> Iterator[Mixed]:
-    made = Mixed(papers, tmp_path, first_release)
-    yield made
-    made.end()
+def older(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The folder for an earlier release. The sandbox takes a folder of this name for a library."""
+    monkeypatch.chdir(tmp_path)  # `python -m` would find this release's packages in the repository's folder
+    return tmp_path / "site-packages"
 
 
-def test_a_run_goes_on_while_its_peers_are_upgraded_one_by_one(mixed: Mixed, tmp_path: Path) -> None:
-    mixed.start("ada", command=mixed.older)
-    mixed.start("bo", command=mixed.older)
-    mixed.start("cy", *STAND_IN)
-    mixed.together()
-    of_each = {mixed.papers.peers["cy"].peer_id}, {mixed.papers.peers[name].peer_id for name in ("ada", "bo")}
-    wait_for("rounds led by both releases", lambda: all(mixed.leaders() & peers for peers in of_each))
-    _see_both(mixed, tmp_path)
+@pytest.mark.timeout(900)
+def test_a_run_without_round_seconds_keeps_one_chain_while_it_is_upgraded(
+    papers: Papers, older: Path, tmp_path: Path
+) -> None:
+    first_release = install(FIRST, older)
+    ids = {name: papers.peers[name].peer_id for name in NAMES}
+    bootstrap, peers = Bootstrap(papers, tmp_path / "bootstrap"), dict[str, Peer]()
 
-    for name in ("ada", "bo"):
-        mixed.upgrade(name)
-        mixed.together()
+    def start(name: str, command: Sequence[str] = COMMAND) -> Peer:
+        words = [*papers.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK]
+        peers[name] = Peer(tmp_path / name, *words, *(STAND_IN if command is COMMAND else ()), command=command)
+        stack.callback(peers[name].kill)
+        return peers[name]
 
+    def names_the_old_peers(peer: Peer, *names: str) -> None:
+        warning = not_upgraded(sorted(ids[name] for name in names))
+        peer.wait_for(events.Note, lambda event: event.text == warning and event.is_warning)
+        wait_for("the warning on the screen", lambda: warning in " ".join((peer.stdout + peer.stderr).split()))
+
+    with ExitStack() as stack:
+        stack.callback(bootstrap.kill)
+        bootstrap.start(first_release)
+        for name in NAMES:
+            start(name, first_release)
+        wait_for_updates(peers.values(), ids.values())
+
+        # Two of the four voters upgrade. The witness votes for either side, so the old peers still have a quorum.
+        bootstrap.kill()
+        assert peers["cy"].end(signal.SIGINT) == 0, peers["cy"].stderr
+        names_the_old_peers(start("cy"), "ada", "bo")
+        old = wait_for_updates([peers["ada"], peers["bo"]], [ids["ada"], ids["bo"]])
+        wait_for("the old peers' record at the upgraded one", lambda: peers["cy"].round >= old)
+        assert ids["cy"] not in peers["ada"].happened(events.RoundCommitted)[-1].peers
+        words = [bootstrap.start(), *observer_papers(papers, tmp_path / "observer").words()]
+        observe(words, COMMAND, f"2 on {growing.FIRST}, 2 on {growing.THIS}", telling=3)
+        observe(words, first_release, "", telling=2)  # release 0.1 cannot read the upgraded peer's announcement
+
+        # The witness now makes a quorum with either side, and only one of them may get its vote in a round.
+        kill_all_of(peers["ada"])
+        names_the_old_peers(start("ada"), "bo")
+        front = max(peer.round for peer in peers.values())
+        wait_for("two more rounds", lambda: min(peer.round for peer in peers.values()) >= front + 2)
+
+        kill_all_of(peers["bo"])
+        start("bo")
+        wait_for_updates(peers.values(), ids.values())
+        check_one_chain(list(peers.values()))
+
+
+def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
+    older: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stand_in = "tests/processes/stand_in.py"
+    release_0_9, old_stand_in = install(RELEASE_0_9, older, stand_in), shlex.join(["python", str(older / stand_in)])
+    run, peers = StoredRun.unpack(f"{RELEASE_0_9}-found", tmp_path), dict[str, Peer]()
+    monkeypatch.chdir(run.folder)
+    address = f"/ip4/127.0.0.1/tcp/{free_port()}"
+
+    def start(name: str, command: Sequence[str] = COMMAND) -> None:
+        by, *words = (entrance_of(peers[SERVER])["invite"] if word == INVITE else word for word in run.commands[name])
+        words += ("--listen", address if name == SERVER else LOOPBACK)
+        if name != SERVER:  # a stand-in does not take the run's corpus, so it needs text of its own
+            words += STAND_IN if command is COMMAND else ("--trainer", old_stand_in)
+            words += () if "--data" in words else ("--data", "text")
+        peers[name] = Peer(run.folder / name, *words, by=by, command=command)
+        stack.callback(peers[name].kill)
+        peers[name].wait_for(events.StateReady)
+
+    with ExitStack() as stack:
+        for name in run.commands:
+            start(name, release_0_9)
+        trainers = [peers[name].id for name in ("ada", "bo")]
+        wait_for_updates(peers.values(), trainers)
+        for name in ("ada", SERVER, "bo"):  # so the server leads a mixed round with either release
+            assert peers[name].end(signal.SIGINT) == 0, peers[name].stderr
+            start(name)
+            front = wait_for_updates(peers.values(), trainers)
+            wait_for_leader(peers[SERVER], front)
+            if name == SERVER:
+                observe([entrance_of(peers[SERVER])["invite"]], COMMAND, f"1 on 0.9, 2 on {growing.THIS}", telling=2)
+        check_one_chain(list(peers.values()))
+    for peer in peers.values():
+        assert not stored_events(peer, events.FrameRefused)
+
+
+def wait_for_updates(peers: Collection[Peer], trainers: Iterable[str]) -> int:
+    """Waits until every peer has committed a new round with the updates of these trainers. Returns the last one."""
+    front, wanted = max(peer.round for peer in peers), set(trainers)
+    return max(
+        peer.wait_for(
+            events.RoundCommitted, lambda event: event.round > front and wanted <= set(event.contributors)
+        ).round
+        for peer in peers
+    )
+
+
+def wait_for_leader(leader: Peer, after: int) -> None:
+    """Waits until this peer has led a later round with all three peers in it."""
+
+    def has_led() -> bool:
+        led = {(each.round, each.attempt) for each in leader.happened(events.RosterReady) if each.leader == leader.id}
+        commits = leader.happened(events.RoundCommitted)
+        return any(len(each.peers) == 3 and (each.round, each.attempt) in led for each in commits if each.round > after)
+
+    wait_for(f"a round that {leader.state.name} leads", has_led)
+
+
+def kill_all_of(peer: Peer) -> None:
+    """Ends every process of a peer by SIGKILL, so that none saves anything or says goodbye."""
+    parts = descendants(peer.pid)
+    for pid in parts:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+    peer.kill()
+    wait_for("the end of the peer", lambda: not any(map(is_alive, parts)))
+
+
+def stored_events(peer: Peer, kind: type[events.Event]) -> list:
+    """Events of a kind from all starts on a peer's state folder. A killed peer may have left a torn line."""
+    lines = (peer.state / "events.jsonl").read_bytes().splitlines()
+    found = (events.decode_line(line).event for line in lines if line.endswith(b"}}"))
+    return [event for event in found if isinstance(event, kind)]
+
+
+def check_one_chain(peers: Sequence[Peer]) -> None:
+    """Stops the peers. No round has had two states or two records, and every chain and ledger verifies."""
+    for peer in reversed(peers):
+        assert peer.end(signal.SIGINT) == 0, peer.stderr
     digests: dict[int, set[str]] = {}
-    for name in NAMES:
-        for line in (tmp_path / name / "events.jsonl").read_bytes().splitlines():
-            event = events.decode_line(line).event
-            assert not isinstance(event, events.FrameRefused), event
-            if isinstance(event, events.RoundCommitted):
-                digests.setdefault(event.round, set()).add(event.state_digest)
-    assert sorted(digests) == list(range(1, max(digests) + 1)), "a round is missing"
+    records: dict[str, set[bytes]] = {}
+    for peer in peers:
+        assert not stored_events(peer, events.ChainSwitched)
+        for event in stored_events(peer, events.RoundCommitted):
+            digests.setdefault(event.round, set()).add(event.state_digest)
+        for path in (peer.state / "records").glob("[0-9]*[0-9]"):
+            records.setdefault(path.name, set()).add(wire.decode(path.read_bytes(), Record).value)
     assert all(len(each) == 1 for each in digests.values()), digests
+    assert sorted(map(int, records)) == list(range(1, len(records) + 1)), "a round is missing"
+    assert all(len(each) == 1 for each in records.values())
+    for peer in peers:
+        made = done("export", peer.state, "--out", f"{peer.state.name}-model")  # it verifies the chain from round 1
+        assert {made["state_digest"]} == digests[max(number for number in digests if number <= made["round"])]
+        done("audit", "verify", peer.state)
 
 
-def _see_both(mixed: Mixed, folder: Path) -> None:
-    """This release's observer learns which release a node runs. The older release's gets only fields that it knows."""
-    told = f"2 on {growing.FIRST}, 2 on {growing.THIS}"  # the bootstrap node is of this release
-    words = [mixed.bootstrap.start(), *observer_papers(mixed.papers, folder / "observer").words()]
-    for command in (COMMAND, mixed.older):
-        shown = Dashboard(*words, command=command)
-        try:
-            wait_for("figures of all three", lambda shown=shown: shown.view().totals.telling == len(NAMES))
-            if command is COMMAND:
-                wait_for("both releases", lambda shown=shown: told in " ".join(shown.view().remarks))
-        finally:
-            shown.close()
+def observe(words: Sequence[object], command: Sequence[str], told: str, telling: int) -> None:
+    """Waits until a release's dashboard has a remark with `told`, and the figures of so many peers."""
+    with closing(Dashboard(*words, command=command)) as shown:
+
+        def is_shown() -> bool:
+            with suppress(TimeoutError):  # it is still starting on a busy machine
+                view = shown.view()
+                return told in " ".join(view.remarks) and view.totals.telling >= telling
+            return False
+
+        wait_for(f"the figures of {telling} peers, and the remark {told!r}", is_shown)
