@@ -1,10 +1,8 @@
 """Parts that are too late to count are still received, so that deadlines learn from them. They must change nothing."""
 
 import asyncio
-from contextlib import AbstractContextManager
 from typing import Any
 
-import numpy as np
 import pytest
 
 from benchmarks.memory_network import Link, run_virtual
@@ -14,6 +12,7 @@ from swarm.net.audited import AuditedStream
 from swarm.net.wire import Frame
 from swarm.node.training.updates import UpdateTracker
 from swarm.sovereignty.permit import Permit
+from swarm.storage.residual import Residual
 from tests.memo import memoised
 from tests.simulation import Simulation, make_charter
 
@@ -22,9 +21,9 @@ SLOW = 2
 
 def test_what_a_round_left_out_is_still_whole_when_the_next_update_comes(monkeypatch: pytest.MonkeyPatch) -> None:
     """No part of an update goes out under a permit for the one before it."""
-    send, end, adding = AuditedStream.send, UpdateTracker.end, UpdateTracker._adding
+    send, end, adding = AuditedStream.send, UpdateTracker.end, Residual.add_to
     slow: set[str] = set()
-    carried: dict[UpdateTracker, np.ndarray] = {}
+    carried: dict[Residual, list[Any]] = {}
     late, compared = 0, 0
 
     async def send_slowly(self: AuditedStream, frame: Frame, permit: Permit | None = None) -> None:
@@ -37,18 +36,18 @@ def test_what_a_round_left_out_is_still_whole_when_the_next_update_comes(monkeyp
 
     async def end_and_note(self: UpdateTracker, *what: Any) -> None:
         await end(self, *what)
-        carried[self] = [*self._residual._kept]
+        carried[self._residual] = [*self._residual._kept]
 
-    def compare_and_add(self: UpdateTracker) -> AbstractContextManager[None]:
+    async def compare_and_add(self: Residual, *what: Any) -> None:
         nonlocal compared
         if self in carried:
-            assert carried.pop(self) == self._residual._kept
+            assert carried.pop(self) == self._kept
             compared += 1
-        return adding(self)
+        await adding(self, *what)
 
     monkeypatch.setattr(AuditedStream, "send", send_slowly)
     monkeypatch.setattr(UpdateTracker, "end", end_and_note)
-    monkeypatch.setattr(UpdateTracker, "_adding", compare_and_add)
+    monkeypatch.setattr(Residual, "add_to", compare_and_add)
     sim: Simulation
 
     async def main() -> None:
