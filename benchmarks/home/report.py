@@ -35,7 +35,7 @@ FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
     "errors": ("errors of peers", lambda errors: str(len(errors or ()))),
     "never_counted": ("PCs that were never counted", str),
     "rounds": ("rounds with updates", str),
-    "on_time_share": ("rounds that keep their clock", _percent),
+    "on_time_share": ("rounds that are on time", _percent),
     "full_rounds": ("rounds in a row on time, with all PCs", str),
     "longest_pause_s": ("longest pause", _minutes),
     "largest_owner_share": ("largest owner's chunks, median round", _percent),

@@ -3,6 +3,7 @@
 import copy
 import threading
 from collections.abc import Callable
+from functools import partial
 
 import numpy as np
 import pytest
@@ -492,6 +493,30 @@ def test_what_there_is_is_handed_over_when_the_node_asks(model: nn.Module, node:
     update = node.heard[-1]
     assert isinstance(update, UpdateMade) and update.steps >= 1
     assert optimizer.is_finished
+
+
+@pytest.mark.parametrize("is_private", [False, True])
+def test_a_private_loop_makes_a_step_even_if_it_gets_no_time(
+    model: nn.Module, node: FakeNode, is_private: bool
+) -> None:
+    """Its receipt for no steps would say that the budget is spent."""
+
+    def script() -> None:
+        node.hear()
+        for base in (Base(1, None), Base(2, 0.0)):
+            node.put(0)
+            node.send(base)
+            node.hear()
+        node.stop(np.zeros(node.elements, np.float32), 2)
+
+    with Script(script):
+        optimizer = node.wrap(model, adamw(model), DILOCO)
+        if is_private:
+            optimizer.receipt = partial(Receipt, Spent("sequence", 0.5, 1e-6, 1.0, 1.0, 9, "made up"))
+        while not optimizer.is_finished:
+            train(model, optimizer, 1)
+    update = node.heard[-1]
+    assert isinstance(update, UpdateMade) and (update.round, update.steps) == (2, int(is_private))
 
 
 def test_a_waiting_trainer_scores_a_base_and_keeps_its_own_weights(model: nn.Module, node: FakeNode) -> None:
