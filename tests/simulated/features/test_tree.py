@@ -122,7 +122,7 @@ def test_if_all_forwarders_lie_the_leader_gives_a_few_copies_and_rounds_go_on() 
         round_number = leader.round
         await sim.until_round(round_number, *voters(sim, 0))
         assert sim.decided(0, round_number).roster.ballot.leader == leader.me
-        assert max(len(held.given) for held in leader.passing._held.values()) == 4
+        assert max(len(held.given) for held in leader.broadcast.passing._held.values()) == 4
         await sim.until_round(round_number)
         await end(sim)
 

@@ -224,7 +224,7 @@ async def joining_and_leaving(sim: Simulation) -> None:
         await asyncio.sleep(0.05)
     own = visitor.engine.ctx
     leader = leader_of(sim, own.round) if sim.committed(0) == own.head.round else leader
-    stream = await own.caller.open(leader.id, wire.JoinRound(sealed_join(own, own.ballot(1), None)), 3.0)
+    stream = await own.peer.caller.open(leader.id, wire.JoinRound(sealed_join(own, own.ballot(1), None)), 3.0)
     await asyncio.sleep(0.06)
     stream.close()
     sim.kill(PEERS)
