@@ -30,7 +30,8 @@ from tests.memo import memoised
 from tests.simulation import REGIONS, FakeTrainer, Simulation, make_charter
 
 ROUNDS = 10
-ELEMENTS = 32 * 2**20
+ELEMENTS = 64 * 2**20
+"""So many that the limit is well above one turn of a long pass, which takes the same time for every size."""
 CHUNK_ELEMENTS = 131_072
 LIMIT_S = 0.05 * ELEMENTS / (256 * 2**20)
 """50 ms for a vector of a gigabyte, in proportion."""
