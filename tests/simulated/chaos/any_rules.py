@@ -117,8 +117,8 @@ class AnyRulesSchedule(ClockedSchedule):
 
     def causes_of_refusals(self) -> list[str]:
         """A peer that has not heard of a rollback yet still speaks of the rounds that were given up."""
-        given_up = ["which the founders' restart", "follows another history"] if self.kinds["rollback"] else []
-        return [*super().causes_of_refusals(), *given_up]
+        given_up = ["which the founders' restart", "follows another history", "a round that is not near"]
+        return super().causes_of_refusals() + (given_up if self.kinds["rollback"] else [])
 
     def _can_go_on(self, alive: set[int]) -> bool:
         return False
