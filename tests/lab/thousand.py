@@ -1,6 +1,6 @@
 """`python -m tests.lab.thousand`: `tapestry bench home` with 1,000 PCs, judged by three bars.
 
-Ten rounds in a row hold all PCs and keep their clock, 90 % of the tokens count, and the leader sends at most 20 MB of
+Ten rounds in a row hold all PCs and are on time, 90 % of the tokens count, and the leader sends at most 20 MB of
 coordination a round. The exit status is 1 if a bar is missed, or after a fork or an error.
 """
 
