@@ -357,10 +357,10 @@ def age() -> Rows:
 
 
 def faults() -> Rows:
-    names = "faults/schedules.json", "faults/clocked.json", "faults/sigkills.json", "faults/simulate.json"
-    chaos, clocked, kills, scale = map(_read, names)
+    names = [f"faults/{name}.json" for name in ("schedules", "clocked", "anyrules", "upgraded", "sigkills", "simulate")]
+    *schedules, kills, scale = map(_read, names)
     yield "NAME", "kind", "size", "outcome"
-    for suite, played in (("chaos", chaos), ("clocked", clocked)):
+    for suite, played in zip(("chaos", "clocked", "anyrules", "upgraded"), schedules, strict=True):
         yield (
             f"`{suite}`",
             "simulated",
