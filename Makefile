@@ -93,10 +93,10 @@ chaos: setup #: 10,000 random fault schedules on the in-memory network, on all c
 clocked: setup #: 2,000 random fault schedules with rounds that are due after seconds, on all cores (an hour of one)
 	$(BIN)/python -m tests.simulated.chaos.schedules --seed 10000000 --count 2000 --processes $$(nproc)
 
-anyrules: setup #: 3,000 schedules under any due rule and quorum, with secure sums and rollbacks (three hours on one)
+anyrules: setup #: 3,000 schedules under any due rule and quorum, with secure sums and rollbacks
 	$(BIN)/python -m tests.simulated.chaos.schedules --seed 20000000 --count 3000 --processes $$(nproc)
 
-upgraded: setup #: 300 schedules that begin from stored states of 0.8 and 0.9 (half an hour of one core)
+upgraded: setup #: 300 schedules that begin from stored states of 0.8 and 0.9
 	$(BIN)/python -m tests.simulated.chaos.schedules --seed 30000000 --count 300 --processes $$(nproc)
 
 age: setup #: a newcomer and a restart on 26,000 signed records, with short seats and with signed joins (3 GB of disk)
