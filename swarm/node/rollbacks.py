@@ -18,11 +18,11 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from swarm.round.local_peer import LocalPeer
+from swarm.round.local_peer import SHORT_CALL_S, LocalPeer
 from swarm.round.replica import Replica
 from swarm.storage.resume import Restorer
 from swarm.storage.stored_chain import load_restarts
-from swarm.sync.client import survey
+from swarm.sync.client import shows_state_zero, survey
 
 _NAMED, _OTHERS = 3, 6
 
@@ -43,9 +43,11 @@ async def serve_rollback(
     restart = read_restart(request.document, replica.run)
     if local.me not in restart.peers:
         raise ProtocolError("a restart that names other voters")
-    # Round 0 may lie only at a bootstrap node that does not vote. It stays there for good.
+    nodes = sorted({*local.seeds, *replica.electorate.witnesses})
     is_had = restart.term >= _next_term(replica) and (
-        await restorer.prepare(restart.round, bytes.fromhex(restart.record)) or not restart.round
+        await restorer.prepare(restart.round, bytes.fromhex(restart.record))
+        # State 0 may lie only at a bootstrap node that does not vote.
+        or (not restart.round and await shows_state_zero(replica.run, local.caller, nodes, SHORT_CALL_S))
     )
     if restart.term < _next_term(replica):
         if not replica.news.restarts:

@@ -35,8 +35,8 @@ from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tokens import TokensOnRecord
+from swarm.sync.client import shows_state_zero
 from swarm.sync.records import fetch_records
-from swarm.vector.digest import root_of_state
 
 _MOST_OFFERS = 100_000
 _PASSES = 4
@@ -235,12 +235,8 @@ class Rollback:
 
     async def _has_state_zero(self) -> bool:
         """Whether a bootstrap node that does not vote shows state 0. Any voter can fetch it there."""
-        run = self._run
-        for node in (peer for peer, status in self._chain.donors.items() if status.phase == BOOTSTRAP):
-            shown = await self._entrance.ask(node, wire.GetState(0, ()), wire.StateIs, restore_limit_s(run))
-            if shown and shown.leaves and root_of_state(shown.leaves).hex() == run.charter.model.state_digest:
-                return True
-        return False
+        nodes = [peer for peer, status in self._chain.donors.items() if status.phase == BOOTSTRAP]
+        return await shows_state_zero(self._run, self._entrance.caller, nodes, restore_limit_s(self._run))
 
     async def _committed(self, restart: Restart, document: bytes) -> int:
         self._say(f"waiting for the first record after round {restart.round}; the rollback stays if you press Ctrl+C")

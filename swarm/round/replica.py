@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 
 from swarm.chain.electorate import Electorate
 from swarm.chain.position import news_of
-from swarm.chain.records import Decided, Value, round_of, rules_after
+from swarm.chain.records import Decided, Record, Value, round_of, rules_after
 from swarm.chain.restarts import ballot_term, read_restarts
 from swarm.chain.run import Run
 from swarm.charter.restart import Restart
@@ -171,6 +171,8 @@ class Replica:
         round_number = round_of(record)
         if round_number == self.round:
             self.head.mark.verify(self.run, record)
+            if restarts := wire.decode(record, Record).restarts:  # its value can be read only in their term
+                self.told_restarts(restarts)
             self.news.record = record
             self.news.changed.fire()
         elif round_number > self.round:

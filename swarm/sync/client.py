@@ -10,12 +10,13 @@ A donor's status only says whom to ask. A record is kept once it is verified fro
 """
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NoReturn
 
 from swarm.chain.position import ChainPosition, kept_digest
 from swarm.chain.records import Decided
+from swarm.chain.run import Run
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -24,6 +25,7 @@ from swarm.net.transport import StreamLostError
 from swarm.storage.stored_chain import StoredChain
 from swarm.sync.forks import find_fork
 from swarm.sync.records import OldRecords, take_records
+from swarm.vector.digest import root_of_state
 
 _SURVEY_LIMIT_S = 2.0
 """Donors that take longer to answer are asked for everything else last."""
@@ -69,6 +71,15 @@ async def survey(caller: Caller, donors: Sequence[PeerId]) -> Survey:
     found.donors = sorted(found.statuses, key=lambda donor: -found.statuses[donor].head)
     found.donors += [donor for donor in others if donor not in found.statuses]
     return found
+
+
+async def shows_state_zero(run: Run, caller: Caller, peers: Iterable[PeerId], limit_s: float) -> bool:
+    """Whether one of these peers offers the state that the charter names."""
+    for peer in peers:
+        shown = await caller.try_ask(peer, wire.GetState(0, ()), wire.StateIs, wire.MAX_CONTROL_BYTES, limit_s)
+        if shown and shown.leaves and root_of_state(shown.leaves).hex() == run.charter.model.state_digest:
+            return True
+    return False
 
 
 class ChainClient:

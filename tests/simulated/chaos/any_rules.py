@@ -116,9 +116,10 @@ class AnyRulesSchedule(ClockedSchedule):
         return without_older_peers(self.sim.charter) != self.sim.charter
 
     def causes_of_refusals(self) -> list[str]:
-        """A peer that has not heard of a rollback yet still speaks of the rounds that were given up."""
+        """A peer that has not heard of a rollback, or of a heavier chain, still speaks of the rounds of its own."""
         given_up = ["which the founders' restart", "follows another history", "a round that is not near"]
-        return super().causes_of_refusals() + (given_up if self.kinds["rollback"] else [])
+        may_fork = self.kinds["rollback"] or self.quorum == "available"
+        return super().causes_of_refusals() + (given_up if may_fork else [])
 
     def _can_go_on(self, alive: set[int]) -> bool:
         return False
