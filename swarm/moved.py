@@ -35,7 +35,7 @@ MOVED = {
     **went("swarm.state", "swarm.chain", "stated:own_statements"),
     **went("swarm.state", "swarm.storage", "head name_book placement tensors"),
     **went("swarm.state", "swarm.sync", "forks"),
-    **went("peers", "peers", "corpus:demo.text joining:running usual_recipe:founding.usual_recipe"),
+    **went("peers", "peers", "corpus:demo.text joining:running usual_recipe:founding.recipe"),
     **went("peers", "peers.data", "batches ecosystem:formats fingerprint shards"),
     **went("peers", "peers.tools", "build dashboard doctor export harness:eval_tasks leaving:exit lineage page watch"),
     **went("peers.lineage", "peers.provenance", "dsse mark statement subjects"),

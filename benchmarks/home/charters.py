@@ -5,8 +5,8 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from peers.cli.arguments import count
-from peers.founding.recipe import Chosen
-from peers.founding.settings import with_settings
+from peers.founding.options import RunOptions
+from peers.founding.presets import with_settings
 from swarm.chain.run import Run
 from swarm.charter import files, manifest
 from swarm.charter.manifest import Charter
@@ -48,7 +48,7 @@ def chosen(path: Path | None, parameters: str | None, rules: str, link_mbit: flo
 
 def of_found(parameters: int, link_mbit: float) -> Charter:
     """The charter of `tapestry found --open`."""
-    return with_settings(draft(parameters), Chosen(link_mbit=link_mbit))
+    return with_settings(draft(parameters), RunOptions(link_mbit=link_mbit))
 
 
 def of_release_0_8(parameters: int) -> Charter:

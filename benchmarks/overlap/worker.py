@@ -5,9 +5,6 @@ import os
 import socket
 import subprocess
 import sys
-import tempfile
-from dataclasses import replace
-from pathlib import Path
 from typing import TypeVar
 
 import msgspec
@@ -20,8 +17,9 @@ from benchmarks.overlap import steps
 from benchmarks.overlap.rows import Played
 from benchmarks.workers.interface import CommitFigures, Seat, Worker
 from swarm import events
-from swarm.charter.manifest import Charter
+from swarm.charter.manifest import Charter, Genesis, Member, Region
 from swarm.clock import process_s
+from swarm.identity.peer_id import PeerId
 from swarm.node.lifecycle.spawn import make_shared_fd
 from swarm.node.training.link import NodeEnd
 from swarm.node.training.shared_vectors import SharedVectors
@@ -111,26 +109,22 @@ class OverlapWorker(Worker):
 
 def _charter(played: Played, cards: list[Card]) -> Charter:
     """As `tapestry charter new` writes it for these inner steps. Every peer is in genesis, with a member of its own."""
-    from peers.cli.charter.draft import draft  # the command line, needed by one peer only
+    from peers.founding.charter import draft  # needed by one peer only
+    from peers.founding.options import RunOptions
     from peers.founding.pacing import paced
 
-    with tempfile.TemporaryDirectory() as folder:
-        config = Path(folder) / "model.json"
-        config.write_text("{}")
-        made = draft(
-            out=Path(folder) / "charter.toml",
-            name="bench",
-            region=["home=DE"],
-            founder=[cards[0].member],
-            member=[f"member{rank}={card.member}" for rank, card in enumerate(cards)],
-            genesis=[f"member{rank}={card.peer}" for rank, card in enumerate(cards)],
-            config=config,
-            inner_steps=played.inner_steps,
-        )
-    model = msgspec.structs.replace(
-        made.charter.model,
-        parameters=played.parameters,
-        schema_digest=schema_digest((("weight", (played.parameters,)),)),
+    members = tuple(Member(name=f"member{rank}", key=PeerId(card.member)) for rank, card in enumerate(cards))
+    options = RunOptions(
+        name="bench",
+        regions=(Region(name="home", jurisdictions=("DE",)),),
+        members=members,
+        founders=(members[0].key,),
+        genesis=Genesis(peers=tuple(PeerId(card.peer) for card in cards), members=tuple(each.name for each in members)),
+        config_json="{}",
+        inner_steps=played.inner_steps,
+        link_mbit=played.link_bps / 1e6,
+        phase_seconds=played.step_s * played.inner_steps,
     )
-    wish = replace(made.wish, link_mbit=played.link_bps / 1e6, phase_s=played.step_s * played.inner_steps)
-    return paced(msgspec.structs.replace(made.charter, model=model), wish)[0]
+    charter, schema = draft(options), schema_digest((("weight", (played.parameters,)),))
+    model = msgspec.structs.replace(charter.model, parameters=played.parameters, schema_digest=schema)
+    return paced(msgspec.structs.replace(charter, model=model), options)

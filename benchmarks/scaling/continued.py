@@ -33,8 +33,8 @@ from benchmarks.scaling.setting import (
 from benchmarks.scaling.worth import MOST_RATES, Worth, against_the_better, search_worth
 from peers.data.tokens import boundary_of, read_tokenizer
 from peers.founding.corpora import REPLAY_SHARE
-from peers.founding.recipe import Chosen
-from peers.founding.settings import with_settings
+from peers.founding.options import RunOptions
+from peers.founding.presets import with_settings
 from peers.machine.device import Choice
 from peers.models.locate import resolve
 from peers.models.weights import flat, load_model
@@ -109,7 +109,7 @@ def of_found(parameters: int) -> Charter:
     """The charter of `tapestry found --open --adopt` for home links."""
     draft = charters.draft(parameters)
     adopted = replace(draft.model, checkpoint_digest=draft.model.state_digest)
-    return with_settings(replace(draft, model=adopted), Chosen(link_mbit=LINK_MBIT))
+    return with_settings(replace(draft, model=adopted), RunOptions(link_mbit=LINK_MBIT))
 
 
 async def best_within(old: float, losses_at: Callable[[float], Awaitable[Losses]], first: float) -> float:

@@ -24,8 +24,8 @@ from benchmarks.scaling.pool import Pool
 from benchmarks.scaling.training import Swarm
 from peers.demo.text.corpus import default_cache, prepare
 from peers.demo.text.store import Corpus
+from peers.founding.presets import transfer_seconds
 from peers.founding.recipe import step_seconds
-from peers.founding.settings import transfer_seconds
 from peers.machine.device import Choice, Device, probe
 from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Recipe, Training
 from swarm.errors import UsageError

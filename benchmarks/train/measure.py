@@ -23,7 +23,7 @@ from benchmarks.home.charters import of_found
 from benchmarks.report import with_quartiles
 from benchmarks.train.loops import Loops, Pair, Spent
 from peers.data.shards.layout import ShardWriter, token_type
-from peers.founding.recipe import Chosen
+from peers.founding.options import RunOptions
 from peers.machine.accelerator import Choice, Device
 from peers.machine.device import DTYPES, wait_for
 from peers.machine.discovery import find
@@ -94,7 +94,7 @@ def run(charter: Path | None, choice: Choice, steps: int, count: int, say: Say) 
     machine, device = fingerprint(), find(choice)
     model: Any = build(config_json)
     parameters = sum(parameter.numel() for parameter in model.parameters())
-    founded = of_found(parameters, Chosen.link_mbit)
+    founded = of_found(parameters, RunOptions.link_mbit)
     if training.recipe == Recipe():
         training = founded.training if charter is None else replace(training, recipe=founded.training.recipe)
     training = replace(training, inner_steps=steps, fragments=1, mode="diloco", target_tokens=0, waits=False)

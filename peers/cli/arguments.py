@@ -140,6 +140,13 @@ def shown_to(text: str) -> "Tier":
     return Tier(one_of(text, [Tier.PUBLIC.value, Tier.CONSORTIUM.value], "--tier"))
 
 
+def model_config(config: Path | None, adopt: Path | None) -> str:
+    """The JSON of `--config`; empty without that option. Raises as `compact_json`."""
+    if config is not None and adopt is not None:
+        raise UsageError("give either --config or --adopt")
+    return "" if config is None else compact_json(config, "--config")
+
+
 def compact_json(path: Path, option: str) -> str:
     """The JSON in a file without its white space.
 

@@ -2,24 +2,30 @@
 
 import math
 import shlex
-from collections.abc import Generator
-from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args
+from typing import Annotated, Any, Literal, get_args
 
 import msgspec
 import typer
 
 from peers.cli import arguments
-from peers.cli.charter import options
+from peers.cli.charter.text import size_in_words
+from peers.cli.long_work import Doing, ended_by_signals
 from peers.cli.output import JsonFlag, show
-from peers.founding.recipe import Chosen
-from swarm.charter import rules
-from swarm.charter.manifest import Codec
-from swarm.errors import UsageError
+from peers.founding import corpora
+from peers.founding.options import ChatTemplateOption, LoraOption, LoraTargetsOption, RunOptions
+from peers.machine.scratch import hidden_beside
+from peers.terminal.figures import in_bytes
+from swarm.charter import files, passport, rules
+from swarm.charter.countries import all_codes
+from swarm.charter.documents import write_document
+from swarm.charter.manifest import Charter, Codec, Genesis, Member, Region
+from swarm.charter.signing import run_id, sign_charter
+from swarm.errors import PassportError, UsageError
+from swarm.identity.key import Identity
+from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, CHARTER_NAME, OPENING_KEY_NAME
 
-if TYPE_CHECKING:
-    from swarm.charter.manifest import Charter
+_MEMBER = "founder"
 
 
 def _recipe(metavar: str, text: str, least: float | None = None, most: float | None = None) -> Any:
@@ -45,9 +51,9 @@ def found(
             metavar="MODEL", help="Continue open weights: a Hugging Face id (owner/name[@revision]) or a folder."
         ),
     ] = None,
-    lora: options.Lora = None,
-    lora_targets: options.LoraTargets = None,
-    chat_template: options.ChatTemplate = None,
+    lora: LoraOption = None,
+    lora_targets: LoraTargetsOption = None,
+    chat_template: ChatTemplateOption = None,
     corpus: Annotated[
         list[Path] | None,
         typer.Option(
@@ -80,26 +86,25 @@ def found(
     inner_steps: Annotated[
         int | None, _recipe("N", "DiLoCo's H: rounds leave a gaming GPU time for so many.", 1, rules.MAX_INNER_STEPS)
     ] = None,
-    link_mbit: Annotated[float, _recipe("X", "The peers' uplinks, in Mbit/s.", 0.1, 1e6)] = Chosen.link_mbit,
+    link_mbit: Annotated[float, _recipe("X", "The peers' uplinks, in Mbit/s.", 0.1, 1e6)] = RunOptions.link_mbit,
     round_seconds: Annotated[
         float | None, _recipe("S", "Least time from one round to the next.", rules.MIN_ROUND_S, rules.MAX_ROUND_S)
     ] = None,
     codec: Annotated[Codec | None, _recipe("CODEC", f"Of pseudo-gradients: {', '.join(get_args(Codec))}.")] = None,
-    gpu_gb: Annotated[float, _recipe("G", "Memory of the smallest card, in GB.", 1, 1000)] = Chosen.gpu_gb,
+    gpu_gb: Annotated[float, _recipe("G", "Memory of the smallest card, in GB.", 1, 1000)] = RunOptions.gpu_gb,
     as_json: JsonFlag = False,
 ) -> None:
     """Begin a run: keys, a signed charter and the first weights in one folder. Prints the recipe and the next command.
 
     `tapestry charter new` is for runs with several founders, or borders between regions.
     """
-    from peers.cli.found_folder import Plan, write_papers
-    from peers.cli.long_work import Doing, ended_by_signals
     from peers.data.shards.conversations import too_long
-    from peers.founding import corpora, machines, summary
+    from peers.founding import machines, summary
+    from peers.founding.charter import write_charter
+    from peers.founding.first_model import among_peers
+    from peers.founding.presets import HOME_LINKS
+    from peers.machine.fit import traffic
     from peers.machine.needs import Choices, needs_of
-    from peers.terminal.figures import in_bytes
-    from swarm.charter.signing import run_id
-    from swarm.identity.key import Identity
 
     arguments.new_file(folder)
     for option, number in (("--link-mbit", link_mbit), ("--round-seconds", round_seconds), ("--gpu-gb", gpu_gb)):
@@ -111,7 +116,28 @@ def found(
         raise UsageError(f"--adopt: {adopt} is a file: give the model's whole folder, or its Hugging Face id")
     texts = [corpora.named(each, "--corpus") for each in corpus or ()]
     texts += [] if replay is None else [corpora.named(replay, "--replay", corpora.REPLAY_SHARE)]
-    chosen = Chosen(
+    key = identity or arguments.new_file(folder.with_name(f"{folder.name}-founder.key"))
+    founder = Identity.generate() if identity is None else Identity.load(identity)
+    node, opening = Identity.generate(), Identity.generate()
+    codes = (*all_codes(), rules.UNNAMED_JURISDICTION)  # the place of the bootstrap node is not known yet
+    options = RunOptions(
+        name=name,
+        regions=(Region(name="world", jurisdictions=codes),),
+        members=(Member(name=_MEMBER, key=founder.peer_id),),
+        founders=(founder.peer_id, opening.peer_id),
+        threshold=1,
+        genesis=Genesis(peers=(node.peer_id,), members=(_MEMBER,)),
+        is_open=open_,
+        valid_days=days,
+        config_json=arguments.model_config(config, adopt),
+        adopt=adopt,
+        lora=lora,
+        lora_targets=lora_targets,
+        chat_template=chat_template,
+        corpus=[text.folder for text in texts],
+        share=bool(texts),
+        shares=[text.share for text in texts],
+        replays=replay is not None,
         tokens=None if tokens is None else arguments.count(tokens, "--tokens", rules.MAX_RUN_TOKENS),
         sequence_length=sequence_length,
         batch_size=batch_size,
@@ -123,28 +149,22 @@ def found(
         round_seconds=round_seconds,
         codec=codec,
         gpu_gb=gpu_gb,
-        replays=replay is not None,
     )
-    plan = Plan(
-        name=name,
-        config=config,
-        adopt=adopt,
-        corpora=texts,
-        is_open=open_,
-        days=days,
-        chosen=chosen,
-        lora=lora,
-        lora_targets=lora_targets,
-        chat_template=chat_template,
-    )
-    key = identity or arguments.new_file(folder.with_name(f"{folder.name}-founder.key"))
-    founder = Identity.generate() if identity is None else Identity.load(identity)
-    with ended_by_signals(), _whole_or_not_at_all(folder) as papers, Doing() as doing:
-        charter = write_papers(papers, founder, plan, doing.say)
+    # The folder gets its name only when it is whole. The next attempt removes what a killed one has left.
+    with ended_by_signals(), hidden_beside(folder, "tapestry found") as hidden, Doing() as doing:
+        node.save(hidden / BOOTSTRAP_KEY_NAME)
+        opening.save(hidden / OPENING_KEY_NAME)
+        charter = write_charter(hidden / CHARTER_NAME, options, HOME_LINKS, doing.say)
+        files.write_signatures(hidden / CHARTER_NAME, sign_charter(files.read(hidden / CHARTER_NAME), founder))
+        admitted = passport.issue(
+            founder, charter, node.peer_id, rules.UNNAMED_JURISDICTION, passport.RUN_END, charter.run.created
+        )
+        write_document(hidden / BOOTSTRAP_PASSPORT_NAME, passport.encode(admitted), PassportError)
         if identity is None:
             founder.save(key)
+        hidden.rename(folder)
     following = shlex.join(["tapestry", "bootstrap", "--charter", str(folder / "charter.toml")])
-    warnings = summary.warnings(charter, chosen)
+    warnings = summary.warnings(charter, options)
     warnings += [line for text in texts for line in too_long(text.folder, charter.training.sequence_length)]
     server = needs_of(charter, Choices(has_trainer=False))
     document = {
@@ -163,8 +183,10 @@ def found(
         "warnings": warnings,
         "next": following,
     }
+    sent = traffic(needs_of(among_peers(charter)), link_mbit * 1e6)
+    why = "" if config or adopt else f"; the largest that a GPU of {gpu_gb:g} GB holds (--gpu-gb)"
     lines = [
-        f"run {name} is in {folder}: {_size(charter, chosen, is_chosen=config is None and adopt is None)}",
+        f"run {name} is in {folder}: {size_in_words(charter.model)}, {sent}{why}",
         *summary.lines(charter, link_mbit),
         *summary.enough_lines(charter),
         *machines.lines(charter, gpu_gb),
@@ -184,19 +206,8 @@ def found(
     show(document, "\n".join(lines), as_json=as_json)
 
 
-@contextmanager
-def _whole_or_not_at_all(folder: Path) -> Generator[Path]:
-    """A hidden folder that takes this folder's name at the end. The next attempt removes what a killed one has left."""
-    from peers.machine.scratch import hidden_beside
-
-    with hidden_beside(folder, "tapestry found") as hidden:
-        yield hidden
-        hidden.rename(folder)
-
-
-def _frozen_line(charter: "Charter", adopt: Path | None) -> list[str]:
+def _frozen_line(charter: Charter, adopt: Path | None) -> list[str]:
     from peers.models.hub import pinned
-    from peers.terminal.figures import in_bytes
 
     if not charter.model.is_adapter:
         return []
@@ -204,13 +215,3 @@ def _frozen_line(charter: "Charter", adopt: Path | None) -> list[str]:
     if pinned(charter.model.origin):
         return [f"peers take {weights} from Hugging Face, or else from a peer or bootstrap node that has them"]
     return [f"peers take {weights} from the server: if it is another machine, copy {adopt} there and give --adopt"]
-
-
-def _size(charter: "Charter", chosen: Chosen, *, is_chosen: bool) -> str:
-    from peers.cli.charter.text import size_in_words
-    from peers.founding.first_model import among_peers
-    from peers.machine.fit import traffic
-    from peers.machine.needs import needs_of
-
-    why = f"; the largest that a GPU of {chosen.gpu_gb:g} GB holds (--gpu-gb)" if is_chosen else ""
-    return f"{size_in_words(charter.model)}, {traffic(needs_of(among_peers(charter)), chosen.link_mbit * 1e6)}{why}"

@@ -9,8 +9,9 @@ from dataclasses import dataclass
 
 import msgspec
 
-from peers.founding.recipe import Chosen, length_for
-from peers.founding.settings import with_settings
+from peers.founding.options import RunOptions
+from peers.founding.presets import with_settings
+from peers.founding.recipe import length_for
 from peers.machine.fit import Fit, described
 from swarm.charter.manifest import Charter
 from swarm.storage.placement import IN_MEMORY
@@ -74,10 +75,10 @@ def config_of(shape: Shape, sequence_length: int) -> dict[str, object]:
     }
 
 
-def with_first_model(charter: Charter, chosen: Chosen) -> Charter:
+def with_first_model(charter: Charter, options: RunOptions) -> Charter:
     """The draft of a charter with the largest shape that fits. The tokens of the draft's model stay as they are."""
-    drafts = [_with(charter, shape, chosen) for shape in SHAPES]
-    return next((each for each in drafts if _holds_with_ease(with_settings(each, chosen), chosen.gpu_gb)), drafts[-1])
+    drafts = [_with(charter, shape, options) for shape in SHAPES]
+    return next((each for each in drafts if _holds_with_ease(with_settings(each, options), options.gpu_gb)), drafts[-1])
 
 
 def among_peers(charter: Charter) -> Charter:
@@ -96,11 +97,11 @@ def _holds_with_ease(charter: Charter, gpu_gb: float) -> bool:
     return any(way.fit(charter) is Fit.GOOD and way.needs(charter).placement == IN_MEMORY for way in ways)
 
 
-def _with(charter: Charter, shape: Shape, chosen: Chosen) -> Charter:
+def _with(charter: Charter, shape: Shape, options: RunOptions) -> Charter:
     tokens = ("vocab_size", "bos_token_id", "eos_token_id")
     before = json.loads(charter.model.config_json)
     parameters = shape.parameters(before["vocab_size"])
-    length = chosen.sequence_length or length_for(parameters)
+    length = options.sequence_length or length_for(parameters)
     config = config_of(shape, length) | {name: before[name] for name in tokens}
     model = msgspec.structs.replace(charter.model, config_json=json.dumps(config), parameters=parameters)
     return msgspec.structs.replace(charter, model=model)

@@ -6,10 +6,9 @@ round is still long, trainers go on meanwhile, and the model travels in fragment
 of the time.
 """
 
-from dataclasses import dataclass, replace
+from msgspec.structs import replace
 
-import msgspec
-
+from peers.founding.options import RunOptions
 from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Charter, Codec, Mean, Nesterov, Outer, Reduce
 from swarm.charter.needs import stated
 from swarm.charter.rules import CHUNKS_A_FRAGMENT
@@ -34,58 +33,66 @@ _CONSORTIUM = 3
 """The fewest members for that step."""
 
 
-@dataclass(frozen=True)
-class Wish:
-    """A founder's wishes for the rounds; None for values that `paced` chooses."""
-
-    link_mbit: float = 100.0
-    phase_s: float = 200.0
-    """Duration of the charter's inner steps."""
-    waits: bool | None = None
-    fragments: int | None = None
-    rounds: int | None = None
-    """Length of the run, in rounds."""
-    sets_codec: bool = False
-    """Whether the founder has asked for a codec."""
-    sets_outer: bool = False
-    """Whether the founder has asked for an outer step."""
+def paced(charter: Charter, options: RunOptions) -> Charter:
+    """Adds suitable round settings to a charter whose model is known."""
+    if _is_plain(charter) and options.codec is None and not _is_short(charter, options):
+        charter = with_codec(charter, "int2", charter.reduce.result_codec or None)
+    waits = options.waits if options.waits is not None else not _is_plain(charter) or _is_short(charter, options)
+    fragments = options.fragments or (1 if waits else usual_fragments(charter))
+    training = replace(charter.training, waits=waits, fragments=fragments)
+    outer = charter.outer if options.sets_outer else _usual_outer(charter, options.rounds, waits=waits)
+    return stated(replace(charter, training=training, outer=outer))
 
 
-def paced(charter: Charter, wish: Wish) -> tuple[Charter, str]:
-    """Adds suitable round settings to a charter whose model is known. Returns the charter and the reason in words."""
+def pacing_in_words(charter: Charter, options: RunOptions) -> str:
+    """The reason for the settings that `paced` has given to this charter."""
+    training, round_s, phase_s = charter.training, _round_s(charter, options), _phase_s(charter, options)
+    why = (
+        f"at {options.link_mbit:g} Mbit/s a round takes about {_time(round_s)}, beside {_time(phase_s)} of inner steps"
+    )
+    if training.waits:
+        return f"{why}: trainers wait for it" + ("" if _is_plain(charter) else ", as gradients and secure sums need")
+    why += ": trainers go on meanwhile"
+    if training.fragments > 1:
+        why += f", and the model travels in {training.fragments} parts"
+    if round_s > phase_s:
+        longer = "--round-seconds" if training.due == "seconds" else "--inner-steps"
+        why += f". Such rounds hold them up all the same: take more {longer}"
+    return why
+
+
+def _usual_outer(charter: Charter, rounds: int | None, *, waits: bool) -> Outer:
+    if charter.model.checkpoint_digest and charter.training.mode == "diloco":
+        is_consortium = charter.model.is_adapter and len(charter.members) >= _CONSORTIUM
+        # The adapter's rate is measured for equal steps only.
+        return ADAPTER if is_consortium and charter.training.due != "seconds" else PRETRAINED
+    if not waits:
+        return BESIDE
+    if charter.training.mode == "gradient":
+        return charter.outer
+    return SHORT if rounds is not None and rounds <= _SHORT_ROUNDS else LONG
+
+
+def _is_plain(charter: Charter) -> bool:
+    return charter.training.mode == "diloco" and isinstance(charter.aggregation, Mean)
+
+
+def _is_short(charter: Charter, options: RunOptions) -> bool:
+    return _round_s(charter, options) <= _WORTH * _phase_s(charter, options)
+
+
+def _round_s(charter: Charter, options: RunOptions) -> float:
+    """A link's time for a whole update and all results."""
     from swarm.chain.run import Run  # numpy
 
-    def round_s_of(run: Run) -> float:
-        return (run.part_bytes_total + run.encoded_bytes_total) * 8 / (wish.link_mbit * 1e6)
+    run = Run(charter)
+    return (run.part_bytes_total + run.encoded_bytes_total) * 8 / (options.link_mbit * 1e6)
 
-    if charter.model.checkpoint_digest and charter.training.mode == "diloco" and not wish.sets_outer:
-        is_consortium = charter.model.is_adapter and len(charter.members) >= _CONSORTIUM
-        is_consortium &= charter.training.due != "seconds"  # its rate is measured for equal steps only
-        outer = ADAPTER if is_consortium else PRETRAINED
-        charter, wish = msgspec.structs.replace(charter, outer=outer), replace(wish, sets_outer=True)
-    run, phase_s = Run(charter), wish.phase_s
-    if charter.training.due == "seconds":
-        phase_s = charter.training.round_seconds * (wish.fragments or usual_fragments(charter))
-    is_plain = charter.training.mode == "diloco" and isinstance(charter.aggregation, Mean)
-    if is_plain and not wish.sets_codec and round_s_of(run) > _WORTH * phase_s:
-        charter = with_codec(charter, "int2", charter.reduce.result_codec or None)
-        run = Run(charter)
-    round_s = round_s_of(run)
-    why = f"at {wish.link_mbit:g} Mbit/s a round takes about {_time(round_s)}, beside {_time(phase_s)} of inner steps"
-    waits = wish.waits if wish.waits is not None else not is_plain or round_s <= _WORTH * phase_s
-    if waits:
-        why += ": trainers wait for it" + ("" if is_plain else ", as gradients and secure sums need")
-        usual = SHORT if wish.rounds is not None and wish.rounds <= _SHORT_ROUNDS else LONG
-        keeps_outer = wish.sets_outer or charter.training.mode == "gradient"
-        return _with(charter, charter.outer if keeps_outer else usual, waits=True, fragments=wish.fragments or 1), why
-    fragments = wish.fragments or usual_fragments(charter)
-    why += ": trainers go on meanwhile"
-    if fragments > 1:
-        why += f", and the model travels in {fragments} parts"
-    if round_s > phase_s:
-        longer = "--round-seconds" if charter.training.due == "seconds" else "--inner-steps"
-        why += f". Such rounds hold them up all the same: take more {longer}"
-    return _with(charter, charter.outer if wish.sets_outer else BESIDE, waits=False, fragments=fragments), why
+
+def _phase_s(charter: Charter, options: RunOptions) -> float:
+    """The duration of the charter's inner steps."""
+    round_s = charter.training.round_seconds
+    return round_s * (options.fragments or usual_fragments(charter)) if round_s else options.phase_seconds
 
 
 def usual_fragments(charter: Charter) -> int:
@@ -107,18 +114,13 @@ def with_codec(charter: Charter, codec: Codec, of_results: Codec | None = None) 
     usual = RESULT_CODECS.get(codec)
     if usual is not None and charter.reduce.chunk_elements % BLOCK_ELEMENTS[usual]:
         usual = codec
-    reduce = msgspec.structs.replace(
+    reduce = replace(
         charter.reduce,
         codec=codec,
         block_elements=BLOCK_ELEMENTS.get(codec, charter.reduce.block_elements),
         result_codec=of_results or usual or "",
     )
-    return msgspec.structs.replace(charter, reduce=reduce)
-
-
-def _with(charter: Charter, outer: Outer, *, waits: bool, fragments: int) -> Charter:
-    training = msgspec.structs.replace(charter.training, waits=waits, fragments=fragments)
-    return stated(msgspec.structs.replace(charter, training=training, outer=outer))
+    return replace(charter, reduce=reduce)
 
 
 def _time(seconds: float) -> str:

@@ -5,8 +5,9 @@ from functools import cache
 from typing import Literal
 
 from peers.founding.first_model import Shape, config_of
-from peers.founding.recipe import PEERS, Chosen
-from peers.founding.settings import with_settings
+from peers.founding.options import RunOptions
+from peers.founding.presets import with_settings
+from peers.founding.recipe import PEERS
 from swarm.charter.manifest import Charter, Founders, Genesis, RunTable
 from swarm.charter.model import Model
 from swarm.charter.model_config import text_config
@@ -33,7 +34,7 @@ def planned_run(config_json: str, parameters: int, optimizer: Optimizer = "adamw
         founders=Founders(keys=(), threshold=1),
         genesis=Genesis(peers=(PeerId(""),) * PEERS),
     )
-    return with_settings(draft, Chosen(sequence_length=LENGTH, inner_optimizer=optimizer))
+    return with_settings(draft, RunOptions(sequence_length=LENGTH, inner_optimizer=optimizer))
 
 
 def run_of_config(config_json: str, optimizer: Optimizer) -> Charter:

@@ -6,15 +6,15 @@ The values are anchored at a billion parameters, and scaled by powers of the siz
 import json
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
 from typing import Literal
 
 from msgspec.structs import replace
 
-from swarm.charter.manifest import WARM_UP_SHARE, AdamW, Charter, Codec, Corpus, RateDecay, Training
+from peers.founding.options import RunOptions
+from swarm.charter.manifest import WARM_UP_SHARE, AdamW, Charter, Corpus, RateDecay, Recipe, Training
 from swarm.charter.model import Model
 from swarm.charter.model_config import context_of
-from swarm.charter.rules import MAX_BATCH_SEQUENCES, MAX_RUN_TOKENS
+from swarm.charter.rules import MAX_BATCH_SEQUENCES, MAX_INNER_STEPS, MAX_RUN_TOKENS
 
 PEERS = 8
 """The swarm that batches are chosen for. The schedule follows tokens, so it suits any other size."""
@@ -45,26 +45,6 @@ _MOST_STEP_TOKENS = 2**16
 """With home links, a round then holds over seven steps of a gaming GPU at any model size. Slower machines make one."""
 
 
-@dataclass(frozen=True, kw_only=True)
-class Chosen:
-    """A founder's own values; None leaves one to the recipe."""
-
-    tokens: int | None = None
-    sequence_length: int | None = None
-    batch_size: int | None = None
-    inner_optimizer: Literal["adamw", "muon"] | None = None
-    inner_lr: float | None = None
-    inner_steps: int | None = None
-    warmup_steps: int | None = None
-    link_mbit: float = 20.0
-    round_seconds: float | None = None
-    codec: Codec | None = None
-    gpu_gb: float = 8.0
-    """Memory of the smallest card that is to take part."""
-    replays: bool = False
-    """Whether the last corpus is general text, which does not decide the length of the run."""
-
-
 def rate_for(parameters: int, *, is_pretrained: bool, optimizer: str = "adamw") -> float:
     """The inner optimizer's peak rate. A pretrained model forgets at the rates that a fresh one needs."""
     rate, most = (3e-5, 3e-5) if is_pretrained else (7e-4, _MOST_RATES[optimizer])
@@ -83,11 +63,11 @@ def length_for(parameters: int) -> int:
     return Training().sequence_length if parameters < TINY else 1024 if parameters < 1e8 else 2048
 
 
-def with_recipe(charter: Charter, chosen: Chosen) -> Charter:
+def with_recipe(charter: Charter, options: RunOptions) -> Charter:
     """The draft of a charter whose model is known, with rate, warm-up, context, batch, inner steps and decay."""
     parameters, is_pretrained = charter.model.all_parameters, bool(charter.model.checkpoint_digest)
-    length = chosen.sequence_length or _usual_length(charter.model)
-    tokens = chosen.tokens or _planned_tokens(charter, charter.data.corpora[: -1 if chosen.replays else None])
+    length = options.sequence_length or _usual_length(charter.model)
+    tokens = options.tokens or _planned_tokens(charter, charter.data.corpora[: -1 if options.replays else None])
     if parameters < TINY:
         batch_size, inner_steps = Training().batch_size, Training().inner_steps
         warmup_steps = inner_steps // 5
@@ -98,24 +78,26 @@ def with_recipe(charter: Charter, chosen: Chosen) -> Charter:
         batch_size = min(MAX_BATCH_SEQUENCES, 2 ** max(0, round(math.log2(sequences))))
         inner_steps = _INNER_STEPS
         warmup_steps = _WARM_UP_PRETRAINED if is_pretrained else PEERS * _WARM_UP
-    batch_size = chosen.batch_size or batch_size
-    warmup_steps = warmup_steps if chosen.warmup_steps is None else chosen.warmup_steps
+    batch_size = options.batch_size or batch_size
+    warmup_steps = warmup_steps if options.warmup_steps is None else options.warmup_steps
     warmup_steps = min(warmup_steps, int(WARM_UP_SHARE * tokens / (batch_size * length)))
     rate = rate_of(charter.model, charter.training.recipe.optimizer)
     training = replace(
         charter.training,
         sequence_length=length,
         batch_size=batch_size,
-        inner_steps=chosen.inner_steps or inner_steps,
-        inner_lr=rate if chosen.inner_lr is None else chosen.inner_lr,
+        inner_steps=options.inner_steps or inner_steps,
+        inner_lr=rate if options.inner_lr is None else options.inner_lr,
         recipe=replace(charter.training.recipe, warmup_steps=warmup_steps),
     )
     return replace(charter, training=training, lr_decay=RateDecay(tokens=tokens))
 
 
-def with_safe_rate(charter: Charter, rounds: int | None) -> Charter:
-    """The draft of a charter with the rate and the warm-up of a pretrained model, and nothing else of the recipe."""
-    training, rate = charter.training, rate_of(charter.model)
+def with_safe_rate(charter: Charter, options: RunOptions) -> Charter:
+    """The draft of a charter with the rate and the warm-up of a pretrained model, unless its founder has set a rate."""
+    training, rate, rounds = charter.training, rate_of(charter.model), options.rounds
+    if (options.outer_lr if training.mode == "gradient" else options.inner_lr) is not None:
+        return charter
     if training.mode == "gradient":  # the outer optimizer is the only one
         return replace(charter, outer=replace(charter.outer, lr=rate)) if isinstance(charter.outer, AdamW) else charter
     most = int(WARM_UP_SHARE * rounds * training.inner_steps) if rounds else _WARM_UP_PRETRAINED
@@ -123,12 +105,12 @@ def with_safe_rate(charter: Charter, rounds: int | None) -> Charter:
     return replace(charter, training=replace(training, inner_lr=rate, recipe=recipe))
 
 
-def with_adapter_batch(charter: Charter, chosen: Chosen) -> Charter:
+def with_adapter_batch(charter: Charter, options: RunOptions) -> Charter:
     """The draft of an adapter run with the recipe's context and batch, and nothing else of the recipe."""
-    length = chosen.sequence_length or _usual_length(charter.model)
+    length = options.sequence_length or _usual_length(charter.model)
     is_toy = charter.model.all_parameters < TINY
     sequences = Training().batch_size if is_toy else min(MAX_BATCH_SEQUENCES, max(1, _ADAPTER_STEP_TOKENS // length))
-    training = replace(charter.training, sequence_length=length, batch_size=chosen.batch_size or sequences)
+    training = replace(charter.training, sequence_length=length, batch_size=options.batch_size or sequences)
     return replace(charter, training=training)
 
 
@@ -164,3 +146,36 @@ def _planned_tokens(charter: Charter, corpora: Sequence[Corpus]) -> int:
     elif charter.model.is_adapter:  # the members' text is unknown, but an adapter holds only so much
         tokens = min(tokens, TOKENS_A_PARAMETER * charter.model.parameters)
     return max(1, min(MAX_RUN_TOKENS, int(tokens)))
+
+
+def usual_recipe(
+    mode: Literal["diloco", "gradient"], optimizer: Literal["adamw", "muon"], inner_steps: int, rounds: int | None
+) -> Recipe:
+    """Settings that work well for language models. Mode `gradient` has no inner optimizer, and so no recipe.
+
+    Args:
+        inner_steps: in a round.
+        rounds: planned for the run; None if unknown.
+    """
+    if mode == "gradient":
+        return Recipe(optimizer=optimizer)
+    return Recipe(
+        optimizer=optimizer,
+        beta2=0.95,
+        decays_vectors=False,
+        max_grad_norm=1.0,
+        warmup_steps=_warmup_steps(inner_steps, rounds),
+    )
+
+
+def usual_decay(rounds: int | None) -> RateDecay:
+    """Over the last fifth of the rounds, at least over one."""
+    if rounds is None:
+        return RateDecay()
+    falling = max(1, rounds // 5)
+    return RateDecay(from_round=rounds - falling + 1, rounds=falling)
+
+
+def _warmup_steps(inner_steps: int, rounds: int | None) -> int:
+    """A fifth of the first round, since more would hurt short runs; or a hundredth of the run if that is longer."""
+    return min(MAX_INNER_STEPS, max(inner_steps // 5, inner_steps * (rounds or 0) // 100))

@@ -1,7 +1,6 @@
 """Makes the weights that a run begins from, fresh or adopted, and writes their facts into the draft of its charter."""
 
 import json
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,15 +14,21 @@ from peers.data.chat.source import TEMPLATE_NAME, read_source, text_of
 from peers.data.shards.manifest import TOKENIZER_FOLDER
 from peers.data.tokenizer import put_tokenizer, tokenizer_digest_of
 from peers.data.tokens import read_tokenizer
+from peers.founding.options import RunOptions
 from peers.models import locate
 from peers.models.files import GENERATION_NAME
 from peers.models.lora.options import Lora
 from peers.provenance.mark import require_shareable
-from swarm.charter.manifest import Charter, Outer
+from swarm.charter.manifest import Charter
 from swarm.charter.model_config import text_config
 from swarm.corpora.model_files import digest_over
 from swarm.errors import ModelError, UsageError
 from swarm.printable import printable
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from peers.models.model import Room, Say, State0
 
 _ANY_LENGTH = 2**20
 _TRIAL = Conversation(({"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}), (1,))
@@ -80,21 +85,12 @@ def _stopping_at(end: int, model: Path) -> bytes:
     return json.dumps(fields | {"eos_token_id": [token for token in ends if token is not None]}, indent=2).encode()
 
 
-if TYPE_CHECKING:
-    from torch import Tensor
-
-    from peers.models.model import Room, Say, State0
-
-
 @dataclass(frozen=True)
 class Start:
     """The content of a state 0 file."""
 
     base_N: np.ndarray
     """In the room that was given for it."""
-    outer: Outer
-    chunk_elements: int
-    """The charter's state digest was computed for this outer step and these chunks."""
     files: dict[str, bytes] = field(default_factory=dict[str, bytes])
     adopted_LV: "Tensor | None" = None
     """Logits of the adopted checkpoint, for `peers.models.dry_run`."""
@@ -117,37 +113,34 @@ class Start:
             try_step(self.adapted, charter.training.sequence_length)
 
 
-def fresh(draft: Charter, corpora: Sequence[Path], seed: int, room: "Room", say: "Say") -> tuple[Charter, Start]:
-    """Seeded weights for the draft's config. Raises ModelError."""
-    from peers.models import model  # imports torch
-
-    state = model.initial_state(draft.model.config_json, seed, draft.outer, draft.reduce, room, say)
-    tokenizer = corpora[0] / TOKENIZER_FOLDER if corpora else None
-    return _with_loss(_with_state(draft, state), tokenizer), Start(state.base, draft.outer, draft.reduce.chunk_elements)
-
-
-def adopted(
-    draft: Charter,
-    corpora: Sequence[Path],
-    typed: Path,
-    lora: Lora | None,
-    chat_template: Path | None,
-    room: "Room",
-    say: "Say",
+def first_weights(
+    draft: Charter, options: RunOptions, lora: Lora | None, room: "Room", say: "Say"
 ) -> tuple[Charter, Start]:
-    """The weights of a Hugging Face id, a model folder or a safetensors file.
+    """Seeded weights for the draft's config, or those of a Hugging Face id, a model folder or a safetensors file.
 
     Raises:
         UsageError: there is no such model, or a corpus has other tokens.
-        ModelError: the model cannot be fetched or read.
+        ModelError: the model cannot be made, fetched or read.
         LineageError: the model is a member's own.
     """
+    typed, corpora, chat_template = options.adopt, options.corpus, options.chat_template
+    if chat_template is not None and (typed is None or typed.is_file() or corpora):
+        raise UsageError(
+            "--chat-template needs a model's folder or id in --adopt, and no --corpus: for a corpus, save the template "
+            "as chat_template.jinja beside the tokenizer, and pack the corpus with that"
+        )
+    if typed is None:
+        from peers.models.model import initial_state  # imports torch
+
+        state = initial_state(draft.model.config_json, options.seed, draft.outer, draft.reduce, room, say)
+        tokenizer = corpora[0] / TOKENIZER_FOLDER if corpora else None
+        return _with_loss(_with_state(draft, state), tokenizer), Start(state.base)
     if typed.is_file():
         from peers.models.model import adopted_state
 
         require_shareable(typed)
         state = adopted_state(typed, draft.outer, draft.reduce, room, say)
-        return _with_state(draft, state), Start(state.base, draft.outer, draft.reduce.chunk_elements)
+        return _with_state(draft, state), Start(state.base)
     # Before gigabytes are downloaded.
     if corpora and tokenizer_digest_of(locate.resolve(typed, weights=False).folder) != draft.model.tokenizer_digest:
         raise UsageError(
@@ -173,15 +166,8 @@ def adopted(
         adapter=checkpoint.adapter,
     )
     charter = _with_state(replace(draft, model=model), checkpoint.state)
-    start = Start(
-        checkpoint.state.base,
-        draft.outer,
-        draft.reduce.chunk_elements,
-        files,
-        checkpoint.logits_LV,
-        checkpoint.adapted,
-        None if lora is None else found.folder,
-    )
+    frozen = None if lora is None else found.folder
+    start = Start(checkpoint.state.base, files, checkpoint.logits_LV, checkpoint.adapted, frozen)
     return _with_loss(charter, found.folder if model.tokenizer_digest else None), start
 
 

@@ -8,8 +8,9 @@ import msgspec
 
 from peers.founding import machines
 from peers.founding.enough import in_words, predicted
-from peers.founding.recipe import MOST_EPOCHS, TOKENS_A_PARAMETER, Chosen, epochs, rate_of, step_seconds
-from peers.founding.settings import link_round_seconds, transfer_seconds
+from peers.founding.options import RunOptions
+from peers.founding.presets import link_round_seconds, transfer_seconds
+from peers.founding.recipe import MOST_EPOCHS, TOKENS_A_PARAMETER, epochs, rate_of, step_seconds
 from peers.terminal.figures import counted
 from swarm.charter.manifest import DECAY_SHARE, Charter, Nesterov, Outer
 from swarm.charter.model import Adapter
@@ -114,10 +115,10 @@ def auxiliary_line(charter: Charter) -> str:
     )
 
 
-def warnings(charter: Charter, chosen: Chosen) -> list[str]:
+def warnings(charter: Charter, options: RunOptions) -> list[str]:
     """Dangers of the recipe, each with its remedy."""
     model, corpora, found = charter.model, charter.data.corpora, list[str]()
-    if model.checkpoint_digest and not chosen.replays and not model.is_adapter:
+    if model.checkpoint_digest and not options.replays and not model.is_adapter:
         found.append(
             "without general text the model will forget what it knows: pack text like that of its pre-training, and "
             "give it with --replay DIR beside --corpus"
@@ -141,7 +142,7 @@ def warnings(charter: Charter, chosen: Chosen) -> list[str]:
         found.append(f"a rate of {charter.training.inner_lr:g} can wreck a pretrained model: take --inner-lr {safe:g}")
     if text_config(json.loads(model.config_json)).get("router_aux_loss_coef") and not charter.training.router_loss:
         found.append("the loss does not balance the experts: set output_router_logits in the model's config.json")
-    return found + _of_machines(charter, chosen)
+    return found + _of_machines(charter, options)
 
 
 def _adapter_rows(adapter: Adapter) -> list[tuple[str, str, str]]:
@@ -163,12 +164,12 @@ def _days(charter: Charter) -> int:
     return (charter.run.expires - charter.run.created) // _DAY_S
 
 
-def _of_machines(charter: Charter, chosen: Chosen) -> list[str]:
-    round_s, found = charter.training.round_seconds, machines.warnings(charter, chosen.gpu_gb)
-    if round_s < (link_s := link_round_seconds(charter, chosen.link_mbit)):
+def _of_machines(charter: Charter, options: RunOptions) -> list[str]:
+    round_s, found = charter.training.round_seconds, machines.warnings(charter, options.gpu_gb)
+    if round_s < (link_s := link_round_seconds(charter, options.link_mbit)):
         found.append(
-            f"links of {chosen.link_mbit:g} Mbit/s need rounds of {link_s:g} s, or newcomers get little of them: raise "
-            "--round-seconds, or take a smaller model"
+            f"links of {options.link_mbit:g} Mbit/s need rounds of {link_s:g} s, or newcomers get little of them: "
+            "raise --round-seconds, or take a smaller model"
         )
     if round_s < step_seconds(charter):
         found.append("a gaming GPU's step takes longer than a round: raise --round-seconds, or lower --batch-size")

@@ -98,7 +98,7 @@ def test_more_days(is_in_time: bool, tmp_path: Path) -> None:
     """The founder extends the run before its days run out, or afterwards."""
     expires_s = unix_s() + 60
     with ExitStack() as stack:
-        with patch("peers.cli.charter.draft.unix_s", lambda: expires_s - 90 * 86_400):
+        with patch("peers.founding.charter.unix_s", lambda: expires_s - 90 * 86_400):
             run = Founded(tmp_path, stack)
         server, key = run.bootstrap(), ("--identity", tmp_path / "run-founder.key")
         if is_in_time:

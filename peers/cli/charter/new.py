@@ -1,49 +1,67 @@
-"""`tapestry charter new`: makes state 0 for a drafted charter, and writes both."""
+"""`tapestry charter new`: writes the charter of a run with several founders, or with borders between regions."""
 
-from dataclasses import replace
-from functools import wraps
-from typing import TYPE_CHECKING, Any
+import inspect
+from pathlib import Path
+from typing import Annotated, Any, cast, get_origin
 
-import msgspec
+import typer
 
-from peers.cli.charter.draft import OPTIONS, Draft, draft
+from peers.cli import arguments
 from peers.cli.charter.text import quorum_warnings, size_in_words
-from peers.cli.option_names import said_with_options
-from peers.cli.output import show
-from peers.data.places import note_places
-from peers.founding.pacing import paced
-from peers.founding.recipe import with_adapter_batch, with_safe_rate
-from peers.founding.secure import with_ranges
-from swarm.charter import files, manifest
-from swarm.charter.needs import stated
-from swarm.charter.signing import SignedCharter, check_charter, run_id
-from swarm.compat.charters import without_older_peers
-from swarm.errors import CharterError, UsageError
-
-if TYPE_CHECKING:
-    from peers.founding.start import Start
-    from peers.models.model import Say
-    from peers.models.state0_file import NewState0
+from peers.cli.long_work import Doing, ended_by_signals
+from peers.cli.output import JsonFlag, show
+from peers.founding.options import PEOPLE, RELEASED_DEFAULTS, RunOptions, option
+from peers.founding.pacing import pacing_in_words
+from swarm.charter import countries, manifest
+from swarm.charter.signing import run_id
+from swarm.errors import UsageError
 
 
-@wraps(draft)
-def new(*typed: Any, json: bool = False, **named: Any) -> None:
-    """The command: its options are those of `draft`."""
-    made = draft(*typed, json=json, **named)
+def new(
+    context: typer.Context,
+    out: Annotated[Path, typer.Argument(help="Where to write the charter (TOML); must not exist yet.")],
+    name: Annotated[str, option(None, "TEXT", "Name of the run, for people.")],
+    region: Annotated[
+        list[str], option(None, "NAME=COUNTRY,...", "A region and its countries, by name or code. Repeat for each.")
+    ],
+    genesis: Annotated[list[str], option(None, "MEMBER=PEERID", "A peer that votes in round 1. Repeat for each.")],
+    member: Annotated[list[str] | None, option(None, "NAME=KEYID", "A member and its key. Repeatable.")] = None,
+    founder: Annotated[
+        list[str] | None, option(None, "KEYID", "A key that signs the charter; the members' if left out.")
+    ] = None,
+    config: Annotated[Path | None, option(None, "FILE", "A transformers config (JSON) of any causal LM.")] = None,
+    witness: Annotated[
+        list[str] | None,
+        option(PEOPLE, "PEERID", "Peer that votes but never reduces, such as a bootstrap node. Repeat for more."),
+    ] = None,
+    json: JsonFlag = False,
+    **values: Any,
+) -> None:
+    """Write an unsigned charter and, beside it, the state that the run begins from."""
+    from peers.founding.charter import state0_beside, write_charter
+    from peers.founding.presets import RELEASED
 
-    from peers.cli.long_work import Doing, ended_by_signals
-    from peers.models.state0_file import new_state0
-
-    with ended_by_signals(), Doing() as doing, new_state0(made.state_file) as file:
-        charter, start = begin(made, file, doing.say)
-        if charter.model.is_adapter:
-            charter = with_adapter_batch(charter, made.chosen)
-        if charter.model.checkpoint_digest:
-            charter = charter if made.sets_rate else with_safe_rate(charter, made.wish.rounds)
-            start.try_with(charter)
-        charter, pacing = paced(stated(charter if made.sets_ranges else with_ranges(charter)), made.wish)
-        charter = write(replace(made, charter=without_older_peers(charter)), start, file, doing.say)
-    note_places(made.out, start.places(charter))
+    state_file = arguments.new_file(state0_beside(arguments.new_file(out)))
+    members = tuple(_member(text) for text in member or [])
+    keys = tuple(arguments.peer_id(text, "--founder") for text in founder or [each.key for each in members])
+    if not keys:
+        raise UsageError("somebody must sign the charter: give --member or --founder")
+    if config is None and values["adopt"] is None:
+        raise UsageError("give either --config or --adopt")
+    # A default that was not typed stays open, since the preset may know better once it has seen the model.
+    left_open = {each for each in values if getattr(RunOptions, each) is None and not arguments.is_typed(context, each)}
+    options = RunOptions(
+        name=name,
+        members=members,
+        founders=keys,
+        genesis=_genesis(genesis, witness or []),
+        config_json=arguments.model_config(config, values["adopt"]),
+        regions=tuple(_region(text) for text in region),
+        **{each: value for each, value in values.items() if each not in left_open},
+    )
+    with ended_by_signals(), Doing() as doing:
+        charter = write_charter(out, options, RELEASED, doing.say)
+    pacing = pacing_in_words(charter, options)
     notes = "".join(f"note: {text}\n" for text in (*quorum_warnings(charter), *_small_regions(charter)))
     founders, training = charter.founders, charter.training
     size = f"{charter.model.parameters:,} parameters"
@@ -54,54 +72,49 @@ def new(*typed: Any, json: bool = False, **named: Any) -> None:
             f"--sequence-length), at a rate of {training.inner_lr:g} (--inner-lr)\n{notes}"
         )
     show(
-        {"file": str(made.out), "state_file": str(made.state_file), "run_id": run_id(charter)}
+        {"file": str(out), "state_file": str(state_file), "run_id": run_id(charter)}
         | {"parameters": charter.model.parameters, "state_digest": charter.model.state_digest}
         | {"waits": charter.training.waits, "fragments": charter.training.fragments, "pacing": pacing},
-        f"run {run_id(charter)}\ncharter in {made.out}, state 0 in {made.state_file} "
+        f"run {run_id(charter)}\ncharter in {out}, state 0 in {state_file} "
         f"({size})\n{pacing}\n{notes}"
         f"next: {founders.threshold} of {len(founders.keys)} founders run "
-        f"`tapestry charter sign {made.out} --identity KEY`",
+        f"`tapestry charter sign {out} --identity KEY`",
         as_json=json,
     )
 
 
-def begin(made: Draft, file: "NewState0", say: "Say") -> "tuple[manifest.Charter, Start]":
-    """Makes or adopts the weights in `file`. Returns the charter with their facts, too. Raises as `start.adopted`."""
-    from peers.founding import start
+# Typer reads a command's options from its signature.
+cast(Any, new).__signature__ = inspect.Signature(
+    [
+        *(each for each in inspect.signature(new).parameters.values() if each.name != "values"),
+        *(
+            each.replace(default=getattr(RELEASED_DEFAULTS, each.name))
+            for each in inspect.signature(RunOptions).parameters.values()
+            if get_origin(each.annotation) is Annotated
+        ),
+    ]
+)
 
-    if made.chat_template is not None and (made.adopt is None or made.adopt.is_file() or made.corpora):
-        raise UsageError(
-            "--chat-template needs a model's folder or id in --adopt, and no --corpus: for a corpus, save the template "
-            "as chat_template.jinja beside the tokenizer, and pack the corpus with that"
-        )
-    if made.adopt is None:
-        return start.fresh(made.charter, made.corpora, made.seed, file.room, say)
-    return start.adopted(made.charter, made.corpora, made.adopt, made.lora, made.chat_template, file.room, say)
+
+def _genesis(peers: list[str], witnesses: list[str]) -> manifest.Genesis:
+    electors = [arguments.elector(text, "--genesis") for text in peers]
+    return manifest.Genesis(
+        peers=tuple(peer for _, peer in electors),
+        members=tuple(name for name, _ in electors) if any(name for name, _ in electors) else (),
+        witnesses=tuple(arguments.peer_id(text, "--witness") for text in witnesses),
+    )
 
 
-def write(made: Draft, start: "Start", file: "NewState0", say: "Say") -> manifest.Charter:
-    """Writes the charter and state 0, or none of them. Returns the charter as it is written.
+def _member(text: str) -> manifest.Member:
+    name, key = arguments.named(text, "--member")
+    return manifest.Member(name=name, key=arguments.peer_id(key, "--member"))
 
-    Raises:
-        CharterError: the charter breaks a rule, or the disk refuses.
-    """
-    from peers.models import model  # imports torch
-    from swarm.chain.run import outer_rule
 
-    charter = made.charter
-    has_other_vectors = outer_rule(charter.outer).vectors != outer_rule(start.outer).vectors
-    if has_other_vectors or charter.reduce.chunk_elements != start.chunk_elements:
-        digest = model.state0_digest(start.base_N, charter.outer, charter.reduce, say)
-        charter = msgspec.structs.replace(charter, model=msgspec.structs.replace(charter.model, state_digest=digest))
-    with said_with_options(OPTIONS):
-        check_charter(charter)
-    file.finish(start.files)
-    try:
-        files.write(made.out, SignedCharter(charter=charter))
-    except CharterError:
-        made.state_file.unlink()  # useless alone, and it would block the next attempt
-        raise
-    return charter
+def _region(text: str) -> manifest.Region:
+    name, codes = arguments.named(text, "--region")
+    return manifest.Region(
+        name=name, jurisdictions=tuple(countries.code_of(code, "--region") for code in codes.split(","))
+    )
 
 
 def _small_regions(charter: manifest.Charter) -> list[str]:

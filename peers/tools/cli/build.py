@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NoReturn
 import typer
 
 from peers.cli import arguments
-from peers.cli.option_names import said_with_options
 from peers.cli.output import JsonFlag, show
 from peers.running.options import SANDBOX_HELP, sandbox_level
+from peers.terminal.option_names import said_with_options
 
 if TYPE_CHECKING:
     from peers.machine import accelerator

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from peers.founding.pacing import BESIDE
-from peers.founding.usual_recipe import usual_recipe
+from peers.founding.recipe import usual_recipe
 from peers.machine.needs import DRIVER_BYTES, Choices, Needs, needs_of
 from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Charter, Reduce, Training
 from tests.unit.charter import samples

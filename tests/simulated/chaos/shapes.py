@@ -9,7 +9,8 @@ from unittest.mock import patch
 import msgspec
 import numpy as np
 
-from peers.founding.pacing import Wish, paced
+from peers.founding.options import RunOptions
+from peers.founding.pacing import paced
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Mean, Region
 from swarm.charter.needs import stated
@@ -24,7 +25,7 @@ JURISDICTIONS = ("DE", "JP", "US")
 REGIONS = tuple(Region(name=code.lower(), jurisdictions=(code,)) for code in JURISDICTIONS)
 RATES_BPS = (0, 10_000_000, 40_000_000, 100_000_000)
 CEILING_S = 10.0
-_SLOW_LINK = Wish(link_mbit=0.001)
+_SLOW_LINK = RunOptions(link_mbit=0.001)
 """As slow for the tiny model here as a home link is for a real one."""
 
 
@@ -93,7 +94,7 @@ class Shape:
         reduce = msgspec.structs.replace(made.reduce, levels=self.levels, result_codec=self.result_codec)
         made = msgspec.structs.replace(made, reduce=reduce, aggregation=Mean(guarded=self.is_guarded))
         if self.is_founded:
-            made, _ = paced(made, _SLOW_LINK)
+            made = paced(made, _SLOW_LINK)
             # State 0 holds the outer rule's vectors, and that rule is another one now.
             run = Run(made)
             zeros_VN = (np.zeros(self.elements, np.float32),) * run.rule.vectors

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from peers.cli import arguments
 from peers.cli.app import app
-from peers.cli.charter.draft import OPTIONS
+from peers.founding.charter import OPTIONS
 from swarm.charter import files
 from swarm.charter.manifest import RateDecay, Recipe
 from swarm.charter.signing import SignedCharter, run_id

@@ -8,7 +8,6 @@ import pytest
 from typer.testing import CliRunner
 
 from peers.cli.app import app
-from peers.cli.charter import new as charter_new
 from peers.cli.governing import governed
 from peers.models.model import initial_state
 from swarm.charter import files, passport
@@ -63,7 +62,7 @@ def test_an_open_run_is_one_command_away(tmp_path: Path, config: Path) -> None:
 def test_state_0_fits_the_charter_if_found_chooses_other_chunks(
     tmp_path: Path, config: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("peers.founding.settings.usual_chunk_elements", lambda _: 1024)
+    monkeypatch.setattr("peers.founding.presets.usual_chunk_elements", lambda _: 1024)
     _found(tmp_path / "run", "--config", config)
     charter = files.read(tmp_path / "run" / "charter.toml").charter
     made = initial_state(charter.model.config_json, 0, charter.outer, charter.reduce)
@@ -94,7 +93,7 @@ def test_what_cannot_be_leaves_nothing_behind(tmp_path: Path, config: Path, monk
     def refuse(*_: object) -> None:
         raise StateError("cannot write state 0: No space left on device")
 
-    monkeypatch.setattr(charter_new, "write", refuse)
+    monkeypatch.setattr("peers.models.state0_file.NewState0.finish", refuse)
     assert "No space left" in _found(tmp_path / "run", "--config", config, code=1)
     assert sorted(os.listdir(tmp_path)) == before
 

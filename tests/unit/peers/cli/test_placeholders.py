@@ -13,7 +13,7 @@ import pytest
 
 import peers
 from peers.cli import arguments
-from peers.cli.charter import draft
+from peers.cli.charter import new
 from peers.cli.corpus import labels
 from peers.data.policy_help import faults, policy_text
 from peers.running.options import sandbox_level
@@ -28,7 +28,7 @@ from tests.unit.peers.cli.test_recommended_options import COMMANDS
 ROOT = Path(peers.__file__).parents[1]
 READERS: dict[str, Callable[[str], object]] = {
     "--jurisdiction": lambda text: code_of(text, ""),
-    "--region": draft._region,
+    "--region": new._region,
     "--licence": labels.open_licence,
     "--hours": parse_hours,
     "--sandbox": sandbox_level,

@@ -19,20 +19,19 @@ _READERS = ("export", "sample", "eval")
 _AMENDING = ("run set", "run ban", "run finish", "run sign")
 _PEERS = ("join", "peer", "bootstrap")
 NEVER_PRINTED: dict[str, tuple[str, ...]] = {
-    "peers.cli.charter.draft._model": ("found",),  # `found` shares exactly the corpora that it is given
-    "peers.cli.charter.draft._shared": ("found",),
-    "peers.cli.charter.draft.draft": ("found",),  # `found` names its founders
+    "peers.founding.charter._model": ("found",),  # `found` shares exactly the corpora that it is given
+    "peers.founding.charter._corpora": ("found",),
     "peers.data.shards.chat_files.ConversationsError": ("join", "peer", "demo"),  # caught, or plain text only
     "peers.data.shards.own.packed_text": ("demo",),  # it leaves the remedy out
-    "peers.founding.secure.refuse_contradictions": ("found",),  # it has no secure sums
+    "peers.founding.charter._refuse_contradictions": ("found",),  # it has no secure sums
     "peers.machine.accelerator.devices_to_use": ("build evaluate", "build rebase"),  # they ask for one rank
     "peers.machine.sandbox_level._for_ranks": ("build evaluate", "build rebase"),
     "peers.machine.device.NoMemoryError": ("demo", "bench curves"),  # they compute on the CPU
     "benchmarks.home.charters.of_release_0_8": ("bench scaling",),  # it asks for a billion parameters
-    "peers.machine.fit.compare": ("found", "bootstrap"),  # they use the verdicts only
-    "peers.machine.fit._of_accelerator": ("found", "bootstrap"),
-    "peers.machine.fit._of_memory": ("found",),
-    "peers.machine.fit.Comparison": ("found",),
+    "peers.machine.fit.compare": ("found", "charter new", "bootstrap"),  # they use the verdicts only
+    "peers.machine.fit._of_accelerator": ("found", "charter new", "bootstrap"),
+    "peers.machine.fit._of_memory": ("found", "charter new"),
+    "peers.machine.fit.Comparison": ("found", "charter new"),
     "peers.models.lora.adapter.targets_in": ("join", "peer"),  # they take the layers from the charter
     "peers.tools.page.markup._join": ("page",),  # the page explains its line of `tapestry join`
     "peers.tools.exit.write.guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide

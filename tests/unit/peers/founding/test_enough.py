@@ -7,16 +7,17 @@ from msgspec.structs import replace
 
 from peers.founding import summary
 from peers.founding.enough import predicted
-from peers.founding.recipe import Chosen, step_seconds
+from peers.founding.options import RunOptions
+from peers.founding.recipe import step_seconds
 from swarm.charter.manifest import RateDecay
-from tests.unit.peers.founding.test_settings import founded
+from tests.unit.peers.founding.test_presets import founded
 
-PUBLIC = Chosen(tokens=20 * 10**9, batch_size=32, round_seconds=300)
+PUBLIC = RunOptions(tokens=20 * 10**9, batch_size=32, round_seconds=300)
 
 
 def test_the_critical_batch_size_is_the_published_one() -> None:
     """The law gives 678 sequences of 2,048 for a billion tokens at the least, and the run needs twice as many."""
-    enough = predicted(founded(1e8, Chosen(tokens=2 * 10**9, batch_size=32, round_seconds=10)))
+    enough = predicted(founded(1e8, RunOptions(tokens=2 * 10**9, batch_size=32, round_seconds=10)))
     assert (enough.cause, enough.critical_batch_tokens, enough.gpus) == ("critical_batch", 1_400_000, 21)
 
 
@@ -29,20 +30,20 @@ def test_the_swarm_at_the_limit_makes_twenty_outer_steps_a_fragment(round_second
 
 
 @pytest.mark.parametrize(
-    ("parameters", "chosen", "least", "most", "cause", "remedy"),
+    ("parameters", "options", "least", "most", "cause", "remedy"),
     [
-        (6e5, Chosen(), 2, 128, "they use up 1,280 tokens a parameter", "a larger model"),
-        (135e6, Chosen(tokens=4_000_000), 1, 1, "one alone uses up the run's tokens", "raise --tokens"),
-        (1e9, Chosen(), 50, 128, "together they pass the critical batch size", "lower --batch-size"),
-        (1e9, Chosen(tokens=10**12), 129, 1000, "together they pass the critical batch size", "lower --batch-size"),
-        (1e9, Chosen(tokens=10**9, batch_size=1024), 1, 1, "one alone passes", "lower --batch-size"),
-        (1e9, Chosen(tokens=1), 1, 1, "one alone uses up the run's tokens", "raise --tokens"),
+        (6e5, RunOptions(), 2, 128, "they use up 1,280 tokens a parameter", "a larger model"),
+        (135e6, RunOptions(tokens=4_000_000), 1, 1, "one alone uses up the run's tokens", "raise --tokens"),
+        (1e9, RunOptions(), 50, 128, "together they pass the critical batch size", "lower --batch-size"),
+        (1e9, RunOptions(tokens=10**12), 129, 1000, "together they pass the critical batch size", "lower --batch-size"),
+        (1e9, RunOptions(tokens=10**9, batch_size=1024), 1, 1, "one alone passes", "lower --batch-size"),
+        (1e9, RunOptions(tokens=1), 1, 1, "one alone uses up the run's tokens", "raise --tokens"),
     ],
 )
 def test_found_names_figure_cause_and_remedy(
-    parameters: float, chosen: Chosen, least: int, most: int, cause: str, remedy: str
+    parameters: float, options: RunOptions, least: int, most: int, cause: str, remedy: str
 ) -> None:
-    charter = founded(parameters, chosen)
+    charter = founded(parameters, options)
     gpus, said = summary.enough_document(charter)["gpus"], "\n".join(summary.enough_lines(charter))
     assert least <= gpus <= most
     assert said.startswith(f"predicted: more peers help little beyond {gpus} gaming GPU")
@@ -51,12 +52,12 @@ def test_found_names_figure_cause_and_remedy(
 
 
 def test_each_remedy_raises_the_figure() -> None:
-    def gpus(parameters: float, chosen: Chosen) -> int:
-        return predicted(founded(parameters, chosen)).gpus
+    def gpus(parameters: float, options: RunOptions) -> int:
+        return predicted(founded(parameters, options)).gpus
 
     assert gpus(1e9, changed(PUBLIC, batch_size=16)) > gpus(1e9, PUBLIC)
-    assert gpus(135e6, Chosen(tokens=400_000_000)) > gpus(135e6, Chosen(tokens=4_000_000))
-    assert gpus(4e6, Chosen()) > gpus(6e5, Chosen())
+    assert gpus(135e6, RunOptions(tokens=400_000_000)) > gpus(135e6, RunOptions(tokens=4_000_000))
+    assert gpus(4e6, RunOptions()) > gpus(6e5, RunOptions())
 
 
 def test_a_charter_without_planned_tokens_is_taken_as_compute_optimal() -> None:

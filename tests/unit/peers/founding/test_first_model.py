@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from peers.founding.first_model import SHAPES, config_of, usual_memory_gb, with_first_model
-from peers.founding.recipe import Chosen
-from peers.founding.settings import with_settings
+from peers.founding.options import RunOptions
+from peers.founding.presets import with_settings
 from peers.machine.fit import described
 from peers.models import model
 from swarm.charter.countries import all_codes
@@ -27,7 +27,7 @@ def _draft(words: int) -> Charter:
 @pytest.mark.parametrize("words", [256, 8_192, 32_000])
 @pytest.mark.parametrize(("gpu_gb", "least"), [(8, 4.5e8), (12, 1e9), (24, 1.6e9)])
 def test_it_fills_the_card_of_a_gaming_pc(words: int, gpu_gb: int, least: float) -> None:
-    charter = with_settings(with_first_model(_draft(words), Chosen(gpu_gb=gpu_gb)), Chosen())
+    charter = with_settings(with_first_model(_draft(words), RunOptions(gpu_gb=gpu_gb)), RunOptions())
     config = json.loads(charter.model.config_json)
     assert (config["vocab_size"], config["bos_token_id"]) == (words, 3)
     needed = described(gpu_gb, usual_memory_gb(gpu_gb) / 2).needs(charter)

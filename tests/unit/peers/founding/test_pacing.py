@@ -1,13 +1,19 @@
 """`charter new` chooses between waiting for rounds and training beside them, and explains its choice."""
 
+from functools import partial
+
 import pytest
 from msgspec.structs import replace
 
-from peers.founding.pacing import ADAPTER, BESIDE, LONG, PRETRAINED, SHORT, Wish, paced
+from peers.founding.options import RunOptions
+from peers.founding.pacing import ADAPTER, BESIDE, LONG, PRETRAINED, SHORT, paced, pacing_in_words
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.model import Adapter
 from swarm.charter.rules import check_charter
 from tests.unit.charter.samples import charter
+
+fast = partial(RunOptions, link_mbit=100)
+FAST = fast()
 
 
 def of_size(parameters: int) -> Charter:
@@ -18,33 +24,36 @@ def of_size(parameters: int) -> Charter:
 
 
 @pytest.mark.parametrize(
-    ("parameters", "wish", "waits", "fragments", "why"),
+    ("parameters", "options", "waits", "fragments", "why"),
     [
         (
             1_000_000,
-            Wish(),
+            FAST,
             True,
             1,
             "at 100 Mbit/s a round takes about 0.2 s, beside 200 s of inner steps: trainers wait",
         ),
-        (1_000_000_000, Wish(), False, 4, "trainers go on meanwhile, and the model travels in 4 parts"),
-        (7_000_000_000, Wish(link_mbit=1000, phase_s=700), False, 4, "a round takes about 38 s"),
-        (7_000_000_000, Wish(), False, 4, "take more --inner-steps"),
-        (10_000_000, Wish(phase_s=1), False, 2, "in 2 parts"),
-        (1_000_000, Wish(waits=False, fragments=1), False, 1, "trainers go on meanwhile"),
+        (1_000_000_000, FAST, False, 4, "trainers go on meanwhile, and the model travels in 4 parts"),
+        (7_000_000_000, RunOptions(link_mbit=1000, phase_seconds=700), False, 4, "a round takes about 38 s"),
+        (7_000_000_000, FAST, False, 4, "take more --inner-steps"),
+        (10_000_000, fast(phase_seconds=1), False, 2, "in 2 parts"),
+        (1_000_000, fast(wait=False, fragments=1), False, 1, "trainers go on meanwhile"),
     ],
 )
-def test_a_run_gets_what_its_rounds_cost(parameters: int, wish: Wish, waits: bool, fragments: int, why: str) -> None:
-    made, said = paced(of_size(parameters), wish)
+def test_a_run_gets_what_its_rounds_cost(
+    parameters: int, options: RunOptions, waits: bool, fragments: int, why: str
+) -> None:
+    made = paced(of_size(parameters), options)
+    said = pacing_in_words(made, options)
     assert (made.training.waits, made.training.fragments) == (waits, fragments) and why in said
 
 
 def test_two_bits_are_for_rounds_that_take_long_otherwise() -> None:
-    rules = [paced(of_size(size), Wish())[0].reduce for size in (1_000_000, 100_000_000, 1_000_000_000)]
+    rules = [paced(of_size(size), FAST).reduce for size in (1_000_000, 100_000_000, 1_000_000_000)]
     assert [(rule.codec, rule.result_codec) for rule in rules] == [("int8", ""), ("int2", "int3"), ("int2", "int3")]
     rounds = replace(rules[1], result_codec="int8")
-    assert paced(replace(of_size(100_000_000), reduce=replace(rounds, codec="int8")), Wish())[0].reduce == rounds
-    assert paced(of_size(1_000_000_000), Wish(sets_codec=True))[0].reduce.codec == "int8"
+    assert paced(replace(of_size(100_000_000), reduce=replace(rounds, codec="int8")), FAST).reduce == rounds
+    assert paced(of_size(1_000_000_000), fast(codec="int8")).reduce.codec == "int8"
 
 
 def test_only_the_adapter_of_three_members_or_more_takes_a_longer_outer_step() -> None:
@@ -52,29 +61,31 @@ def test_only_the_adapter_of_three_members_or_more_takes_a_longer_outer_step() -
     adopted = replace(made, model=replace(made.model, checkpoint_digest="ab" * 32))
     adapted = replace(adopted, model=replace(adopted.model, adapter=Adapter(rank=8)))
     of_two = replace(adapted, members=adapted.members[:2])
-    assert [paced(each, Wish())[0].outer for each in (adopted, adapted, of_two)] == [PRETRAINED, ADAPTER, PRETRAINED]
-    assert paced(adapted, Wish(sets_outer=True))[0].outer == made.outer
+    assert [paced(each, FAST).outer for each in (adopted, adapted, of_two)] == [PRETRAINED, ADAPTER, PRETRAINED]
+    assert paced(adapted, fast(outer_lr=0.7)).outer == made.outer
 
 
 def test_results_have_whole_blocks_in_chunks_of_any_size() -> None:
     odd = of_size(100_000_000)
-    made, _ = paced(replace(odd, reduce=replace(odd.reduce, chunk_elements=3001 * 128)), Wish())
+    made = paced(replace(odd, reduce=replace(odd.reduce, chunk_elements=3001 * 128)), FAST)
     check_charter(made)
     assert (made.reduce.codec, made.reduce.result_codec) == ("int2", "int2")
 
 
 def test_a_round_takes_the_time_of_an_update_and_of_the_results() -> None:
     """Two vectors as large as the results would take 6.3 s, which is too long to wait for."""
-    made, why = paced(of_size(100_000_000), Wish())
+    made = paced(of_size(100_000_000), FAST)
+    why = pacing_in_words(made, FAST)
     assert made.training.waits and "about 5.5 s" in why
 
 
 def test_only_who_goes_on_gets_another_outer_step_and_nobody_who_has_asked_for_one() -> None:
     large, small = of_size(1_000_000_000), of_size(1_000_000)
-    assert paced(small, Wish(sets_outer=True))[0] == small
-    assert [paced(small, Wish(rounds=rounds))[0].outer for rounds in (50, 5000, None)] == [SHORT, LONG, LONG]
-    made, _ = paced(large, Wish())
+    assert paced(small, fast(outer_lr=0.7)) == small
+    assert [paced(small, fast(rounds=rounds)).outer for rounds in (50, 5000, None)] == [SHORT, LONG, LONG]
+    made = paced(large, FAST)
     assert made.outer == BESIDE and made.needs
-    assert paced(large, Wish(sets_outer=True))[0].outer == large.outer
-    secure, why = paced(replace(large, aggregation=SecureSum()), Wish())
+    assert paced(large, fast(outer_lr=0.7)).outer == large.outer
+    secure = paced(replace(large, aggregation=SecureSum()), FAST)
+    why = pacing_in_words(secure, FAST)
     assert secure.training == large.training and why.endswith("trainers wait for it, as gradients and secure sums need")

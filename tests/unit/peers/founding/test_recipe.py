@@ -6,7 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from peers.cli.arguments import count
-from peers.founding.recipe import Chosen, gpu_seconds, with_recipe
+from peers.founding.options import RunOptions
+from peers.founding.recipe import gpu_seconds, with_recipe
 from peers.training.learning_rate import LEAST, share_at
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import stated
@@ -24,7 +25,7 @@ def chosen(parameters: float, *, is_pretrained: bool = False, context: int = 819
         config_json=json.dumps({"text_config": {"max_position_embeddings": context}}),
     )
     run = replace(draft.run, expires=draft.run.created + 90 * 86_400)
-    charter = stated(with_recipe(replace(draft, model=model, run=run), Chosen(**typed)))
+    charter = stated(with_recipe(replace(draft, model=model, run=run), RunOptions(**typed)))
     check_charter(charter)
     return charter
 

@@ -8,7 +8,8 @@ import torch
 from msgspec.structs import replace
 from safetensors.torch import load_file
 
-from peers.founding.recipe import Chosen, rate_of, with_adapter_batch
+from peers.founding.options import RunOptions
+from peers.founding.recipe import rate_of, with_adapter_batch
 from peers.models.lora.frozen import adapted
 from peers.models.model import load_vector, vector_parameters
 from swarm.charter import files
@@ -84,7 +85,7 @@ def test_the_recipe_follows_the_frozen_model(charter: Charter) -> None:
     config = json.dumps({"model_type": "llama", "max_position_embeddings": 131_072})
     adapter = replace(charter.model.adapter, frozen_parameters=8 * 10**9)
     large = replace(charter, model=replace(charter.model, config_json=config, adapter=adapter))
-    training = with_adapter_batch(large, Chosen()).training
+    training = with_adapter_batch(large, RunOptions()).training
     assert (training.batch_size, training.sequence_length, rate_of(large.model)) == (4, 2048, 2e-4)
 
 

@@ -5,18 +5,19 @@ from msgspec.structs import replace
 
 from benchmarks.home.charters import of_found
 from peers.founding import summary
-from peers.founding.recipe import Chosen, step_seconds
-from peers.founding.settings import with_settings
+from peers.founding.options import RunOptions
+from peers.founding.presets import with_ranges, with_settings
+from peers.founding.recipe import step_seconds
 from peers.training.learning_rate import LEAST, share_by_tokens
 from swarm.chain.run import Run
-from swarm.charter.manifest import Charter, Genesis, Reduce
+from swarm.charter.manifest import Charter, Genesis, Reduce, SecureSum
 from swarm.charter.rules import check_charter
 from swarm.diloco.pace import TokenCount
 from swarm.storage.tokens import counted
 from tests.unit.charter import samples
 
 
-def founded(parameters: float, chosen: Chosen) -> Charter:
+def founded(parameters: float, options: RunOptions) -> Charter:
     draft = samples.charter()
     draft = replace(
         draft,
@@ -26,25 +27,27 @@ def founded(parameters: float, chosen: Chosen) -> Charter:
         members=draft.members[:1],
         genesis=Genesis(peers=draft.genesis.peers[:1]),
     )
-    charter = with_settings(draft, chosen)
+    charter = with_settings(draft, options)
     check_charter(charter)
     return charter
 
 
 @pytest.mark.parametrize(
-    ("parameters", "chosen", "seconds", "codec"),
+    ("parameters", "options", "seconds", "codec"),
     [
-        (1e5, Chosen(), 1, "int8"),
-        (1e6, Chosen(), 1.2, "int2"),
-        (1e9, Chosen(), 300, "int2"),
-        (1e9, Chosen(link_mbit=10), 600, "int2"),
-        (1e9, Chosen(link_mbit=100), 290, "int8"),
-        (1e9, Chosen(round_seconds=900), 900, "int8"),
-        (1e9, Chosen(codec="int8"), 890, "int8"),
+        (1e5, RunOptions(), 1, "int8"),
+        (1e6, RunOptions(), 1.2, "int2"),
+        (1e9, RunOptions(), 300, "int2"),
+        (1e9, RunOptions(link_mbit=10), 600, "int2"),
+        (1e9, RunOptions(link_mbit=100), 290, "int8"),
+        (1e9, RunOptions(round_seconds=900), 900, "int8"),
+        (1e9, RunOptions(codec="int8"), 890, "int8"),
     ],
 )
-def test_a_round_has_time_for_links_and_steps(parameters: float, chosen: Chosen, seconds: float, codec: str) -> None:
-    charter = founded(parameters, chosen)
+def test_a_round_has_time_for_links_and_steps(
+    parameters: float, options: RunOptions, seconds: float, codec: str
+) -> None:
+    charter = founded(parameters, options)
     assert (charter.training.round_seconds, charter.reduce.codec) == (seconds, codec)
     assert seconds > 7 * step_seconds(charter)
 
@@ -54,23 +57,23 @@ def test_a_round_has_time_for_links_and_steps(parameters: float, chosen: Chosen,
     [(14e6, 2**18, 18), (134e6, 2**18, 128), (135e6, 2**19, 65), (1e9, 2**20, 239), (7e9, 2**20, 1669)],
 )
 def test_large_models_get_larger_chunks(parameters: float, elements: int, chunks_a_round: int) -> None:
-    run = Run(founded(parameters, Chosen()))
+    run = Run(founded(parameters, RunOptions()))
     assert (run.grid.chunk_elements, run.of_round(1).grid.chunks) == (elements, chunks_a_round)
     assert run.coarseness == elements // 2**18
 
 
 def test_a_founder_is_warned_of_small_cards_and_short_rounds() -> None:
-    chosen = Chosen(round_seconds=10, tokens=20 * 10**9)
-    link, step = summary.warnings(founded(1e9, chosen), chosen)
-    assert "too much for --gpu-gb 8" in summary.warnings(founded(3e9, chosen), chosen)[1]
+    options = RunOptions(round_seconds=10, tokens=20 * 10**9)
+    link, step = summary.warnings(founded(1e9, options), options)
+    assert "too much for --gpu-gb 8" in summary.warnings(founded(3e9, options), options)[1]
     assert "need rounds of 300 s" in link and "lower --batch-size" in step
-    chosen = Chosen(tokens=20 * 10**9)
-    assert not summary.warnings(founded(1e9, chosen), chosen)
+    options = RunOptions(tokens=20 * 10**9)
+    assert not summary.warnings(founded(1e9, options), options)
 
 
 @pytest.mark.parametrize("parameters", [1e6, 135e6, 1e9])
 def test_claims_of_speeds_one_to_ten_count_in_full_and_impossible_ones_do_not(parameters: float) -> None:
-    charter = founded(parameters, Chosen())
+    charter = founded(parameters, RunOptions())
     training = charter.training
     slow = int(training.round_seconds / step_seconds(charter)) * training.batch_size * training.sequence_length
     assert counted(charter, [slow, slow, 10 * slow]) == 12 * slow
@@ -80,7 +83,7 @@ def test_claims_of_speeds_one_to_ten_count_in_full_and_impossible_ones_do_not(pa
 
 @pytest.mark.parametrize(("peers", "round_steps"), [(1, 5000), (8, 100), (50, 3)])
 def test_the_decay_ends_with_the_planned_tokens_however_many_steps_a_round_has(peers: int, round_steps: int) -> None:
-    charter = founded(135e6, Chosen(tokens=2_000_000, batch_size=1, sequence_length=1000))
+    charter = founded(135e6, RunOptions(tokens=2_000_000, batch_size=1, sequence_length=1000))
     count, shares = TokenCount(), dict[int, float]()
     for step in range(2400 // peers):
         rounds, made = divmod(step, round_steps)
@@ -101,8 +104,21 @@ def test_found_says_how_many_auxiliary_peers_the_bytes_need() -> None:
 
 
 def test_a_run_from_scratch_has_muon_unless_the_founder_chooses() -> None:
-    usual, other = founded(1e9, Chosen()), founded(1e9, Chosen(inner_optimizer="adamw"))
+    usual, other = founded(1e9, RunOptions()), founded(1e9, RunOptions(inner_optimizer="adamw"))
     assert [summary.document(each)["inner_optimizer"] for each in (usual, other)] == ["muon", "adamw"]
     assert any("Muon" in line and "--inner-optimizer" in line for line in summary.lines(usual, 20))
     adopted = replace(usual, model=replace(usual.model, checkpoint_digest="0" * 64))
-    assert with_settings(adopted, Chosen(inner_optimizer="muon")).training.recipe.optimizer == "muon"
+    assert with_settings(adopted, RunOptions(inner_optimizer="muon")).training.recipe.optimizer == "muon"
+
+
+def test_secure_sums_by_seconds_expect_the_steps_of_that_time() -> None:
+    def ranges(round_seconds: float, inner_steps: int) -> tuple[float, float]:
+        made = founded(135e6, RunOptions(batch_size=8, sequence_length=1024))
+        training = replace(made.training, inner_lr=3e-5, inner_steps=inner_steps, round_seconds=round_seconds)
+        rule = with_ranges(replace(made, training=training, aggregation=SecureSum())).aggregation
+        assert isinstance(rule, SecureSum)
+        return rule.initial_rms, rule.floor_rms
+
+    assert ranges(600, 10) == ranges(600, 500)
+    assert ranges(0, 10)[0] < ranges(60, 10)[0] < ranges(600, 10)[0] < ranges(86_400, 10)[0] == SecureSum().initial_rms
+    assert ranges(600, 10)[1] == ranges(86_400, 10)[1] == 3e-5 / 16, "a slow machine makes one step in any round"

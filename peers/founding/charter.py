@@ -1,0 +1,288 @@
+"""Makes a new run's charter and state 0 from a founder's options, for `tapestry found` and `tapestry charter new`.
+
+`draft` has all that is known without the weights. `write_charter` adds the model's facts and a preset's choices.
+"""
+
+import json
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal, cast
+
+import msgspec
+from msgspec.structs import replace
+
+from peers.data.places import note_places
+from peers.founding import first_model
+from peers.founding.corpora import with_shares
+from peers.founding.options import RunOptions
+from peers.founding.presets import Preset
+from peers.founding.recipe import usual_decay, usual_recipe
+from peers.models.lora.options import wished
+from peers.terminal.option_names import said_with_options
+from swarm.charter import files, manifest
+from swarm.charter.model_config import with_tokens
+from swarm.charter.needs import stated
+from swarm.charter.signing import SignedCharter, check_charter
+from swarm.clock import unix_s
+from swarm.compat.charters import without_older_peers
+from swarm.errors import CharterError, UsageError
+
+if TYPE_CHECKING:
+    from peers.models.model import Say
+
+MIN_MEMBERS_FOR_A_CAP = 3
+"""With fewer members, a cap of 50 % leaves no choice."""
+_DAY_S = 86_400
+OPTIONS = {
+    "run.name": "--name",
+    "run.expires": "--valid-days",
+    "model.config_json": "--config",
+    "model.adapter.rank": "--lora",
+    "model.adapter.targets": "--lora-targets",
+    "training.mode": "--mode",
+    "training.inner_steps": "--inner-steps",
+    "training.target_tokens": "--target-tokens",
+    "training.round_seconds": "--round-seconds",
+    "training.late": "--late",
+    "training.fragments": "--fragments",
+    "training.waits": "--wait",
+    "training.batch_size": "--batch-size",
+    "training.sequence_length": "--sequence-length",
+    "training.inner_lr": "--inner-lr",
+    "training.recipe": "--inner-optimizer",
+    "lr_decay": "--rounds",
+    "outer.kind": "--outer",
+    "outer.lr": "--outer-lr",
+    "outer.momentum": "--outer-momentum",
+    "reduce.codec": "--codec",
+    "reduce.result_codec": "--result-codec",
+    "reduce.chunk_elements": "--chunk-elements",
+    "reduce.levels": "--levels",
+    "reduce.max_rms": "--max-rms",
+    "reduce.min_contributors": "--min-contributors",
+    "reduce.single_update_may_cross": "--single-update-may-cross",
+    "aggregation.kind": "--aggregation",
+    "aggregation.guarded": "--no-guards",
+    "aggregation.across_regions": "--mask-across-regions",
+    "aggregation.initial_rms": "--initial-rms",
+    "weights.policy": "--weights",
+    "weights.cap_percent": "--cap-percent",
+    "quorum.kind": "--quorum",
+    "quorum.island": "--island",
+    "quality.kind": "--quality",
+    "quality.tolerance_percent": "--quality-tolerance",
+    "quality.silence": "--quality-silence",
+    "governance.amend_threshold": "--amend-threshold",
+    "privacy.delta": "--privacy-delta",
+    "data.licences": "--data-licence",
+    "data.corpora": "--share",
+    "regions": "--region",
+    "members": "--member",
+    "founders.keys": "--founder",
+    "founders.threshold": "--threshold",
+    "genesis": "--genesis",
+    "genesis.witnesses": "--witness",
+}
+"""The charter's keys, and the options that set them: errors about a charter name its keys only."""
+
+
+def state0_beside(charter_file: Path) -> Path:
+    return charter_file.with_name(f"{charter_file.stem}.state0.safetensors")
+
+
+def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") -> manifest.Charter:
+    """Writes an unsigned charter and its state 0, or none of them. Returns the charter.
+
+    Raises:
+        TapestryError: the options break a rule, the model cannot be made or trained, or the disk refuses.
+    """
+    drafted = draft(options)
+    lora = wished(options.lora, options.lora_targets, options.adopt, options.seed)
+
+    from peers.founding.start import first_weights  # imports numpy
+    from peers.models.state0_file import new_state0
+
+    with new_state0(state0_beside(out)) as file:
+        charter, start = first_weights(drafted, options, lora, file.room, say)
+        charter = without_older_peers(preset.complete(charter, options))
+        if preset.tries_new_models or charter.model.checkpoint_digest:
+            say("trying a training step")
+            start.try_with(charter)
+        say("writing state 0")
+        charter = _with_state_digest(charter, drafted, start.base_N, say)
+        with said_with_options(OPTIONS):
+            check_charter(charter)
+        file.finish(start.files)
+        try:
+            files.write(out, SignedCharter(charter=charter))
+        except CharterError:
+            state0_beside(out).unlink()  # useless alone, and it would block the next attempt
+            raise
+    texts = zip(charter.data.corpora, options.corpus or (), strict=True) if preset.notes_corpora else ()
+    note_places(out, {corpus.digest: folder for corpus, folder in texts} | start.places(charter))
+    return charter
+
+
+def draft(options: RunOptions) -> manifest.Charter:
+    """The charter as far as it is known without the weights: a mistyped rule should not cost a minute.
+
+    Values that are left to the preset have the defaults of the charter's own fields. Raises TapestryError.
+    """
+    founders, created = options.founders, int(unix_s())
+    data = manifest.Data(licences=tuple(options.data_licence or ()), corpora=_corpora(options))
+    if options.is_secure:
+        _refuse_contradictions(options)
+    counts_tokens = bool(options.round_seconds) and not options.is_secure
+    has_cap = len(options.members) + (options.is_open or options.mixed) >= MIN_MEMBERS_FOR_A_CAP
+    codec = options.codec or manifest.Reduce().codec
+    charter = manifest.Charter(
+        run=manifest.RunTable(name=options.name, created=created, expires=created + options.valid_days * _DAY_S),
+        model=_model(options),
+        training=_training(options),
+        lr_decay=usual_decay(options.rounds),
+        outer=manifest.Nesterov(**_given(lr=options.outer_lr, momentum=options.outer_momentum))
+        if options.outer == "nesterov"
+        else manifest.AdamW(**_given(lr=options.outer_lr)),
+        reduce=manifest.Reduce(
+            codec=codec,
+            block_elements=manifest.BLOCK_ELEMENTS.get(codec, manifest.Reduce().block_elements),
+            result_codec=options.result_codec or "",
+            chunk_elements=options.chunk_elements,
+            levels=cast(Literal[1, 2], options.levels),
+            max_rms=options.max_rms,
+            min_contributors=options.min_contributors,
+            single_update_may_cross=options.single_update_may_cross,
+        ),
+        aggregation=_secure_sum(options) if options.is_secure else manifest.Mean(guarded=not options.no_guards),
+        weights=manifest.Weights(
+            policy=options.weights or ("tokens" if counts_tokens else "uniform"),
+            cap_percent=options.cap_percent or (50 if has_cap else 100),
+        ),
+        deadlines=manifest.MEASURED_DEADLINES,
+        quorum=manifest.Quorum(kind=options.quorum or _usual_quorum(options), island=options.island),
+        quality=manifest.NoFloor()
+        if options.quality == "none"
+        else manifest.QualityVotes(tolerance_percent=options.quality_tolerance, silence=options.quality_silence),
+        admission=manifest.Admission(kind="open" if options.is_open else "mixed" if options.mixed else "member"),
+        governance=manifest.Governance(amend_threshold=options.amend_threshold),
+        privacy=manifest.Privacy(delta=options.privacy_delta),
+        data=data,
+        regions=options.regions,
+        members=options.members,
+        founders=manifest.Founders(keys=founders, threshold=options.threshold or 2 * len(founders) // 3 + 1),
+        genesis=options.genesis,
+    )
+    charter = stated(charter)
+    with said_with_options(OPTIONS):
+        check_charter(charter)
+    return charter if options.config_json or options.adopt else first_model.with_first_model(charter, options)
+
+
+def _given(**values: Any) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if value is not None}
+
+
+def _training(options: RunOptions) -> manifest.Training:
+    training = manifest.Training(
+        mode=options.mode,
+        target_tokens=options.target_tokens,
+        round_seconds=options.round_seconds or 0.0,
+        waits=bool(options.waits) or not options.round_seconds,
+        late=options.late,
+        **_given(inner_steps=options.inner_steps, inner_lr=options.inner_lr),
+        **_given(batch_size=options.batch_size, sequence_length=options.sequence_length),
+    )
+    recipe = usual_recipe(options.mode, options.inner_optimizer or "adamw", training.inner_steps, options.rounds)
+    return replace(training, recipe=recipe)
+
+
+def _usual_quorum(options: RunOptions) -> Literal["majority", "committee", "available"]:
+    if options.genesis.witnesses:
+        return "majority"
+    if options.round_seconds and not options.is_secure:
+        return "committee" if len(options.members) <= 1 else "majority"
+    return "available" if options.is_open else "majority"
+
+
+def _secure_sum(options: RunOptions) -> manifest.SecureSum:
+    rule = manifest.SecureSum(across_regions=options.mask_across_regions, **_given(initial_rms=options.initial_rms))
+    return replace(rule, floor_rms=min(rule.floor_rms, rule.initial_rms))
+
+
+def _refuse_contradictions(options: RunOptions) -> None:
+    """Raises CharterError for typed options that secure sums cannot follow."""
+    weights, fragments = options.weights, options.fragments or 1
+    for is_typed, option, why in (
+        (weights == "tokens", "--weights tokens", "they have uniform weights, since token counts do not fit 16 bits"),
+        (options.wait is False, "--no-wait", "their trainers wait for each round"),
+        (fragments > 1, "--fragments", "they take the whole update in each round"),
+        (options.quorum == "committee", "--quorum committee", "a majority commits their rounds"),
+    ):
+        if is_typed:
+            raise CharterError(f"{option} does not go with secure sums: {why}. Leave it out")
+
+
+def _corpora(options: RunOptions) -> tuple[manifest.Corpus, ...]:
+    """The charter's entries for the corpora that the run provides."""
+    if not options.share:
+        return ()
+    if not options.corpus:
+        raise UsageError("--share is for text that --corpus names")
+
+    from peers.data.progress import shown_reading
+    from peers.data.shards.sharing import as_shared
+
+    found: list[manifest.Corpus] = []
+    for folder in options.corpus:
+        with shown_reading(folder) as progress:
+            found.append(as_shared(folder, tuple(options.data_licence or ()), progress))
+    return with_shares(found, options.shares) if options.shares else tuple(found)
+
+
+def _model(options: RunOptions) -> manifest.Model:
+    """As far as the model is known before its weights are made."""
+    adopt, share, corpora = options.adopt, options.share, options.corpus
+    config_json, tokenizer_digest = options.config_json, ""
+    if not config_json and adopt is None:  # it only carries the tokens until `with_first_model` has chosen a shape
+        config_json = json.dumps(first_model.config_of(first_model.SHAPES[-1], 1))
+    if corpora:
+        from peers.data.shards.manifest import TOKENIZER_FOLDER, read_manifest
+        from peers.data.tokens import config_of_tokens, read_tokenizer
+
+        if adopt is not None and not share:
+            raise UsageError("--corpus gives a new model its tokens, and --adopt brings its own: leave one out")
+        if len(corpora) > 1 and not share:
+            raise UsageError("several --corpus are for --share: one is enough to give the run its tokens")
+        packed, *others = map(read_manifest, corpora)
+        for folder, other in zip(corpora[1:], others, strict=True):
+            if other.tokenizer != packed.tokenizer:
+                raise UsageError(
+                    f"{folder} has other tokens than {corpora[0]}: pack its text again, with "
+                    f"`tapestry corpus pack --tokenizer {corpora[0] / TOKENIZER_FOLDER}`"
+                )
+        tokenizer_digest = packed.tokenizer
+        if adopt is None:
+            fields = msgspec.json.decode(config_json, type=dict[str, Any])
+            bos = read_tokenizer(corpora[0] / TOKENIZER_FOLDER).bos
+            fields = with_tokens(fields, config_of_tokens(packed.vocabulary, packed.boundary, bos))
+            config_json = msgspec.json.encode(fields).decode()
+    return manifest.Model(
+        config_json=config_json,
+        parameters=1,
+        schema_digest="0" * 64,
+        state_digest="0" * 64,
+        tokenizer_digest=tokenizer_digest,
+    )
+
+
+def _with_state_digest(
+    charter: manifest.Charter, drafted: manifest.Charter, base_N: Any, say: "Say"
+) -> manifest.Charter:
+    """State 0 was hashed for the draft. A preset may have changed its chunks, or the vectors of its outer step."""
+    from peers.models.model import state0_digest  # imports torch
+    from swarm.chain.run import outer_rule
+
+    has_same_vectors = outer_rule(charter.outer).vectors == outer_rule(drafted.outer).vectors
+    if has_same_vectors and charter.reduce.chunk_elements == drafted.reduce.chunk_elements:
+        return charter
+    digest = state0_digest(base_N, charter.outer, charter.reduce, say)
+    return replace(charter, model=replace(charter.model, state_digest=digest))

@@ -1,0 +1,215 @@
+"""A founder's options for a new run. `tapestry found` and `tapestry charter new` both fill one `RunOptions`.
+
+A field with a help text is an option of `charter new`. `found` offers fewer, and has its own texts for them.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any, Literal, get_args
+
+import typer
+
+from swarm.charter import manifest
+from swarm.charter.manifest import (
+    Codec,
+    Genesis,
+    Member,
+    Region,
+)
+from swarm.identity.peer_id import PeerId
+
+PEOPLE = "Who takes part"
+_NOBODY = Genesis(peers=())
+
+
+def option(panel: str | None, metavar: str | None, text: str, *names: str, **more: Any) -> Any:
+    return typer.Option(*names, metavar=metavar, help=text, rich_help_panel=panel, **more)
+
+
+_model, _people, _quorum, _inner, _rounds, _overlap, _privacy, _quality = (
+    partial(option, panel)
+    for panel in (
+        None,
+        PEOPLE,
+        "Who commits a round",
+        "Inner steps",
+        "Rounds and the outer step",
+        "Rounds beside inner steps: by link and time, or as you say",
+        "What others may see",
+        "Votes on quality",
+    )
+)
+
+LoraOption = Annotated[int | None, _model("RANK", "Train only a LoRA adapter on --adopt, such as 16.")]
+LoraTargetsOption = Annotated[list[str] | None, _model("NAME,...", "The layers to adapt; all linear ones if left out.")]
+ChatTemplateOption = Annotated[Path | None, _model("FILE_OR_MODEL", "For --adopt: a Jinja file, or a model's.")]
+
+
+@dataclass(frozen=True, kw_only=True)
+class RunOptions:
+    """None leaves a value to the preset (`presets.py`), which may choose it by the model."""
+
+    name: str = ""
+    regions: tuple[Region, ...] = ()
+    members: tuple[Member, ...] = ()
+    founders: tuple[PeerId, ...] = ()
+    genesis: Genesis = _NOBODY
+    config_json: str = ""
+    """Of a new model. Without it and `adopt`, the model is the largest that `gpu_gb` holds."""
+    gpu_gb: float = 8.0
+    """Memory of the smallest card that is to take part."""
+    shares: Sequence[float | None] = ()
+    """Each corpus's share of the mixture; None follows the sizes. Empty: all shards are dealt as one set."""
+    replays: bool = False
+    """Whether the last corpus is general text, which does not decide the length of the run."""
+    tokens: int | None = None
+    warmup_steps: int | None = None
+
+    adopt: Annotated[
+        Path | None,
+        _model("MODEL", "Instead of --config: open weights, as a Hugging Face id or folder; or a safetensors file."),
+    ] = None
+    corpus: Annotated[list[Path] | None, _model("DIR", "From `tapestry corpus pack`: its tokens are the run's.")] = None
+    share: Annotated[bool, _model(None, "Peers get the text of --corpus, which must be open.", "--share")] = False
+    lora: LoraOption = None
+    lora_targets: LoraTargetsOption = None
+    chat_template: ChatTemplateOption = None
+
+    is_open: Annotated[bool, _people(None, "Admit volunteers without a member's passport.", "--open")] = False
+    mixed: Annotated[bool, _people(None, "Admit members' peers, and volunteers as one member.", "--mixed")] = False
+    valid_days: Annotated[int, _people("N", "Days until the charter expires.", min=1, max=36_500)] = 90
+    threshold: Annotated[
+        int | None, _people("N", "Founder signatures needed; more than two thirds if left out.", min=1)
+    ] = None
+    cap_percent: Annotated[
+        int | None, _people("N", "Largest share of one member; 100 below three members, else 50.", min=1, max=100)
+    ] = None
+    amend_threshold: Annotated[int, _people("N", "Members that sign an amendment; 0: more than two thirds.", min=0)] = 0
+
+    quorum: Annotated[
+        Literal["majority", "committee", "available"] | None,
+        _quorum(
+            "RULE", "majority of the last round; committee of three (one member, --round-seconds); available: may fork."
+        ),
+    ] = None
+    island: Annotated[bool, _quorum(None, "Train on while cut off from the quorum.", "--island/--no-island")] = True
+
+    mode: Annotated[
+        Literal["diloco", "gradient"], _inner("MODE", "Average pseudo-gradients (diloco) or gradients (gradient).")
+    ] = "diloco"
+    inner_steps: Annotated[int | None, _inner("N", "DiLoCo's H: steps a round.", min=1)] = None
+    target_tokens: Annotated[int, _inner("N", "End rounds by tokens.", min=0)] = 0
+    round_seconds: Annotated[float | None, _inner("S", "Rounds are due after S seconds.", min=0)] = None
+    batch_size: Annotated[int | None, _inner("N", "Sequences per inner step.", min=1)] = None
+    sequence_length: Annotated[int | None, _inner("N", "Tokens (or bytes) per sequence.", min=1)] = None
+    inner_lr: Annotated[float | None, _inner("X", "Inner rate; a safe one with --adopt.")] = None
+    inner_optimizer: Annotated[
+        Literal["adamw", "muon"] | None,
+        _inner("RULE", "adamw; or muon: Muon for the model's inner matrices, AdamW for all else."),
+    ] = None
+    rounds: Annotated[
+        int | None, _inner("N", "Rounds of the run: the rate falls in the last fifth, or when members amend it.", min=1)
+    ] = None
+    seed: Annotated[int, _inner("N", "Of untrained weights.", min=0)] = 0
+
+    outer: Annotated[
+        Literal["nesterov", "adamw"], _rounds("RULE", "Outer optimizer, which every peer applies: nesterov or adamw.")
+    ] = "nesterov"
+    outer_lr: Annotated[float | None, _rounds("X", "Its rate; chosen if left out.")] = None
+    outer_momentum: Annotated[
+        float | None, _rounds("X", "Nesterov momentum; if left out, as --rounds and --wait need.", show_default=False)
+    ] = None
+    late: Annotated[
+        Literal["carry", "drop"],
+        _rounds("RULE", "carry or drop: what becomes of an update that its round did not wait for."),
+    ] = "carry"
+    weights: Annotated[
+        Literal["uniform", "tokens"] | None,
+        _rounds("RULE", "What a peer's share in a round follows: uniform or tokens."),
+    ] = None
+    codec: Annotated[
+        Codec | None,
+        _rounds("CODEC", f"{', '.join(get_args(Codec))}: of pseudo-gradients; as links need, if left out."),
+    ] = None
+    result_codec: Annotated[Codec | None, _rounds("CODEC", "Of means; follows --codec.")] = None
+    levels: Annotated[
+        int, _rounds("N", "2: regions reduce among themselves first; 1: all peers are one group.", min=1, max=2)
+    ] = 2
+    max_rms: Annotated[
+        float, _rounds("X", "Root mean square that no chunk of an update may exceed; more is not counted.")
+    ] = 10.0
+    chunk_elements: Annotated[int, _rounds("N", "Size of an all-reduce chunk.", min=1)] = 262_144
+
+    link_mbit: Annotated[float, _overlap("X", "Peers' links, in Mbit/s.", min=0.1)] = 20.0
+    phase_seconds: Annotated[float, _overlap("S", "Time for --inner-steps.", min=0.01)] = 200.0
+    wait: Annotated[bool | None, _overlap(None, "Trainers wait: no overlap.", "--wait/--no-wait")] = None
+    fragments: Annotated[int | None, _overlap("P", "As in Streaming DiLoCo.", min=1)] = None
+
+    min_contributors: Annotated[
+        int, _privacy("N", "Members in an aggregate that crosses a border; fewer than 3 need an option below.", min=1)
+    ] = 3
+    single_update_may_cross: Annotated[
+        bool,
+        _privacy(
+            None,
+            "Let sums of fewer members cross borders as well, single updates too: not advised.",
+            "--single-update-may-cross",
+        ),
+    ] = False
+    aggregation: Annotated[
+        Literal["mean", "secure_sum"],
+        _privacy("RULE", "mean; or secure_sum: secure aggregation, which shows only a region's sum."),
+    ] = "mean"
+    no_guards: Annotated[bool, _privacy(None, "No robust aggregation.", "--no-guards")] = False
+    mask_across_regions: Annotated[
+        bool, _privacy(None, "With secure_sum: all members mask together, not by region.", "--mask-across-regions")
+    ] = False
+    initial_rms: Annotated[float | None, _privacy("X", "With secure_sum: root mean square of first updates.")] = None
+    privacy_delta: Annotated[float, _privacy("X", "Delta of differential privacy, where members use it.")] = 1e-6
+    data_licence: Annotated[
+        list[str] | None, _privacy("NAME", "A licence that data may have; any if left out. Repeat for more.")
+    ] = None
+
+    quality: Annotated[
+        Literal["none", "votes"],
+        _quality(
+            "RULE", "none; or votes: members score every new base on held-out data, and most of them can reject it."
+        ),
+    ] = "none"
+    quality_tolerance: Annotated[
+        float, _quality("X", "Per cent that a new base's loss may be higher before a member votes against it.")
+    ] = manifest.QualityVotes().tolerance_percent
+    quality_silence: Annotated[
+        Literal["accept", "reject"],
+        _quality("WORD", "accept or reject: what a member that gives no quality vote counts as."),
+    ] = "accept"
+
+    @property
+    def is_secure(self) -> bool:
+        return self.aggregation == "secure_sum"
+
+    @property
+    def waits(self) -> bool | None:
+        """Whether trainers wait for each round; None leaves it to the links, unless rounds are due after seconds."""
+        return self.is_secure or bool(self.wait) if self.round_seconds else self.wait
+
+    @property
+    def sets_outer(self) -> bool:
+        return (self.outer, self.outer_lr, self.outer_momentum) != ("nesterov", None, None)
+
+
+RELEASED_DEFAULTS = RunOptions(
+    inner_steps=10,
+    batch_size=4,
+    sequence_length=256,
+    inner_lr=2e-3,
+    inner_optimizer="adamw",
+    outer_momentum=0.9,
+    weights="uniform",
+    codec="int8",
+    link_mbit=100.0,
+    initial_rms=0.01,
+)
+"""As `charter new --help` shows them. Apart from the link, they are the defaults of the charter's own fields."""
