@@ -68,19 +68,19 @@ class ChunkResults:
         """The digest of a chunk's result; None if there is no result yet."""
         return self._digests.get(chunk)
 
-    def adopt(self, result: ChunkResult) -> None:
+    def adopt(self, result: ChunkResult, digest: bytes = b"") -> None:
         """Takes a result from another peer. Raises ProtocolError if it is not well-formed for this roster."""
         length = self._run.grid.length(result.chunk)
         self._run.check_result(result.data, length)
         self._roster.contributors(result.contributors)
         if result.chunk not in self._results:
-            self.put(result)
+            self.put(result, digest)
 
-    def put(self, result: ChunkResult) -> bytes:
-        """Takes a checked result and returns its digest."""
+    def put(self, result: ChunkResult, digest: bytes = b"") -> bytes:
+        """Takes a checked result and returns its digest, which the caller may know already."""
         chunk = result.chunk
         assert chunk not in self._results, chunk
-        digest = result_digest(result.contributors, result.data)
+        digest = digest or result_digest(result.contributors, result.data)
         data = self._copy(chunk, result.data)
         self._results[chunk], self._digests[chunk] = ChunkResult(chunk, result.contributors, data, result.made), digest
         for asker in self._askers.pop(chunk, ()):
@@ -182,9 +182,7 @@ class Attempt:
     def adopt(self, result: wire.ChunkResult, peer: PeerId) -> None:
         """Takes a result from a peer. Raises and reports a ProtocolError if the result is not well-formed, or wrong."""
         try:
-            if self.inspector is not None:
-                self.inspector.check(result, peer)
-            self.results.adopt(result)
+            self.results.adopt(result, b"" if self.inspector is None else self.inspector.check(result, peer))
         except WrongMeanError:
             raise  # its maker is named, which may be another peer
         except ProtocolError as error:

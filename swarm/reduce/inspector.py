@@ -25,8 +25,10 @@ from swarm.net import wire
 from swarm.reduce.delivery import Rounding
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.plan import ReducePlan
+from swarm.vector.blocks import BlockCodec
 from swarm.vector.codec import Codec
 from swarm.vector.grid import Buffer, Vector, squares
+from swarm.vector.kernels import kernels
 
 QUANTISED = 2.0
 """Quantising makes a vector at most this many times as long."""
@@ -48,6 +50,8 @@ def rms_of(values_n: Vector) -> float:
 def measure(codec: Codec, data: Buffer, scratch_n: Vector) -> float:
     """The length of an encoded mean; NaN if the bytes are none."""
     try:
+        if isinstance(codec, BlockCodec):
+            return math.sqrt(kernels.squares(*codec.checked(data, scratch_n.size)) / scratch_n.size)
         codec.decode_into(data, scratch_n)
     except ProtocolError:
         return math.nan
@@ -120,8 +124,8 @@ class Inspector:
                 self.own_fault = self.own_fault or stated_fault(made)
         return msgspec.structs.replace(mean, made=sealed)
 
-    def check(self, mean: Mean, sender: PeerId) -> None:
-        """Checks another owner's mean, which `sender` may have passed on.
+    def check(self, mean: Mean, sender: PeerId) -> bytes:
+        """Checks another owner's mean, which `sender` may have passed on. Returns its digest.
 
         Raises:
             WrongMeanError: its length is wrong. Its maker has been reported.
@@ -139,6 +143,7 @@ class Inspector:
         if fault := stated_fault(own):
             self._on_refused(mean.made, fault)
             raise WrongMeanError(f"the mean of {maker} {fault}")
+        return own.digest
 
     def _statement(self, mean: Mean) -> wire.MeanMade:
         run, chunk, bitmap, is_sum = self._run, mean.chunk, mean.contributors, isinstance(mean, wire.Sum)

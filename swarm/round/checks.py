@@ -13,8 +13,8 @@ under a leader that has refused the mean. That gives leaders no new power: they 
 
 `HardwareCheck` finds flipped bits before they stop a run, names the machine, and repairs its state.
 
-    a leader     checks its state against the Merkle leaves of the head before it computes the next state
-    a follower   does so if it gets another digest than the leader, and computes again
+    every peer   compares the checksums of its state before it gives an update, and as a leader before the outer step
+    a follower   hashes its state if it gets another digest than the leader, and computes again; so does a lone leader
     a repair     takes the last checkpoint, and replays the rounds after it
 
 A leader also votes only after another peer got the same digest (`lead.py`).
@@ -41,7 +41,7 @@ from swarm.reduce.plan import ReducePlan
 from swarm.round.aggregation import Aggregator
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
-from swarm.storage.head import Successor, is_intact
+from swarm.storage.head import Successor, has_checksums, is_intact
 from swarm.storage.resume import resume
 from swarm.telemetry import warnings
 from swarm.vector.turns import Turns
@@ -182,21 +182,27 @@ class HardwareCheck:
     def __init__(self, peer: LocalPeer, replica: Replica, aggregator: Aggregator) -> None:
         self._peer, self._replica, self._aggregator = peer, replica, aggregator
 
+    async def ensure_unflipped(self) -> bool:
+        """As `ensure_intact`, for every round: it hashes only if a checksum is wrong or unknown."""
+        replica = self._replica
+        is_sound = not replica.news.is_state_suspect and await has_checksums(replica.run, replica.head, self._chunks)
+        return is_sound or await self.ensure_intact()
+
+    @property
+    def _chunks(self) -> range:
+        fragments = self._replica.run.fragments
+        return fragments.chunks(fragments.of_round(self._replica.round))
+
     async def ensure_intact(self) -> bool:
         """Repairs the head if the chunks of the open round, or suspected ones, are damaged. Returns True if none was.
 
         Raises:
             StateError: they are damaged, and the state folder cannot restore them.
         """
-        fragments, is_suspect, self._replica.news.is_state_suspect = (
-            self._replica.run.fragments,
-            self._replica.news.is_state_suspect,
-            False,
-        )
-        chunks = (
-            range(fragments.whole.chunks) if is_suspect else fragments.chunks(fragments.of_round(self._replica.round))
-        )
-        if await is_intact(self._replica.run, self._replica.head, chunks):
+        news, run = self._replica.news, self._replica.run
+        chunks = range(run.fragments.whole.chunks) if news.is_state_suspect else self._chunks
+        news.is_state_suspect = False
+        if await is_intact(run, self._replica.head, chunks):
             return True
         reason = "a bit of the Shared Base has flipped in its memory"
         good = await resume(

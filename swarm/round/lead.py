@@ -206,7 +206,7 @@ class Leader:
             raise ProtocolError("too many of this roster were lost on the way to commit anything after it")
         encoded = [result.data for result in results]
         digests = tuple(digest for chunk in chunks if (digest := reduction.results.digest(chunk)) is not None)
-        await ctx.hardware.ensure_intact()
+        await ctx.hardware.ensure_unflipped()
         successor = await ctx.replica.compute(encoded, roster.effective_peers(contributors))
         scored = ComputedState(digests, encoded, successor)
         verdict = await ctx.quality.put_to_members(roster, self._forming.guests, scored, self._trainer.scorer)

@@ -93,7 +93,7 @@ async def run_round(ctx: Context, trainer: TrainerLink) -> Finished | Behind:
         attempt = max(attempt, ctx.news.called_attempt)
         ctx.enter_attempt(attempt)
         given = offer if takes_updates(ctx) else None
-        if given is not None and not given.ballots and not await ctx.hardware.ensure_intact():
+        if given is not None and not given.ballots and not await ctx.hardware.ensure_unflipped():
             given.is_damaged = True
             trainer.start_over()
             continue

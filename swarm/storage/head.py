@@ -7,7 +7,7 @@ Every head and every successor holds pins of its own. The caller of a function t
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from typing import Self
@@ -22,7 +22,7 @@ from swarm.charter.epochs import Rules
 from swarm.clock import thread_cpu_s
 from swarm.vector.blocks import BlockCodec
 from swarm.vector.digest import Buffer, chunk_bytes, leaf_in, leaves_by_turns, root_of_state, state_leaf
-from swarm.vector.grid import Vector
+from swarm.vector.grid import Grid, Readable, Vector
 from swarm.vector.secure_codes import pack_ranges
 from swarm.vector.stored import StoredVector, pin_all, release_all
 from swarm.vector.turns import in_memory, lie_on_disk, on_disk
@@ -42,6 +42,8 @@ class Head:
     """The rules in force after that round's record."""
     leaves: tuple[bytes, ...] = ()
     """Merkle leaves of the state; empty if they are not known, and then donors hash the state."""
+    checksums: tuple[int | None, ...] = ()
+    """One for each leaf whose chunk this process has computed (`has_checksums`)."""
 
     @classmethod
     def at(cls, mark: ChainPosition, vectors: tuple[StoredVector, ...], leaves: tuple[bytes, ...] = ()) -> Self:
@@ -92,6 +94,7 @@ class Successor:
     """The effective number of peers in each result."""
     vectors: tuple[StoredVector, ...] = field(default=(), repr=False)
     """Empty if the state stays as it is."""
+    checksums: tuple[int | None, ...] = ()
 
     def __enter__(self) -> Self:
         return self
@@ -109,7 +112,7 @@ class Successor:
 
 def unchanged(head: Head) -> Successor:
     """The successor after a rejected or empty round, which has the same state."""
-    return Successor(head.state_digest, None, head.leaves)
+    return Successor(head.state_digest, None, head.leaves, checksums=head.checksums)
 
 
 async def foresee(run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float]) -> Successor:
@@ -135,6 +138,7 @@ def head_after(run: Run, head: Head, successor: Successor, decided: Decided) -> 
         successor.state_digest,
         decided.rules or run.genesis.rules,
         successor.leaves,
+        successor.checksums,
     )
 
 
@@ -153,11 +157,30 @@ async def replay_round(run: Run, head: Head, decided: Decided, results: Sequence
 
 async def is_intact(run: Run, head: Head, chunks: range) -> bool:
     """Whether these chunks of the state still have the hashes of `head.leaves`. Yields between chunks."""
+    return not head.leaves or await _all_have(run, head, chunks, leaf_in, head.leaves)
+
+
+async def has_checksums(run: Run, head: Head, chunks: range) -> bool:
+    """As `is_intact`, four times as fast. It finds flipped bits, but not a change that was made to pass."""
+    return bool(head.checksums) and await _all_have(run, head, chunks, _checksum_in, head.checksums)
+
+
+def _checksum_in(whole: Grid, _: int, vector_N: Readable, chunk: int) -> int:
+    return _checksum(vector_N[whole.bounds(chunk)])
+
+
+def _checksum(values_n: Vector) -> int:
+    return int(np.add.reduce(values_n.view(np.uint32), dtype=np.uint32))
+
+
+async def _all_have(
+    run: Run, head: Head, chunks: range, find: Callable[[Grid, int, Readable, int], object], wanted: Sequence[object]
+) -> bool:
     whole, do = run.fragments.whole, on_disk if lie_on_disk(*head.vectors) else in_memory
     with head.pin() as held:
-        for chunk in chunks if head.leaves else ():
+        for chunk in chunks:
             for number, vector_N in enumerate(held.vectors):
-                if await do(leaf_in, whole, number, vector_N, chunk) != head.leaves[number * whole.chunks + chunk]:
+                if await do(find, whole, number, vector_N, chunk) != wanted[number * whole.chunks + chunk]:
                     return False
             await asyncio.sleep(0)
     return True
@@ -168,6 +191,7 @@ async def _write_over(run: Run, head: Head, results: Sequence[Buffer], peers: Se
     fragments, whole, vectors = run.fragments, run.fragments.whole, head.vectors
     fragment, steps = fragments.of_round(head.round + 1), head.round // fragments.count + 1
     leaves = [b""] * (whole.chunks * len(vectors))
+    checksums: list[int | None] = list(head.checksums or [None] * len(leaves))
     if fragments.count > 1:
         leaves = list(head.leaves or await leaves_by_turns(whole, vectors))
     mean_c, ranges, do = np.empty(whole.length(0), np.float32), list[Vector](), in_memory
@@ -176,7 +200,8 @@ async def _write_over(run: Run, head: Head, results: Sequence[Buffer], peers: Se
 
     def step(chunk: int, result: Buffer, in_mean: float) -> float:
         began_cpu_s, mean_n = thread_cpu_s(), mean_c[: whole.length(chunk)]
-        leaves[chunk :: whole.chunks] = _step_chunk(run, vectors, chunk, result, mean_n, steps, in_mean)
+        stepped = _step_chunk(run, vectors, chunk, result, mean_n, steps, in_mean)
+        leaves[chunk :: whole.chunks], checksums[chunk :: whole.chunks] = stepped
         if (rule := run.secure) is not None:
             ranges.append(run.secure_codes.next_ranges(mean_n, kappa=rule.kappa, floor_rms=rule.floor_rms))
         return thread_cpu_s() - began_cpu_s
@@ -186,13 +211,15 @@ async def _write_over(run: Run, head: Head, results: Sequence[Buffer], peers: Se
         cpu_s += await do(step, chunk, result, in_mean)
         await asyncio.sleep(0)
     packed = pack_ranges(np.concatenate(ranges)) if ranges else b""
-    return Successor(root_of_state(leaves), results, tuple(leaves), cpu_s, packed, peers, pin_all(vectors))
+    return Successor(
+        root_of_state(leaves), results, tuple(leaves), cpu_s, packed, peers, pin_all(vectors), tuple(checksums)
+    )
 
 
 def _step_chunk(
     run: Run, vectors: Sequence[StoredVector], chunk: int, result: Buffer, mean_n: Vector, steps: int, peers: float
-) -> list[bytes]:
-    """The outer step of one chunk. Returns its new leaf in each vector.
+) -> tuple[list[bytes], list[int]]:
+    """The outer step of one chunk. Returns its new leaf and checksum in each vector.
 
     In a run with secure sums it leaves the decoded result in `mean_n`, since the next ranges follow from that.
     """
@@ -205,4 +232,5 @@ def _step_chunk(
     with ExitStack() as writing:
         after = tuple(writing.enter_context(vector_N.writing(chunk)) for vector_N in vectors)
         run.rule.step(base_n, tuple(state_n), mean, steps, after, peers)
-        return [state_leaf(number, chunk, chunk_bytes(after_n)) for number, after_n in enumerate(after)]
+        leaves = [state_leaf(number, chunk, chunk_bytes(after_n)) for number, after_n in enumerate(after)]
+        return leaves, [*map(_checksum, after)]

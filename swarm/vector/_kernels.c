@@ -113,6 +113,31 @@ VECTORISED static void accumulate(const int8_t *restrict codes, size elements, s
     FOR_BLOCKS(decode_block(codes + start, count, scale_of(bits_K[k]) * weight, 1, sum + start));
 }
 
+/* Exact in 32 bits for up to 2^17 codes. */
+INLINED uint32_t squares_of(const int8_t *restrict codes, size count)
+{
+    uint32_t sum = 0;
+    for (size i = 0; i < count; i++)
+        sum += (uint32_t)((int16_t)codes[i] * (int16_t)codes[i]);
+    return sum;
+}
+
+INLINED double block_squares(const int8_t *restrict codes, size count, double scale)
+{
+    double sum = 0.0;
+    for (size start = 0; start < count; start += 1 << 17)
+        sum += squares_of(codes + start, least(1 << 17, count - start));
+    return sum * scale * scale;
+}
+
+VECTORISED static double squares(const int8_t *restrict codes, size elements, size block,
+                                 const uint16_t *restrict bits_K)
+{
+    double sum = 0.0;
+    FOR_BLOCKS(sum += block_squares(codes + start, count, scale_of(bits_K[k])));
+    return sum;
+}
+
 /* --- arguments --------------------------------------------------------------------------------------------------- */
 
 static PyObject *call_encode(PyObject *Py_UNUSED(module), PyObject *args)
@@ -159,6 +184,22 @@ static PyObject *call_check(PyObject *Py_UNUSED(module), PyObject *args)
     return fits ? PyUnicode_FromString(WORDS[verdict]) : NULL;
 }
 
+static PyObject *call_squares(PyObject *Py_UNUSED(module), PyObject *args)
+{
+    Arguments a = {.count = 2};
+    double sum = 0.0;
+    if (!PyArg_ParseTuple(args, "y*ny*", &a.views[0], &a.block, &a.views[1]))
+        return NULL;
+    const int fits = holds_scales(&a, 1, a.views[0].len);
+    if (fits) {
+        Py_BEGIN_ALLOW_THREADS
+        sum = squares(a.views[0].buf, a.views[0].len, a.block, a.views[1].buf);
+        Py_END_ALLOW_THREADS
+    }
+    release(&a);
+    return fits ? PyFloat_FromDouble(sum) : NULL;
+}
+
 typedef void Decode(const int8_t *restrict, size, size, const uint16_t *restrict, float, float *restrict);
 
 static PyObject *call_decode(PyObject *args, Decode *decode)
@@ -187,6 +228,7 @@ static PyMethodDef METHODS[] = {
     {"check", call_check, METH_VARARGS, "check(codes_N, block, bits_K, max_bits, limit) -> what is wrong"},
     {"dequantise", call_dequantise, METH_VARARGS, "dequantise(codes_N, block, bits_K, weight, out_N)"},
     {"accumulate", call_accumulate, METH_VARARGS, "accumulate(codes_N, block, bits_K, weight, sum_N)"},
+    {"squares", call_squares, METH_VARARGS, "squares(codes_N, block, bits_K) -> the sum of the squared values"},
     {NULL, NULL, 0, NULL},
 };
 

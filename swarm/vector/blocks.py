@@ -20,7 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from swarm.errors import ProtocolError
-from swarm.vector.grid import MAX_MAGNITUDE, Buffer, Codes, Quantised, ScaleBits, Vector, check_size, squares, unfit
+from swarm.vector.grid import MAX_MAGNITUDE, Buffer, Codes, Quantised, ScaleBits, Vector, check_size, unfit
 from swarm.vector.kernels import kernels
 
 _SCALE = np.dtype("<u2")
@@ -87,16 +87,13 @@ class BlockCodec(ABC):
                 raise ProtocolError(f"an {self.name} chunk has a block of scale zero whose codes are not zero")
 
     def is_within(self, data: Buffer, elements: int, max_rms: float) -> bool:
-        bits_K, _ = self._parts(data, elements)
-        largest_K = (bits_K.astype(np.uint32) << 16).view(np.float32) * np.float32(self._limit)
-        # No value exceeds its block's largest. This bound is cheap, and nearly always settles the question.
-        if float(np.dot(largest_K, largest_K)) * self._block <= max_rms * max_rms * elements:
-            return True
-        return squares(self._decoded(data, elements)) <= max_rms * max_rms * elements
+        bits_K, codes_N = self._parts(data, elements)
+        return kernels.squares(codes_N, self._block, bits_K) <= max_rms * max_rms * elements
 
     def decode(self, data: Buffer, elements: int) -> Vector:
-        self.check(data, elements)
-        return self._decoded(data, elements)
+        out_N = np.empty(elements, np.float32)
+        self.decode_into(data, out_N)
+        return out_N
 
     def decode_into(self, data: Buffer, out_N: Vector, is_checked: bool = False) -> None:
         if not is_checked:
@@ -119,11 +116,6 @@ class BlockCodec(ABC):
         bits_K, codes_N = self._parts(data, elements)
         kernel = kernels.dequantise if is_first else kernels.accumulate
         kernel(codes_N, self._block, bits_K, weight, sum_N)
-
-    def _decoded(self, data: Buffer, elements: int) -> Vector:
-        out_N = np.empty(elements, np.float32)
-        self.decode_into(data, out_N, is_checked=True)
-        return out_N
 
     @abstractmethod
     def _code_bytes(self, elements: int) -> int:

@@ -43,11 +43,15 @@ class Kernels(Protocol):
         """Adds code * (scale * weight)."""
         ...
 
+    def squares(self, codes_N: Codes, block: int, bits_K: ScaleBits) -> float:
+        """The sum of all (code * scale)**2, in float64. The modules may differ in its last bits."""
+        ...
+
 
 try:
     from swarm.vector import _kernels as _found  # pyright: ignore[reportAttributeAccessIssue]
 
-    _ = _found.encode  # a module from before the last `git pull` may lack it
+    _ = _found.squares  # a module from before the last `git pull` may lack it
 except (ImportError, AttributeError):
     from swarm.vector.fallback import kernels as _found
 

@@ -93,6 +93,11 @@ def accumulate(codes_N: Codes, block: int, bits_K: ScaleBits, weight: float, sum
         np.add(sum_N[tile], decoded_n, out=sum_N[tile])  # torch's addcmul rounds once or twice, depending on the CPU
 
 
+def squares(codes_N: Codes, block: int, bits_K: ScaleBits) -> float:
+    sums_K = np.add.reduceat(np.square(codes_N, dtype=np.int16), np.arange(0, codes_N.size, block), dtype=np.float64)
+    return float(np.dot(sums_K, np.square(_scales(bits_K), dtype=np.float64)))
+
+
 def _scales(bits_K: ScaleBits) -> Vector:
     """The float32 values of bfloat16 bits."""
     return (bits_K.astype(np.uint32) << 16).view(np.float32)

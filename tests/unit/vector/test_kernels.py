@@ -70,6 +70,15 @@ def test_both_read_the_same(elements: int, block: int, weight: float) -> None:
     assert bits_of(summed[0]) == bits_of(summed[1])
 
 
+@pytest.mark.parametrize(("elements", "block"), [*SIZES, (600_000, 600_000)])
+def test_both_sum_the_squares_of_the_decoded_values(elements: int, block: int) -> None:
+    values = values_of(elements) if block < 1000 else np.ones(elements, np.float32)  # its codes overflow 32 bits
+    bits, codes, _ = quantised(plain_kernels, values, block, 127)
+    kernels.dequantise(codes, block, bits, 1.0, values)
+    wanted = float(np.square(values, dtype=np.float64).sum())
+    assert [by.squares(codes, block, bits) for by in BOTH] == pytest.approx([wanted, wanted], rel=1e-9)
+
+
 @pytest.mark.parametrize("target", TARGETS)
 def test_every_instruction_set_gives_the_same_bits(target: str, tmp_path: Path) -> None:
     built = built_for(target, "_kernels", tmp_path)
