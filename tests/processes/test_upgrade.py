@@ -19,19 +19,21 @@ import pytest
 
 from swarm import events, growing
 from swarm.chain.records import Record
+from swarm.chain.run import KEPT_ROUNDS
 from swarm.net import wire
 from swarm.telemetry.warnings import not_upgraded
 from tests.compat.released.stored import FIRST
 from tests.compat.released.stored_runs import INVITE, SERVER, StoredRun
 from tests.extensions import CAN_COMPILE, compile_into
 from tests.lab.screens.swarm import Dashboard, observer_papers
+from tests.long import LAB
 from tests.processes.conftest import LOOPBACK, Bootstrap, free_port
 from tests.processes.papers import Papers
 from tests.processes.processes import COMMAND, STAND_IN, Peer, descendants, done, entrance_of, is_alive, wait_for
 
 ROOT = Path(growing.__file__).parents[1]
 KERNELS = Path("swarm/vector/_kernels.c")
-RELEASE_0_9 = "4de837a"
+RELEASE_0_8, RELEASE_0_9 = "7b796c8", "4de837a"
 NAMES = ("ada", "bo", "cy")
 
 
@@ -104,6 +106,44 @@ def test_a_run_without_round_seconds_keeps_one_chain_while_it_is_upgraded(
 
         kill_all_of(peers["bo"])
         start("bo")
+        wait_for_updates(peers.values(), ids.values())
+        check_one_chain(list(peers.values()))
+
+
+@LAB
+@pytest.mark.timeout(900)
+def test_a_peer_of_release_0_8_that_returns_long_after_the_upgrade_is_named_and_forks_nothing(
+    papers: Papers, older: Path, tmp_path: Path
+) -> None:
+    """Meanwhile the others have dropped it as a voter, and have discarded the results that it has missed."""
+    release_0_8 = install(RELEASE_0_8, older)
+    ids = {name: papers.peers[name].peer_id for name in NAMES}
+    bootstrap, peers = Bootstrap(papers, tmp_path / "bootstrap"), dict[str, Peer]()
+
+    def start(name: str, command: Sequence[str] = COMMAND) -> Peer:
+        words = [*papers.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK]
+        peers[name] = Peer(tmp_path / name, *words, *(STAND_IN if command is COMMAND else ()), command=command)
+        stack.callback(peers[name].kill)
+        return peers[name]
+
+    with ExitStack() as stack:
+        stack.callback(bootstrap.kill)
+        bootstrap.start(release_0_8)
+        wait_for_updates([start(name, release_0_8) for name in NAMES], ids.values())
+        for peer in peers.values():
+            kill_all_of(peer)
+        bootstrap.kill()
+        left = max(peer.round for peer in peers.values())
+        upgraded = [start("ada"), start("bo")]
+        wait_for("rounds without the old peer", lambda: upgraded[0].round > left + 2 * KEPT_ROUNDS)
+
+        old, warning = start("cy", release_0_8), not_upgraded([ids["cy"]])
+        upgraded[0].wait_for(events.Note, lambda event: event.text == warning and event.is_warning)
+        wait_for_updates(upgraded, [ids["ada"], ids["bo"]])
+        assert old.round <= left + 1
+
+        kill_all_of(old)
+        start("cy")
         wait_for_updates(peers.values(), ids.values())
         check_one_chain(list(peers.values()))
 

@@ -178,6 +178,7 @@ class UpdateTracker:
             self._steps = Steps.DIVERGED
         elif lost.is_damaged:
             self._steps = Steps.DROPPED
+        self.spent_round = 0  # the next steps repeat no batches
         self._budget.restart()
         return await self.next_offer(head)
 

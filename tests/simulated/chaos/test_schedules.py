@@ -49,7 +49,7 @@ def test_schedules_with_rounds_by_the_clock_keep_one_state_and_recover(offset: i
     assert play(schedules.CLOCKED + offset).rounds >= faults.MORE_ROUNDS
 
 
-@pytest.mark.parametrize("offset", long_after(2, range(8)))
+@pytest.mark.parametrize("offset", long_after(2, [*range(8), 48]))
 def test_schedules_under_any_rules_end_on_one_chain(offset: int) -> None:
     assert play(schedules.ANY_RULES + offset).rounds >= faults.MORE_ROUNDS
 

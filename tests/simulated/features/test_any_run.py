@@ -21,13 +21,14 @@ from swarm.compat.charters import without_older_peers
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
 from swarm.node.training.interface import Update
+from swarm.observer.rollback import GoneError
 from swarm.round.joining import sealed_join
 from swarm.storage.head import Head
 from tests.simulated.chaos.checks import check_bugs, check_records, check_replay
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.chaos.test_secure_sums import Tap, watch_spending
 from tests.simulated.home import context, counted, end, until, voters
-from tests.simulated.steering import FOUNDER, command, roll_back, visit
+from tests.simulated.steering import FOUNDER, command, roll_back, signed, visit
 from tests.simulation import CREATED_S, REGIONS, FakeTrainer, Simulation, make_charter
 
 MEMBERS = (0, 1, 2)
@@ -170,6 +171,80 @@ def test_the_third_member_dies_after_its_self_mask_and_returns(monkeypatch: pyte
         await sim.start(2)
         await rounds_of_updates(sim, 2)
         assert spent and sim.decided(0, 3).value.is_empty and counted(sim, 0, 4) == set(MEMBERS)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_trainer_that_repeats_its_spent_update_after_a_record_without_updates_gives_it_to_no_sum(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A restarted trainer draws the same batches, and such a record leaves the base as it was."""
+    spent = watch_spending(monkeypatch)
+
+    async def main() -> None:
+        sim = await started(secure())
+        sim.on_write = lambda number: sim.kill(2) if number == 2 and sim.peers[2].store.load_spent() == 1 else None
+        await until(lambda: not sim.is_alive(2))
+        sim.on_write = lambda number: sim.kill(2) if number == 2 and sim.peers[2].store.load_record(1) else None
+        update = FakeTrainer(2, lambda: 0.0).made(context(sim, 0).head).update_N
+        spent.add((sim.peers[2].id, update.tobytes()))
+        await sim.start(2)
+        await until(lambda: not sim.is_alive(2))
+        assert sim.decided(2, 1).value.is_empty
+        sim.on_write = None
+        await sim.start(2)
+        await rounds_of_updates(sim, 2)
+        assert counted(sim, 0) == set(MEMBERS)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_an_update_without_tokens_is_not_the_third_of_a_secure_sum(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Everybody knows that it is zero, so each of the other two members could subtract its own update."""
+    spent, made = watch_spending(monkeypatch), FakeTrainer.made
+
+    async def main() -> None:
+        def nothing_at_2(trainer: FakeTrainer, head: Head) -> Update:
+            update = made(trainer, head)
+            return Update(np.zeros_like(update.update_N), 0) if trainer is sim.trainers[2] else update
+
+        monkeypatch.setattr(FakeTrainer, "made", nothing_at_2)
+        sim = await started(secure())
+        await asyncio.sleep(30)
+        assert not spent and not sim.peers[0].of(events.RoundCommitted)
+        reasons = [event.reason for peer in sim.peers.values() for event in peer.of(events.RoundAborted)]
+        assert any("3 distinct members" in reason for reason in reasons)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_an_auxiliary_newcomer_gets_a_seat_in_rounds_that_are_quicker_than_its_questions() -> None:
+    async def main() -> None:
+        sim = Simulation(make_charter(3), seed=1)
+        for number in MEMBERS:
+            await sim.start(number, training_s=lambda: 0.3)
+        await sim.until_round(3)
+        helper = await sim.start(AUXILIARY, trains=False, dialable=False)
+        await rounds_of_updates(sim, 40)
+        assert any(helper.id in event.peers for event in sim.peers[0].of(events.RoundCommitted))
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_rollback_to_round_0_is_refused_if_that_state_has_been_discarded_since_the_plan() -> None:
+    async def main() -> None:
+        sim = await started(without_older_peers(make_charter(3)))
+        await sim.until_round(2)
+        founder = await visit(sim)
+        restart = await founder.plan(0)
+        await until(lambda: not any(0 in peer.store.snapshots() for peer in sim.peers.values()))
+        with pytest.raises(GoneError, match="Nothing was changed"):
+            await founder.deliver(signed(sim, restart))
+        await rounds_of_updates(sim, 2)
         await end(sim)
 
     run_virtual(main())
