@@ -118,8 +118,10 @@ class AnyRulesSchedule(ClockedSchedule):
     def causes_of_refusals(self) -> list[str]:
         """A peer that has not heard of a rollback, or of a heavier chain, still speaks of the rounds of its own."""
         given_up = ["which the founders' restart", "follows another history", "a round that is not near"]
-        may_fork = self.kinds["rollback"] or self.quorum == "available"
-        return super().causes_of_refusals() + (given_up if may_fork else [])
+        causes = super().causes_of_refusals()
+        if self.quorum == "available":  # each chain has its own leaders
+            return [*causes, *given_up, "a ballot that no attempt"]
+        return causes + (given_up if self.kinds["rollback"] else [])
 
     def _can_go_on(self, alive: set[int]) -> bool:
         return False
