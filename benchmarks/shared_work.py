@@ -5,6 +5,7 @@ a record, the reading of a long frame, the plan of a reduction. Real peers do al
 time of a simulation says nothing about theirs.
 """
 
+# pyright: reportPrivateUsage=false
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import lru_cache
@@ -19,6 +20,7 @@ from swarm.chain.lengths import Limits
 from swarm.chain.records import Record, Value
 from swarm.chain.run import Run
 from swarm.charter import admission, passport
+from swarm.charter.manifest import Charter
 from swarm.net import wire
 from swarm.net.wire import codec
 from swarm.reduce.plan import ReducePlan
@@ -58,11 +60,14 @@ def memoised() -> Generator[None]:
 @contextmanager
 def shared_work(run: Run) -> Generator[None]:
     """While this lasts, machines share the results of pure functions."""
-    plain_plan = lru_cache(8)(ReducePlan)
+
+    def run_id(charter: Charter) -> str:
+        return run.id
+
     with (
         patch("swarm.net.wire.encode", _shared_encode(wire.encode)),
         patch("swarm.net.wire.decode", _shared_decode(wire.decode)),
-        patch("swarm.round.aggregation.ReducePlan", plain_plan),
+        patch("swarm.round.aggregation.ReducePlan", lru_cache(8)(ReducePlan)),
         patch("swarm.round.shared_steps.reduce_limit_s", lru_cache(8)(deadlines.reduce_limit_s)),
         patch("swarm.round.aggregation.unproven", lru_cache(8)(committee.unproven)),
         patch("swarm.round.aggregation.refused", lru_cache(8)(committee.refused)),
@@ -72,7 +77,7 @@ def shared_work(run: Run) -> Generator[None]:
         patch("swarm.chain.records._remembered", lru_cache(256)(records._verify)),
         patch("swarm.chain.records._remembered_value", lru_cache(256)(records._read_value)),
         patch("swarm.chain.electorate.Electorate.after", lru_cache(256)(Electorate.after)),
-        patch("swarm.charter.passport.run_id", lambda charter: run.id),
+        patch("swarm.charter.passport.run_id", run_id),
     ):
         yield
 

@@ -84,7 +84,7 @@ class Disk(MemoryStore):
         async def write(partial: Partial, index: int, data: Buffer) -> None:
             self.written_bytes += len(data) * self._scale.times * (2 if self._filed_state_bytes else 1)
 
-        partials._write = write
+        partials._write = write  # pyright: ignore[reportPrivateUsage]
 
     def start_trainer(self) -> None:
         now_s = monotonic_s()

@@ -3,7 +3,7 @@
 import asyncio
 import heapq
 import itertools
-from collections import Counter, deque
+from collections import defaultdict, deque
 from collections.abc import Callable
 
 from benchmarks.home.day import Host
@@ -104,10 +104,10 @@ class HostLink:
     def __init__(self, host: Host) -> None:
         self.host = host
         self.up, self.down = Direction(host.up_bps), Direction(host.down_bps)
-        self.sent_bytes = Counter[bytes]()
+        self.sent_bytes = defaultdict[bytes, float](float)
         """By the kind of frame."""
         self.frames = 0.0
-        self.received_frames = Counter[bytes]()
+        self.received_frames = defaultdict[bytes, float](float)
         self.received_bytes = 0.0
         self.peaks_bps = deque[tuple[float, float]](maxlen=_KEPT_ROUNDS)
 

@@ -18,7 +18,7 @@ class _Call:
     def __init__(self, at_s: float, callback: Callable[..., object], args: Any, context: Context | None) -> None:
         self.at_s = at_s
         self.callback: Callable[..., object] | None = callback
-        self.args = args
+        self.args: Any = args
         self.context = copy_context() if context is None else context
 
     def when(self) -> float:
@@ -33,6 +33,9 @@ class QuickLoop(VirtualTimeLoop):
 
     An error in a callback ends the simulation.
     """
+
+    _ready: deque[object]
+    """asyncio's own queue, for the calls of threads and signal handlers."""
 
     def __init__(self) -> None:
         self._calls = deque[_Call]()
@@ -60,8 +63,8 @@ class QuickLoop(VirtualTimeLoop):
             if call.callback is not None:
                 clock.now_s = max(clock.now_s, when)
                 calls.append(call)
-        if self._ready or not calls:
-            super()._run_once()  # runs the calls of threads and signal handlers, or reports the deadlock
+        if self._ready or not calls:  # without any call, asyncio's turn reports the deadlock
+            super()._run_once()  # pyright: ignore[reportAttributeAccessIssue]
         for _ in range(len(calls)):
             call = calls.popleft()
             if call.callback is not None:

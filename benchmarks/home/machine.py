@@ -82,7 +82,7 @@ class Machine:
         await asyncio.sleep(_NODE_START_S)
         engine = self._engine = self._make_engine()
         speed = self.link.host.speed
-        self.disk.count_downloads(engine._partials)
+        self.disk.count_downloads(engine._partials)  # pyright: ignore[reportPrivateUsage]
         trainer = StandIn(self._world.network.scale, speed, session, self._stepped) if speed else None
         rounds = self._watched(asyncio.create_task(self._take_part(engine, trainer)))
         steps = self._watched(asyncio.create_task(all_of() if trainer is None else trainer.run()))

@@ -4,6 +4,7 @@ One simulated frame stands for a train of real ones, so their few absolute limit
 its real time in the simulation, and little time on this processor.
 """
 
+# pyright: reportPrivateUsage=false
 import asyncio
 import gc
 from collections.abc import Awaitable, Generator, Sequence
@@ -79,11 +80,15 @@ def local_work(scale: Scale) -> Generator[None]:
             shared_work(scale.run),
             patch.object(head, "_write_over", _OuterSteps(scale)),
             patch.object(announcements, "_verified", lru_cache(_KEPT_ANNOUNCEMENTS)(announcements._verified)),
-            patch.object(Run, "_check", lambda *_: None),  # no simulated peer sends malformed chunks
+            patch.object(Run, "_check", _no_check),
         ):
             yield
     finally:
         gc.set_threshold(*thresholds)
+
+
+def _no_check(*_: object) -> None:
+    """No simulated peer sends malformed chunks."""
 
 
 class _OuterSteps:

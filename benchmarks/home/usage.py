@@ -77,10 +77,10 @@ class Account:
     def totals(self) -> np.ndarray:
         """Bytes of growth, writes and traffic so far, [3]."""
         link, disk = self.link, self.disk
-        sent, received = link.frames + self.frames, link.received_frames.total() + self.frames
+        sent, received = link.frames + self.frames, sum(link.received_frames.values()) + self.frames
         receipts = self.kept_bytes + DIGEST_BYTES * (sent + received)
         evidence = ENTRY_BYTES * sent + receipts
-        traffic = link.sent_bytes.total() + link.received_bytes + self.traffic_bytes + receipts
+        traffic = sum(link.sent_bytes.values()) + link.received_bytes + self.traffic_bytes + receipts
         return np.array(
             (disk.record_bytes + evidence, disk.written_bytes + evidence + PAGE_BYTES * self.pages, traffic)
         )
