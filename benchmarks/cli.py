@@ -30,11 +30,6 @@ CurveCodec = StrEnum("CurveCodec", "float32 bfloat16 int8 int4 int2")
 CurvePart = StrEnum("CurvePart", "codecs pacing faults million crews")
 
 
-@app.callback()
-def bench() -> None:
-    """Measure this machine and the engine."""
-
-
 @app.command()
 def allreduce(
     peers: Annotated[int, typer.Option(min=2, max=64, help="Peers, each a process of its own.")] = 4,

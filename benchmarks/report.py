@@ -1,28 +1,12 @@
 """The tables and plots of all benchmarks, and the comparison of losses that several of them show."""
 
-import io
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeVar
 
 import numpy as np
 from rich.table import Table
 
-INK, MUTED, GRID = "#1c1f24", "#5d6470", "#e3e6ea"
-STYLE: dict[Any, Any] = {
-    "axes.edgecolor": GRID,
-    "axes.labelcolor": MUTED,
-    "axes.spines.top": False,
-    "axes.spines.right": False,
-    "axes.axisbelow": True,
-    "axes.grid": True,
-    "grid.color": GRID,
-    "text.color": INK,
-    "xtick.color": MUTED,
-    "ytick.color": MUTED,
-    "font.size": 9.5,
-    "legend.frameon": False,
-    "text.parse_math": False,
-}
+INK, MUTED = "#1c1f24", "#5d6470"
 _Document = TypeVar("_Document")
 
 
@@ -59,9 +43,11 @@ def png(draw: Callable[[Any, _Document], None], document: _Document, inches: tup
     import matplotlib as mpl  # only `--out` needs it
     from matplotlib.figure import Figure
 
-    with mpl.rc_context(STYLE):
-        figure, picture = Figure(figsize=inches, layout="constrained"), io.BytesIO()
+    from peers.demo.plots import LIGHT, as_png, style
+
+    settings = style(LIGHT)
+    settings["font.size"] = 9.5
+    with mpl.rc_context(settings):
+        figure = Figure(figsize=inches, layout="constrained")
         draw(figure, document)
-        # Without the software's name the same document gives the same bytes on every version.
-        figure.savefig(picture, format="png", dpi=dpi, metadata={"Software": None})
-    return picture.getvalue()
+        return as_png(figure, dpi)

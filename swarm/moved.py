@@ -19,7 +19,7 @@ def went(old: str, new: str, modules: str) -> dict[str, str]:
 
 MOVED = {
     **went("swarm", "swarm", "isolation:sandbox node.walls:node.lifecycle.sandbox"),
-    **went("swarm.net", "swarm.net.dht", "kademlia keeper:node nearest:kademlia room:capacity"),
+    **went("swarm.net", "swarm.net.dht", "kademlia keeper:node nearest:kademlia room:listing"),
     **went(
         "swarm.node", "swarm.diloco", "given:handle inner_steps interrupts:handle library optimizer ranked_end ranks"
     ),

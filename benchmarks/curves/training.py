@@ -126,9 +126,8 @@ def train(setup: Setup, texts: Texts, variant: Variant, *, seed: int, rounds: in
 def train_paced(setup: Setup, texts: Texts, way: Way, *, seed: int, phases: int) -> float:
     """The held-out loss after so many phases. Every way makes the same inner steps, at the same rates."""
     peers = _Peers(setup, texts, seed, len(texts.train))
-    batches = [
-        sampler.batches(1) for sampler in peers.samplers
-    ]  # for all rounds, since the ways differ in their number
+    # One stream for all rounds, since the ways differ in their number.
+    batches = [sampler.batches(1) for sampler in peers.samplers]
     training = replace(setup.training, inner_steps=PHASE_STEPS, fragments=way.fragments)
     arguments = peers.of_run(
         lambda peer, _: next(batches[peer]),

@@ -14,11 +14,10 @@ from typing import Any, get_args
 import msgspec
 import torch
 
-from benchmarks.device.copies import Link, link_of
 from benchmarks.device.rungs import Job, RungFacts, compared, measure_apart
-from benchmarks.device.stepping import BOUNDARY, documents, limit_memory, reset_peak, seconds_of
+from benchmarks.device.stepping import BOUNDARY, Link, documents, limit_memory, link_of, reset_peak, seconds_of
 from benchmarks.harness import Machine, Say, fingerprint
-from peers.demo.terms import PILOT_MODEL
+from peers.demo.settings import PILOT_MODEL
 from peers.founding.recipe import usual_recipe
 from peers.machine.accelerator import Choice, Device, Precision, Rung
 from peers.machine.device import NoMemoryError, cause_of, is_out_of_memory, peak_bytes, probe, release_memory

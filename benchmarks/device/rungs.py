@@ -17,8 +17,15 @@ import psutil
 import torch
 from msgspec.structs import replace
 
-from benchmarks.device.copies import without_copies, without_pinning
-from benchmarks.device.stepping import BOUNDARY, documents, limit_memory, reset_peak, seconds_of
+from benchmarks.device.stepping import (
+    BOUNDARY,
+    documents,
+    limit_memory,
+    reset_peak,
+    seconds_of,
+    without_copies,
+    without_pinning,
+)
 from benchmarks.harness import Say, available_memory_bytes
 from benchmarks.workers import process_group
 from peers.machine.accelerator import Device, Rung

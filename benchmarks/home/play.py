@@ -10,16 +10,16 @@ patches.py   changes to the engines                   report.py    the table and
 import asyncio
 from collections.abc import Callable, Sequence
 
-from benchmarks.harness import commit, fingerprint
+from benchmarks.harness import fingerprint
 from benchmarks.home import charters, day
 from benchmarks.home.figures import Document, document
 from benchmarks.home.links import HostLink
 from benchmarks.home.log import Log
-from benchmarks.home.loop import QuickLoop
 from benchmarks.home.machine import Machine, See, World
 from benchmarks.home.network import HomeNetwork
 from benchmarks.home.patches import coarse_chunks, local_work
 from benchmarks.home.scale import CHUNKS_A_ROUND, CHUNKS_OF_SERVERS, Scale
+from benchmarks.memory_network.virtual_time import QuickLoop
 from swarm.charter.manifest import Charter
 from swarm.clock import monotonic_s, process_s, thread_cpu_s
 from swarm.reduce.cohorts import SERVER_BPS
@@ -36,7 +36,6 @@ def play(
     hosts: Sequence[day.Host] = (),
 ) -> Document:
     """Simulates a run with the rules of a charter. `hosts` replaces the machines of `day.hosts`."""
-    commit()  # the code may change during a long simulation
     computer, began_s = fingerprint(), thread_cpu_s()
     scale = Scale(charters.with_our_keys(charter, setup.seed), setup.peers, _chunks_a_round(charter, setup))
     identities = [charters.identity(number, setup.seed) for number in range(setup.servers + setup.peers)]

@@ -82,11 +82,7 @@ class _Trial:
 
 
 def run(
-    mb: int,
-    say: Say,
-    contestants: Sequence[Entry] | None = None,
-    repetitions: int = REPETITIONS,
-    draw: Draw = gaussian,
+    mb: int, say: Say, contestants: Sequence[Entry] | None = None, repetitions: int = REPETITIONS, draw: Draw = gaussian
 ) -> Document:
     """Measures every contestant on `mb` x 10^6 bytes of float32; `say` gets progress lines."""
     machine = fingerprint()

@@ -13,6 +13,7 @@ from torch import Tensor
 from benchmarks.scaling.pool import STEP_SOURCES, SWARM_SOURCES
 from benchmarks.scaling.training import Batch, Swarm, train_data_parallel, train_swarm
 from peers.data.batches import ByteSampler, own_seed
+from peers.demo.settings import PILOT_MODEL
 from peers.models.loss import causal_loss
 from peers.models.model import build
 from peers.models.scoring import bits_per_byte
@@ -22,7 +23,7 @@ _WINDOWS_AT_ONCE = 128
 
 
 class Size(msgspec.Struct, frozen=True, kw_only=True):
-    """A byte-level Llama, and the work of one peer."""
+    """A byte-level Llama like the demo's, and the work of one peer."""
 
     hidden_size: int
     intermediate_size: int
@@ -43,9 +44,7 @@ class Size(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def config_json(self) -> str:
-        config = {
-            "model_type": "llama",
-            "vocab_size": 256,
+        config = PILOT_MODEL | {
             "hidden_size": self.hidden_size,
             "intermediate_size": self.intermediate_size,
             "num_hidden_layers": self.layers,
@@ -53,10 +52,6 @@ class Size(msgspec.Struct, frozen=True, kw_only=True):
             "num_key_value_heads": self.heads,
             "initializer_range": self.initializer_range,
             "max_position_embeddings": self.sequence_length,
-            "tie_word_embeddings": True,
-            "bos_token_id": None,
-            "eos_token_id": None,
-            "pad_token_id": None,
         }
         return json.dumps(config)
 

@@ -21,8 +21,8 @@ from pathlib import Path
 import msgspec
 
 from benchmarks.wan import namespace, plan
+from benchmarks.wan.namespace import HEADER_BYTES, PACKET_BYTES, open_tun
 from benchmarks.wan.topology import HOST_NETWORK, Topology
-from benchmarks.wan.tun import HEADER_BYTES, PACKET_BYTES, open_tun
 from swarm.clock import process_s
 
 _NICENESS = -10

@@ -15,8 +15,7 @@ from typing import TypeVar
 import msgspec
 
 from benchmarks.harness import ELEMENTS_PER_MB, Sample, Say, Spread, median_of, repeat, spread, summary
-from benchmarks.wan.counters import Traffic
-from benchmarks.wan.lab import Lab, Meter, with_workers
+from benchmarks.wan.lab import Lab, Meter, Traffic, with_workers
 from benchmarks.wan.machine_load import SATURATED
 from benchmarks.wan.scenarios import AnyScenario, Scenario
 from benchmarks.workers.control import PROGRESS, Workers
@@ -25,7 +24,7 @@ from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS
 from swarm.clock import pause_s
 from swarm.vector.codec import make_codec
 
-_Result = TypeVar("_Result", bound=msgspec.Struct)
+_Result = TypeVar("_Result", bound="ScenarioResult")
 _WARM_UP_ROUNDS = 3
 _WORKER = "benchmarks.engines.tapestry_worker:TapestryWorker"
 _ROUND_FLOOR_S, _ROUND_TIMES_IDEAL = 300.0, 20
@@ -33,16 +32,22 @@ _ROUND_FLOOR_S, _ROUND_TIMES_IDEAL = 300.0, 20
 _SPREAD = ("form_s", "data_s", "commit_s", "cpu_s_per_peer", "cpu_busy", "border_bytes", "sent_abroad_bytes")
 
 
-class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """Medians over the counted rounds; the module's docstring defines every figure."""
+class ScenarioResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The first fields of every scenario's result."""
 
     name: str
     about: str
     """The hosts and links."""
     peers: int
     mb: int
-    """Float32 input per peer, in units of 10^6 bytes."""
+    """Float32 input per peer, or the state, in units of 10^6 bytes."""
     rounds: int
+    """The counted rounds, or joins."""
+
+
+class Result(ScenarioResult, frozen=True, kw_only=True):
+    """Medians over the counted rounds; the module's docstring defines every figure."""
+
     rest_s: float
     """Rest of the links before each round."""
     seconds: float

@@ -1,18 +1,32 @@
-"""Network namespaces through the two system calls themselves: Python 3.11 has neither `os.unshare` nor `os.setns`.
+"""Network namespaces and TUN devices, by system calls: Python 3.11 has neither `os.unshare` nor `os.setns`.
 
 Both act on the calling thread only. Threads and processes that it starts later begin in the same namespace.
 """
 
-import ctypes
+import fcntl
 import os
+import struct
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
+from swarm.sandbox.kernel import LIBC, checked
+
 _Found = TypeVar("_Found")
 _CLONE_NEWNET = 0x4000_0000
-_libc = ctypes.CDLL(None, use_errno=True)
+HEADER_BYTES = 10
+"""The kernel's virtio header before each packet of a TUN device (linux/if_tun.h, linux/virtio_net.h). It says how to
+cut a super packet of up to 64 KB, and which checksum is missing. Written back unchanged, it lets one read or write
+carry dozens of packets of the wire's size."""
+PACKET_BYTES = HEADER_BYTES + 65_535
+"""Largest read."""
+
+TUN_DEVICE = Path("/dev/net/tun")
+_TUNSETIFF = 0x4004_54CA
+_TUNSETOFFLOAD = 0x4004_54D0
+_IFF_TUN, _IFF_NO_PI, _IFF_VNET_HDR = 0x0001, 0x1000, 0x4000
+_CHECKSUM, _TSO4 = 0x01, 0x02
 
 
 def leave_for_new() -> int:
@@ -22,7 +36,7 @@ def leave_for_new() -> int:
         OSError: without the right to make one.
     """
     try:
-        _check(_libc.unshare(_CLONE_NEWNET))
+        checked(LIBC.unshare(_CLONE_NEWNET), "unshare")
     except OSError as error:
         raise OSError(f"{error.strerror}: only root, or root of a user namespace, makes network namespaces") from None
     return os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
@@ -30,7 +44,7 @@ def leave_for_new() -> int:
 
 def enter(namespace: int) -> None:
     """Moves this thread into the namespace behind an open descriptor."""
-    _check(_libc.setns(namespace, _CLONE_NEWNET))
+    checked(LIBC.setns(namespace, _CLONE_NEWNET), "setns")
 
 
 def enter_path(path: Path) -> None:
@@ -60,7 +74,16 @@ def read_inside(path: Path, file: str) -> str:
     return start_inside(path, Path("/proc/thread-self/net", file).read_text).result()
 
 
-def _check(result: int) -> None:
-    if result != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
+def open_tun(name: str, *, super_packets: bool) -> int:
+    """Makes a TUN device in this thread's network namespace; returns a non-blocking descriptor that keeps it.
+
+    Without `super_packets` the kernel cuts them up before they are read.
+
+    Raises:
+        OSError: no right to, or no such device file.
+    """
+    descriptor = os.open(TUN_DEVICE, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
+    request = struct.pack("16sH22x", name.encode(), _IFF_TUN | _IFF_NO_PI | _IFF_VNET_HDR)
+    fcntl.ioctl(descriptor, _TUNSETIFF, request)
+    fcntl.ioctl(descriptor, _TUNSETOFFLOAD, _CHECKSUM | _TSO4 if super_packets else 0)
+    return descriptor

@@ -79,10 +79,10 @@ def tools(topology: Topology) -> tuple[str, ...]:
 
 def steps(topology: Topology, path_of: Callable[[str], str]) -> tuple[Step, ...]:
     """Everything to run, in order. `path_of` gives the file that stands for a namespace."""
-    hosts = range(len(topology.hosts))
+    hosts, tun_up = range(len(topology.hosts)), f"link set {TUN} txqueuelen {_TUN_QUEUE_PACKETS} mtu 1500 up"
     return (
         *(_start(name) for name in namespaces(topology)),
-        Step(namespace=CORE, tool="ip", lines=tuple(_tun_lines())),
+        _ip(CORE, "link set lo up", tun_up, f"route add default dev {TUN} table {_TUN_TABLE}"),
         *(step for index in range(len(topology.borders)) for step in _border(topology, index, path_of)),
         *(step for index in hosts for step in _host(topology, index, path_of)),
     )
@@ -102,20 +102,16 @@ def _start(name: str) -> Step:
     return Step(namespace=name, tool="sysctl", lines=settings)
 
 
-def _tun_lines() -> Iterator[str]:
-    yield "link set lo up"
-    yield f"link set {TUN} txqueuelen {_TUN_QUEUE_PACKETS} mtu 1500 up"
-    yield f"route add default dev {TUN} table {_TUN_TABLE}"
+def _ip(namespace: str, *lines: str) -> Step:
+    return Step(namespace=namespace, tool="ip", lines=lines)
 
 
 def _border(topology: Topology, index: int, path_of: Callable[[str], str]) -> Iterator[Step]:
     router, border = router_name(index), topology.borders[index]
     core_address, router_address = f"10.78.{index}.1", f"10.78.{index}.2"
-    yield Step(
-        namespace=CORE, tool="ip", lines=_pair(border_link(index), "border", path_of(router), f"{core_address}/30")
-    )
-    yield Step(namespace=CORE, tool="ip", lines=(_delayed(border_link(index)),))
-    yield Step(namespace=router, tool="ip", lines=_far_end("border", f"{router_address}/30", core_address))
+    yield _pair(CORE, border_link(index), "border", path_of(router), f"{core_address}/30")
+    yield _delayed(border_link(index))
+    yield _far_end(router, "border", f"{router_address}/30", core_address)
     yield _shape(topology, CORE, border_link(index), border.rate_bps)
     yield _shape(topology, router, "border", border.rate_bps)
 
@@ -126,45 +122,36 @@ def _host(topology: Topology, index: int, path_of: Callable[[str], str]) -> Iter
     # Where the link with the host's rate ends: at the host, or at the router it hides behind.
     edge, device = (nat_name(index), "wan") if host.nat else (host_name(index), "eth0")
     gateway = str(host_gateway(index))
-    yield Step(namespace=router, tool="ip", lines=_pair(host_link(index), device, path_of(edge), f"{gateway}/24"))
+    yield _pair(router, host_link(index), device, path_of(edge), f"{gateway}/24")
     if border is None:
-        yield Step(namespace=CORE, tool="ip", lines=(_delayed(host_link(index)),))
+        yield _delayed(host_link(index))
     else:
-        yield Step(namespace=CORE, tool="ip", lines=(f"route add {host_network(index)} via 10.78.{border}.2",))
-    yield Step(namespace=edge, tool="ip", lines=_far_end(device, f"{host_outer(index)}/24", gateway))
+        yield _ip(CORE, f"route add {host_network(index)} via 10.78.{border}.2")
+    yield _far_end(edge, device, f"{host_outer(index)}/24", gateway)
     yield _shape(topology, router, host_link(index), host.down_bps or host.rate_bps)
     yield _shape(topology, edge, device, host.rate_bps)
     if host.nat:
         inside = host_name(index)
-        yield Step(namespace=edge, tool="ip", lines=_pair("lan", "eth0", path_of(inside), f"{NAT_NETWORK[1]}/24"))
-        yield Step(
-            namespace=inside,
-            tool="ip",
-            lines=_far_end("eth0", f"{host_inner(index, nat=True)}/24", str(NAT_NETWORK[1])),
-        )
+        yield _pair(edge, "lan", "eth0", path_of(inside), f"{NAT_NETWORK[1]}/24")
+        yield _far_end(inside, "eth0", f"{host_inner(index, nat=True)}/24", str(NAT_NETWORK[1]))
         yield Step(namespace=edge, tool="nft", lines=(_NAT_RULES, _SILENCE) if host.silent else (_NAT_RULES,))
 
 
-def _pair(near: str, far: str, far_namespace: str, address: str) -> tuple[str, ...]:
+def _pair(namespace: str, near: str, far: str, far_namespace: str, address: str) -> Step:
     """A link, its near end with an address; no address of a link comes twice."""
-    return (
-        f"link add {near} type veth peer name {far} netns {far_namespace}",
-        f"address add {address} dev {near}",
-        f"link set {near} up",
-    )
+    return _ip(namespace, f"link add {near} type veth peer name {far} netns {far_namespace}", *_up(near, address))
 
 
-def _far_end(device: str, address: str, gateway: str) -> tuple[str, ...]:
-    return (
-        "link set lo up",
-        f"address add {address} dev {device}",
-        f"link set {device} up",
-        f"route add default via {gateway}",
-    )
+def _far_end(namespace: str, device: str, address: str, gateway: str) -> Step:
+    return _ip(namespace, "link set lo up", *_up(device, address), f"route add default via {gateway}")
 
 
-def _delayed(device: str) -> str:
-    return f"rule add iif {device} lookup {_TUN_TABLE}"
+def _up(device: str, address: str) -> tuple[str, str]:
+    return f"address add {address} dev {device}", f"link set {device} up"
+
+
+def _delayed(device: str) -> Step:
+    return _ip(CORE, f"rule add iif {device} lookup {_TUN_TABLE}")
 
 
 def _shape(topology: Topology, namespace: str, device: str, rate_bps: int) -> Step:

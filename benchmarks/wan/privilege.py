@@ -5,7 +5,7 @@ import shutil
 import subprocess
 import sys
 
-from benchmarks.wan import tun
+from benchmarks.wan import namespace
 from swarm.errors import TapestryError
 
 _UNSHARE = ("unshare", "--user", "--map-root-user", "--")
@@ -30,7 +30,9 @@ def become_root_of_a_user_namespace() -> None:
             f"({probe.stderr.strip().splitlines()[0] if probe.stderr.strip() else 'no reason given'}): run as root, "
             "or allow unprivileged user namespaces"
         )
-    if not os.access(tun.DEVICE, os.R_OK | os.W_OK):
-        raise TapestryError(f"{tun.DEVICE} is open to root only: run as root, or `chmod 666` it as most systems do")
+    if not os.access(namespace.TUN_DEVICE, os.R_OK | os.W_OK):
+        raise TapestryError(
+            f"{namespace.TUN_DEVICE} is open to root only: run as root, or `chmod 666` it as most systems do"
+        )
     arguments = sys.orig_argv[1:]
     os.execvp(_UNSHARE[0], [*_UNSHARE, sys.executable, *arguments])

@@ -20,8 +20,7 @@ import msgspec
 
 from benchmarks.harness import Say
 from benchmarks.wan import namespace
-from benchmarks.wan.counters import Counters
-from benchmarks.wan.lab import Lab, Meter, started
+from benchmarks.wan.lab import Counters, Lab, Meter, started
 from benchmarks.wan.scenarios import AnyScenario
 from benchmarks.wan.topology import Topology, host_outer
 from swarm.clock import process_s

@@ -9,11 +9,9 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import asdict
 
-import msgspec
-
 from benchmarks.harness import ELEMENTS_PER_MB, BenchError, Sample, Say, Spread, median_of, spread
 from benchmarks.wan.lab import Lab, Meter, with_workers
-from benchmarks.wan.measure import summary_on
+from benchmarks.wan.measure import ScenarioResult, summary_on
 from benchmarks.wan.scenarios import StateScenario
 from benchmarks.workers.control import Workers
 from benchmarks.workers.interface import JoinFigures, Plan, RoundFigures, Site
@@ -25,16 +23,9 @@ _FLOOR_S, _TIMES_IDEAL = 300.0, 10
 """How long a download or a round may take before the bench gives up."""
 
 
-class StateResult(msgspec.Struct, frozen=True, kw_only=True):
+class StateResult(ScenarioResult, frozen=True, kw_only=True):
     """Downloads of the state by a newcomer: medians over joins."""
 
-    name: str
-    about: str
-    """The hosts and links."""
-    peers: int
-    mb: int
-    rounds: int
-    """Joins."""
     seconds: float
     """From the newcomer's first question to the last verified piece."""
     ready_s: float
@@ -58,16 +49,9 @@ class StateResult(msgspec.Struct, frozen=True, kw_only=True):
     """Least and greatest value; `download_s` is that of `seconds`."""
 
 
-class StateRoundsResult(msgspec.Struct, frozen=True, kw_only=True):
-    """Rounds during a download, compared with usual rounds: medians."""
+class StateRoundsResult(ScenarioResult, frozen=True, kw_only=True):
+    """Rounds during a download, compared with as many usual rounds: medians."""
 
-    name: str
-    about: str
-    """The hosts and links."""
-    peers: int
-    mb: int
-    rounds: int
-    """Rounds of each kind."""
     usual_s: float
     """A round without a newcomer, from update to new base."""
     seconds: float

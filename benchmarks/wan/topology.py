@@ -110,10 +110,8 @@ class Topology(msgspec.Struct, frozen=True, kw_only=True):
 
     def border_index(self, host: int) -> int | None:
         """Which border the host's packets cross, or None when it hangs on the core."""
-        for index, border in enumerate(self.borders):
-            if border.region == self.hosts[host].region:
-                return index
-        return None
+        region = self.hosts[host].region
+        return next((index for index, border in enumerate(self.borders) if border.region == region), None)
 
 
 def host_network(host: int) -> IPv4Network:

@@ -38,11 +38,8 @@ class ByteSampler:
         """An endless stream of [B, L+1] arrays of byte values 0..255 for one round. Raises DataError if data change."""
         random = np.random.default_rng((self._seed, round_number))
         while True:
-            batch_BL = np.empty((self._batch_size, self._sequence_length + 1), dtype=np.int64)
-            for row_L in batch_BL:
-                start = int(random.integers(len(self._text) - self._sequence_length))
-                row_L[:] = np.frombuffer(self._text.read(start, self._sequence_length + 1), np.uint8)
-            yield batch_BL
+            rows = [self._text.draw(random, self._sequence_length + 1) for _ in range(self._batch_size)]
+            yield np.array([np.frombuffer(row, np.uint8) for row in rows], np.int64)
 
 
 def as_one(texts: Text | Sequence[Path], needed_bytes: int) -> Text:

@@ -9,11 +9,11 @@ from typing import Any
 import msgspec
 
 from peers.data.accounting import Accounting
-from peers.data.chat import ChatTemplate, Conversation, conversations
+from peers.data.chat import ChatTemplate, Conversation
 from peers.data.chat.layouts import MESSAGES
 from peers.data.formats.rows import TEXT_FIELD
 from peers.data.gather import DataFile, read_from
-from peers.data.shards.chat_files import MOST_TOKENS, has_conversations
+from peers.data.shards.chat_files import MOST_TOKENS, conversations_in, has_conversations
 from peers.data.shards.layout import Shard
 from peers.data.shards.text import shard_path
 from swarm.errors import DataError
@@ -53,10 +53,7 @@ class Census:
     def _taken(self, file: DataFile) -> Iterator[tuple[Conversation, dict[str, int]]]:
         tally, remarks = self.accounting.tally, self.accounting.remarks
         longest = MOST_TOKENS if self.sequence_length is None else self.sequence_length + 1
-        how: dict[str, Any] = {"field": file.field, "encoding": file.encoding, "quoting": file.quoting}
-        for each in read_from(
-            file, lambda source: conversations(source, file.name, tally=tally, remarks=remarks, **how), None
-        ):
+        for each in read_from(file, lambda source: conversations_in(source, file, tally, remarks), None):
             if self.template is None:
                 yield each, {}
             elif (tokens := self.template.encode(each, longest, tally)) is not None:
@@ -76,14 +73,8 @@ def _of_shard(tokens: Path) -> dict[str, Any] | None:
         return None  # reading it as text names the cause
     if not shard.has_conversations:
         return None
-    counts = {"tokens": len(shard.tokens_T), "answer_tokens": shard.count_targets()}
-    return {
-        "conversations": len(shard.ends_D),
-        "documents": len(shard.ends_D),
-        "skipped_rows": 0,
-        "text_bytes": 0,
-        **counts,
-    }
+    counts = {"conversations": len(shard.ends_D), "documents": len(shard.ends_D), "skipped_rows": 0, "text_bytes": 0}
+    return counts | {"tokens": len(shard.tokens_T), "answer_tokens": shard.count_targets()}
 
 
 def _as_text(conversation: Conversation) -> str:

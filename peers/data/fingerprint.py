@@ -13,7 +13,8 @@ from pathlib import Path
 import blake3
 import msgspec
 
-from swarm.errors import DataError, StateError
+from peers.data.text import read_errors
+from swarm.errors import StateError
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.files.labelling import LabelledFile
 from swarm.sovereignty.policy import Dataset
@@ -73,18 +74,15 @@ def _used(dataset: Dataset, files: Sequence[tuple[str, _Known]]) -> DataUsed:
 
 
 def _fingerprint(path: Path, known: _Known | None, progress: Callable[[int], None]) -> _Known:
-    try:
-        with path.open("rb") as file:
-            status = os.fstat(file.fileno())
-            if known is not None and (known.size, known.changed_ns) == (status.st_size, status.st_mtime_ns):
-                return known
-            hasher = blake3.blake3()
-            while chunk := file.read(_CHUNK_BYTES):  # a shrinking file would crash a memory map
-                hasher.update(chunk)
-                progress(len(chunk))
-            return _Known(status.st_size, status.st_mtime_ns, hasher.hexdigest())
-    except OSError as error:
-        raise DataError(f"{path} cannot be read: {error.strerror or error}") from None
+    with read_errors(path), path.open("rb") as file:
+        status = os.fstat(file.fileno())
+        if known is not None and (known.size, known.changed_ns) == (status.st_size, status.st_mtime_ns):
+            return known
+        hasher = blake3.blake3()
+        while chunk := file.read(_CHUNK_BYTES):  # a shrinking file would crash a memory map
+            hasher.update(chunk)
+            progress(len(chunk))
+        return _Known(status.st_size, status.st_mtime_ns, hasher.hexdigest())
 
 
 def _spelt(path: Path) -> str:

@@ -19,7 +19,7 @@ import numpy as np
 
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import documents
-from peers.data.text import OpenFile, Text, open_piece
+from peers.data.text import OpenFile, Text, open_piece, read_errors
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import Format, Kind, format_of
 from swarm.sovereignty.files.labelling import LabelledFile
@@ -122,7 +122,7 @@ def read_from(
 ) -> Iterator[T]:
     """Opens a file, and yields what `read` finds in it. `progress` is as in `parts_of`. Raises DataError."""
     form = format_of(file.name)
-    try:
+    with read_errors(file.name):
         descriptor = os.open(file.path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             with open(descriptor, "rb", closefd=False) as source:  # closefd: a reader may close the file
@@ -133,8 +133,6 @@ def read_from(
                     yield from _told_of(parts, descriptor, progress, goes_forward=_goes_forward(form))
         finally:
             os.close(descriptor)
-    except OSError as error:
-        raise DataError(f"{file.name} cannot be read: {error.strerror or error}") from None
 
 
 def parts_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Iterator[tuple[bytes, bool]]:
@@ -205,10 +203,8 @@ def _beginning(file: DataFile, size: int) -> bytes:
 def _in_place(file: DataFile) -> OpenFile | None:
     """A file that can be read in place, since it is large and all of it is plain UTF-8 text; None otherwise."""
     path = Path(file.name)
-    try:
+    with read_errors(path):
         is_large = path.stat().st_size >= IN_PLACE_BYTES
-    except OSError as error:
-        raise DataError(f"{path} cannot be read: {error.strerror}") from None
     if not is_large or format_of(file.name) != Format(Kind.TEXT) or file.encoding:
         return None
     piece = open_piece(path, file.name)

@@ -5,7 +5,8 @@ process. This module knows no formats.
 """
 
 import os
-from collections.abc import Sequence
+from collections.abc import Generator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Self
 
@@ -98,10 +99,21 @@ class Text:
             number += 1
         return b"".join(found)
 
+    def draw(self, random: np.random.Generator, size: int) -> bytes:
+        """`size` bytes from a random place. Resumed builds and stored benchmark results depend on this very draw."""
+        return self.read(int(random.integers(len(self) - size + 1)), size)
+
 
 def open_piece(path: Path, name: str) -> OpenFile:
     """A file as a piece of text. Raises DataError."""
-    try:
+    with read_errors(name):
         return OpenFile(os.open(path, os.O_RDONLY | os.O_CLOEXEC), name)
+
+
+@contextmanager
+def read_errors(name: str | Path) -> Generator[None]:
+    """Turns an OSError into a DataError that names the file."""
+    try:
+        yield
     except OSError as error:
         raise DataError(f"{name} cannot be read: {error.strerror or error}") from None

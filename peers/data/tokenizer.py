@@ -1,12 +1,14 @@
-"""Finds, digests and copies the files of an adopted checkpoint's tokenizer.
+"""Finds, digests, copies and reads the files of an adopted checkpoint's tokenizer.
 
 A run's charter names the tokenizer by digest. A peer gets it from the run, or keeps the one of `--adopt` in
 STATE/tokenizer. So everything made from the state folder alone (a Shared Base, a build, a bundle) has the tokenizer as
-well. Files are only bytes here, and every reader compares the digest.
+well. Every reader compares the digest.
 """
 
+import json
 import shutil
 from pathlib import Path
+from typing import Any, cast
 
 from peers.data.digests import files_digest
 from swarm.corpora.model_files import FOLDER_NAME
@@ -23,6 +25,8 @@ TOKENIZER_FILES = (
 )
 TOKENIZER_FOLDER = "tokenizer"
 """In a state folder."""
+_MOST_FILE_BYTES = 2**26
+"""A tokenizer's settings list its added tokens, of which there may be many thousands."""
 
 
 def tokenizer_files(folder: Path) -> list[str]:
@@ -77,3 +81,30 @@ def tokenizer_of(state: Path, digest: str) -> Path:
         f"{state} does not hold the tokenizer that this run began with ({digest[:16]}...): copy its files from the "
         f"checkpoint that the run was begun from to {kept}"
     )
+
+
+def token_text(token: object) -> str | None:
+    """A special token in a tokenizer's settings is its text, or an object that holds the text."""
+    content = cast(dict[str, object], token).get("content") if isinstance(token, dict) else token
+    return content if isinstance(content, str) else None
+
+
+def text_of(path: Path) -> str:
+    """A file's text; empty if there is no such file. Raises ModelError."""
+    try:
+        if path.stat().st_size > _MOST_FILE_BYTES:
+            raise ModelError(f"{path} is larger than {_MOST_FILE_BYTES:,} bytes, which no tokenizer's settings are")
+        return path.read_text(encoding="utf-8-sig")
+    except FileNotFoundError:
+        return ""
+    except (OSError, UnicodeDecodeError) as error:
+        raise ModelError(f"{path} cannot be read: {error}") from None
+
+
+def json_object(path: Path) -> dict[str, Any]:
+    """The object in a JSON file; empty if there is none. Raises ModelError."""
+    try:
+        found: object = json.loads(text_of(path) or "{}")
+    except (ValueError, RecursionError) as error:
+        raise ModelError(f"{path} cannot be read: {error}") from None
+    return cast(dict[str, Any], found) if isinstance(found, dict) else {}

@@ -94,9 +94,8 @@ def lay_out(settings: Settings, say: Callable[[str], None]) -> Ground:
 def _text(settings: Settings, say: Callable[[str], None]) -> tuple[FolderText, _Bound]:
     """The corpus, its regions, and the restrictions on each region's text: those of all its files together."""
     if settings.data is None:
-        return FolderText(prepare(default_cache(), say), REGIONS, {}), {
-            region.name: (COMMONS, None) for region in REGIONS
-        }
+        text = FolderText(prepare(default_cache(), say), REGIONS, {})
+        return text, {region.name: (COMMONS, None) for region in REGIONS}
     bound: _Bound = {}
     for region in REGIONS:
         home = settings.data / region.name

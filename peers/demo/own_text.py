@@ -13,21 +13,21 @@ wrote them as answers.
 
 import random
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from peers.demo.terms import HELD_OUT_BYTES
-from peers.demo.text.regions import PilotRegion, write_policy
+from peers.demo.settings import HELD_OUT_BYTES
+from peers.demo.text.regions import PilotRegion, dataset, write_policy
 from peers.demo.text.store import Corpus
 from swarm.errors import PolicyError
 from swarm.sandbox.levels import LADDER
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.policy import DpRules
-from swarm.sovereignty.uses import Privacy, Use
+from swarm.sovereignty.uses import Use
 
 KEPT = 4
 """One line in so many of each language's text is kept for the member's own model."""
@@ -147,17 +147,8 @@ def _disordered(text: str, draw: random.Random) -> str:
 def _dataset(
     corpus: Corpus, own: OwnText, language: str, what: str, suffix: str, label: Label, use: Use
 ) -> dict[str, object]:
-    bound = own.bound[language]
-    return {
-        "name": name_of(what, language),
-        "files": [f"{what}/{language}.{suffix}"],
-        "label": label.value,
-        "residency": own.home,
-        "licence": " AND ".join(sorted(bound.licences)) or corpus.licences[language],
-        "language": language,
-        "uses": [use.value],
-        "privacy": next(iter(bound.privacy), Privacy.LICENCE).value,
-    }
+    bound = replace(own.bound[language], label=label, uses=frozenset({use}))
+    return dataset(corpus, bound, language, name_of(what, language), f"{what}/{language}.{suffix}", own.home)
 
 
 def _lines(examples: Iterable[Example]) -> bytes:

@@ -14,9 +14,8 @@ from peers.demo import builds, findings
 from peers.demo.commands import Commands
 from peers.demo.consortium import Consortium
 from peers.demo.ground import lay_out
-from peers.demo.ledgers import ledger_digests, masked_wire, what_left
 from peers.demo.own_text import KEPT
-from peers.demo.peer import Peer, peer_privacy, rounds_seen
+from peers.demo.peer import Peer, ledger_digests, masked_wire, peer_privacy, rounds_seen, what_left
 from peers.demo.report import write_report
 from peers.demo.result import LanguageScore, PrivacyOfRun, Result, RoundRecord, Sovereign
 from peers.demo.screen import Screen

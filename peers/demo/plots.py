@@ -22,6 +22,7 @@ from peers.demo.result import Result
 
 _WIDTH_IN = 5.0
 _DPI = 220
+_NARROW: dict[Any, Any] = {"font.size": 9, "legend.fontsize": 8.5, "xtick.major.size": 0, "ytick.major.size": 0}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -62,11 +63,12 @@ def draw(result: Result, theme: Theme) -> dict[str, bytes]:
         "rounds": (bool(result.rounds), _rounds),
         "bytes_sent": (any(map(bool, result.bytes_sent.values())), _bytes_sent),
     }
-    with mpl.rc_context(_style(theme)):
-        return {name: _png(paint(result, theme)) for name, (has_data, paint) in painters.items() if has_data}
+    with mpl.rc_context(style(theme) | _NARROW):
+        return {name: as_png(paint(result, theme), _DPI) for name, (has_data, paint) in painters.items() if has_data}
 
 
-def _style(theme: Theme) -> dict[Any, Any]:
+def style(theme: Theme) -> dict[Any, Any]:
+    """matplotlib's settings, also for the plots of the benchmarks."""
     return {
         "figure.facecolor": theme.background,
         "savefig.facecolor": theme.background,
@@ -78,23 +80,18 @@ def _style(theme: Theme) -> dict[Any, Any]:
         "axes.axisbelow": True,
         "axes.grid": True,
         "grid.color": theme.grid,
-        "grid.linewidth": 0.8,
         "text.color": theme.ink,
         "xtick.color": theme.muted,
         "ytick.color": theme.muted,
-        "xtick.major.size": 0,
-        "ytick.major.size": 0,
-        "font.size": 9,
-        "legend.fontsize": 8.5,
         "legend.frameon": False,
         "text.parse_math": False,
     }
 
 
-def _png(figure: Figure) -> bytes:
+def as_png(figure: Figure, dpi: int) -> bytes:
     out = io.BytesIO()
     # Without the software's name, the same result gives the same bytes on every version.
-    figure.savefig(out, format="png", dpi=_DPI, metadata={"Software": None})
+    figure.savefig(out, format="png", dpi=dpi, metadata={"Software": None})
     return out.getvalue()
 
 
@@ -157,8 +154,8 @@ def _loss(result: Result, theme: Theme) -> Figure:
             continue
         rounds, losses = zip(*points, strict=True)
         colour, is_late = of_region[result.regions[peer]], peer == result.joined
-        style = "o--" if is_late else "o-" if len(points) == 1 else "-"
-        axes.plot(rounds, losses, style, color=colour, lw=1.8, markersize=3.5, label=name + findings.fate(result, peer))
+        line = "o--" if is_late else "o-" if len(points) == 1 else "-"
+        axes.plot(rounds, losses, line, color=colour, lw=1.8, markersize=3.5, label=name + findings.fate(result, peer))
         if peer == result.killed:
             axes.plot(rounds[-1], losses[-1], "X", markersize=9, color=colour, markeredgecolor=theme.background)
     axes.set(xlabel="round", ylabel="training loss\n(nats per byte)")

@@ -227,12 +227,7 @@ class AuditedTransport:
     """A transport whose streams are audited; incoming streams are handed over audited too."""
 
     def __init__(
-        self,
-        transport: Transport,
-        ledger: Ledger,
-        standing: Permit,
-        needs: str = "",
-        throttle: Throttle | None = None,
+        self, transport: Transport, ledger: Ledger, standing: Permit, needs: str = "", throttle: Throttle | None = None
     ) -> None:
         """`needs` is the release whose frames all peers of the run's rounds read.
 

@@ -57,7 +57,12 @@ class Caller:
         try:
             async with asyncio.timeout(limit_s):
                 stream = await opening
-                await self._begin(stream, request, permit)
+                try:
+                    await stream.send(self._hello())
+                    await stream.send(request, permit)
+                except BaseException:
+                    stream.close()
+                    raise
                 return stream
         except TimeoutError:
             raise StreamLostError(f"{peer} did not answer within {limit_s:.1f} s") from None
@@ -95,12 +100,3 @@ class Caller:
             return await self.ask(peer, request, expected, max_bytes, limit_s)
         except (StreamLostError, ProtocolError):
             return None
-
-    async def _begin(self, stream: AuditedStream, request: wire.Frame, permit: Permit | None) -> None:
-        """Sends hello and request; closes the stream if that fails."""
-        try:
-            await stream.send(self._hello())
-            await stream.send(request, permit)
-        except BaseException:
-            stream.close()
-            raise

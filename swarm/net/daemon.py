@@ -20,6 +20,7 @@ from swarm.clock import monotonic_s
 from swarm.errors import NetworkError
 from swarm.net.lifeline import tie_to_parent
 from swarm.net.private_folder import PrivateFolder
+from swarm.net.tasks import cancel_all
 from swarm.net.wire import MAX_PEERS
 from swarm.output_log import trim
 
@@ -164,9 +165,7 @@ class Daemon:
             await asyncio.wait((working, watching), return_when=asyncio.FIRST_COMPLETED)
             return working.result() if working.done() else watching.result()
         finally:
-            for task in (working, watching):
-                task.cancel()
-            await asyncio.gather(working, watching, return_exceptions=True)
+            await cancel_all(working, watching)
 
     def stop(self) -> None:
         self._process.kill()

@@ -6,9 +6,11 @@ a proxy (`tunnels.py`).
 
 import asyncio
 import struct
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing, suppress
+from contextvars import ContextVar
 from pathlib import Path
+from typing import Any
 
 from multiaddr import Multiaddr
 
@@ -18,7 +20,6 @@ from swarm.errors import NetworkError, ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import peer_of, port_of, tcp_address, without_peer
-from swarm.net.control_calls import close_failed_calls
 from swarm.net.interfaces import all_own_hosts
 from swarm.net.lean_hivemind import without_torch
 from swarm.net.nat.circuit import Circuit
@@ -29,6 +30,11 @@ from swarm.net.tcp.pipe import take_over
 from swarm.net.tcp.port import Port
 from swarm.net.transport import Stream, StreamHandler, StreamLostError
 from swarm.net.tunnels import Tunnels
+
+_CALLS = ("identify", "connect", "list_peers", "disconnect", "stream_open", "stream_handler", "remove_stream_handler")
+_opened: ContextVar[list[asyncio.StreamWriter]] = ContextVar("opened")
+_Call = Callable[..., Awaitable[Any]]
+
 
 with without_torch():
     from hivemind.p2p import P2P, PeerID
@@ -68,19 +74,15 @@ class LibP2PStream:
 
     def __init__(self, remote: PeerId, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Takes the connection over: the reader and the writer must not be used any more."""
-        self._remote = remote
+        self.remote = remote
         self._writer = writer  # kept, because a writer that is dropped closes its transport
         self._pipe = take_over(reader, writer)
-
-    @property
-    def remote(self) -> PeerId:
-        return self._remote
 
     async def send(self, frame: bytes) -> None:
         try:
             await self._pipe.write(_LENGTH.pack(len(frame)), frame)
         except _GONE as error:
-            raise StreamLostError(f"stream to {self._remote}: {_line(error)}") from None
+            raise StreamLostError(f"stream to {self.remote}: {_line(error)}") from None
 
     async def receive(self, max_bytes: int) -> bytes | bytearray:
         try:
@@ -89,7 +91,7 @@ class LibP2PStream:
                 raise ProtocolError(f"a frame of {length} bytes where at most {max_bytes} are allowed")
             return await self._pipe.read(length)
         except _GONE as error:
-            raise StreamLostError(f"stream from {self._remote} ended: {type(error).__name__}") from None
+            raise StreamLostError(f"stream from {self.remote} ended: {type(error).__name__}") from None
 
     def limit_rate(self, bytes_per_s: int | None) -> None:
         """Does nothing, because the daemon's connection carries all streams to a peer."""
@@ -114,7 +116,7 @@ class LibP2PTransport:
         self._reads: dict[PeerId, str] = {}
         self._dialling_back = 0
         assert p2p.peer_id is not None, "an attached P2P knows its id"
-        self._peer_id = PeerId(p2p.peer_id.to_base58())
+        self.peer_id = PeerId(p2p.peer_id.to_base58())
 
     @classmethod
     async def attach(cls, control: Path, port: Port, say: Callable[[str], None]) -> "LibP2PTransport":
@@ -134,13 +136,9 @@ class LibP2PTransport:
         await port.serve(transport.lanes.accept)
         return transport
 
-    @property
-    def peer_id(self) -> PeerId:
-        return self._peer_id
-
     async def addresses(self) -> tuple[Multiaddr, ...]:
         """The addresses others can dial, each ending in /p2p/<peer id>."""
-        own = Multiaddr(f"/p2p/{self._peer_id}")
+        own = Multiaddr(f"/p2p/{self.peer_id}")
         return tuple(tcp_address(*each).encapsulate(own) for each in self.port.addresses())
 
     @property
@@ -253,29 +251,25 @@ class LibP2PTransport:
     async def measure(self) -> None:
         await self.lanes.meter.measure(monotonic_s, thread_busy_s)
 
+    async def _call(self, peer: PeerId, protocol: str) -> closing[LibP2PStream]:
+        """A stream of one of the small protocols beside the run's, for a `with` block."""
+        _, reader, writer = await self.p2p.call_binary_stream_handler(PeerID.from_base58(peer), protocol)
+        return closing(LibP2PStream(peer, reader, writer))
+
     async def _ask_ticket(self, peer: PeerId) -> Ticket:
         try:
-            _, reader, writer = await self.p2p.call_binary_stream_handler(PeerID.from_base58(peer), TICKET_PROTOCOL)
-            stream = LibP2PStream(peer, reader, writer)
-            try:
+            with await self._call(peer, TICKET_PROTOCOL) as stream:
                 async with asyncio.timeout(_TICKET_LIMIT_S):
                     return wire.decode(await stream.receive(MAX_TICKET_BYTES), Ticket)
-            finally:
-                stream.close()
         except (*_GONE, TimeoutError, ProtocolError) as error:
             raise StreamLostError(f"{peer} cannot be reached: {_line(error)}") from None
 
     async def _give_ticket(self, info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        stream = LibP2PStream(PeerId(info.peer_id.to_base58()), reader, writer)
-        try:
+        with _accepted(info, reader, writer) as stream, suppress(StreamLostError, ProtocolError):
             outside = [(str(address).split("/")[2], port_of([address])) for address in self.outside]
             ticket = self.lanes.ticket_for(stream.remote, (*outside, *self.port.addresses()))
             await stream.send(growing.to_msgpack(ticket))
             await stream.receive(0)  # the dialler closes the stream once it has the ticket
-        except (StreamLostError, ProtocolError):
-            return
-        finally:
-            stream.close()
 
     async def is_connected(self, peer: PeerId) -> bool:
         """Whether the daemon has a connection to a peer, so that streams need no dialling."""
@@ -310,25 +304,18 @@ class LibP2PTransport:
         question = AskDialBack(asked, self.lanes.ticket_for(peer, [("", port) for port in asked]))
         try:
             async with asyncio.timeout(_DIAL_BACK_LIMIT_S):
-                _, reader, writer = await self.p2p.call_binary_stream_handler(
-                    PeerID.from_base58(peer), DIAL_BACK_PROTOCOL
-                )
-                stream = LibP2PStream(peer, reader, writer)
-                try:
+                with await self._call(peer, DIAL_BACK_PROTOCOL) as stream:
                     await stream.send(growing.to_msgpack(question))
                     answer = wire.decode(await stream.receive(MAX_QUESTION_BYTES), DialledBack)
                     answer.check()
                     return answer
-                finally:
-                    stream.close()
         except (*_GONE, StreamLostError, TimeoutError, ProtocolError) as error:
             raise StreamLostError(f"{peer} does not dial back: {_line(error)}") from None
 
     async def _dial_back(self, info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Answers a dial-back question, unless it came over a relay or a tunnel, whose host is the wrong one."""
-        stream = LibP2PStream(PeerId(info.peer_id.to_base58()), reader, writer)
-        host = self.port.remote_host(Multiaddr(str(info.addr)))
-        try:
+        with _accepted(info, reader, writer) as stream, suppress(StreamLostError, ProtocolError, TimeoutError):
+            host = self.port.remote_host(Multiaddr(str(info.addr)))
             is_indirect = "p2p-circuit" in str(info.addr) or stream.remote in self.tunnels.open
             if host is None or is_indirect or self._dialling_back >= _MAX_DIALLING_BACK:
                 return
@@ -345,19 +332,12 @@ class LibP2PTransport:
                     await stream.receive(0)  # the asker closes the stream once it has the answer
             finally:
                 self._dialling_back -= 1
-        except (StreamLostError, ProtocolError, TimeoutError):
-            return
-        finally:
-            stream.close()
 
     async def serve(self, handler: StreamHandler) -> None:
         async def accept(info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            stream = LibP2PStream(PeerId(info.peer_id.to_base58()), reader, writer)
-            self._heard(stream.remote, info)
-            try:
+            with _accepted(info, reader, writer) as stream:
+                self._heard(stream.remote, info)
                 await handler(stream)
-            finally:
-                stream.close()
 
         self.lanes.serve(handler)
         for protocol in _RELEASES:
@@ -369,7 +349,45 @@ class LibP2PTransport:
         await self.p2p.shutdown()
 
 
+def _accepted(info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> closing[LibP2PStream]:
+    """An incoming stream, for a `with` block."""
+    return closing(LibP2PStream(PeerId(info.peer_id.to_base58()), reader, writer))
+
+
 def _line(error: BaseException) -> str:
     """The error's message in one line. p2pd's own messages have several lines, with the cause in the last one."""
     text = " ".join(str(error).split()) or type(error).__name__
     return text if len(text) <= _LONGEST_CAUSE else f"...{text[-_LONGEST_CAUSE:]}"
+
+
+def close_failed_calls(control: Any) -> None:
+    """Makes a `ControlClient` close a call's own connection to p2pd if the call fails or is cancelled.
+
+    hivemind leaves that to the garbage collector.
+    """
+    connect = control.daemon_connector.open_connection
+
+    async def noting() -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        reader, writer = await connect()
+        _opened.get([]).append(writer)
+        return reader, writer
+
+    control.daemon_connector.open_connection = noting
+    for name in _CALLS:
+        setattr(control, name, _closing(getattr(control, name)))
+
+
+def _closing(call: _Call) -> _Call:
+    async def closing(*args: object, **kwargs: object) -> Any:
+        writers: list[asyncio.StreamWriter] = []
+        _opened.set(writers)
+        try:
+            return await call(*args, **kwargs)
+        except BaseException:
+            for writer in writers:
+                writer.close()
+            raise
+        finally:
+            writers.clear()
+
+    return closing

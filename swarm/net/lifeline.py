@@ -1,31 +1,28 @@
 """Ends child processes together with their parent, even if the parent is killed."""
 
-import ctypes
 import os
 import signal
 import sys
 from collections.abc import Callable
 
-_PR_SET_PDEATHSIG = 1
+from swarm.sandbox import kernel
 
 
 def tie_to_parent() -> Callable[[], None] | None:
     """For `subprocess.Popen(preexec_fn=...)`: the child dies with its parent and ignores the terminal (Linux)."""
     if sys.platform != "linux":
         return None
-    libc = ctypes.CDLL(None)  # loaded before the fork, where loading is not safe
 
     def prepare() -> None:
         os.setsid()
-        libc.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        kernel.die_with_parent()
 
     return prepare
 
 
 def die_with_parent(parent_pid: int) -> None:
     """From now on this process is killed when its parent ends (Linux); at once if it has ended already."""
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    kernel.die_with_parent()
     if os.getppid() != parent_pid:
         os._exit(1)
 

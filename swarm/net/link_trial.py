@@ -6,7 +6,7 @@ the ledger like all frames.
 """
 
 import asyncio
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 
 from swarm.clock import monotonic_s
@@ -38,20 +38,13 @@ class Carried:
 
 async def try_link(caller: Caller, peer: PeerId) -> Carried | None:
     """Times a few loads to `peer` and back; None if it does not answer them, being busy or of an older release."""
-    try:
-        stream = await caller.open(peer, wire.TryLink(), _OPEN_LIMIT_S)
-    except StreamLostError:
-        return None
-    try:
-        distance_s = await _exchange(stream, 1, 1)
-        if distance_s is None:
-            return None
-        rates = [await _rate_bps(stream, distance_s, is_up=is_up) for is_up in (True, False)]
-    except (StreamLostError, ProtocolError):
-        return None
-    finally:
-        stream.close()
-    return Carried(*rates)
+    with (
+        suppress(StreamLostError, ProtocolError),
+        closing(await caller.open(peer, wire.TryLink(), _OPEN_LIMIT_S)) as stream,
+    ):
+        if (distance_s := await _exchange(stream, 1, 1)) is not None:
+            return Carried(*[await _rate_bps(stream, distance_s, is_up=is_up) for is_up in (True, False)])
+    return None
 
 
 async def _rate_bps(stream: AuditedStream, distance_s: float, *, is_up: bool) -> float:

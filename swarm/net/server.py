@@ -10,6 +10,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from dataclasses import dataclass
 
 from swarm import events
 from swarm.charter import passport as passports
@@ -47,7 +48,7 @@ class WaitingRoom:
     passport are forgotten soon after the peer has stopped asking.
     """
 
-    def __init__(self, judge: Callable[[SignedPassport, PeerId], Admitted | Refused]) -> None:
+    def __init__(self, judge: Judge) -> None:
         self._judge = judge
         self._seen_s: dict[PeerId, float] = {}
         """When each peer asked last, the latest one at the end."""
@@ -86,38 +87,25 @@ class WaitingRoom:
             self._passports.pop(peer, None)
 
 
+@dataclass(kw_only=True, eq=False)
 class Server:
     """Admits streams and hands their requests to `dispatch`, which may raise ProtocolError to refuse."""
 
-    def __init__(
-        self,
-        *,
-        transport: AuditedTransport,
-        charter: Charter,
-        run_id: str,
-        charter_bytes: bytes,
-        dispatch: Dispatch,
-        sink: Callable[[events.AnyEvent], None],
-        wall_clock: WallClock,
-        observe: Observe | None = None,
-        judge: Judge | None = None,
-        documents: Callable[[], tuple[bytes, ...]] = tuple,
-    ) -> None:
-        """`observe` answers observers; without it they are refused.
+    transport: AuditedTransport
+    charter: Charter
+    run_id: str
+    charter_bytes: bytes
+    dispatch: Dispatch
+    sink: Callable[[events.AnyEvent], None]
+    wall_clock: WallClock
+    observe: Observe | None = None
+    """Answers observers; without it they are refused."""
+    judge: Judge | None = None
+    """Admits by the rules in force; without it the founding charter decides."""
+    documents: Callable[[], tuple[bytes, ...]] = tuple
+    """Gives the known amendments and revocations."""
 
-        `judge` admits by the rules in force; without it the founding charter decides. `documents` gives the known
-        amendments and revocations.
-        """
-        self._transport = transport
-        self._charter = charter
-        self._run_id = run_id
-        self._charter_bytes = charter_bytes
-        self._dispatch = dispatch
-        self._sink = sink
-        self._wall_clock = wall_clock
-        self._observe = observe
-        self._judge = judge
-        self._documents = documents
+    def __post_init__(self) -> None:
         self._open: Counter[PeerId] = Counter()
         self._trials = LinkTrials()
         self._waiting_room = WaitingRoom(self._verdict)
@@ -125,7 +113,7 @@ class Server:
 
     async def handle(self, raw: Stream) -> None:
         """Serves one incoming stream to its end."""
-        stream = self._transport.audit(raw)
+        stream = self.transport.audit(raw)
         self._open[raw.remote] += 1
         try:
             if self._open[raw.remote] > MAX_STREAMS_PER_PEER:
@@ -133,7 +121,7 @@ class Server:
             await self._serve(stream)
         except ProtocolError as error:
             self.refused += 1
-            self._sink(events.FrameRefused(peer=raw.remote, reason=str(error)))
+            self.sink(events.FrameRefused(peer=raw.remote, reason=str(error)))
         except (StreamLostError, TimeoutError):
             return  # the other end left; code that depends on it notices by itself
         finally:
@@ -145,19 +133,19 @@ class Server:
     async def _serve(self, stream: AuditedStream) -> None:
         passport, request = await self._greet(stream)
         if isinstance(request, wire.GetCharter):
-            await stream.send(wire.CharterIs(self._charter_bytes))
+            await stream.send(wire.CharterIs(self.charter_bytes))
         elif isinstance(request, wire.GetTime):
-            await stream.send(wire.TimeIs(self._wall_clock()))
+            await stream.send(wire.TimeIs(self.wall_clock()))
         elif isinstance(request, wire.GetDocuments):
-            await stream.send(wire.DocumentsAre(self._documents()))
+            await stream.send(wire.DocumentsAre(self.documents()))
         elif isinstance(request, wire.TryLink):
             await self._trials.serve(stream)
         elif isinstance(request, wire.AskPassport):
             await stream.send(self._waiting_room.ask(stream.remote))
         elif isinstance(request, wire.GivePassport):
             await stream.send(self._waiting_room.give(request.passport))
-        elif isinstance(request, wire.Observe) and self._observe is not None:
-            await self._observe(stream, request, isinstance(passport, Passport))
+        elif isinstance(request, wire.Observe) and self.observe is not None:
+            await self.observe(stream, request, isinstance(passport, Passport))
         elif isinstance(passport, Passport) and passport.role == "observer" and not isinstance(request, _TO_A_RELAY):
             await _refuse(stream, "an observer takes no part")
             raise ProtocolError(f"an observer asked for {type(request).__name__}")
@@ -165,7 +153,7 @@ class Server:
             await _refuse(stream, passport)
             raise ProtocolError(f"not admitted: {passport}")
         else:
-            await self._dispatch(stream, request, passport)
+            await self.dispatch(stream, request, passport)
 
     async def _greet(self, stream: AuditedStream) -> tuple[Passport | str, wire.Request]:
         """The passport, or the reason why it is refused, and the request. A stranger's request must be small."""
@@ -180,7 +168,7 @@ class Server:
 
     def _admit(self, hello: wire.Hello, remote: PeerId) -> Passport | str:
         """The passport, or the reason why it is refused."""
-        if hello.run_id != self._run_id:
+        if hello.run_id != self.run_id:
             return "another run"
         try:
             signed = passports.decode(hello.passport)
@@ -190,9 +178,9 @@ class Server:
         return verdict.passport if isinstance(verdict, Admitted) else verdict.reason.value
 
     def _verdict(self, signed: SignedPassport, remote: PeerId) -> Admitted | Refused:
-        if self._judge is not None:
-            return self._judge(signed, remote)
-        return admit(signed, remote, self._charter, self._run_id, self._wall_clock())
+        if self.judge is not None:
+            return self.judge(signed, remote)
+        return admit(signed, remote, self.charter, self.run_id, self.wall_clock())
 
 
 async def _refuse(stream: AuditedStream, reason: str) -> None:

@@ -1,7 +1,7 @@
 """The interfaces of a network: streams of frames between authenticated peers, and a DHT of the peers.
 
-Each has two implementations: `memory.py` (seeded latency, loss of peers, partitions, virtual time) and the two adapters
-to hivemind (`libp2p.py`, `kademlia.py`). Protocol code sees only these types.
+Each has two implementations: `benchmarks.memory_network` (seeded latency, loss of peers, partitions, virtual time) and
+the two adapters to hivemind (`libp2p.py`, `dht/kademlia.py`). Protocol code sees only these types.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Sequence

@@ -6,7 +6,7 @@ own encryption runs from end to end. A machine that has reached a peer directly 
 
 import asyncio
 import socket
-from collections.abc import Callable, Collection, Coroutine, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Any, Protocol, TypeVar
 
@@ -16,8 +16,9 @@ from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import Reaches, host_of, peer_of, port_of, reach_of
 from swarm.net.proxy import HTTPS_PORT, ForbiddenError, Proxy, ProxyError, Target, is_exempt
+from swarm.net.tasks import cancel_all, spawn
 from swarm.net.tcp.lane import GONE
-from swarm.net.tcp.port import LIBP2P_GREETING, copy_stream
+from swarm.net.tcp.port import copy_stream, greets
 from swarm.net.transport import StreamLostError
 
 DIRECT_FIRST_S = 2.5
@@ -98,7 +99,7 @@ class Tunnels:
             return
         peer = peer_of(addresses[0])
         if peer not in self._connecting:  # it outlives an impatient caller, so that a slow proxy still connects
-            self._connecting[peer] = self._spawn(self._connect(self._proxy, peer, addresses))
+            self._connecting[peer] = spawn(self._tasks, self._connect(self._proxy, peer, addresses))
             self._connecting[peer].add_done_callback(lambda _: self._connecting.pop(peer))
         if failure := await asyncio.shield(self._connecting[peer]):
             raise StreamLostError(failure)
@@ -118,9 +119,7 @@ class Tunnels:
         return await self._proxy.tunnel(self.open[peer])
 
     async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
 
     async def _connect(self, proxy: Proxy, peer: PeerId, addresses: Sequence[Multiaddr]) -> str:
         """Returns the cause of a failure, or an empty text."""
@@ -133,7 +132,9 @@ class Tunnels:
 
     async def _by_either_way(self, proxy: Proxy, peer: PeerId, addresses: Sequence[Multiaddr]) -> None:
         # Look-ups without DNS cannot be cancelled, and would take up the threads that find the proxy's own address.
-        direct = self._spawn(_answering_directly([each for each in addresses if host_of(each) or not self.proxy]))
+        direct = spawn(
+            self._tasks, _answering_directly([each for each in addresses if host_of(each) or not self.proxy])
+        )
         try:
             await asyncio.wait([direct], timeout=0 if self.proxy else DIRECT_FIRST_S)
             if direct.done() and await self._directly(addresses, direct.result()):
@@ -183,9 +184,7 @@ class Tunnels:
                         _remember(self._obstacles, peer, (has_443, str(error)))
             return tries[0].result()
         finally:
-            for each in tries:
-                each.cancel()
-            await asyncio.gather(*tries, return_exceptions=True)
+            await cancel_all(*tries)
 
     async def _try(self, proxy: Proxy, target: Target) -> Target:
         if target in self._forbidden and monotonic_s() < self._forbidden[target][0]:
@@ -197,7 +196,7 @@ class Tunnels:
             raise
         with suppress(TimeoutError):
             async with asyncio.timeout(_GREETING_LIMIT_S):
-                if await _greets(*streams):
+                if await greets(*streams):
                     return target
         raise ProxyError(
             f"{proxy} opens a tunnel to {target}, but no Tapestry node answers in it. The proxy may inspect TLS, or "
@@ -209,7 +208,7 @@ class Tunnels:
 
         def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             door.close()  # every user of this machine could dial it
-            self._spawn(self._carry(proxy, peer, target, (reader, writer)))
+            spawn(self._tasks, self._carry(proxy, peer, target, (reader, writer)))
 
         door = await asyncio.start_server(accept, sock=socket.create_server((_LOOPBACK, 0)))
         try:
@@ -237,7 +236,7 @@ class Tunnels:
             near[1].close()
             return
         self.open[peer] = target
-        inward = self._spawn(copy_stream(reader, near[1], moved))
+        inward = spawn(self._tasks, copy_stream(reader, near[1], moved))
         try:
             await copy_stream(near[0], writer, moved)
         finally:
@@ -252,12 +251,6 @@ class Tunnels:
         if text != self._told:
             self._told = text
             self.warn(text)
-
-    def _spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
 
 
 def _ended(proxy: Proxy, target: Target, idle_s: float) -> str:
@@ -276,7 +269,7 @@ async def _answering_directly(addresses: Sequence[Multiaddr]) -> Multiaddr | Non
     async def answering(address: Multiaddr) -> Multiaddr | None:
         with suppress(*GONE, ValueError):
             target = _target(address)
-            if await _greets(*await asyncio.open_connection(target.host, target.port)):
+            if await greets(*await asyncio.open_connection(target.host, target.port)):
                 return address
         return None
 
@@ -290,17 +283,6 @@ async def _answering_directly(addresses: Sequence[Multiaddr]) -> Multiaddr | Non
     finally:
         for each in tries:
             each.cancel()
-
-
-async def _greets(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
-    """Whether a libp2p node is at the other end. Closes the connection."""
-    try:
-        writer.write(LIBP2P_GREETING)
-        return await reader.readexactly(len(LIBP2P_GREETING)) == LIBP2P_GREETING
-    except GONE:
-        return False
-    finally:
-        writer.close()
 
 
 def _target(address: Multiaddr) -> Target:

@@ -81,10 +81,8 @@ def _keep_only(spec: Spec) -> None:
     kept = {0, 1, 2, *spec.descriptors}
     # Only open ones are closed, not all numbers up to the limit: there may be a billion.
     for descriptor in _open_descriptors() - kept:
-        try:
+        with suppress(OSError):  # the one that the list was read through
             os.close(descriptor)
-        except OSError:
-            continue  # the one that the list was read through
     for descriptor in spec.descriptors:
         os.set_inheritable(descriptor, True)
 

@@ -86,11 +86,8 @@ class Artefact(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     provenance: str
     version: str
     """Hex digest of its content; empty where that is not known."""
-    salt: "Octets"
+    salt: bytes
 
-
-Octets = bytes
-"""`bytes`, for classes that have a field of that name."""
 
 _CONSORTIUM = ("owner", "rights", "residency", "privacy", "language", "lineage")
 _PRIVATE = ("source", "provenance", "version", "salt")

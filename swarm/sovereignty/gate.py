@@ -354,12 +354,7 @@ class Gate:
         return Denied(code, reason, self._policy.digest)
 
     def _record(
-        self,
-        subject: str,
-        round_number: int,
-        denied: Denied | None,
-        basis: str = "",
-        allowed: Reason = Reason.ALLOWED,
+        self, subject: str, round_number: int, denied: Denied | None, basis: str = "", allowed: Reason = Reason.ALLOWED
     ) -> None:
         code = allowed if denied is None else denied.code
         decision = Decision(

@@ -14,7 +14,7 @@ with O(log n) hashes each. Frames that arrive are noted here too, for receipts (
 import asyncio
 import os
 from collections import Counter
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import BinaryIO, Self
 
@@ -24,9 +24,10 @@ from swarm.clock import WallClock
 from swarm.errors import StateError
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.entry import SALT_BYTES, Entry, Line, decode_line, encode_line, event_of, to_the_millisecond
-from swarm.sovereignty.inbox import Buffer, Inbox
 from swarm.sovereignty.merkle import HASH_BYTES, Frontier, consistency_proof, peaks_of, root_of
 from swarm.sovereignty.permit import Kind
+from swarm.sovereignty.receipts import Buffer, Inbox
+from swarm.sovereignty.statements import ends_inside_a_line
 
 _FLUSH_BYTES = 64 * 1024
 LEDGER_NAME = "ledger.jsonl"
@@ -146,7 +147,7 @@ class Ledger:
         if path.exists() and not path.is_file():
             raise StateError(f"cannot write the ledger {path}: it is not a file")
         self._file = path.open("ab+", buffering=0)
-        self._is_torn = _ends_inside_a_line(self._file)
+        self._is_torn = ends_inside_a_line(self._file)
         self._log = _Log(path)
         for _ in self._log.grow():
             pass
@@ -295,19 +296,29 @@ class _Log:
         return None
 
 
+def read_lines(path: Path) -> Iterator[bytes]:
+    """The lines of a ledger file, torn ones too. Raises StateError if it cannot be read."""
+    try:
+        with path.open("rb") as lines:
+            yield from lines
+    except OSError as error:
+        raise StateError(f"cannot read the ledger {path}: {error.strerror}") from None
+
+
+def read_entries(path: Path) -> Iterator[Entry]:
+    """The entries of a ledger file. A torn line is left out, since its frame did not leave. Raises StateError."""
+    return filter(None, map(whole, read_lines(path)))
+
+
 def read_totals(path: Path) -> dict[str, int]:
     """Bytes by kind over a whole ledger file. Raises StateError naming the first bad line, or why it cannot be read."""
     totals: Counter[str] = Counter()
-    try:
-        with path.open("rb") as lines:
-            for number, line in enumerate(lines, 1):
-                try:
-                    entry = decode_line(line)
-                except ValueError as error:
-                    raise StateError(f"{path}, line {number}: {error}") from None
-                totals[entry.kind] += entry.bytes
-    except OSError as error:
-        raise StateError(f"cannot read the ledger {path}: {error.strerror}") from None
+    for number, line in enumerate(read_lines(path), 1):
+        try:
+            entry = decode_line(line)
+        except ValueError as error:
+            raise StateError(f"{path}, line {number}: {error}") from None
+        totals[entry.kind] += entry.bytes
     return dict(totals)
 
 
@@ -317,10 +328,3 @@ def whole(line: bytes) -> Entry | None:
         return decode_line(line)
     except ValueError:
         return None
-
-
-def _ends_inside_a_line(file: BinaryIO) -> bool:
-    if file.seek(0, os.SEEK_END) == 0:
-        return False
-    file.seek(-1, os.SEEK_END)
-    return file.read(1) != b"\n"

@@ -8,18 +8,28 @@ Frames arrive in another order than they were sent, and a cut stream loses some.
 chaining them. `tapestry audit reconcile` matches them with the sender's ledger entry by entry.
 """
 
+from array import array
 from collections import OrderedDict
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
-from swarm.errors import ProtocolError, StateError
+from blake3 import blake3
+
+from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import statements
-from swarm.sovereignty.inbox import Inbox
-from swarm.sovereignty.signed import Receipt, Signed
+from swarm.sovereignty.signed import MAX_RECEIPT_FRAMES, Receipt, Signed
 
+Buffer = bytes | bytearray | memoryview
+MAX_SENDERS = 4096
+"""Peers whose frames wait at once."""
+MAX_WAITING_FRAMES = 16 * MAX_RECEIPT_FRAMES
+"""Of one peer. Frames beyond these are never countersigned."""
+MAX_WAITING_IN_ALL = 4 * MAX_WAITING_FRAMES
+"""Of all peers together: about 20 MB."""
+_DIGEST_BYTES = 32
 RECEIPTS_NAME = "receipts"
 MAX_AT_ONCE = 16
 """Receipts in one frame."""
@@ -27,6 +37,70 @@ MAX_UNSENT_PEERS = 256
 """Peers whose untaken receipts are kept in memory."""
 _COUNT_EVERY = 32
 """Receipts of one peer between two writes of their count. After a start, only those since are read."""
+
+
+@dataclass
+class _Waiting:
+    """Frames of one sender, in the order they came: 40 bytes each, since there may be many."""
+
+    digests: bytearray = field(default_factory=bytearray)
+    sizes: "array[int]" = field(default_factory=lambda: array("Q"))
+
+
+class Inbox:
+    """The frames that arrived and are not yet on a receipt, by sender.
+
+    The notes are kept in memory, so a crash loses them. Their number is limited for each sender and for all together.
+    To make room, those of the sender that has been silent for longest are dropped. Their frames are never
+    countersigned, as the sender can see from its own ledger.
+    """
+
+    def __init__(self) -> None:
+        self._senders: OrderedDict[PeerId, _Waiting] = OrderedDict()
+        """The sender that was heard last comes last."""
+        self._waiting = 0
+
+    def note(self, sender: PeerId, payload: Buffer) -> None:
+        """Notes a frame that arrived from `sender`."""
+        waiting = self._senders.get(sender)
+        if waiting is None:
+            if len(self._senders) >= MAX_SENDERS:
+                self._forget_oldest()
+            waiting = self._senders[sender] = _Waiting()
+        self._senders.move_to_end(sender)
+        if len(waiting.sizes) >= MAX_WAITING_FRAMES:
+            return
+        waiting.digests += blake3(payload).digest()
+        waiting.sizes.append(len(payload))
+        self._waiting += 1
+        if self._waiting > MAX_WAITING_IN_ALL:
+            self._forget_oldest()
+
+    def take(self, sender: PeerId) -> list[tuple[bytes, int]]:
+        """Takes out the oldest frames of one sender, as (digest, bytes): at most as many as fit on a receipt."""
+        waiting = self._senders.get(sender)
+        if waiting is None:
+            return []
+        sizes = waiting.sizes[:MAX_RECEIPT_FRAMES].tolist()
+        taken = [
+            (bytes(waiting.digests[at : at + _DIGEST_BYTES]), size)
+            for at, size in zip(range(0, len(waiting.digests), _DIGEST_BYTES), sizes, strict=False)
+        ]
+        del waiting.digests[: len(sizes) * _DIGEST_BYTES]
+        del waiting.sizes[: len(sizes)]
+        self._waiting -= len(sizes)
+        if not waiting.sizes:
+            del self._senders[sender]
+        return taken
+
+    @property
+    def senders(self) -> list[PeerId]:
+        """Peers whose frames wait."""
+        return list(self._senders)
+
+    def _forget_oldest(self) -> None:
+        _, waiting = self._senders.popitem(last=False)
+        self._waiting -= len(waiting.sizes)
 
 
 @dataclass
@@ -57,11 +131,9 @@ class Receipts:
         self._unsent: OrderedDict[PeerId, list[Signed]] = OrderedDict()
         """Receipts that their peers have not taken. Beyond `MAX_UNSENT_PEERS` the oldest stay only in the files."""
         self._counted: dict[PeerId, _Count] = {}
-        try:
+        with statements.file_errors(folder / RECEIPTS_NAME):
             for path in (self._given, self._got):
                 path.mkdir(parents=True, exist_ok=True)
-        except OSError as error:
-            raise StateError(f"cannot use {folder / RECEIPTS_NAME}: {error.strerror}") from None
 
     def countersign(self, inbox: Inbox, sender: PeerId, at: float) -> tuple[Signed, ...]:
         """Signs receipts for the frames in the inbox; returns all that `sender` has not taken. Raises StateError."""

@@ -13,6 +13,7 @@ from swarm import growing
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId, verify
+from swarm.sovereignty.entry import Octets
 from swarm.sovereignty.merkle import HASH_BYTES
 
 MAX_HEAD_BYTES = 1024
@@ -83,7 +84,7 @@ class Receipt(Statement, frozen=True):
     number: int
     """1 for the author's first receipt to this sender."""
     bytes: int
-    digests: "Octets"
+    digests: Octets
     """BLAKE3 of each frame's payload, 32 bytes each."""
     at: float
 
@@ -99,10 +100,6 @@ class Receipt(Statement, frozen=True):
     def frames(self) -> list[str]:
         """Hex digests, as the sender's ledger writes them."""
         return [self.digests[at : at + HASH_BYTES].hex() for at in range(0, len(self.digests), HASH_BYTES)]
-
-
-Octets = bytes
-"""`bytes`, for classes that have a field of that name."""
 
 
 def encode_line(signed: Signed) -> bytes:

@@ -4,10 +4,11 @@ A line torn by a crash is closed before the next one is written, and readers ski
 StateError that names the file.
 """
 
+import os
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
+from typing import BinaryIO, TypeVar
 
 from swarm.errors import ProtocolError, StateError
 from swarm.sovereignty.signed import Signed, decode_line, encode_line
@@ -17,34 +18,39 @@ _BLOCK_BYTES = 64 * 1024
 
 
 @contextmanager
-def _told(path: Path) -> Generator[None]:
+def file_errors(path: Path) -> Generator[None]:
+    """Turns an error of the disk into a StateError that names the path."""
     try:
         yield
     except OSError as error:
         raise StateError(f"cannot use {path}: {error.strerror}") from None
 
 
+def ends_inside_a_line(file: BinaryIO) -> bool:
+    """Whether a crash has torn the last line. Leaves the file at its end."""
+    if file.seek(0, os.SEEK_END) == 0:
+        return False
+    file.seek(-1, os.SEEK_END)
+    return file.read(1) != b"\n"
+
+
 def append(path: Path, statements: Iterable[Signed]) -> None:
     """Adds statements at the end of a file, and makes the file if it is missing. Raises StateError."""
-    with _told(path), path.open("ab+") as file:
-        is_torn = False
-        if file.seek(0, 2):
-            file.seek(-1, 2)
-            is_torn = file.read(1) != b"\n"
-        file.write(b"\n" * is_torn + b"".join(map(encode_line, statements)))
+    with file_errors(path), path.open("ab+") as file:
+        file.write(b"\n" * ends_inside_a_line(file) + b"".join(map(encode_line, statements)))
 
 
 def replace(path: Path, statements: Iterable[Signed]) -> None:
     """Makes these the only statements in a file, in one step. Raises StateError."""
     beside = path.with_name(path.name + ".new")
-    with _told(path):
+    with file_errors(path):
         beside.write_bytes(b"".join(map(encode_line, statements)))
         beside.rename(path)
 
 
 def read(path: Path, offset: int = 0) -> Iterator[Signed]:
     """The statements in a file from a byte on, signatures not yet checked; none without a file. Raises StateError."""
-    with _told(path):
+    with file_errors(path):
         try:
             lines = path.open("rb")
         except FileNotFoundError:
@@ -52,36 +58,30 @@ def read(path: Path, offset: int = 0) -> Iterator[Signed]:
         with lines:
             lines.seek(offset)
             for line in lines:
-                try:
+                with suppress(ProtocolError):
                     yield decode_line(line)
-                except ProtocolError:
-                    continue
 
 
 def opened(path: Path, of: Callable[[Signed], T], offset: int = 0) -> Iterator[tuple[Signed, T]]:
     """The statements in a file with what `of` reads in them; damaged ones are skipped. Raises StateError."""
     for signed in read(path, offset):
-        try:
+        with suppress(ProtocolError):
             yield signed, of(signed)
-        except ProtocolError:
-            continue
 
 
 def newest_first(path: Path, of: Callable[[Signed], T]) -> Iterator[tuple[Signed, T]]:
     """As `opened`, from the end of the file. Only as much is read as the caller takes."""
     for line in _lines_backwards(path):
-        try:
+        with suppress(ProtocolError):
             signed = decode_line(line)
             yield signed, of(signed)
-        except ProtocolError:
-            continue
 
 
 def _lines_backwards(path: Path) -> Iterator[bytes]:
     end, rest = size_bytes(path), b""
     while end:
         start = max(0, end - _BLOCK_BYTES)
-        with _told(path), path.open("rb") as file:
+        with file_errors(path), path.open("rb") as file:
             file.seek(start)
             rest, *lines = (file.read(end - start) + rest).split(b"\n")
         yield from reversed(lines)
@@ -91,11 +91,11 @@ def _lines_backwards(path: Path) -> Iterator[bytes]:
 
 def size_bytes(path: Path) -> int:
     """0 where there is no file. Raises StateError."""
-    with _told(path):
+    with file_errors(path):
         return path.stat().st_size if path.exists() else 0
 
 
 def count(path: Path) -> int:
     """Lines in a file; 0 where there is none. Raises StateError."""
-    with _told(path):
+    with file_errors(path):
         return path.read_bytes().count(b"\n") if path.exists() else 0

@@ -10,6 +10,7 @@ A session's residual is made from its data, too. So it is dropped if the next se
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -22,6 +23,7 @@ from swarm.sovereignty.artefacts import Artefact, DataUsed, record_of, view
 from swarm.sovereignty.entry import SALT_BYTES, Tier
 from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.ledger import Ledger
+from swarm.sovereignty.statements import ends_inside_a_line
 
 TRAINED_NAME = "trained.jsonl"
 POLICY_ENTRY = "policy/"
@@ -92,21 +94,15 @@ def read_lines(folder: Path) -> list[tuple[Session, str]]:
         raise StateError(f"cannot read {path}: {error.strerror}") from None
     found: list[tuple[Session, str]] = []
     for line in lines:
-        try:
+        with suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             found.append((_DECODER.decode(line), blake3.blake3(line).hexdigest()))
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-            continue
     return found
 
 
 def _append(path: Path, line: bytes) -> None:
     try:
         with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND, _OWNER_ONLY), "ab+") as file:
-            is_torn = False
-            if file.seek(0, os.SEEK_END):
-                file.seek(-1, os.SEEK_END)
-                is_torn = file.read(1) != b"\n"
-            file.write(b"\n" * is_torn + line + b"\n")
+            file.write(b"\n" * ends_inside_a_line(file) + line + b"\n")
             file.flush()
             os.fsync(file.fileno())
     except OSError as error:

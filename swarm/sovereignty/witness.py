@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from swarm.errors import StateError
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import statements
 from swarm.sovereignty.merkle import is_extension
@@ -56,11 +55,9 @@ class Witnesses:
         self._folder = folder / WITNESS_NAME
         self._known: dict[PeerId, tuple[Signed, TreeHead]] = {}
         self._lines: dict[Path, int] = {}
-        try:
+        with statements.file_errors(self._folder):
             self._folder.mkdir(parents=True, exist_ok=True)
             files = [path for path in self._folder.glob("*.jsonl") if path.stem.count(".") == 0]
-        except OSError as error:
-            raise StateError(f"cannot use {self._folder}: {error.strerror}") from None
         for path in files:
             for signed, head in statements.newest_first(path, TreeHead.read):
                 if signed.author == path.stem:

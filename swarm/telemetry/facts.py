@@ -8,7 +8,7 @@ add up. Known parts of a round stay known. The oldest rounds are forgotten. Does
 """
 
 import math
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -98,11 +98,7 @@ def apply(facts: Facts, seen: Seen) -> Facts:
             )
         case Decided():
             known = facts.rounds.get(seen.round, RoundFacts())
-            best = (
-                seen
-                if known.decided is None
-                else max(known.decided, seen, key=lambda each: (each.chain, _content(each)))
-            )
+            best = max(known.decided or seen, seen, key=lambda each: (each.chain, _content(each)))
             facts = _with_round(facts, seen.round, replace(known, decided=best))
             for seat in seen.seats:  # a record's seats never expire, but any newer statement wins
                 facts = _with_peer(facts, seat.peer, 0.0, region=seat.region, member=seat.member)
@@ -112,10 +108,7 @@ def apply(facts: Facts, seen: Seen) -> Facts:
         case Told():
             return _told(facts, seen)
         case Remark():
-            known_remark = facts.remarks.get(seen.subject)
-            best_remark = (
-                seen if known_remark is None else max(known_remark, seen, key=lambda each: (each.at, each.text))
-            )
+            best_remark = max(facts.remarks.get(seen.subject, seen), seen, key=lambda each: (each.at, each.text))
             return replace(facts, remarks=facts.remarks | {seen.subject: best_remark})
 
 
@@ -149,14 +142,15 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
         case events.PrivacySpent():
             return _with_peer(facts, peer, at, epsilon=event.epsilon, delta=event.delta)
         case events.AttemptStarted():
-            return _with_attempt(facts, event.round, event.attempt)
+            return _raised(facts, event.round, attempt=event.attempt)
         case events.RosterReady():
             return _with_part(facts, event.round, peer, RoundPart(at=at, form_s=event.form_s))
         case events.Reduced():
             return _with_part(facts, event.round, peer, RoundPart(at=at, reduce_s=event.reduce_s))
         case events.RoundCommitted():
             facts = _with_part(facts, event.round, peer, RoundPart(at=at, committed=True, seconds=event.seconds))
-            return _with_peer(_committed(facts, event), peer, at, round=event.round, phase="training")
+            facts = _ended(facts, event, contributors=event.trained, voters=event.voters)
+            return _with_peer(facts, peer, at, round=event.round, phase="training")
         case events.StateReady():
             return _with_peer(facts, peer, at, round=event.round)
         case events.CaughtUp():
@@ -164,13 +158,14 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
         case events.BytesOut():
             return _traffic(facts, peer, at, event)
         case events.FrameRefused():
-            return _counted(facts, peer, at, refused=1)
+            return _counted(facts, peer, at, "refused")
         case events.RoundRejected():
-            part = RoundPart(at=at, committed=True, seconds=event.seconds)
-            facts = _with_part(_rejected(facts, event), event.round, peer, part)
+            facts = _ended(facts, event, accepting=event.accepting, rejecting=event.rejecting)
+            facts = _with_part(facts, event.round, peer, RoundPart(at=at, committed=True, seconds=event.seconds))
             return _with_peer(facts, peer, at, round=event.round, phase="training")
         case events.RoundEmpty():
-            facts = _with_part(_empty(facts, event), event.round, peer, RoundPart(at=at, committed=True))
+            facts = _raised(facts, event.round, peers=event.peers, attempt=event.attempt, is_empty=True)
+            facts = _with_part(facts, event.round, peer, RoundPart(at=at, committed=True))
             return _with_peer(facts, peer, at, round=event.round)
         case events.VotersChanged():
             text = warnings.one_voter(event.voters[0]) if len(event.voters) == 1 else ""
@@ -192,47 +187,29 @@ def _logged(facts: Facts, seen: Logged) -> Facts:
             text = warnings.too_slow(f"…{peer[-8:]}", event.step_s, event.limit_s)
             return apply(facts, Remark(subject=f"slow {peer}", at=at, text=text))
         case events.UpdateDenied():
-            return _counted(facts, peer, at, denied=1)
+            return _counted(facts, peer, at, "denied")
         case events.RoundAborted():
-            return _counted(facts, peer, at, aborted=1)
+            return _counted(facts, peer, at, "aborted")
         case events.PeerLost() if event.peer != peer:
-            return _counted(facts, peer, at, lost=1)
+            return _counted(facts, peer, at, "lost")
         case events.NodeStopped():
             return _with_peer(facts, peer, at, phase="stopped", tokens_per_s=0.0)
         case _:
             return _with_peer(facts, peer, at)
 
 
-def _committed(facts: Facts, event: events.RoundCommitted) -> Facts:
+def _ended(facts: Facts, event: events.RoundCommitted | events.RoundRejected, **fields: object) -> Facts:
+    """Adds a log's report on the end of a round, with these further fields."""
     known = facts.rounds.get(event.round, RoundFacts())
-    merged = replace(
-        known,
-        peers=max(known.peers, event.peers),
-        contributors=max(known.contributors, event.trained),
-        voters=max(known.voters, event.voters),
-        attempt=max(known.attempt, event.attempt),
-        digests=known.digests | {event.state_digest},
-    )
-    return _with_round(facts, event.round, merged)
+    facts = _with_round(facts, event.round, replace(known, digests=known.digests | {event.state_digest}))
+    return _raised(facts, event.round, peers=event.peers, attempt=event.attempt, **fields)
 
 
-def _rejected(facts: Facts, event: events.RoundRejected) -> Facts:
-    known = facts.rounds.get(event.round, RoundFacts())
-    merged = replace(
-        known,
-        peers=max(known.peers, event.peers),
-        attempt=max(known.attempt, event.attempt),
-        digests=known.digests | {event.state_digest},
-        accepting=event.accepting if known.accepting is None else max(known.accepting, event.accepting),
-        rejecting=event.rejecting if known.rejecting is None else max(known.rejecting, event.rejecting),
-    )
-    return _with_round(facts, event.round, merged)
-
-
-def _empty(facts: Facts, event: events.RoundEmpty) -> Facts:
-    known = facts.rounds.get(event.round, RoundFacts())
-    peers, attempt = max(known.peers, event.peers), max(known.attempt, event.attempt)
-    return _with_round(facts, event.round, replace(known, peers=peers, attempt=attempt, is_empty=True))
+def _raised(facts: Facts, number: int, **fields: object) -> Facts:
+    """Keeps the larger value in each of these fields of a round, so that the order of reports does not matter."""
+    known = facts.rounds.get(number, RoundFacts())
+    larger = {name: _larger(getattr(known, name), value) for name, value in fields.items()}
+    return _with_round(facts, number, replace(known, **larger))
 
 
 def _traffic(facts: Facts, peer: str, at: float, event: events.BytesOut) -> Facts:
@@ -281,26 +258,12 @@ def _with_peer(facts: Facts, peer: str, at: float, **fields: object) -> Facts:
     return replace(facts, peers=facts.peers | {peer: replace(known, seen_at=max(known.seen_at, at), latest=latest)})
 
 
-def _counted(
-    facts: Facts, peer: str, at: float, *, refused: int = 0, denied: int = 0, aborted: int = 0, lost: int = 0
-) -> Facts:
+def _counted(facts: Facts, peer: str, at: float, count: Literal["refused", "denied", "aborted", "lost"]) -> Facts:
     facts = _with_peer(facts, peer, at)
     known = facts.peers.get(peer)
     if known is None:
         return facts
-    more = replace(
-        known,
-        refused=known.refused + refused,
-        denied=known.denied + denied,
-        aborted=known.aborted + aborted,
-        lost=known.lost + lost,
-    )
-    return replace(facts, peers=facts.peers | {peer: more})
-
-
-def _with_attempt(facts: Facts, number: int, attempt: int) -> Facts:
-    known = facts.rounds.get(number, RoundFacts())
-    return _with_round(facts, number, replace(known, attempt=max(known.attempt, attempt)))
+    return replace(facts, peers=facts.peers | {peer: replace(known, **{count: getattr(known, count) + 1})})
 
 
 def _with_part(facts: Facts, number: int, peer: str, part: RoundPart) -> Facts:
@@ -314,18 +277,8 @@ def _with_part(facts: Facts, number: int, peer: str, part: RoundPart) -> Facts:
 def _merged(one: RoundPart, other: RoundPart) -> RoundPart:
     # The time of a part is that of its commit; until then, that of its newest value.
     commits = [part.at for part in (one, other) if part.committed]
-    return RoundPart(
-        at=min(commits) if commits else max(one.at, other.at),
-        committed=one.committed or other.committed,
-        seconds=_larger(one.seconds, other.seconds),
-        form_s=_larger(one.form_s, other.form_s),
-        reduce_s=_larger(one.reduce_s, other.reduce_s),
-        inside_bytes=_larger(one.inside_bytes, other.inside_bytes),
-        across_bytes=_larger(one.across_bytes, other.across_bytes),
-        loss=_larger(one.loss, other.loss),
-        held_out=_larger(one.held_out, other.held_out),
-        tokens=max(one.tokens, other.tokens),
-    )
+    larger = {name: _larger(getattr(one, name), getattr(other, name)) for name in RoundPart.__struct_fields__}
+    return replace(one, **larger | {"at": min(commits, default=larger["at"])})
 
 
 def _with_round(facts: Facts, number: int, round_facts: RoundFacts) -> Facts:

@@ -4,6 +4,7 @@ Pure: `view(facts, now_s)`. Figures are peers' own statements unless a row says 
 payload bytes since the sender's node started.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 
 import msgspec
@@ -149,7 +150,7 @@ def view(facts: Facts, now_s: float) -> View:
     rounds = tuple(_round_rows(facts, regions_of))
     committed = [row for row in rounds if row.committed]
     live = [row for row in peers if row.state not in ("silent", "stopped")]
-    crossings = _crossings(facts, regions_of)
+    crossings = _crossings(facts)
     return View(
         at=now_s,
         run=facts.run,
@@ -260,9 +261,7 @@ def _sent_in(number: int, each: RoundFacts, before: dict[str, tuple[int, int, in
         last_round, *last = before.get(peer, (0, 0, 0))
         now = (part.inside_bytes, part.across_bytes)
         before[peer] = (number, *now)
-        if any(
-            count < known for count, known in zip(now, last, strict=True)
-        ):  # the node was restarted, so its totals began anew
+        if now[0] < last[0] or now[1] < last[1]:  # the node was restarted, so its totals began anew
             last_round, last = number - 1, [0, 0]
         if last_round == number - 1:
             inside, across, is_known = inside + now[0] - last[0], across + now[1] - last[1], True
@@ -306,7 +305,7 @@ def _region_rows(
     return tuple(rows)
 
 
-def _crossings(facts: Facts, regions_of: dict[str, str]) -> dict[str, tuple[int, int]]:
+def _crossings(facts: Facts) -> dict[str, tuple[int, int]]:
     """For each peer, the bytes sent inside its region and across borders: its newest round's totals."""
     found: dict[str, tuple[int, int]] = dict.fromkeys(facts.peers, (0, 0))
     for number in sorted(facts.rounds):
@@ -347,11 +346,10 @@ def _links(facts: Facts, peers: Sequence[PeerRow]) -> Links:
 
 
 def _by_kind(peers: Iterable[PeerFacts]) -> dict[str, int]:
-    totals: dict[str, int] = {}
+    totals = Counter[str]()
     for peer in peers:
-        for kind, count in value_of(peer, "bytes_by_kind", dict, {}).items():
-            totals[kind] = totals.get(kind, 0) + count
-    return dict(sorted(totals.items(), key=lambda item: -item[1]))
+        totals.update(value_of(peer, "bytes_by_kind", dict, {}))
+    return dict(totals.most_common())
 
 
 def _mean(values: Iterable[float | None]) -> float | None:

@@ -13,7 +13,7 @@ from benchmarks.overlap.measure import measure
 from benchmarks.overlap.rows import Played
 from benchmarks.wan import lab, probe
 from benchmarks.wan.topology import Border, Host, Topology
-from peers.demo.terms import PILOT_MODEL
+from peers.demo.settings import PILOT_MODEL
 from swarm import events
 from swarm.charter import manifest
 from swarm.net.invite import Invite, encode

@@ -14,8 +14,7 @@ import pytest
 from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, SelfComposedDpEvent
 from dp_accounting.rdp import RdpAccountant
 
-from peers.demo.ledgers import masked_wire
-from peers.demo.peer import peer_privacy
+from peers.demo.peer import masked_wire, peer_privacy
 from peers.privacy.accounting import Charge, epsilon_of
 from peers.privacy.records import find_records, sample_rate
 from swarm import events

@@ -17,8 +17,9 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness import BenchError
-from benchmarks.wan import lab, measure, probe, tun
+from benchmarks.wan import lab, measure, probe
 from benchmarks.wan.lab import Lab
+from benchmarks.wan.namespace import TUN_DEVICE
 from benchmarks.wan.probe import Transfer
 from benchmarks.wan.scenarios import Scenario
 from benchmarks.wan.topology import SUPER_PACKET_BYTES, Border, Host, Topology
@@ -34,7 +35,7 @@ def _is_possible(*, nat: bool = False) -> bool:
     made = subprocess.run(["unshare", "--net", "true"], capture_output=True, check=False)
     path = os.pathsep.join((os.environ.get("PATH", ""), *lab.TOOL_FOLDERS))
     has_tools = all(shutil.which(tool, path=path) for tool in ("ip", "tc", *(["nft"] if nat else [])))
-    return made.returncode == 0 and has_tools and os.access(tun.DEVICE, os.R_OK | os.W_OK)
+    return made.returncode == 0 and has_tools and os.access(TUN_DEVICE, os.R_OK | os.W_OK)
 
 
 @contextmanager

@@ -1,10 +1,9 @@
 """Conversations: read from rows in the usual layouts, and turned into tokens whose answers are the targets."""
 
-from peers.data.chat.conversation import Conversation, Tokens
-from peers.data.chat.layouts import conversation_of
-from peers.data.chat.reading import conversations, holds_conversations
+from peers.data.chat.layouts import conversation_of, conversations, holds_conversations
 from peers.data.chat.tally import Cause, Tally
 from peers.data.chat.template import ChatTemplate
+from peers.data.chat.turns import Conversation, Tokens
 
 __all__ = [
     "Cause",

@@ -15,8 +15,8 @@ from os.path import commonprefix
 from typing import Any
 
 from peers.data.chat.controls import Piece
-from peers.data.chat.conversation import Turn
 from peers.data.chat.rendering import RefusedError, Renderer
+from peers.data.chat.turns import Turn
 from swarm.errors import ModelError
 
 Tools = Sequence[Mapping[str, Any]]

@@ -1,17 +1,15 @@
 """Finds the chat template and the named special tokens in a tokenizer's folder, as `transformers` does."""
 
-import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, cast
+from typing import cast
 
+from peers.data.tokenizer import json_object, text_of, token_text
 from swarm.errors import ModelError
 
 TEMPLATE_NAME = "chat_template.jinja"
 MOST_TEMPLATE_CHARACTERS = 2**18
-_MOST_FILE_BYTES = 2**26
-"""A tokenizer's settings list its added tokens, of which there may be many thousands."""
 
 
 @dataclass(frozen=True)
@@ -28,33 +26,20 @@ class Source:
 
 def read_source(folder: Path) -> Source:
     """Raises ModelError if a file is unreadable or too large."""
-    settings = _object(folder / "tokenizer_config.json")
+    settings = json_object(folder / "tokenizer_config.json")
     named: dict[str, str] = {}
-    for key, token in (*_object(folder / "special_tokens_map.json").items(), *settings.items()):
-        content: object = cast(dict[str, object], token).get("content") if isinstance(token, dict) else token
-        if key.endswith("_token") and isinstance(content, str):
+    for key, token in (*json_object(folder / "special_tokens_map.json").items(), *settings.items()):
+        if key.endswith("_token") and (content := token_text(token)) is not None:
             named[key] = content
     found: object = (
         text_of(folder / TEMPLATE_NAME)
         or settings.get("chat_template")
-        or _object(folder / "chat_template.json").get("chat_template")
+        or json_object(folder / "chat_template.json").get("chat_template")
     )
     by_name = _by_name(found, folder)
     if any(len(text) > MOST_TEMPLATE_CHARACTERS for text in by_name.values()):
         raise ModelError(f"the chat template in {folder} is longer than {MOST_TEMPLATE_CHARACTERS:,} characters")
     return Source(by_name.get("default", ""), named, by_name.get("tool_use", ""))
-
-
-def text_of(path: Path) -> str:
-    """A file's text; empty if there is no such file. Raises ModelError."""
-    try:
-        if path.stat().st_size > _MOST_FILE_BYTES:
-            raise ModelError(f"{path} is larger than {_MOST_FILE_BYTES:,} bytes, which no tokenizer's settings are")
-        return path.read_text(encoding="utf-8-sig")
-    except FileNotFoundError:
-        return ""
-    except (OSError, UnicodeDecodeError) as error:
-        raise ModelError(f"{path} cannot be read: {error}") from None
 
 
 def _by_name(found: object, folder: Path) -> dict[str, str]:
@@ -69,11 +54,3 @@ def _by_name(found: object, folder: Path) -> dict[str, str]:
             case _:
                 raise ModelError(f"the chat_template in {folder} is neither a text nor a list of named templates")
     return by_name
-
-
-def _object(path: Path) -> dict[str, Any]:
-    try:
-        found: object = json.loads(text_of(path) or "{}")
-    except (ValueError, RecursionError) as error:
-        raise ModelError(f"{path} cannot be read: {error}") from None
-    return cast(dict[str, Any], found) if isinstance(found, dict) else {}

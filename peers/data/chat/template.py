@@ -16,10 +16,10 @@ from typing import Any
 from peers.data.byte_tokens import CHAT_TEMPLATE, END, byte_tokenizer, byte_vocabulary
 from peers.data.chat.answers import Answers
 from peers.data.chat.controls import Controls, Piece, escaped, pattern_of
-from peers.data.chat.conversation import Conversation, Tokens, Turn
 from peers.data.chat.rendering import RefusedError, Renderer
 from peers.data.chat.source import Source, read_source
 from peers.data.chat.tally import Cause, Tally
+from peers.data.chat.turns import Conversation, Tokens, Turn
 from peers.data.shards.vocabulary import read_vocabulary
 from peers.data.tokens import TextTokenizer
 from swarm.errors import ModelError
@@ -88,10 +88,6 @@ class ChatTemplate:
         self._controls = Controls(self._words, self._source.named_tokens.values())
         self._special = pattern_of(self._controls.special)
         self._bos = [] if self._words.bos is None else [self._words.bos]
-
-    @classmethod
-    def of_bytes(cls) -> "ChatTemplate":
-        return cls(None)
 
     @property
     def has_template(self) -> bool:

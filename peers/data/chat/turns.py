@@ -1,4 +1,4 @@
-"""Reads the turns of a conversation in the spellings of OpenAI, ShareGPT and their tools.
+"""A conversation and its tokens. Reads its turns in the spellings of OpenAI, ShareGPT and their tools.
 
 An error names the turn and the cause, and never shows the content.
 """
@@ -9,13 +9,16 @@ import math
 import re
 import warnings
 from collections.abc import Mapping
-from typing import Any, cast
+from dataclasses import dataclass, field
+from typing import Any, Literal, cast
 
-from peers.data.chat.conversation import Turn
 from peers.data.formats.fields import Row, names_of
 from peers.data.formats.json_rows import whole
 from swarm.errors import DataError
 
+Turn = Mapping[str, Any]
+"""A message as chat templates take it: `role`, `content` as one text, and perhaps `tool_calls` or reasoning."""
+Form = Literal["turns", "completion", "plain"]
 _ROLES = {
     **dict.fromkeys(("user", "human", "prompter"), "user"),
     **dict.fromkeys(("assistant", "gpt", "chatgpt", "bing", "bard", "bot", "chatbot", "model", "ai"), "assistant"),
@@ -31,6 +34,34 @@ _NUMPY_GAP = re.compile(r"\}\r?\n \{")
 """numpy prints an array of objects with line ends in place of commas, and `datasets` writes that into CSV."""
 MOST_PYTHON_CHARACTERS = 2**20
 """Of a list in Python's spelling. Its parser takes a hundred times as much memory."""
+
+
+@dataclass(frozen=True)
+class Conversation:
+    """Turns, of which the last is an answer."""
+
+    turns: tuple[Turn, ...] = field(repr=False)
+    answers: tuple[int, ...]
+    """The numbers of the assistant's turns that the model learns, in order."""
+    form: Form = "turns"
+    """`completion`: a prompt of turns, with one answer. `plain`: two texts, which are joined without a template."""
+    tools: tuple[Mapping[str, Any], ...] = field(default=(), repr=False)
+    where: str = field(default="", compare=False)
+    """The row's place, for messages."""
+
+    @property
+    def text_bytes(self) -> int:
+        """The size of the turns' text in UTF-8."""
+        return sum(len(turn["content"].encode("utf-8", "replace")) for turn in self.turns)
+
+
+@dataclass(frozen=True)
+class Tokens:
+    """A whole conversation as a model reads it. Nothing has to stand before or behind it."""
+
+    ids: list[int]
+    is_target: list[bool]
+    """For each token, whether its prediction counts in the loss. The first token is no target."""
 
 
 def is_null(value: object) -> bool:

@@ -9,8 +9,7 @@ the original file's size and time of change. Plain UTF-8 text is used in place.
 import math
 import os
 import re
-from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import chain
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -25,6 +24,7 @@ from peers.data.formats.json_rows import json_lines, json_values
 from peers.data.formats.lines import MAX_CHARACTERS, lines_of, text_parts
 from peers.data.formats.remarks import Remarks
 from peers.data.formats.tables import csv_rows
+from peers.data.text import read_errors
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import DATA_SUFFIXES, Format, Kind, format_of
 from swarm.sovereignty.policy import Quoting
@@ -262,7 +262,7 @@ class _Source:
         """Whether the file is UTF-8 text without a mark, which is used in place. Raises DataError if it is no text."""
         if format_of(self.path.name) not in (Format(Kind.TEXT), None) or self._encoding:
             return False
-        with self._told(), self.path.open("rb") as file:
+        with read_errors(self.path), self.path.open("rb") as file:
             if mark_of(file.read(4))[1]:
                 return False
             file.seek(0)
@@ -272,7 +272,7 @@ class _Source:
 
     def text_name(self) -> str:
         """The name of the file's copy as text. It changes with the file, and with the way the file is read."""
-        with self._told():
+        with read_errors(self.path):
             status = self.path.stat()
         read_as = (self._field, self._encoding, self._quoting)
         known_by = msgspec.json.encode([str(self.path), status.st_size, status.st_mtime_ns, *read_as])
@@ -282,7 +282,7 @@ class _Source:
         """Writes the file's text, with a line end behind each document."""
         form = format_of(self.path.name)
         separator = b"" if form is None or form.kind is Kind.TEXT else _SEPARATOR
-        with self._told():
+        with read_errors(self.path):
             file = self.path.open("rb")
         with file:
             for document in documents(
@@ -290,13 +290,6 @@ class _Source:
             ):
                 text.write(document.encode("utf-8", "replace"))
                 text.write(separator)
-
-    @contextmanager
-    def _told(self) -> Generator[None]:
-        try:
-            yield
-        except OSError as error:
-            raise DataError(f"{self.path} cannot be read: {error.strerror or error}") from None
 
 
 def _write(text: Path, source: _Source, remarks: Remarks | None) -> None:

@@ -82,6 +82,12 @@ def has_conversations_in(source: BinaryIO, file: DataFile) -> bool:
     return holds_conversations(source, file.name, field=file.field, encoding=file.encoding, quoting=file.quoting)
 
 
+def conversations_in(source: BinaryIO, file: DataFile, tally: Tally, remarks: Remarks | None) -> Iterator[Conversation]:
+    return conversations(
+        source, file.name, field=file.field, encoding=file.encoding, quoting=file.quoting, tally=tally, remarks=remarks
+    )
+
+
 def rows_of(file: DataFile, progress: Told | None = None, remarks: Remarks | None = None) -> Iterator[Row]:
     """The rows of a file on this machine. Raises DataError."""
     return read_from(file, lambda source: rows_in(source, file, remarks), progress)
@@ -90,15 +96,7 @@ def rows_of(file: DataFile, progress: Told | None = None, remarks: Remarks | Non
 def rows_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Iterator[Row]:
     """The rows of an open file. Skipped ones stay in their places, so that resumed packing counts each once."""
     skipped = Tally()
-    for conversation in conversations(
-        source,
-        file.name,
-        field=file.field,
-        encoding=file.encoding,
-        quoting=file.quoting,
-        tally=skipped,
-        remarks=remarks,
-    ):
+    for conversation in conversations_in(source, file, skipped, remarks):
         yield from skipped.counts.elements()
         skipped.counts.clear()
         yield conversation

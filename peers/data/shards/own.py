@@ -15,7 +15,7 @@ from peers.data.handover import Given
 from peers.data.shards.chat_files import on_disk
 from peers.data.shards.encoding import Encoding
 from peers.data.shards.layout import Shard
-from peers.data.shards.manifest import MANIFEST_NAME, Corpus, read_manifest
+from peers.data.shards.manifest import Corpus, read_manifest
 from peers.data.shards.mark import Mark
 from peers.data.shards.pieces import Told
 from peers.data.shards.writing import Packing, by_dataset, write_papers, write_shards
@@ -138,8 +138,6 @@ def _is_whole(folder: Path, name: str) -> bool:
 
 
 def _corpus_in(folder: Path) -> Corpus | None:
-    if not (folder / MANIFEST_NAME).exists():
-        return None
     try:
         return read_manifest(folder)
     except (DataError, UsageError):

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile, parts_of
-from swarm.errors import DataError
+from peers.data.text import read_errors
 from swarm.sovereignty.files.formats import Kind, format_of
 
 END = "<|endoftext|>"
@@ -45,10 +45,8 @@ class TextFile:
     @classmethod
     def on_disk(cls, file: DataFile) -> "TextFile":
         """Raises DataError if the file is gone."""
-        try:
+        with read_errors(file.name):
             status = os.stat(file.path)  # noqa: PTH116
-        except OSError as error:
-            raise DataError(f"{file.name} cannot be read: {error.strerror}") from None
         # Copying programs restore the time of modification. None can restore the time of the last change.
         return cls(file, status.st_size, f"{status.st_mtime_ns} {status.st_ctime_ns}", partial(parts_of, file))
 

@@ -60,10 +60,8 @@ class CorpusPosition:
     def keep(self, sequences: int) -> None:
         """Notes the number of drawn sequences. If the disk refuses, a restart repeats some text."""
         now = msgspec.structs.replace(self._now, sequences=sequences)
-        try:
+        with suppress(StateError):
             replace_file(self._path, [msgspec.json.encode(now)], mode=0o600)
-        except StateError:
-            return
 
 
 class NoShardError(DataError):

@@ -8,15 +8,7 @@ from peers.data.shards.layout import files_of
 from peers.data.shards.manifest import MANIFEST_NAME, TOKENIZER_FOLDER, Corpus, read_manifest
 from peers.data.tokenizer import tokenizer_files
 from swarm.charter import manifest
-from swarm.corpora.contents import (
-    CONTENTS_NAME,
-    MAX_CONTENTS_BYTES,
-    Contents,
-    contents_of,
-    decode,
-    digest_of,
-    encode,
-)
+from swarm.corpora.contents import CONTENTS_NAME, MAX_CONTENTS_BYTES, Contents, contents_of, decode, digest_of, encode
 from swarm.corpora.folder import CorpusFolder
 from swarm.errors import DataError, PolicyError, StateError, UsageError
 from swarm.sandbox.levels import NONE

@@ -37,11 +37,8 @@ def _check(folder: Path, corpus: Corpus, entry: ShardEntry) -> None:
         raise DataError(f"{error.filename} cannot be read: {error.strerror}") from None
     if digest != entry.digest:
         raise DataError(f"{folder / entry.name} was changed after it was packed: take it from its source again")
-    if (len(shard.tokens_T), len(shard.ends_D), shard.count_targets()) != (
-        entry.tokens,
-        entry.documents,
-        entry.targets,
-    ):
+    counts = len(shard.tokens_T), len(shard.ends_D), shard.count_targets()
+    if counts != (entry.tokens, entry.documents, entry.targets):
         raise DataError(f"{folder / entry.name} has not the tokens and documents that the manifest says")
     ids_T = ids_of(shard.tokens_T) if shard.has_conversations else shard.tokens_T
     if entry.tokens and not 0 <= int(ids_T.min()) <= int(ids_T.max()) < corpus.vocabulary:

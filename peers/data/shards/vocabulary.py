@@ -4,19 +4,19 @@ A byte-level tokenizer can encode every text in any language, and decodes it unc
 """
 
 import json
+import random
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future, wait
+from contextlib import closing
 from pathlib import Path
-from typing import Any, cast
 
-from peers.data.shards import sample
-from peers.data.shards.pieces import END, TextFile
-from peers.data.tokenizer import TOKENIZER_NAME, put_tokenizer, tokenizer_files
+from peers.data.shards.pieces import END, TextFile, pieces_of, word_end
+from peers.data.tokenizer import TOKENIZER_NAME, json_object, put_tokenizer, token_text, tokenizer_files
 from peers.data.tokens import TextTokenizer, read_tokenizer
 from peers.terminal.figures import in_bytes
 from swarm.clock import process_s
-from swarm.errors import DataError, ModelError, UsageError
+from swarm.errors import ModelError, UsageError
 
 LEAST_VOCABULARY, MAX_VOCABULARY = 257, 32_768
 """Tokens of a new tokenizer. The fewest are one for every byte and one that ends a document."""
@@ -25,6 +25,11 @@ _SAMPLE_BYTES = 1500
 _BYTES_A_TOKEN = 4
 """In usual text."""
 _KNOWN_ENDS = (END, "</s>", "<eos>", "<|end_of_text|>", "<|im_end|>")
+_CHUNK_BYTES = 4_096
+_ALL_FILES_UP_TO = 1_024
+"""Up to so many files, each gives at least a chunk. Of more files, small ones take turns."""
+_LEAST_DIFFERENT_BYTES, _MOST_DIFFERENT_BYTES = 1_500_000, 6_000_000
+"""Between these limits different words may make a quarter of the sample, so that little text trains quickly."""
 
 
 def require_size(size: int | None, given: Path | None) -> None:
@@ -70,10 +75,10 @@ def train_vocabulary(
     """
     size_bytes = _SAMPLE_BYTES * size
     if most_tokens is None:
-        chunks = sample.of_all_files(files, size_bytes, END)
+        chunks = sample_of_all(files, size_bytes, END)
     else:
-        chunks = sample.of_first_files(files, min(size_bytes, _BYTES_A_TOKEN * most_tokens), END)
-    texts = sample.within_memory(chunks, lambda read: doing(f"reading a sample: {in_bytes(read)}", None))
+        chunks = sample_of_first(files, min(size_bytes, _BYTES_A_TOKEN * most_tokens), END)
+    texts = within_memory(chunks, lambda read: doing(f"reading a sample: {in_bytes(read)}", None))
     sample_bytes, began_s = sum(len(text.encode()) for text in texts), process_s()
     trained: Future[str] = Future()
     # Python handles Ctrl+C only between calls of the library, and this one call takes up to a minute.
@@ -106,24 +111,73 @@ def _train(texts: Sequence[str], size: int, trained: Future[str]) -> None:
 
 def _end_of_text(folder: Path, words: TextTokenizer) -> int:
     """The token that ends a text: named by the tokenizer's own files, or else one with a usual name."""
-    named: list[str] = []
-    for name in ("tokenizer_config.json", "special_tokens_map.json"):
-        end = _read(folder / name).get("eos_token")
-        content: object = cast("dict[str, object]", end).get("content") if isinstance(end, dict) else end
-        if isinstance(content, str):
-            named.append(content)
+    files = ("tokenizer_config.json", "special_tokens_map.json")
+    named = [token_text(json_object(folder / name).get("eos_token")) for name in files]
     for text in (*named, *_KNOWN_ENDS):
-        token = words.tokenizer.token_to_id(text)
-        if token is not None:
+        if text is not None and (token := words.tokenizer.token_to_id(text)) is not None:
             return token
     raise ModelError("the tokenizer names no token that ends a text: set eos_token in its tokenizer_config.json")
 
 
-def _read(path: Path) -> dict[str, Any]:
-    try:
-        found: object = json.loads(path.read_bytes())
-    except FileNotFoundError:
-        return {}
-    except (OSError, ValueError, RecursionError) as error:
-        raise DataError(f"{path} cannot be read: {error}") from None
-    return cast("dict[str, Any]", found) if isinstance(found, dict) else {}
+def sample_of_all(files: Sequence[TextFile], size_bytes: int, separator: str) -> Iterator[bytes]:
+    """The beginning of each file's text. A file's part of the sample follows its share of all text."""
+    total, owed = max(1, sum(text.size_bytes for text in files)), 0.0
+    least = _CHUNK_BYTES if len(files) <= _ALL_FILES_UP_TO else 0
+    for text in files:
+        owed += size_bytes * text.size_bytes / total
+        if (wanted := max(least, owed)) > 0:
+            for chunk in _beginning(text, wanted, separator):
+                owed -= len(chunk)
+                yield chunk
+
+
+def sample_of_first(files: Sequence[TextFile], size_bytes: int, separator: str) -> Iterator[bytes]:
+    """The beginning of all text, for a corpus that ends before its files do."""
+    for text in files:
+        if size_bytes <= 0:
+            return
+        for chunk in _beginning(text, size_bytes, separator):
+            size_bytes -= len(chunk)
+            yield chunk
+
+
+def within_memory(chunks: Iterator[bytes], progress: Callable[[int], None]) -> list[str]:
+    """As many of the chunks as the limit on different words allows, drawn evenly.
+
+    Training needs up to 150 bytes of memory for each byte of the sample's *different* words. Without spaces, nearly
+    every phrase is a different word, so a limit on all bytes is not enough. `progress` gets the bytes so far.
+    """
+    found: list[bytes] = []
+    size = 0
+    for chunk in chunks:
+        found.append(chunk)
+        size += len(chunk)
+        progress(size)
+    random.Random(0).shuffle(found)
+    left = min(_MOST_DIFFERENT_BYTES, max(_LEAST_DIFFERENT_BYTES, size // 4))
+    seen: set[bytes] = set()
+    sample: list[str] = []
+    for chunk in found:
+        new = set(chunk.split()) - seen
+        seen |= new
+        left -= sum(map(len, new))
+        if left < 0:
+            break
+        sample.append(chunk.decode())
+    return sample
+
+
+def _beginning(text: TextFile, size_bytes: float, separator: str) -> Iterator[bytes]:
+    """Chunks from the file's beginning, until they have this size. Short documents share a chunk."""
+    held = b""
+    with closing(pieces_of(text, separator, lambda _: None)) as pieces:
+        for piece in pieces:
+            held += piece.text + b"\n" * piece.ends
+            while len(held) > _CHUNK_BYTES:
+                cut = word_end(held, 0, _CHUNK_BYTES)
+                yield held[:cut]
+                held, size_bytes = held[cut:], size_bytes - cut
+                if size_bytes <= 0:
+                    return
+    if held:
+        yield held

@@ -159,7 +159,7 @@ def write_papers(folder: Path, packing: Packing, end: Mark, rules: Policy, *, na
         boundary=packing.encoding.boundary,
         tokens_are=packing.encoding.kind,
         tokenizer=tokenizer,
-        sources=tuple(map(_source, sources)),
+        sources=msgspec.convert(sources, tuple[Source, ...], from_attributes=True),
         shards=end.shards,
     )
     (folder / MANIFEST_NAME).write_bytes(encoded(corpus))
@@ -332,16 +332,6 @@ class _Shards:
 
 def _next_name(finished: Sequence[ShardEntry], source: int) -> str:
     return f"shard-{source}-{sum(shard.source == source for shard in finished):06d}"
-
-
-def _source(dataset: Dataset) -> Source:
-    return Source(
-        name=dataset.name,
-        label=dataset.label,
-        residency=dataset.residency,
-        licence=dataset.licence,
-        language=dataset.language,
-    )
 
 
 def _policy(rules: Policy, sources: Sequence[Dataset]) -> str:

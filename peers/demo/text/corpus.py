@@ -11,8 +11,6 @@ from peers.demo.text import debian, plone, store
 from peers.demo.text.store import Corpus
 from swarm.errors import DataError
 
-__all__ = ["Corpus", "SourceName", "default_cache", "prepare"]
-
 SourceName = Literal["debian", "plone"]
 
 _SOURCES = {debian.SOURCE: debian, plone.SOURCE: plone}

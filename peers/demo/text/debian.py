@@ -114,10 +114,7 @@ def _read(unpacked: Path, packages: Sequence[Path], say: Callable[[str], None]) 
             train[language] = _html(pages)
         chapters = (share / "doc" / _GUIDE / language).glob("*.html")
         held_out[language] = _html(sorted(chapters, key=_chapter_order))
-        for text, package in (
-            (train[language], "manual or help"),
-            (held_out[language], "installation guide"),
-        ):
+        for text, package in ((train[language], "manual or help"), (held_out[language], "installation guide")):
             if not text:
                 raise DataError(f"the Debian packages hold no {package} text in {language!r}")
     versions = ", ".join(" ".join(package.name.split("_")[:2]).replace("%3a", ":") for package in packages)

@@ -7,20 +7,7 @@ _BLOCKS = frozenset(
     | {"table", "section", "article", "body", "blockquote", "br", "hr"}
 )
 _DROPPED = frozenset(
-    (
-        "head",
-        "script",
-        "style",
-        "noscript",
-        "nav",
-        "header",
-        "footer",
-        "aside",
-        "button",
-        "pre",
-        "svg",
-        "select",
-    )
+    ("head", "script", "style", "noscript", "nav", "header", "footer", "aside", "button", "pre", "svg", "select")
 )
 _DROPPED_CLASSES = frozenset({"navheader", "navfooter", "toc"})
 _VOID = frozenset(
@@ -33,20 +20,21 @@ def paragraphs(page: str) -> list[str]:
     reader = _Reader()
     reader.feed(page)
     reader.close()
-    return reader.finish()
+    reader.end_block()
+    return reader.found
 
 
 class _Reader(HTMLParser):
     def __init__(self) -> None:
         super().__init__(convert_charrefs=True)
-        self._found: list[str] = []
+        self.found: list[str] = []
         self._current: list[str] = []
         self._dropped: list[str] = []
         """Open elements from the outermost dropped one inwards."""
 
     def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
         if tag in _BLOCKS:
-            self._end_block()
+            self.end_block()
         if tag in _VOID:
             return
         classes = (dict(attrs).get("class") or "").split()
@@ -59,18 +47,14 @@ class _Reader(HTMLParser):
             while self._dropped.pop() != tag:
                 pass
         if tag in _BLOCKS:
-            self._end_block()
+            self.end_block()
 
     def handle_data(self, data: str) -> None:
         if not self._dropped:
             self._current.append(data)
 
-    def finish(self) -> list[str]:
-        self._end_block()
-        return self._found
-
-    def _end_block(self) -> None:
+    def end_block(self) -> None:
         text = "".join(self._current)
         self._current.clear()
         if text.strip():
-            self._found.append(text)
+            self.found.append(text)

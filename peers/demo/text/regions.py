@@ -54,19 +54,24 @@ def write_region_folder(
     for language in region.jurisdictions:
         shutil.copyfile(corpus.train[language], folder / f"{language}.txt")
     datasets = [
-        {
-            "name": f"{corpus.source} text, {language}",
-            "files": [f"{language}.txt"],
-            "label": bound.label.value,
-            "residency": home or jurisdiction,
-            "licence": " AND ".join(sorted(bound.licences)) or corpus.licences[language],
-            "language": language,
-            "uses": sorted(bound.uses),
-            "privacy": next(iter(bound.privacy), Privacy.LICENCE).value,
-        }
+        dataset(corpus, bound, language, f"{corpus.source} text, {language}", f"{language}.txt", home or jurisdiction)
         for language, jurisdiction in region.jurisdictions.items()
     ]
     write_policy(folder, datasets, bound.isolation, dp)
+
+
+def dataset(corpus: Corpus, bound: Restrictions, language: str, name: str, file: str, home: str) -> dict[str, object]:
+    """A policy's table for one file with text of the corpus."""
+    return {
+        "name": name,
+        "files": [file],
+        "label": bound.label.value,
+        "residency": home,
+        "licence": " AND ".join(sorted(bound.licences)) or corpus.licences[language],
+        "language": language,
+        "uses": sorted(bound.uses),
+        "privacy": next(iter(bound.privacy), Privacy.LICENCE).value,
+    }
 
 
 def write_policy(folder: Path, datasets: Sequence[Mapping[str, object]], isolation: str, dp: DpRules | None) -> None:

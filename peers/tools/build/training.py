@@ -95,8 +95,7 @@ class Windows:
         window: list[int] = []
         for _ in range(_MAX_PIECES):
             size = min(len(self._text), (self._length - len(window)) * self._bytes_per_token)
-            start = int(generator.integers(len(self._text) - size + 1))
-            window += self._encode(self._text.read(start, size))
+            window += self._encode(self._text.draw(generator, size))
             if len(window) >= self._length:
                 return window[: self._length]
         raise DataError("the stage's data has hardly any text in it")

@@ -11,6 +11,7 @@ from typing import Generic, TypeVar
 from swarm.clock import monotonic_s, unix_s
 from swarm.identity.peer_id import PeerId
 from swarm.net.dht.node import COPIES, Accept, Daemon, Found, Keeper
+from swarm.net.tasks import spawn
 from swarm.net.transport import Some
 
 T = TypeVar("T")
@@ -100,13 +101,7 @@ class KademliaDHT:
 
     @classmethod
     async def create(
-        cls,
-        p2p: Daemon,
-        run_id: str,
-        accept: Accept,
-        entry_points: Sequence[PeerId],
-        *,
-        is_dialable: bool = True,
+        cls, p2p: Daemon, run_id: str, accept: Accept, entry_points: Sequence[PeerId], *, is_dialable: bool = True
     ) -> "KademliaDHT":
         """Joins the run's DHT through peers the daemon is already connected to.
 
@@ -182,11 +177,9 @@ class KademliaDHT:
     async def close(self) -> None:
         for question in self._questions:
             question.cancel()
-        try:
+        with suppress(TimeoutError):  # the daemon is gone
             async with asyncio.timeout(_CLOSE_LIMIT_S):
                 await self._keeper.close()
-        except TimeoutError:
-            return  # the daemon is gone
 
     @property
     def _knows_others(self) -> bool:
@@ -235,9 +228,7 @@ class KademliaDHT:
 
     async def _ask(self, node: int, peer: PeerId, question: _Question) -> bool:
         """Whether a node answers soon. A later answer is used too: the first contact with a far node takes long."""
-        asking = asyncio.create_task(self._question(node, peer, question))
-        self._questions.add(asking)
-        asking.add_done_callback(self._questions.discard)
+        asking = spawn(self._questions, self._question(node, peer, question))
         done, _ = await asyncio.wait([asking], timeout=_PATIENCE_S)
         return bool(done) and asking.result()
 

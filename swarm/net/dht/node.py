@@ -4,7 +4,7 @@ hivemind's protocol trusts the id that a node names, lets the newest entry win, 
 bad entry. Each of these would let a stranger hide peers from each other.
 
 A node checks every record that it keeps or receives: a known key, a bounded size, a statement signed by the peer in the
-sub-key, and content that `accept` allows. It refuses all others, and more than fits into one answer (`capacity.py`).
+sub-key, and content that `accept` allows. It refuses all others, and more than fits into one answer (`listing.py`).
 """
 
 import asyncio
@@ -19,8 +19,7 @@ import msgspec
 
 from swarm.clock import unix_s
 from swarm.identity.peer_id import PeerId
-from swarm.net.dht.capacity import Room
-from swarm.net.dht.listing import WHOLE_ENTRIES, Listing
+from swarm.net.dht.listing import WHOLE_ENTRIES, Listing, Room
 from swarm.net.lean_hivemind import without_torch
 from swarm.net.wire import MAX_ANNOUNCEMENT_BYTES, MAX_PEERS
 

@@ -81,14 +81,10 @@ class Circuit:
         self.punches = punches
         """Whether this stream only arranges a direct connection."""
         self._stream = stream
-        self._remote = remote
+        self.remote = remote
         self._sealing, self._opening = AESGCM(send_key), AESGCM(receive_key)
         self._sent = self._received = 0
         self._one_at_a_time = asyncio.Lock()
-
-    @property
-    def remote(self) -> PeerId:
-        return self._remote
 
     async def send(self, frame: bytes) -> None:
         async with self._one_at_a_time:
@@ -107,7 +103,7 @@ class Circuit:
             try:
                 piece = self._opening.decrypt(_NONCE.pack(self._received), data.data, None)
             except InvalidTag:
-                raise ProtocolError(f"a relayed frame that {self._remote} did not seal") from None
+                raise ProtocolError(f"a relayed frame that {self.remote} did not seal") from None
             self._received += 1
             frame += memoryview(piece)[1:]
             if len(frame) > max_bytes:

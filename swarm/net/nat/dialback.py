@@ -15,7 +15,7 @@ import msgspec
 from swarm.errors import ProtocolError
 from swarm.net.addresses import tcp_address
 from swarm.net.tcp.lanes import Ticket
-from swarm.net.tcp.port import LIBP2P_GREETING
+from swarm.net.tcp.port import greets
 
 MAX_PORTS = 4
 MAX_QUESTION_BYTES = 8192
@@ -95,11 +95,6 @@ async def answers_libp2p(host: str, port: int) -> bool:
     """Whether any libp2p node answers at this host and port."""
     try:
         async with asyncio.timeout(DIAL_LIMIT_S):
-            reader, writer = await asyncio.open_connection(host, port)
-            try:
-                writer.write(LIBP2P_GREETING)
-                return await reader.readexactly(len(LIBP2P_GREETING)) == LIBP2P_GREETING
-            finally:
-                writer.close()
-    except (TimeoutError, OSError, asyncio.IncompleteReadError):
+            return await greets(*await asyncio.open_connection(host, port))
+    except (TimeoutError, OSError):
         return False

@@ -10,7 +10,7 @@ peer that it is connected to. So no request makes it dial an address.
 
 import asyncio
 from collections import Counter, defaultdict
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -113,10 +113,8 @@ class Relay:
                 await stream.send(wire.Refusal("not_here", "that peer is not connected to this relay"))
                 return
             stream.patience_s = onward.patience_s = FORWARDED_PATIENCE_S
-            try:
+            with closing(onward):
                 await first_of(_copy(stream, onward), _copy(onward, stream))
-            finally:
-                onward.close()
         finally:
             self._forwarded.remove(this)
 

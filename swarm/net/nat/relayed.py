@@ -12,8 +12,8 @@ to the parked one. The caller proves its identity (circuit.py), and is then serv
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import closing, suppress
 from typing import NoReturn, Protocol
 
 from swarm.clock import monotonic_s
@@ -27,6 +27,7 @@ from swarm.net.nat import circuit
 from swarm.net.nat.circuit import Circuit
 from swarm.net.nat.relay import FORWARDED_PATIENCE_S
 from swarm.net.proxy import ASK_FOR_443
+from swarm.net.tasks import cancel_all, spawn
 from swarm.net.transport import Stream, StreamHandler, StreamLostError, Transport
 
 PARK_LIMIT_S = 5.0
@@ -165,11 +166,8 @@ class Relayed:
         if lane is not None or not self.host or monotonic_s() < self._no_punch_until_s.get(peer, 0.0):
             return lane
         try:
-            arranging = await self._through(relays, wire.RelayTo(peer), punches=True)
-            try:
+            with closing(await self._through(relays, wire.RelayTo(peer), punches=True)) as arranging:
                 return await self._below.punch(arranging, self.host)
-            finally:
-                arranging.close()
         except (StreamLostError, ProtocolError, TimeoutError):
             now_s = monotonic_s()
             self._no_punch_until_s = {each: at_s for each, at_s in self._no_punch_until_s.items() if at_s > now_s}
@@ -241,10 +239,7 @@ class Relayed:
 
     async def close(self) -> None:
         """Ends all parked and relayed streams."""
-        tasks = [*self._parked.values(), *self._serving]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_all(*self._parked.values(), *self._serving)
 
     async def _keep_parked(self, relay: PeerId) -> NoReturn:
         while True:
@@ -265,24 +260,17 @@ class Relayed:
             except asyncio.CancelledError:
                 stream.close()
                 raise
-            self._spawn(self.answer(stream, opened.peer))
+            spawn(self._serving, self.answer(stream, opened.peer))
 
     async def answer(self, stream: AuditedStream, peer: PeerId) -> None:
         """Serves `peer` at the other end of a relay's stream, once it has proved its identity."""
-        try:
-            with suppress(StreamLostError, ProtocolError, TimeoutError):  # the caller has left, or proves nothing
-                region = self._region_of(stream.remote)
-                accepted = await circuit.answer(stream, self._identity, self._run_id, peer, region=region)
-                if accepted.punches:
-                    # Only a peer behind a router dials an address on another peer's word.
-                    if stream.remote in self._parked and not self._below.proxy:
-                        await self._below.be_punched(accepted, self.host)
-                elif self._handler is not None:
-                    await self._handler(accepted)
-        finally:
-            stream.close()
-
-    def _spawn(self, work: Coroutine[None, None, None]) -> None:
-        task = asyncio.create_task(work)
-        self._serving.add(task)
-        task.add_done_callback(self._serving.discard)
+        # The caller may leave, or prove nothing.
+        with closing(stream), suppress(StreamLostError, ProtocolError, TimeoutError):
+            region = self._region_of(stream.remote)
+            accepted = await circuit.answer(stream, self._identity, self._run_id, peer, region=region)
+            if accepted.punches:
+                # Only a peer behind a router dials an address on another peer's word.
+                if stream.remote in self._parked and not self._below.proxy:
+                    await self._below.be_punched(accepted, self.host)
+            elif self._handler is not None:
+                await self._handler(accepted)

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NoReturn, Self
 
-from swarm.net.router.gateway import Gateway, Mapping, RouterError
-from swarm.net.router.nat_pmp import NatPmp
+from swarm.net.router.gateway import Gateway, Mapping, NatPmp, RouterError
 from swarm.net.router.upnp import Upnp
+from swarm.net.tasks import cancel_all
 
 LEASE_S = 3600
 """The mapping of a killed node ends after this time."""
@@ -40,8 +40,7 @@ class Forwarding:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._renewing.cancel()
-        await asyncio.gather(self._renewing, return_exceptions=True)
+        await cancel_all(self._renewing)
         if self._client is not None and self.mapping is not None:
             with suppress(RouterError, OSError):
                 async with asyncio.timeout(_REMOVE_LIMIT_S):

@@ -134,16 +134,12 @@ class Lane:
     """A `swarm.net.transport.Stream` on a connection."""
 
     def __init__(self, connection: Connection) -> None:
-        self._connection = connection
+        self._connection, self.remote = connection, connection.remote
         self._is_closed = False
         self._has_ended = False
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """Set once both ends have ended the stream, or the connection is closed."""
         self._draining: asyncio.Task[None] | None = None
-
-    @property
-    def remote(self) -> PeerId:
-        return self._connection.remote
 
     async def send(self, frame: bytes) -> None:
         if self._is_closed:

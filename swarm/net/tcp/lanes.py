@@ -16,7 +16,7 @@ that follow. After a stream has ended, its connection can carry the next one, if
 import asyncio
 import os
 import socket
-from collections.abc import Awaitable, Coroutine, Sequence
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -27,6 +27,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
+from swarm.net.tasks import spawn
 from swarm.net.tcp.lane import GONE, Connection, Lane
 from swarm.net.tcp.rates import Meter
 from swarm.net.transport import StreamHandler, StreamLostError
@@ -138,7 +139,7 @@ class Lanes:
 
     def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, first: bytes = b"") -> None:
         """Serves an incoming connection. `first` is the part of its opening that was read already."""
-        self._spawn(self._accept(reader, writer, first))
+        spawn(self._tasks, self._accept(reader, writer, first))
 
     async def accept_by(self, made: socket.socket) -> None:
         """Serves a connection made in another way like one that this peer has accepted."""
@@ -180,7 +181,7 @@ class Lanes:
     def _begin(self, connection: Connection) -> Lane:
         """Begins a stream on a connection that this peer dialled. After the stream the connection is idle again."""
         lane = Lane(connection)
-        self._spawn(self._take_back(lane, connection))
+        spawn(self._tasks, self._take_back(lane, connection))
         return lane
 
     async def _take_back(self, lane: Lane, connection: Connection) -> None:
@@ -227,11 +228,6 @@ class Lanes:
         except BaseException:
             writer.close()
             raise
-
-    def _spawn(self, work: Coroutine[None, None, None]) -> None:
-        task = asyncio.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
 
     async def _handle(self, lane: Lane) -> None:
         """Hands a stream to the handler. Without one it ends at once, which still shows that this peer is dialable."""

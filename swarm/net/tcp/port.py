@@ -20,6 +20,7 @@ from multiaddr import Multiaddr
 from swarm.errors import NetworkError
 from swarm.net.addresses import host_of, port_of, tcp_address
 from swarm.net.interfaces import own_hosts
+from swarm.net.tasks import cancel_all, spawn
 from swarm.net.tcp.lane import GONE
 
 LIBP2P_GREETING = b"\x13/multistream/1.0.0\n"
@@ -82,9 +83,7 @@ class Port:
 
     async def serve(self, take_lane: LaneHandler) -> None:
         def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            task = asyncio.create_task(self._sort(reader, writer, take_lane))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            spawn(self._tasks, self._sort(reader, writer, take_lane))
 
         _allow_files()
         while self._sockets:
@@ -96,9 +95,7 @@ class Port:
             each.close()
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=_FLUSH_LIMIT_S)
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(*self._tasks)
 
     async def _sort(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, take_lane: LaneHandler) -> None:
         host: str = (writer.get_extra_info("peername") or ("",))[0]  # a connection that was reset has no name
@@ -211,3 +208,14 @@ def _allow_files() -> None:
 
 def _family(host: str) -> socket.AddressFamily:
     return socket.AF_INET6 if ":" in host else socket.AF_INET
+
+
+async def greets(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
+    """Whether a libp2p node is at the other end. Closes the connection."""
+    try:
+        writer.write(LIBP2P_GREETING)
+        return await reader.readexactly(len(LIBP2P_GREETING)) == LIBP2P_GREETING
+    except GONE:
+        return False
+    finally:
+        writer.close()

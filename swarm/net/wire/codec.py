@@ -10,10 +10,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import verify
 from swarm.net.transport import Buffer
-from swarm.net.wire.frame import (
-    Frame,
-    Sealed,
-)
+from swarm.net.wire.frame import Frame, Sealed
 
 F = TypeVar("F")
 S = TypeVar("S", bound=Frame)

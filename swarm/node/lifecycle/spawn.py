@@ -93,10 +93,6 @@ class NodeProcess:
         return process_s() < self._saves_until_s
 
     @property
-    def has_exited(self) -> bool:
-        return self.exit_code is not None
-
-    @property
     def exit_code(self) -> int | None:
         """As `subprocess` gives it: negative for a signal, None while it runs."""
         return self._process.poll()

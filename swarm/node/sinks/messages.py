@@ -6,7 +6,7 @@ import msgspec
 
 from swarm.net.web import MAX_REQUEST_BYTES
 from swarm.node.lifecycle.config import Service
-from swarm.node.sinks.base import Author
+from swarm.node.sinks.reporter import Author
 from swarm.node.training.messages import Message
 from swarm.telemetry.figures import Figures
 

@@ -17,9 +17,9 @@ import blake3
 import msgspec
 
 from swarm.net.lifeline import die_with_parent, ignore_stop_signals
+from swarm.net.tasks import cancel_all
 from swarm.net.web import AuditedWeb, HttpWeb, WebLostError, parse_address
 from swarm.node.lifecycle.config import Service
-from swarm.node.sinks.base import Author, Client
 from swarm.node.sinks.keys import is_space, key_of
 from swarm.node.sinks.messages import (
     MAX_LINE_BYTES,
@@ -33,7 +33,7 @@ from swarm.node.sinks.messages import (
     Settings,
     Tell,
 )
-from swarm.node.sinks.reporter import Reporter
+from swarm.node.sinks.reporter import Author, Client, Reporter
 from swarm.node.sinks.trackio import Trackio
 from swarm.node.sinks.wandb import Wandb
 from swarm.sandbox import landlock
@@ -97,9 +97,7 @@ async def _end(
     reporters: Sequence[Reporter], running: Sequence[asyncio.Task[NoReturn]], writer: asyncio.StreamWriter
 ) -> None:
     """Sends waiting figures, for a short while."""
-    for task in running:
-        task.cancel()
-    await asyncio.gather(*running, return_exceptions=True)
+    await cancel_all(*running)
     await asyncio.gather(*(reporter.end() for reporter in reporters))
     writer.close()
 

@@ -7,11 +7,12 @@ silence for a crash gets an empty request every `SILENCE_S` of a long round.
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
-from typing import NoReturn
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import NoReturn, Protocol, runtime_checkable
 
-from swarm.net.web import WebLostError, WebRefusedError
-from swarm.node.sinks.base import Client, Patient, Poster
+from swarm.net.web import Post, WebLostError, WebRefusedError
 from swarm.telemetry.figures import Figures
 
 MOST_WAITING = 1000
@@ -22,6 +23,58 @@ SILENCE_S = 30.0
 """As often as W&B's own library says that a run goes on."""
 END_LIMIT_S = 1.5
 """For the last lines, when the peer ends."""
+
+
+class Poster(Protocol):
+    """Sends requests, as `swarm.net.web.AuditedWeb` does."""
+
+    async def post(self, post: Post) -> bytes:
+        """Sends a request and returns the answer's body. Raises WebLostError or WebRefusedError."""
+        ...
+
+
+@dataclass(frozen=True)
+class Author:
+    """The peer whose figures they are, as the service is told."""
+
+    run_id: str
+    run_name: str
+    peer: str
+    region: str
+
+    @property
+    def title(self) -> str:
+        return f"{self.run_name} {self.region} {self.peer[-8:]}"
+
+    @property
+    def config(self) -> dict[str, str]:
+        return {"run_id": self.run_id, "run": self.run_name, "peer": self.peer, "region": self.region}
+
+
+class Client(Protocol):
+    """The client of one service."""
+
+    async def tell(self, web: Poster, lines: Sequence[Figures]) -> None:
+        """Sends some rounds' figures, in order. After an error the same lines may be given again.
+
+        Raises:
+            WebLostError: the figures may have arrived or not.
+            WebRefusedError: the service does not take them.
+        """
+        ...
+
+    async def end(self, web: Poster) -> None:
+        """Says that no more will come. Raises as `tell`."""
+        ...
+
+
+@runtime_checkable
+class Patient(Protocol):
+    """A client whose service takes a long silence for a crash."""
+
+    async def stay(self, web: Poster) -> None:
+        """Says that there is nothing new. Raises as `Client.tell`."""
+        ...
 
 
 class Reporter:
@@ -81,7 +134,7 @@ class Reporter:
 
     async def end(self) -> None:
         """Sends the lines that still wait and says that no more will come, unless that takes long."""
-        try:
+        with suppress(TimeoutError, WebLostError, WebRefusedError):
             async with asyncio.timeout(END_LIMIT_S):
                 if self._sending is not None:
                     await self._sending
@@ -89,8 +142,6 @@ class Reporter:
                     pass
                 if not self._is_refused and not self._waiting:
                     await self._client.end(self._web)
-        except (TimeoutError, WebLostError, WebRefusedError):
-            pass
 
     async def _send_some(self) -> bool:
         """Sends the oldest lines. Returns whether they arrived."""

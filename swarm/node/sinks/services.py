@@ -14,13 +14,13 @@ from swarm.chain.run import Run
 from swarm.clock import unix_s
 from swarm.errors import ModelError, StateError
 from swarm.identity.peer_id import PeerId
+from swarm.net.tasks import cancel_all
 from swarm.net.web import parse_address
 from swarm.node.lifecycle import sandbox
 from swarm.node.lifecycle.config import NodeConfig, Service
-from swarm.node.sinks.base import Author
 from swarm.node.sinks.keys import take_keys
 from swarm.node.sinks.messages import MAX_LINE_BYTES, Answer, Ask, End, FromNode, FromSinks, Say, Settings, Tell
-from swarm.node.sinks.reporter import END_LIMIT_S
+from swarm.node.sinks.reporter import END_LIMIT_S, Author
 from swarm.node.training.control import ControlSocket
 from swarm.printable import printable
 from swarm.sovereignty.gate import Gate
@@ -81,8 +81,7 @@ class MetricsProcess:
         self._is_ending = True
         self._send(End())
         await asyncio.wait((self._listening,), timeout=_CLOSE_LIMIT_S)
-        self._listening.cancel()
-        await asyncio.gather(self._listening, return_exceptions=True)
+        await cancel_all(self._listening)
 
     async def _listen(self) -> None:
         """Heeds the process to its end, and says so if nobody asked for the end."""

@@ -12,7 +12,7 @@ import blake3
 import msgspec
 
 from swarm.net.web import Post, WebRefusedError
-from swarm.node.sinks.base import Author, Poster
+from swarm.node.sinks.reporter import Author, Poster
 from swarm.telemetry.figures import Figures
 
 _NAME_CHARACTERS = 32

@@ -17,6 +17,7 @@ from swarm.identity.peer_id import PeerId, parse_peer_id
 from swarm.sovereignty import statements
 from swarm.sovereignty.entry import Entry, decode_line, event_of, follows
 from swarm.sovereignty.heads import HEADS_NAME
+from swarm.sovereignty.ledger import read_lines
 from swarm.sovereignty.merkle import EMPTY_ROOT, Frontier
 from swarm.sovereignty.signed import Signed, TreeHead
 from swarm.sovereignty.witness import WITNESS_NAME
@@ -150,9 +151,8 @@ def audit(ledger: Path, witnesses: Sequence[Path], owner: PeerId | None, *, unti
         StateError: a file cannot be read, or there are witnesses and the ledger's owner is unknown.
     """
     own, notes = _own_heads(ledger)
-    faults: list[Fault] = []
     owner = owner or _owner(own, ledger)
-    faults += _strangers(own, owner)
+    faults = _strangers(own, owner)
     own = [held for held in own if held.author == owner]
     run_ids = {held.head.run_id for held in own}
     if witnesses and owner is None:
@@ -204,45 +204,30 @@ def owner_of(ledger: Path) -> PeerId | None:
 
 def newest_head(ledger: Path) -> Signed:
     """The newest head beside a ledger. Raises StateError if there is none."""
-    path = ledger.with_name(HEADS_NAME)
-    good = [signed for signed in statements.read(path) if is_signed(signed)]
-    if not good:
-        raise StateError(f"no signed head lies beside {ledger}: nothing could be checked against it")
-    return good[-1]
-
-
-def is_signed(signed: Signed) -> bool:
-    """Whether a statement is a tree head under its author's signature."""
-    try:
-        TreeHead.read(signed)
-    except ProtocolError:
-        return False
-    return True
+    for signed, _ in statements.newest_first(ledger.with_name(HEADS_NAME), TreeHead.read):
+        return signed
+    raise StateError(f"no signed head lies beside {ledger}: nothing could be checked against it")
 
 
 def read_ledger(path: Path, sizes: Iterable[int]) -> Replay:
     """Reads every line, and the roots at `sizes`. Raises StateError when the file cannot be read."""
     replay, edge, wanted, check = Replay(), Frontier(), set(sizes), 0
-    try:
-        with path.open("rb") as lines:
-            for number, line in enumerate(lines, 1):
-                try:
-                    entry = decode_line(line)
-                except ValueError:
-                    replay.torn += 1
-                    replay.faults += _torn_faults(number, line)
-                    continue
-                replay.faults += _line_faults(number, line, entry, replay.entries, check)
-                check = entry.check
-                replay.entries = entry.n + 1
-                replay.totals[entry.kind] += entry.bytes
-                replay.recipients[entry.peer] += entry.bytes
-                replay.wire_bytes += on_wire_bytes(entry.bytes) if entry.bytes else 0
-                edge.append(event_of(entry).leaf())
-                if edge.size in wanted:
-                    replay.roots[edge.size] = edge.root()
-    except OSError as error:
-        raise StateError(f"cannot read the ledger {path}: {error.strerror}") from None
+    for number, line in enumerate(read_lines(path), 1):
+        try:
+            entry = decode_line(line)
+        except ValueError:
+            replay.torn += 1
+            replay.faults += _torn_faults(number, line)
+            continue
+        replay.faults += _line_faults(number, line, entry, replay.entries, check)
+        check = entry.check
+        replay.entries = entry.n + 1
+        replay.totals[entry.kind] += entry.bytes
+        replay.recipients[entry.peer] += entry.bytes
+        replay.wire_bytes += on_wire_bytes(entry.bytes) if entry.bytes else 0
+        edge.append(event_of(entry).leaf())
+        if edge.size in wanted:
+            replay.roots[edge.size] = edge.root()
     if not edge.size and replay.torn:
         replay.faults.append(Fault(Code.NOT_A_LEDGER, "no line of it is a ledger's"))
     replay.entries = edge.size
@@ -299,7 +284,10 @@ def _strangers(own: Sequence[HeldHead], owner: PeerId | None) -> list[Fault]:
 
 
 def _owner(own: Sequence[HeldHead], ledger: Path) -> PeerId | None:
-    return own[-1].author if own else _named_by_folder(ledger)
+    try:
+        return own[-1].author if own else parse_peer_id(ledger.absolute().parent.name)
+    except ValueError:
+        return None
 
 
 def _own_heads(ledger: Path) -> tuple[list[HeldHead], list[str]]:
@@ -329,13 +317,6 @@ def _statement_files(path: Path) -> list[Path]:
         return [path]
     inside = path / WITNESS_NAME
     return sorted((inside if inside.is_dir() else path).glob("*.jsonl"))
-
-
-def _named_by_folder(ledger: Path) -> PeerId | None:
-    try:
-        return parse_peer_id(ledger.absolute().parent.name)
-    except ValueError:
-        return None
 
 
 def _few(faults: Sequence[str]) -> list[str]:

@@ -8,6 +8,7 @@ are exported, each brings an inclusion proof. Other fields stay behind their com
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import islice
 from pathlib import Path
 
 import msgspec
@@ -15,17 +16,8 @@ import msgspec
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.auditing.audit import listed, newest_head
-from swarm.sovereignty.entry import (
-    SALT_BYTES,
-    Entry,
-    Event,
-    ForConsortium,
-    ForOwner,
-    Tier,
-    commitment,
-    event_of,
-)
-from swarm.sovereignty.ledger import whole
+from swarm.sovereignty.entry import SALT_BYTES, Entry, Event, ForConsortium, ForOwner, Tier, commitment, event_of
+from swarm.sovereignty.ledger import read_entries
 from swarm.sovereignty.merkle import Levels, includes, inclusion_proof, roots_at
 from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.signed import Signed, TreeHead
@@ -97,7 +89,7 @@ def write_export(ledger: Path, out: Path, tier: Tier, kinds: frozenset[Kind]) ->
     """
     signed = newest_head(ledger)
     head = TreeHead.read(signed)
-    entries = _entries(ledger)[: head.size]
+    entries = list(islice(read_entries(ledger), head.size))
     leaves = [event_of(entry).leaf() for entry in entries]
     if roots_at(leaves, [head.size]).get(head.size) != head.root:
         raise StateError(f"the ledger {ledger} is not the one its newest head was signed over: see `audit verify`")
@@ -153,10 +145,9 @@ def check_export(path: Path, owner: PeerId | None) -> ExportCheck:
     if owner is not None and header.head.author != owner:
         faults.append(f"wrong signer: the head is by {header.head.author}")
     faults += _against_head(revealed, head)
-    for each in revealed:
-        faults += _commitment_faults(each)
     totals: Counter[str] = Counter()
     for each in revealed:
+        faults += _commitment_faults(each)
         totals[each.event.kind] += each.event.bytes
     return ExportCheck(
         export=str(path),
@@ -197,14 +188,6 @@ def _commitment_faults(each: Revealed) -> list[str]:
         if (salt is None) != (fields is None)
         or (salt is not None and fields is not None and commitment(salt, fields) != committed)
     ]
-
-
-def _entries(ledger: Path) -> list[Entry]:
-    try:
-        with ledger.open("rb") as lines:
-            return [entry for entry in map(whole, lines) if entry is not None]
-    except OSError as error:
-        raise StateError(f"cannot read the ledger {ledger}: {error.strerror}") from None
 
 
 _LINE = msgspec.json.Decoder(Revealed)

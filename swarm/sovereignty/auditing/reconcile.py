@@ -6,7 +6,7 @@ from both folders; one copy of each is enough.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,7 +15,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.sovereignty import statements
 from swarm.sovereignty.auditing.audit import owner_of
 from swarm.sovereignty.entry import Entry
-from swarm.sovereignty.ledger import whole
+from swarm.sovereignty.ledger import read_entries
 from swarm.sovereignty.receipts import RECEIPTS_NAME
 from swarm.sovereignty.signed import Receipt
 
@@ -83,28 +83,20 @@ def reconcile(a: Path, b: Path) -> Reconciliation:
     # Receipts first: on running peers a frame is in its sender's ledger before its receiver can countersign it.
     there = _receipts(a.parent, b.parent, one, other, faults)
     back = _receipts(b.parent, a.parent, other, one, faults)
-    directions = (
-        _compare(_Sent(one, _entries_to(a, other)), other, there, faults),
-        _compare(_Sent(other, _entries_to(b, one)), one, back, faults),
-    )
+    directions = _compare(a, one, other, there, faults), _compare(b, other, one, back, faults)
     agrees = not faults and not any(direction.sent_only_frames for direction in directions)
     return Reconciliation(agrees, directions, tuple(faults))
 
 
-@dataclass(frozen=True)
-class _Sent:
-    sender: PeerId
-    entries: list[Entry]
-
-
-def _compare(sent: _Sent, receiver: PeerId, receipts: Iterable[Receipt], faults: list[str]) -> Direction:
+def _compare(
+    ledger: Path, sender: PeerId, receiver: PeerId, receipts: Sequence[Receipt], faults: list[str]
+) -> Direction:
     open_entries: dict[str, list[Entry]] = defaultdict(list)
-    for entry in reversed(sent.entries):
+    for entry in reversed([entry for entry in read_entries(ledger) if entry.peer == receiver]):
         open_entries[entry.digest].append(entry)
     agreed: list[Entry] = []
-    received_only = count = 0
+    received_only = 0
     for receipt in receipts:
-        count += 1
         frames = receipt.frames
         found = [open_entries[digest].pop() for digest in frames if open_entries[digest]]
         agreed += found
@@ -114,18 +106,18 @@ def _compare(sent: _Sent, receiver: PeerId, receipts: Iterable[Receipt], faults:
         if missing:
             faults.append(
                 f"{receiver} has countersigned {missing} frames (receipt {receipt.number}) that the ledger of "
-                f"{sent.sender} does not have"
+                f"{sender} does not have"
             )
         elif counted_bytes != receipt.bytes:
             faults.append(
-                f"receipt {receipt.number} of {receiver} is over {receipt.bytes} bytes, the ledger of {sent.sender} "
+                f"receipt {receipt.number} of {receiver} is over {receipt.bytes} bytes, the ledger of {sender} "
                 f"says {counted_bytes} for the same frames"
             )
     rest = sorted((entry for left in open_entries.values() for entry in left), key=lambda entry: entry.n)
     return Direction(
-        sender=sent.sender,
+        sender=sender,
         receiver=receiver,
-        receipts=count,
+        receipts=len(receipts),
         agreed_frames=len(agreed),
         agreed_bytes=sum(entry.bytes for entry in agreed),
         sent_only_frames=len(rest),
@@ -134,14 +126,6 @@ def _compare(sent: _Sent, receiver: PeerId, receipts: Iterable[Receipt], faults:
         sent_only_entries=tuple(entry.n for entry in rest[:_NAMED]),
         received_only_frames=received_only,
     )
-
-
-def _entries_to(ledger: Path, receiver: PeerId) -> list[Entry]:
-    try:
-        with ledger.open("rb") as lines:
-            return [entry for entry in map(whole, lines) if entry is not None and entry.peer == receiver]
-    except OSError as error:
-        raise StateError(f"cannot read the ledger {ledger}: {error.strerror}") from None
 
 
 def _receipts(

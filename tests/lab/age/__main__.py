@@ -27,8 +27,7 @@ from swarm.node.lifecycle.paths import BOOTSTRAP_PASSPORT_NAME
 from swarm.observer.entrance import PLACE_VARIABLE
 from swarm.sovereignty import statements
 from swarm.sovereignty.heads import HEADS_NAME
-from swarm.sovereignty.inbox import Inbox
-from swarm.sovereignty.receipts import Receipts
+from swarm.sovereignty.receipts import Inbox, Receipts
 from swarm.sovereignty.signed import TreeHead
 from swarm.storage.store import DiskStore
 from tests.lab.age.chain import ALWAYS_ON, PEERS, OldRun

@@ -131,7 +131,7 @@ def memory(found: Device) -> dict[str, Any]:
 
 def link(found: Device) -> dict[str, Any]:
     """The speed of copies between host and device, with and without pinned memory."""
-    from benchmarks.device.copies import link_of
+    from benchmarks.device.stepping import link_of
 
     return msgspec.to_builtins(link_of(found))
 

@@ -5,14 +5,15 @@ from pathlib import Path
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
-from benchmarks.report import MUTED, STYLE
+from benchmarks.report import MUTED
+from peers.demo.plots import LIGHT, style
 from tests.lab.race.verdict import OURS, PATCHED, THEIRS, Row
 
 _LINES = {OURS: ("#1f6feb", "-"), THEIRS: ("#d1600a", "-"), PATCHED: ("#d1600a", ":")}
 
 
 def draw(links: list[Row], path: Path) -> None:
-    with mpl.rc_context(STYLE):
+    with mpl.rc_context(style(LIGHT) | {"font.size": 9.5}):
         figure = Figure(figsize=(9, 3.4), layout="constrained")
         panels = figure.subplots(1, len(links), sharey=True, squeeze=False)[0]
         for axes, link in zip(panels, links, strict=True):

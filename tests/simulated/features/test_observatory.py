@@ -303,7 +303,7 @@ def test_a_record_that_does_not_hold_is_not_taken() -> None:
             await stream.send(wire.ObservedRecord(b"\x81\xa5value\xc4\x01\x80"), permit)
             await stream.send(wire.Missing())
 
-        door.server._observe = answer
+        door.server.observe = answer
         seen = await door.look(shown)
         assert seen.head == 0 and any("does not hold" in remark for remark in seen.remarks)
 

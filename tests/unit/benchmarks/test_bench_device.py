@@ -11,7 +11,7 @@ from torch import nn
 from benchmarks.device import measure as bench
 from benchmarks.device import rungs
 from benchmarks.harness import fingerprint, to_json
-from peers.demo.terms import PILOT_MODEL
+from peers.demo.settings import PILOT_MODEL
 from peers.machine.device import Device
 from peers.training.step import model_for
 from swarm.charter.manifest import Training

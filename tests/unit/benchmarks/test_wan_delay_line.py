@@ -5,8 +5,8 @@ from ipaddress import IPv4Address
 import pytest
 
 from benchmarks.wan.link_process import DelayLine
+from benchmarks.wan.namespace import HEADER_BYTES
 from benchmarks.wan.topology import Distance, Host, Topology, host_outer
-from benchmarks.wan.tun import HEADER_BYTES
 
 _HOSTS = (Host(rate_bps=1), Host(rate_bps=1), Host(rate_bps=1, region="JP"))
 

@@ -6,8 +6,8 @@ import msgspec
 import pytest
 
 from benchmarks.harness import Machine, Sample, to_json
-from benchmarks.wan import counters, machine_load, run
-from benchmarks.wan.counters import Counters, Traffic
+from benchmarks.wan import lab, machine_load, run
+from benchmarks.wan.lab import Counters, Traffic
 from benchmarks.wan.measure import Result, result
 from benchmarks.wan.scenarios import chosen
 
@@ -20,13 +20,13 @@ _NET_DEV = """Inter-|   Receive                                                |
 
 
 def test_what_a_router_received_is_what_the_edge_sent() -> None:
-    assert counters.traffic_from_router(_NET_DEV, "h1") == Traffic(out_bytes=700, in_bytes=900)
-    assert counters.drops(_NET_DEV, "tun0") == 7
+    assert lab.traffic_from_router(_NET_DEV, "h1") == Traffic(out_bytes=700, in_bytes=900)
+    assert lab.drops(_NET_DEV, "tun0") == 7
 
 
 def test_an_interface_that_is_not_there_is_an_error() -> None:
     with pytest.raises(KeyError):
-        counters.drops(_NET_DEV, "h10")
+        lab.drops(_NET_DEV, "h10")
 
 
 def test_counters_are_compared_link_by_link() -> None:

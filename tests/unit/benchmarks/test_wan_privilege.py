@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.wan import lab, privilege, tun
+from benchmarks.wan import lab, namespace, privilege
 from benchmarks.wan.topology import Host, Topology
 from swarm.errors import TapestryError
 
@@ -33,7 +33,7 @@ def test_a_missing_unshare_names_its_package(tmp_path: Path, monkeypatch: pytest
 
 def test_a_tun_device_for_root_only_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     _tools(tmp_path, monkeypatch, unshare="exit 0")
-    monkeypatch.setattr(tun, "DEVICE", tmp_path / "no-such-device")
+    monkeypatch.setattr(namespace, "TUN_DEVICE", tmp_path / "no-such-device")
     with pytest.raises(TapestryError, match="no-such-device"):
         privilege.become_root_of_a_user_namespace()
 
@@ -42,7 +42,7 @@ def test_a_user_is_made_root_of_a_namespace_with_the_same_command(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _tools(tmp_path, monkeypatch, unshare="exit 0")
-    monkeypatch.setattr(tun, "DEVICE", tmp_path)
+    monkeypatch.setattr(namespace, "TUN_DEVICE", tmp_path)
     monkeypatch.setattr("sys.orig_argv", ["python", "-m", "peers", "bench", "wan"])
     started: list[list[str]] = []
 

@@ -1,7 +1,7 @@
 """A flood of identities takes no more of a directory node's memory than a run can need, and no peer is pushed out."""
 
 from swarm.identity.peer_id import PeerId
-from swarm.net.dht.capacity import Room
+from swarm.net.dht.listing import Room
 
 
 def test_who_is_known_stays_and_renews_while_a_flood_is_refused() -> None:

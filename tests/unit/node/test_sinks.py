@@ -24,9 +24,8 @@ from swarm.net.web import (
     parse_address,
 )
 from swarm.node.lifecycle.config import Service
-from swarm.node.sinks.base import Author
 from swarm.node.sinks.process import client_of
-from swarm.node.sinks.reporter import MOST_WAITING, Reporter
+from swarm.node.sinks.reporter import MOST_WAITING, Author, Reporter
 from swarm.node.sinks.trackio import Trackio
 from swarm.node.sinks.wandb import Wandb
 from swarm.sovereignty.gate import Gate, InForce

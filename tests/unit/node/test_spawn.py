@@ -35,7 +35,7 @@ def test_a_node_outlives_the_thread_that_asked_for_it(tmp_path: Path) -> None:
             node = helper.submit(_started, settings).result()
         with node:
             assert node.next_event(1.0) is None, "it waits for an answer"
-            assert not node.has_exited
+            assert node.exit_code is None
 
 
 def _started(settings: NodeConfig) -> NodeProcess:

@@ -6,10 +6,9 @@ from pathlib import Path
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.heads import OwnHeads
-from swarm.sovereignty.inbox import Inbox
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
-from swarm.sovereignty.receipts import Receipts
+from swarm.sovereignty.receipts import Inbox, Receipts
 from swarm.sovereignty.signed import Signed, TreeHead
 from swarm.sovereignty.witness import Witnesses
 

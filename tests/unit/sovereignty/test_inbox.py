@@ -3,8 +3,8 @@
 import pytest
 from blake3 import blake3
 
-from swarm.sovereignty import inbox as inboxes
-from swarm.sovereignty.inbox import Inbox
+from swarm.sovereignty import receipts
+from swarm.sovereignty.receipts import Inbox
 from swarm.sovereignty.signed import MAX_RECEIPT_FRAMES
 from tests.simulation import peer_identity
 
@@ -25,14 +25,14 @@ def test_frames_come_back_in_order_with_their_sizes_and_wait_no_longer() -> None
 
 
 def test_who_was_heard_least_lately_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(inboxes, "MAX_WAITING_IN_ALL", 10)
+    monkeypatch.setattr(receipts, "MAX_WAITING_IN_ALL", 10)
     inbox = Inbox()
     for sender in (ADA, BO, CY, ADA):
         for _ in range(3):
             inbox.note(sender, b"frame")
     assert inbox.senders == [CY, ADA], "bo was silent longest when there were too many"
     assert [len(inbox.take(sender)) for sender in (ADA, BO, CY)] == [6, 0, 3]
-    monkeypatch.setattr(inboxes, "MAX_SENDERS", 2)
+    monkeypatch.setattr(receipts, "MAX_SENDERS", 2)
     for sender in (ADA, BO, CY):
         inbox.note(sender, b"frame")
     assert inbox.senders == [BO, CY]

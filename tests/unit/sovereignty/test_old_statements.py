@@ -8,10 +8,9 @@ import pytest
 from swarm.errors import ProtocolError
 from swarm.sovereignty import signed, statements
 from swarm.sovereignty.heads import HEADS_NAME, OwnHeads
-from swarm.sovereignty.inbox import Inbox
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind
-from swarm.sovereignty.receipts import Receipts
+from swarm.sovereignty.receipts import Inbox, Receipts
 from swarm.sovereignty.signed import Receipt, Signed, TreeHead
 from swarm.sovereignty.witness import Witnesses
 from tests.simulation import peer_identity

@@ -7,8 +7,7 @@ import pytest
 from swarm.errors import ProtocolError, StateError
 from swarm.sovereignty import statements
 from swarm.sovereignty.auditing.reconcile import reconcile
-from swarm.sovereignty.inbox import MAX_WAITING_FRAMES, Inbox
-from swarm.sovereignty.receipts import MAX_AT_ONCE, MAX_UNSENT_PEERS, Receipts
+from swarm.sovereignty.receipts import MAX_AT_ONCE, MAX_UNSENT_PEERS, MAX_WAITING_FRAMES, Inbox, Receipts
 from swarm.sovereignty.signed import MAX_RECEIPT_FRAMES, Receipt
 from tests.simulation import peer_identity
 from tests.unit.sovereignty.ledgers import ADA, BO, CY, RUN_ID, Machine

@@ -34,7 +34,7 @@ def order_of(path: Path, planted: Sequence[Canary] = (), limit: int = 99) -> Ord
 
 
 def sft(order: Order, longest: int = 200) -> list[Example]:
-    return instructions(order, ChatTemplate.of_bytes(), longest)[0]
+    return instructions(order, ChatTemplate(None), longest)[0]
 
 
 def dpo(order: Order) -> list[Example]:

@@ -14,9 +14,10 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.data.masks import begins, ids_of, is_target
-from peers.data.shards import journal, writing
+from peers.data.shards import writing
 from peers.data.shards.conversations import fill, too_long
 from peers.data.shards.manifest import read_manifest
+from peers.data.shards.pack import Journal
 from peers.data.shards.provided import ProvidedText
 from peers.data.shards.sampler import PackedSampler
 from peers.data.shards.sharing import as_shared
@@ -170,16 +171,16 @@ def test_interrupted_packing_gives_the_same_corpus_and_counts(
     data = write(tmp_path / "data/a.jsonl", [row for each in numbered(30) for row in (each, turns("no answer"))])
     monkeypatch.setattr(writing, "_BATCH_BYTES", 400)
     monkeypatch.setattr(writing, "SHARD_TOKENS", 500)
-    words, keep = ("--tokenizer", tokenizer, "--name", "same", *OPEN), journal.Journal.keep
+    words, keep = ("--tokenizer", tokenizer, "--name", "same", *OPEN), Journal.keep
     pack(data, tmp_path / "whole", *words)
 
-    def stop(self: journal.Journal, mark: Any) -> None:
+    def stop(self: Journal, mark: Any) -> None:
         keep(self, mark)
         if mark.pieces > 30:
             raise DataError("interrupted")
 
     with monkeypatch.context() as patch:
-        patch.setattr(journal.Journal, "keep", stop)
+        patch.setattr(Journal, "keep", stop)
         assert run(data, tmp_path / "resumed", *words).exit_code
     said = pack(data, tmp_path / "resumed", *words)
     assert said["resumed_tokens"] and said["skipped_or_cut"] == {"no_answer": 30}

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from peers.data.gather import DataFile
-from peers.data.shards import pieces, sample, writing
+from peers.data.shards import pieces, vocabulary, writing
 from peers.data.shards.manifest import read_manifest
 from peers.data.shards.pieces import TextFile
 from peers.data.tokens import read_tokenizer
@@ -109,13 +109,13 @@ def test_tokens_limits_a_folder(limit: int, found: list[str], tmp_path: Path, mo
 
 
 def test_a_sample_without_spaces_is_limited_and_drawn_from_all_text(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sample, "_LEAST_DIFFERENT_BYTES", 200)
-    monkeypatch.setattr(sample, "_MOST_DIFFERENT_BYTES", 200)
-    unbroken = sample.within_memory((b"%010d" % number for number in range(1000)), lambda _: None)
+    monkeypatch.setattr(vocabulary, "_LEAST_DIFFERENT_BYTES", 200)
+    monkeypatch.setattr(vocabulary, "_MOST_DIFFERENT_BYTES", 200)
+    unbroken = vocabulary.within_memory((b"%010d" % number for number in range(1000)), lambda _: None)
     assert len(unbroken) == 20 and min(map(int, unbroken)) < 250 and max(map(int, unbroken)) > 750
-    assert len(sample.within_memory(iter([b"same words"] * 1000), lambda _: None)) == 1000
+    assert len(vocabulary.within_memory(iter([b"same words"] * 1000), lambda _: None)) == 1000
 
 
 def test_a_sample_of_very_many_files_keeps_its_size() -> None:
     files = [TextFile(DataFile(path=b"a.txt"), 1000, "", lambda *_: iter([(b"a" * 1000, True)]))] * 5000
-    assert sum(map(len, sample.of_all_files(files, 100_000, ""))) == pytest.approx(100_000, rel=0.02)
+    assert sum(map(len, vocabulary.sample_of_all(files, 100_000, ""))) == pytest.approx(100_000, rel=0.02)

@@ -1,6 +1,6 @@
 """The three small readers: manual pages, HTML, gettext."""
 
-from peers.demo.text import groff, markup, po
+from peers.demo.text import groff, markup, plone
 
 MANUAL = r"""
 .\" a comment
@@ -102,7 +102,7 @@ msgstr[1] "Dateien"
 
 
 def test_a_po_file_gives_ids_and_translations() -> None:
-    assert list(po.messages(MESSAGES)) == [
+    assert list(plone.messages(MESSAGES)) == [
         ("close", 'Schließen "jetzt"'),
         ("long", "erste Zeile\nzweite"),
         ("file", "Datei"),

@@ -10,7 +10,7 @@ from rich.console import Console
 
 from peers.demo.builds import lineage_of, own_scores
 from peers.demo.findings import on_own_models
-from peers.demo.ledgers import Place, ledger_digests, what_left
+from peers.demo.peer import Place, ledger_digests, what_left
 from peers.demo.report import write_report
 from peers.demo.result import LedgerDuring, Left, LineageStage, Model, OwnLineage, OwnStage, Result, Sovereign
 from peers.demo.screen import result_tables

@@ -13,8 +13,7 @@ from peers.demo.consortium import Consortium
 from peers.demo.ground import lay_out
 from peers.demo.own_text import scored_text
 from peers.demo.screen import Screen
-from peers.demo.settings import Settings
-from peers.demo.terms import Terms
+from peers.demo.settings import Settings, Terms
 from peers.demo.training import SharedRounds
 from peers.models.model import build
 from peers.models.reading import read_as

@@ -10,8 +10,7 @@ from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile
 from peers.demo.ground import Ground, lay_out
 from peers.demo.own_text import PROMPT_BYTES, beginning, instructions_of, name_of, preferences_of, recipe, scored_text
-from peers.demo.settings import Settings
-from peers.demo.terms import HELD_OUT_BYTES
+from peers.demo.settings import HELD_OUT_BYTES, Settings
 from peers.tools.build.examples import read_preferences
 from peers.tools.build.recipe import read_recipe
 from peers.tools.build.record import Base, BuildRecord

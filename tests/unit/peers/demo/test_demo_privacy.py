@@ -8,12 +8,10 @@ import msgspec
 import pytest
 
 from peers.demo.ground import lay_out
-from peers.demo.ledgers import masked_wire
-from peers.demo.peer import peer_privacy
+from peers.demo.peer import masked_wire, peer_privacy
 from peers.demo.report import write_report
 from peers.demo.result import MaskedWire, PeerPrivacy, PrivacyOfRun, Spending
-from peers.demo.settings import Settings
-from peers.demo.terms import PilotTier
+from peers.demo.settings import PilotTier, Settings
 from peers.demo.text.folder import read_folder
 from swarm import events
 from swarm.errors import PolicyError
