@@ -21,6 +21,7 @@ from peers.demo.result import Steering
 from peers.demo.screen import Screen
 from peers.demo.settings import Settings
 from swarm import events
+from swarm.charter.rules import SECURE_MEMBERS
 from swarm.clock import pause_s, process_s
 from swarm.errors import TapestryError
 
@@ -66,10 +67,26 @@ class SharedRounds:
                 reached, since_s = front, process_s()
                 if self._settings.is_eventful:
                     self._intervene(front)
+            self._require_budgets()
             if process_s() - since_s > _ROUND_LIMIT_S:
                 raise PilotError(f"no round was committed in {_ROUND_LIMIT_S:.0f} s; see {self._settings.peers}")
             pause_s(_POLL_S)
         self._hear_founder()
+
+    def _require_budgets(self) -> None:
+        """Raises PilotError if so many privacy budgets are spent that the peers would wait for a sum for ever."""
+        last_round, training, causes = self._settings.rounds, set[str](), list[str]()
+        for peer in self.survivors:
+            end = peer.last(events.PrivacyBudgetSpent)
+            if end is None or end.round > last_round:
+                training.add(peer.member.name)
+            else:
+                causes.append(f"{peer.member.name} (epsilon {end.epsilon:.3g} of {end.budget:g} in round {end.round})")
+        if len(training) < SECURE_MEMBERS:
+            raise PilotError(
+                f"the privacy budget is spent for {' and '.join(causes)}, and a secure sum needs {SECURE_MEMBERS} "
+                "members that train: take fewer --rounds, or give --data with more text or a larger [dp] epsilon"
+            )
 
     def _hear_founder(self) -> None:
         """Takes the round of the change from the founder's command. In a short run that may have come too late."""

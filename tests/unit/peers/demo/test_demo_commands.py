@@ -12,9 +12,10 @@ from peers.demo.commands import Commands, typed
 from peers.demo.consortium import Consortium
 from peers.demo.ground import lay_out
 from peers.demo.own_text import scored_text
+from peers.demo.peer import Peer
 from peers.demo.screen import Screen
 from peers.demo.settings import Settings, Terms
-from peers.demo.training import SharedRounds
+from peers.demo.training import PilotError, SharedRounds
 from peers.models.model import build
 from peers.models.reading import read_as
 from swarm import events
@@ -85,3 +86,20 @@ def test_the_kill_waits_for_the_second_peer_but_not_for_ever(
     assert ("needs three members" in killed) == (killed_after < counted_from)
     assert [peer.id for peer in run.peers if peer.command.process.kill.called] == ["sea"]
     assert [call.args[0] for call in commands.start.call_args_list] == ["peer"] * 4 + ["run"]
+
+
+def test_a_spent_budget_ends_the_pilot_once_too_few_members_train(tmp_path: Path) -> None:
+    run = SharedRounds(Settings(rounds=25, out=tmp_path, seed=0, privacy="dp"), Mock(), Mock(), Mock())
+    eu, _, sea, fresh = run.peers = [peer_of(name, name, tmp_path) for name in ("eu", "asia", "sea", "sea")]
+
+    def spend(peer: Peer, number: int) -> None:
+        peer.seen.append(Mock(event=events.PrivacyBudgetSpent(round=number, epsilon=7.98, budget=8.0)))
+
+    spend(eu, 26)  # after the last round
+    spend(sea, 7)  # its member has a second peer
+    run._require_budgets()
+    spend(fresh, 12)
+    with pytest.raises(
+        PilotError, match=r"budget is spent for .*sea \(epsilon 7.98 of 8 in round 12\).*fewer --rounds"
+    ):
+        run._require_budgets()
