@@ -16,7 +16,8 @@ from benchmarks.home.report import FIGURES, shown
 from benchmarks.report import with_quartiles
 from benchmarks.scaling import continued_report
 from benchmarks.scaling import report as scaling_report
-from peers.machine.needs import DRIVER_BYTES, Choices, needs_of
+from peers.machine.needs import needs_of
+from peers.machine.trainer_memory import DRIVER_BYTES, Choices
 from peers.terminal.figures import in_bytes
 from tests.lab.adapter_memory import cases as adapter_cases
 from tests.lab.gpu import predicted as speeds

@@ -30,7 +30,8 @@ from benchmarks.harness import Say, available_memory_bytes
 from benchmarks.workers import process_group
 from peers.machine.accelerator import Device, Rung
 from peers.machine.device import NoMemoryError, peak_bytes, probe
-from peers.machine.needs import DRIVER_BYTES, Choices, Needs, needs_of
+from peers.machine.needs import Needs, needs_of
+from peers.machine.trainer_memory import DRIVER_BYTES, Choices
 from peers.models.model import build
 from peers.models.weights import weightless
 from peers.training.step import InnerStep, StepOptions, model_for

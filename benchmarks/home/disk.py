@@ -10,7 +10,8 @@ from collections.abc import Callable, Iterable, Sequence
 
 from benchmarks.home.scale import Scale, pass_s
 from peers.machine.daily import PAGE_BYTES
-from peers.machine.needs import Choices, inner_state_bytes, needs_of
+from peers.machine.needs import needs_of
+from peers.machine.trainer_memory import Choices, inner_state_bytes
 from peers.training.state.files import Saves
 from swarm.chain.position import last_round
 from swarm.clock import monotonic_s

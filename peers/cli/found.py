@@ -104,7 +104,8 @@ def found(
     from peers.founding.first_model import among_peers
     from peers.founding.presets import HOME_LINKS
     from peers.machine.fit import traffic
-    from peers.machine.needs import Choices, needs_of
+    from peers.machine.needs import needs_of
+    from peers.machine.trainer_memory import Choices
 
     arguments.new_file(folder)
     for option, number in (("--link-mbit", link_mbit), ("--round-seconds", round_seconds), ("--gpu-gb", gpu_gb)):

@@ -21,7 +21,8 @@ from peers.terminal.option_names import said_with_options
 from swarm.charter import files, manifest
 from swarm.charter.model_config import with_tokens
 from swarm.charter.needs import stated
-from swarm.charter.signing import SignedCharter, check_charter
+from swarm.charter.rules import check_charter
+from swarm.charter.signing import SignedCharter
 from swarm.clock import unix_s
 from swarm.compat.charters import without_older_peers
 from swarm.errors import CharterError, UsageError

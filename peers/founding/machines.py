@@ -6,7 +6,8 @@ from peers.founding.first_model import usual_memory_gb
 from peers.machine import wear
 from peers.machine.accelerator import Rung
 from peers.machine.fit import Fit, described
-from peers.machine.needs import Choices, Needs, needs_of, rungs_for
+from peers.machine.needs import Needs, needs_of, rungs_for
+from peers.machine.trainer_memory import Choices
 from peers.terminal.figures import in_bytes
 from swarm.charter.manifest import Charter
 

@@ -11,7 +11,8 @@ from functools import cached_property
 import msgspec
 
 from peers.machine.accelerator import Rung
-from peers.machine.needs import Choices, inner_state_bytes, needs_of, round_traffic
+from peers.machine.needs import needs_of, round_traffic
+from peers.machine.trainer_memory import Choices, inner_state_bytes
 from peers.machine.wear import HOME_BPS
 from peers.terminal.figures import in_bytes
 from swarm.chain.run import Run

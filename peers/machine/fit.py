@@ -6,8 +6,9 @@ from enum import StrEnum
 from pathlib import Path
 
 from peers.machine.accelerator import Form, Rung
-from peers.machine.needs import DRIVER_BYTES, Choices, Needs, needs_of, rungs_for
+from peers.machine.needs import Needs, needs_of, rungs_for
 from peers.machine.resources import Room
+from peers.machine.trainer_memory import DRIVER_BYTES, Choices
 from peers.terminal.figures import in_bytes, in_mbit_s
 from swarm.charter import files
 from swarm.charter.manifest import Charter

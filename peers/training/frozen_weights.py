@@ -6,7 +6,7 @@ import torch
 
 from peers.machine.accelerator import Device, Form, Precision
 from peers.machine.device import NoMemoryError, cause_of, is_out_of_memory, release_memory
-from peers.machine.needs import Holding
+from peers.machine.trainer_memory import Holding
 from peers.models.lora.frozen import place
 from peers.training.attempts import require
 from swarm.diloco.ranks import ALONE, Ranks

@@ -14,7 +14,7 @@ from peers.data.shards.own import packed_text
 from peers.data.shards.provided import CorpusPosition
 from peers.data.shards.sampler import PackedSampler
 from peers.machine.device import NoMemoryError
-from peers.machine.needs import Choices, inner_state_bytes
+from peers.machine.trainer_memory import Choices, inner_state_bytes
 from peers.models.packing import PackedText
 from peers.training.feed import Feed
 from peers.training.held_out import HeldOutText

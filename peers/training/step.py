@@ -24,7 +24,7 @@ from torch import Tensor
 from peers.machine.accelerator import Device, Precision, Rung
 from peers.machine.device import NoMemoryError
 from peers.machine.device_memory import keep_within_free
-from peers.machine.needs import cpu_micro_batch
+from peers.machine.trainer_memory import cpu_micro_batch
 from peers.models.loss import Loss, loss_for
 from peers.models.model import build
 from peers.models.packing import after_bos, within_documents
@@ -34,8 +34,8 @@ from peers.training.attempts import attempt, clean_up, require, require_room
 from peers.training.compiling import Compiling
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.inner_optimizer import States, inner_optimizer, trained
-from peers.training.lean import make_lean
 from peers.training.lean.convert import step_down
+from peers.training.lean.weights import make_lean
 from peers.training.rungs import Rungs
 from peers.training.sharding import shard
 from peers.training.streamed.accumulator import StreamedAccumulator

@@ -221,7 +221,7 @@ def _begin(config: TrainerConfig) -> "tuple[TrainerEnd | None, Begun, Ranks]":
     import socket
 
     from peers.data.handover import take_over
-    from peers.machine.needs import shared_sequences
+    from peers.machine.trainer_memory import shared_sequences
     from peers.training.parallel import Begun, meet, offered
     from swarm.charter import files
     from swarm.node.training.link import TrainerEnd

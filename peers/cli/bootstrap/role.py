@@ -8,8 +8,9 @@ from pathlib import Path
 from peers.machine import wear
 from peers.machine.accelerator import cpu
 from peers.machine.fit import Fit, compare
-from peers.machine.needs import Choices, Needs, needs_of
+from peers.machine.needs import Needs, needs_of
 from peers.machine.resources import Room, room_here
+from peers.machine.trainer_memory import Choices
 from swarm.charter.manifest import Charter
 from swarm.compat.charters import has_plain_bootstrap
 from swarm.errors import DeviceError, StateError, UsageError

@@ -11,15 +11,8 @@ from peers.cli.governing import DocumentsOption, Governed, governed
 from peers.cli.output import JsonFlag, show
 from swarm.charter import files
 from swarm.charter.revocation import revocation_digest, scope
-from swarm.charter.signing import (
-    SignedCharter,
-    check_charter,
-    check_not_expired,
-    run_id,
-    sign_charter,
-    valid_signers,
-    verify_charter,
-)
+from swarm.charter.rules import check_charter
+from swarm.charter.signing import SignedCharter, check_not_expired, run_id, sign_charter, valid_signers, verify_charter
 from swarm.clock import unix_s
 from swarm.errors import CharterError
 from swarm.identity.key import Identity

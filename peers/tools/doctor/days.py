@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from peers.machine.daily import Company, PeerInRun
 from peers.machine.fit import Planned
-from peers.machine.needs import Choices
+from peers.machine.trainer_memory import Choices
 from peers.machine.wear import HOME_BPS, least_round_s
 from peers.tools.doctor.finding import Finding, good
 from swarm.chain.run import Run

@@ -9,8 +9,9 @@ from peers.machine.accelerator import Choice, cpu
 from peers.machine.discovery import find
 from peers.machine.drivers import AcceleratorError
 from peers.machine.fit import Fit, Planned, compare, frozen_in_words, traffic
-from peers.machine.needs import Choices, Needs
+from peers.machine.needs import Needs
 from peers.machine.resources import Room, room_here
+from peers.machine.trainer_memory import Choices
 from peers.terminal.figures import in_bytes
 from peers.tools.doctor.finding import Finding, good, note, wrong
 from swarm.charter.manifest import Charter

@@ -13,7 +13,7 @@ import torch
 
 from benchmarks.harness import fingerprint
 from peers.machine.accelerator import cpu
-from peers.machine.needs import DRIVER_BYTES
+from peers.machine.trainer_memory import DRIVER_BYTES
 from tests.lab.adapter_memory import real, tracker
 from tests.lab.adapter_memory.cases import GPU_BAR_BYTES, MEASURED, MEMORY_BAR_BYTES, RANK, TRACKED, Case
 from tests.lab.sizes.rows import LENGTH, TOLERANCE

@@ -6,7 +6,8 @@ from dataclasses import replace as changed
 from msgspec.structs import replace
 
 from peers.machine.accelerator import Form, Precision
-from peers.machine.needs import DRIVER_BYTES, Choices, Holding, Needs, needs_of
+from peers.machine.needs import Needs, needs_of
+from peers.machine.trainer_memory import DRIVER_BYTES, Choices, Holding
 from swarm.charter.manifest import Charter
 from swarm.charter.model import Adapter
 from tests.lab.sizes.rows import LENGTH, ROWS, Row

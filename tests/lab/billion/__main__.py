@@ -26,7 +26,8 @@ from typing import Any, TypeVar
 import msgspec
 
 from benchmarks.harness import available_memory_bytes, commit, fingerprint, say, to_json
-from peers.machine.needs import Choices, needs_of
+from peers.machine.needs import needs_of
+from peers.machine.trainer_memory import Choices
 from swarm import events
 from swarm.charter import files
 from swarm.charter.manifest import Charter

@@ -106,7 +106,8 @@ def steps(found: Device) -> dict[str, Any]:
 def memory(found: Device) -> dict[str, Any]:
     """The peak of the step that needs least, and of scoring after it, beside the prediction. A CPU counts no peak."""
     from benchmarks.device.stepping import BOUNDARY, documents, reset_peak
-    from peers.machine.needs import DRIVER_BYTES, Choices, needs_of
+    from peers.machine.needs import needs_of
+    from peers.machine.trainer_memory import DRIVER_BYTES, Choices
     from peers.training.held_out import HeldOutText
     from peers.training.step import InnerStep, StepOptions
     from tests.lab.sizes.rows import ROWS, TOLERANCE

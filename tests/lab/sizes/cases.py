@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from peers.founding.planned import Optimizer, planned_run
 from peers.machine.accelerator import Rung
 from peers.machine.fit import Planned, described
-from peers.machine.needs import DRIVER_BYTES, Needs
-from peers.machine.trainer_memory import lean_bytes
+from peers.machine.needs import Needs
+from peers.machine.trainer_memory import DRIVER_BYTES, lean_bytes
 from swarm.charter.manifest import Charter
 from tests.lab.sizes.rows import MODELS
 

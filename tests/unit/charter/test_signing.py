@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from swarm.charter.cosigning import Signature
 from swarm.charter.manifest import Data
 from swarm.charter.signing import (
-    Signature,
     SignedCharter,
     canonical_bytes,
     check_not_expired,

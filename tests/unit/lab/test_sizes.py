@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from peers.machine.accelerator import Rung
-from peers.machine.needs import DRIVER_BYTES
+from peers.machine.trainer_memory import DRIVER_BYTES
 from tests.lab.sizes import rung_tracker
 from tests.lab.sizes.cases import Case
 from tests.lab.sizes.rows import MODELS, ROWS, TOLERANCE, Row

@@ -11,9 +11,10 @@ from peers.founding import machines
 from peers.machine.accelerator import Form
 from peers.machine.adapter_memory import frozen_bytes
 from peers.machine.fit import Planned, check_fit
-from peers.machine.needs import Choices, Holding, holding_of, is_sharded, needs_of
+from peers.machine.needs import holding_of, is_sharded, needs_of
 from peers.machine.resources import Room
 from peers.machine.step_memory import shape_of
+from peers.machine.trainer_memory import Choices, Holding
 from peers.models.lora.frozen import adapted
 from peers.tools.doctor.needs import needs as doctor_needs
 from peers.tools.doctor.needs import planned_here

@@ -11,8 +11,9 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from peers.machine.accelerator import cpu
 from peers.machine.fit import Fit, Planned, check_fit, compare
-from peers.machine.needs import Choices, is_sharded, needs_of, part_bytes
+from peers.machine.needs import is_sharded, needs_of, part_bytes
 from peers.machine.resources import Room, room_here
+from peers.machine.trainer_memory import Choices
 from peers.tools.doctor.finding import Verdict
 from peers.tools.doctor.needs import as_typed, planned_here
 from peers.tools.doctor.needs import needs as doctor_needs

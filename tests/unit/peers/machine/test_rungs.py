@@ -14,8 +14,9 @@ from peers.machine.accelerator import cpu
 from peers.machine.daily import Company, PeerInRun
 from peers.machine.fit import Fit, check_fit, described
 from peers.machine.largest import largest
-from peers.machine.needs import Choices, is_sharded, needs_of, rung_of, rungs_below
+from peers.machine.needs import is_sharded, needs_of, rung_of, rungs_below
 from peers.machine.resources import room_here
+from peers.machine.trainer_memory import Choices
 from swarm import events
 from swarm.charter.manifest import Charter
 from swarm.errors import DeviceError, UsageError

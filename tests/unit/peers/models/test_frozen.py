@@ -13,7 +13,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from peers.machine.accelerator import Form, cpu
-from peers.machine.needs import Holding
+from peers.machine.trainer_memory import Holding
 from peers.models.dry_run import try_step
 from peers.models.lora import frozen, frozen_layers
 from peers.models.lora.adapter import add_adapter, targets_in

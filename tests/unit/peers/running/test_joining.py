@@ -12,8 +12,8 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from peers.machine.accelerator import Device
 from peers.machine.fit import Planned, check_fit
-from peers.machine.needs import Choices
 from peers.machine.resources import Room
+from peers.machine.trainer_memory import Choices
 from peers.running import by_invite, jurisdiction, pausing, state_folders
 from peers.running.options import Options
 from peers.running.screen import Screen

@@ -9,9 +9,8 @@ from torch import Tensor, nn
 from peers.machine.accelerator import cpu
 from peers.models.model import build
 from peers.training.inner_optimizer import States, inner_optimizer, make_states
-from peers.training.lean import make_lean
 from peers.training.lean.rounding import Noise
-from peers.training.lean.weights import is_corrected
+from peers.training.lean.weights import is_corrected, make_lean
 from peers.training.state.forms import fill, moments_of, sources_of
 from swarm.charter.manifest import Recipe, Training
 from swarm.vector import corrected

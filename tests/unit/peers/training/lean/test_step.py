@@ -9,7 +9,7 @@ from torch import Tensor
 
 from peers.machine.accelerator import Precision, cpu
 from peers.models.model import build
-from peers.training.lean import is_lean, make_lean
+from peers.training.lean.weights import is_lean, make_lean
 from peers.training.step import InnerStep, StepOptions, model_for
 from swarm.charter.manifest import Recipe, Training
 from tests.long import long_after

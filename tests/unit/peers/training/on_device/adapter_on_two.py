@@ -6,7 +6,7 @@ import torch
 from simulated_device import kernels
 
 from peers.machine.accelerator import cpu
-from peers.machine.needs import Holding
+from peers.machine.trainer_memory import Holding
 from peers.training.parallel import come_together, offered, start_devices
 from tests.unit.peers.training.on_device.common import TOKENS_BL, adapter_step_on, distance, flat
 

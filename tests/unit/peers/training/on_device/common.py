@@ -14,7 +14,7 @@ from simulated_device.driver import DRIVER
 
 from peers.machine.accelerator import Device
 from peers.machine.device import release_memory
-from peers.machine.needs import Holding
+from peers.machine.trainer_memory import Holding
 from peers.models.lora.adapter import add_adapter
 from peers.models.lora.frozen import freeze
 from peers.models.model import build

@@ -14,8 +14,9 @@ from peers.machine.accelerator import Device, cpu
 from peers.machine.device import NoMemoryError, probe
 from peers.models.model import build
 from peers.training.inner_optimizer import inner_optimizer, make_states
-from peers.training.lean import make_lean, stepping
+from peers.training.lean import stepping
 from peers.training.lean.convert import step_down
+from peers.training.lean.weights import make_lean
 from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.inner_steps import InnerSteps
 from swarm.diloco.scoring import holding

@@ -22,7 +22,7 @@ from benchmarks.scaling.training import Swarm, train_data_parallel, train_swarm
 from peers.machine.accelerator import Precision, cpu
 from peers.machine.device import NoMemoryError, probe
 from peers.machine.device_memory import keep_within_free
-from peers.machine.needs import Holding
+from peers.machine.trainer_memory import Holding
 from peers.models.model import build
 from peers.models.reading import Reading
 from peers.privacy.account import ACCOUNT, Account

@@ -19,7 +19,7 @@ from simulated_device.driver import DRIVER
 from benchmarks.home.charters import draft
 from peers.machine.accelerator import cpu
 from peers.machine.device import NoMemoryError, probe
-from peers.machine.needs import DRIVER_BYTES, Choices
+from peers.machine.trainer_memory import DRIVER_BYTES, Choices
 from peers.models.model import build
 from peers.models.reading import Reading
 from peers.training.copies import Copies
