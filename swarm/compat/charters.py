@@ -56,6 +56,11 @@ def has_plain_bootstrap(charter: Charter) -> bool:
     return _is_old(charter)
 
 
+def may_copy_text(charter: Charter) -> bool:
+    """Whether `run set --corpus` succeeds although no auxiliary peer takes the text. Scripts copy it themselves."""
+    return not charter.training.round_seconds
+
+
 def has_plain_muon(training: Training) -> bool:
     """Whether Muon steps only tensors of two dimensions, and no stacked experts. Stored optimizer states must fit."""
     return not training.round_seconds

@@ -100,7 +100,7 @@ class DiLoCo:
             return
         x_MF = [self.offer(number, replica, where_F) for replica in givers]
 
-        # 3. The roster weighs an offer by the peer's tokens of this one round (state/roster.py).
+        # 3. The roster weighs an offer by the peer's tokens of this one round (chain/roster.py).
         weights = run.weights([replica.tokens for replica in givers], [replica.name for replica in givers])
 
         # 4. The all-reduce gives every peer the same weighted mean (reduce/reduction.py).
@@ -130,14 +130,14 @@ class DiLoCo:
                 replica.tokens += training.batch_size * training.sequence_length
 
     def offer(self, number: int, replica: Replica, where_F: np.ndarray) -> Vector:
-        """A peer's pseudo-gradient (diloco/inner_steps.py) with error feedback (node/work.py), [F]."""
+        """A peer's pseudo-gradient (diloco/inner_steps.py) with error feedback (node/training/updates.py), [F]."""
         weights_F = replica.weights()[where_F]
         pseudo_gradient_F = replica.start_N[where_F] - weights_F
         replica.start_N[where_F] = weights_F  # so that no inner step counts twice
         return np.float32(replica.scale) * pseudo_gradient_F + replica.residual_N[where_F]
 
     def outer_step(self) -> None:
-        """Takes the mean as a gradient g of the Shared Base (state/head.py), and puts every peer on the new base."""
+        """Takes the mean as a gradient g of the Shared Base (storage/head.py), and puts every peer on the new base."""
         if self._on_its_way is None:
             return
         (number, reduced), self._on_its_way = self._on_its_way, None

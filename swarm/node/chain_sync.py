@@ -1,6 +1,6 @@
 """Brings one peer to the swarm's head: at its start, and whenever other peers are ahead. Chooses the peers to ask.
 
-`swarm.sync.catchup` fetches and verifies the data. `chains.py` switches to another chain.
+`swarm.sync.catchup` fetches and verifies the data. `chain_switch.py` switches to another chain.
 """
 
 import asyncio

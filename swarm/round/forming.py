@@ -190,7 +190,7 @@ class Forming:
     def _expected(self) -> set[PeerId]:
         """Electors that answer, and newcomers that announce work on this round or the last; at first all genesis peers.
 
-        A peer that announces itself and never comes costs two deadlines, then it is not waited for (absences.py).
+        A peer that announces itself and never comes costs two deadlines, then it is not waited for (`Absences`).
         """
         ctx = self._ctx
         announced = {peer for peer in ctx.others.at_work() if ctx.others.absences[peer] <= _ABSENCES_FORGIVEN}

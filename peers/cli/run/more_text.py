@@ -13,6 +13,7 @@ from swarm.charter import proposal
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Charter, Corpus
+from swarm.compat.charters import may_copy_text
 from swarm.errors import NetworkError, ProtocolError, UsageError
 
 if TYPE_CHECKING:
@@ -93,7 +94,7 @@ async def hand_over(at: Visit, text: Text, rules: Rules, amendment: SignedAmendm
     entrance, entry = at.entrance, text.entry
     document = b"" if amendment is None else proposal.encode(proposal.signed(amendment, rules, at.key))
     hosts = at.servers
-    if not hosts and rules.charter.quorum.kind != "committee":  # the server of a run of `found` may only be away
+    if not hosts and may_copy_text(rules.charter):
         outcome.add("this run has no auxiliary peers: copy the text to its server, and give it to `bootstrap` there")
         return
     await entrance.dial(hosts)

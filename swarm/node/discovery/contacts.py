@@ -73,7 +73,8 @@ class Contacts:
     async def keep_connected(self) -> NoReturn:
         """Dials peers that appear in the DHT, so that this peer no longer needs the bootstrap node.
 
-        A peer that this one fails to reach may conclude that it cannot be dialled (`reach.py`). So dials are repeated.
+        A peer that this one fails to reach may conclude that it cannot be dialled (`reachability.py`). So dials are
+        repeated.
         """
         dialled: set[tuple[PeerId, tuple[str, ...]]] = set()
         for number in count(1):

@@ -20,7 +20,7 @@ from swarm.sandbox import landlock
 
 
 class Look(msgspec.Struct, frozen=True, tag=True):
-    """An order to look at the run, or to wait for a passport after a look (`scout.py`)."""
+    """An order to look at the run, or to wait for a passport after a look (`preflight.py`)."""
 
     waits: bool
 

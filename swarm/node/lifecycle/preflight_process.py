@@ -1,6 +1,7 @@
 """Starts a process that looks at a run, and later becomes the peer's node.
 
-The process looks at the run (`scout.py`) and prints its findings. As it then becomes the node, it imports only once.
+The process looks at the run (`preflight.py`) and prints its findings. As it then becomes the node, it imports only
+once.
 """
 
 from collections.abc import Sequence
