@@ -25,7 +25,7 @@ from swarm.charter.holdings import in_force_now
 from swarm.charter.passport import Passport
 from swarm.charter.signing import check_not_expired, verify_charter
 from swarm.clock import unix_s
-from swarm.compat.charters import least_release
+from swarm.compat.charters import has_plain_bootstrap, least_release
 from swarm.corpora import frozen, model_files
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
@@ -215,7 +215,8 @@ class BootstrapNode:
         for turn in count():
             await asyncio.sleep(LOOK_EVERY_S)
             peers = sorted(entry.peer for entry in await self._present() if entry.phase != "leaving")
-            if peers and not self._is_witness:
+            may_begin_anew = has_plain_bootstrap(self._run.charter) and not opening.is_over  # which voids its records
+            if peers and not (self._is_witness or may_begin_anew):
                 try:
                     await follow(chain, self._caller(door), peers[turn % len(peers)])
                 except StateError as error:

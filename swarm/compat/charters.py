@@ -36,6 +36,11 @@ def is_outdated(charter: Charter, stated: str) -> bool:
     return not stated and _is_old(charter)
 
 
+def is_outdated_witness(charter: Charter, stated_head: int, head: int) -> bool:
+    """The same for a witness, which announces nothing. Earlier releases state round 0, however far the run is."""
+    return stated_head == 0 and head > 1 and _is_old(charter)
+
+
 def least_release(charter: Charter) -> str:
     """The release whose frames every peer of a round can read."""
     return stated_release(charter) or charter.needs

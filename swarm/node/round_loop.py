@@ -39,9 +39,9 @@ MOST_RECIPIENTS_TOLD = 64
 
 
 def _has_same_base(ctx: Context, round_number: int) -> bool:
-    """Whether only records without updates have come since a round began. A trainer may then repeat its update."""
+    """Whether only empty or rejected records have come since a round began. A trainer may then repeat its update."""
     since = map(ctx.replica.archive.committed, range(round_number, ctx.round))
-    return 0 < round_number <= ctx.round and all(each is not None and each.value.is_empty for each in since)
+    return 0 < round_number <= ctx.round and all(each is not None and each.value.keeps_base for each in since)
 
 
 class TrainerRounds:

@@ -24,7 +24,7 @@ from swarm.charter.admission import Admitted
 from swarm.charter.restart import Restart, new_restart
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import monotonic_s
-from swarm.compat.charters import is_outdated
+from swarm.compat.charters import is_outdated, is_outdated_witness
 from swarm.errors import NetworkError, ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -265,8 +265,10 @@ class Rollback:
 
     def _refuse_if_outdated(self) -> None:
         """Voters that cannot read a rollback would go on with a chain of their own."""
-        old = {peer for peer, entry in self._announced.items() if is_outdated(self._run.charter, entry.release)}
-        if voters := sorted(old & self._chain.voters.peers):
+        charter, chain = self._run.charter, self._chain
+        old = {peer for peer, entry in self._announced.items() if is_outdated(charter, entry.release)}
+        behind = {peer for peer, status in chain.donors.items() if is_outdated_witness(charter, status.head, self.head)}
+        if voters := sorted(old & chain.voters.peers | behind & self.witnesses):
             raise StateError(f"these voters cannot follow a rollback: {', '.join(voters)}. Upgrade them first")
 
     async def _refuse_if_overtaken(self) -> None:

@@ -241,6 +241,8 @@ class Context:
         return wire.Status(head.round, head.record_digest, attempt, phase, self.electorate.term, self.due.stated_s)
 
     def told_status(self, peer: PeerId, status: wire.Status) -> None:
+        if peer in self.electorate.witnesses:
+            self.others.saw_witness(peer, status)
         if status.term > self.electorate.term:
             self.peer.in_background(self._ask_restarts(peer))
         elif status.term < self.electorate.term:

@@ -17,7 +17,7 @@ from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.clock import monotonic_s
-from swarm.compat.charters import is_outdated
+from swarm.compat.charters import is_outdated, is_outdated_witness
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.round.deadlines import Phase, with_size
@@ -74,13 +74,21 @@ class Attendance:
         self.outlaws: frozenset[PeerId] = frozenset()
         """Electors whose passport on the last record is no longer valid."""
         self.absences = Absences()
+        self._outdated_witnesses: set[PeerId] = set()
         self.seated: frozenset[PeerId] = frozenset()
         """The peers of the last roster that stay. Announcements lag behind short rounds."""
 
     def outdated(self) -> frozenset[PeerId]:
         """Peers that have to upgrade before they can share a round with this one."""
         charter = self._replica.run.charter
-        return frozenset(peer for peer, entry in self._peer.announced().items() if is_outdated(charter, entry.release))
+        peers = (peer for peer, entry in self._peer.announced().items() if is_outdated(charter, entry.release))
+        return frozenset((*peers, *self._outdated_witnesses))
+
+    def saw_witness(self, witness: PeerId, status: wire.Status) -> None:
+        if is_outdated_witness(self._replica.run.charter, status.head, self._replica.head.round):
+            self._outdated_witnesses.add(witness)
+        else:
+            self._outdated_witnesses.discard(witness)
 
     def shunned(self) -> frozenset[PeerId]:
         """Peers that no attempt waits for or follows."""

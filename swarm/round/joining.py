@@ -56,10 +56,16 @@ def sealed_join(
             leaves=ctx.is_leaving or ctx.round == ctx.last_round,
             held_out=held_out,
             held_out_age=held_out_age,
-            is_spent=ctx.aggregator.masks.spent_before == ctx.round,
+            is_spent=_is_spent(ctx),
             release=stated_release(ctx.run.charter),
         )
     )
+
+
+def _is_spent(ctx: Context) -> bool:
+    """Whether this peer can give to no further secure sum of this round. A voter keeps the update that it voted on."""
+    has_voted = ctx.run.secure is not None and ctx.replica.acceptor.accepted_in(ctx.round) is not None
+    return has_voted or ctx.aggregator.masks.spent_before == ctx.round
 
 
 def _held_out(ctx: Context, scored: HeldOutScore | None) -> tuple[float | None, int]:

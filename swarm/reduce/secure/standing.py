@@ -34,7 +34,7 @@ class Standing:
         return round_number != self.spent_before and self.ranges(run, round_number) is not None
 
     async def forget_spent(self) -> None:
-        """Lets this peer give to every round again: after a rollback, their numbers name other bases and batches."""
+        """Lets this peer give to every round again: after a rollback, its trainer goes on with other batches."""
         if self._store.load_spent():
             await self._store.save_spent(0)
         self.spent_before = 0

@@ -24,12 +24,13 @@ from swarm.node.training.interface import Update
 from swarm.observer.rollback import GoneError
 from swarm.round.joining import sealed_join
 from swarm.storage.head import Head
+from swarm.telemetry.warnings import not_upgraded
 from tests.simulated.chaos.checks import check_bugs, check_records, check_replay
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.chaos.test_secure_sums import Tap, watch_spending
 from tests.simulated.home import context, counted, end, until, voters
 from tests.simulated.steering import FOUNDER, command, roll_back, signed, visit
-from tests.simulation import CREATED_S, REGIONS, FakeTrainer, Simulation, make_charter
+from tests.simulation import CREATED_S, REGIONS, FakeTrainer, Simulation, make_charter, peer_identity
 
 MEMBERS = (0, 1, 2)
 AUXILIARY = 3
@@ -201,6 +202,34 @@ def test_a_trainer_that_repeats_its_spent_update_after_a_record_without_updates_
     run_virtual(main())
 
 
+def test_a_member_is_cut_off_with_the_only_vote_for_a_secure_sum_and_returns(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The others give that value up, and this member has no second update for the round."""
+    watch_spending(monkeypatch)
+
+    async def main() -> None:
+        sim = await started(secure())
+        await sim.until_round(2)
+        leader = context(sim, 0).ballot(1).leader
+        voter, other = (peer for peer in sim.peers.values() if peer.id != leader)
+
+        def cut_before_the_votes(source: str, target: str, frame: bytes) -> None:
+            if target == other.id and b"Propose" in bytes(frame[:16]):
+                sim.network.partition([other.id], [leader, voter.id])
+            elif source == voter.id and b"CastVote" in bytes(frame[:16]):
+                sim.network.partition([voter.id], [leader, other.id])
+
+        sim.network.on_frame = cut_before_the_votes
+        await until(lambda: context(sim, voter.number).replica.acceptor.accepted_in(3) is not None)
+        await until(lambda: context(sim, other.number).open.attempt > 4)
+        sim.network.on_frame = None
+        sim.network.heal()
+        await rounds_of_updates(sim, 2, within_s=600)
+        assert sim.decided(0, 3).value.is_empty and counted(sim, 0) == set(MEMBERS)
+        await end(sim)
+
+    run_virtual(main())
+
+
 def test_an_update_without_tokens_is_not_the_third_of_a_secure_sum(monkeypatch: pytest.MonkeyPatch) -> None:
     """Everybody knows that it is zero, so each of the other two members could subtract its own update."""
     spent, made = watch_spending(monkeypatch), FakeTrainer.made
@@ -274,6 +303,24 @@ def test_a_rollback_waits_until_the_voters_of_an_old_run_are_upgraded() -> None:
         rollback._announced = {**rollback._announced, old: replace(rollback._announced[old], release="")}
         with pytest.raises(StateError, match=f"cannot follow a rollback: {old}"):
             await rollback.plan(1, or_earlier=True)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_witness_of_an_earlier_release_is_named_and_holds_a_rollback_back() -> None:
+    async def main() -> None:
+        witness = peer_identity(9).peer_id
+        sim = await started(make_charter(3, witnesses=(witness,)))
+        await sim.start_witness(9)
+        await sim.until_round(3)
+        rollback, old = await visit(sim, FOUNDER, 0), wire.Status(0, b"", 0, "bootstrap")
+        assert (await rollback.plan(1, or_earlier=True)).witnesses == (witness,)
+        rollback._chain.donors[witness] = old
+        with pytest.raises(StateError, match=f"cannot follow a rollback: {witness}"):
+            await rollback.plan(1, or_earlier=True)
+        context(sim, 0).told_status(witness, old)
+        await until(lambda: any(note.text == not_upgraded([witness]) for note in sim.peers[0].of(events.Note)))
         await end(sim)
 
     run_virtual(main())
