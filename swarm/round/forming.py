@@ -141,8 +141,6 @@ class Forming:
         if steps.training:
             self._say_who_trains(steps.training)
         limit_s = ctx.limit_s(Phase.JOIN, self._ballot.attempt)
-        if self._unseated() - joined:
-            limit_s = max(limit_s, self._called_s)  # they may have rounds to fetch first
         # A voter whose trainer hangs can still vote.
         is_stuck = self._tried_s >= limit_s and not ctx.electorate.has_quorum(promised)
         self._call(FORMING if is_stuck else AWAITING_STEPS)
@@ -196,15 +194,11 @@ class Forming:
         announced = {peer for peer in ctx.others.at_work() if ctx.others.absences[peer] <= _ABSENCES_FORGIVEN}
         wanted = set(ctx.electorate.peers) | announced
         wanted |= ctx.others.seated & ctx.peer.announced().keys()
-        wanted |= self._unseated()
+        if ctx.open.call == FORMING and ctx.round % _ALL_AWAITED_EVERY == 0:
+            wanted |= ctx.others.working()
         if ctx.round > 1 or self._ballot.attempt > 1:
             wanted -= self._dead()
         return wanted - ctx.others.shunned() | {ctx.me}
-
-    def _unseated(self) -> set[PeerId]:
-        """The working peers without a seat in the last roster, in the rounds that wait for them."""
-        ctx = self._ctx
-        return set() if ctx.round % _ALL_AWAITED_EVERY else ctx.others.working() - ctx.others.seated
 
     def _call(self, phase: str) -> None:
         if self._ctx.open.call not in (phase, FORMING):

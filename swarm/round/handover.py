@@ -215,7 +215,7 @@ async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
         called = max(attempt, ctx.news.called_attempt)
         if called != ctx.open.attempt:
             ctx.enter_attempt(called)
-        if wants_record(ctx) or _has_guests(ctx):
+        if wants_record(ctx) or _has_guests(ctx) or _wants_seat(ctx):
             ctx.open.want()
         if ctx.due.ends_steps and not has_hurried:
             has_hurried = True
@@ -249,6 +249,15 @@ def _wait_s(ctx: Context, *, has_update: bool) -> float:
     if wanted_s is not None:
         return wanted_s + grace_s(ctx.run) - monotonic_s()
     return poll_s(ctx.run) if ctx.seats.at(ctx.round, ctx.ballot(ctx.open.attempt)) else pause_s(ctx)
+
+
+def _wants_seat(ctx: Context) -> bool:
+    """Whether this auxiliary peer joins without a call, as a round of steps begins. Without a seat it is always
+    late."""
+    if not (ctx.peer.is_auxiliary and monotonic_s() < ctx.open.began_s + poll_s(ctx.run) and ctx.due.is_busy):
+        return False
+    last = ctx.replica.archive.committed(ctx.head.round)
+    return last is not None and ctx.me not in last.roster.index
 
 
 def _has_guests(ctx: Context) -> bool:
