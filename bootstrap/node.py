@@ -58,6 +58,7 @@ from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import StoredChain
 from swarm.sync.client import ChainClient
 from swarm.sync.donor import Donor
+from swarm.sync.records import donor_source
 from swarm.sync.upload import free_upload
 
 _PASSPORT_S = 600.0
@@ -86,7 +87,7 @@ async def follow(chain: StoredChain, caller: Caller, peer: PeerId) -> None:
     """Takes a peer's records if they lead further or are the better chain, to tell the newest round while all rest."""
     status = await caller.try_ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, _ASK_LIMIT_S)
     if status is not None and status.head_digest != chain.mark.digest:
-        await ChainClient(chain, caller).switch(peer, status)
+        await ChainClient(chain).switch(donor_source(caller, peer), status.head)
 
 
 class BootstrapNode:

@@ -31,11 +31,12 @@ from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.resume import Restorer
 from swarm.storage.store import Store
-from swarm.storage.stored_chain import encode_restarts, load_restarts
+from swarm.storage.stored_chain import StoredChain, encode_restarts, load_restarts
 from swarm.sync.catchup import CatchUp, Choose
 from swarm.sync.client import survey
 from swarm.sync.forks import Fork, find_fork
 from swarm.sync.partial import Partials
+from swarm.sync.records import donor_source
 from swarm.vector.grid import Readable
 
 COMPARE_EVERY_S = 2.0
@@ -132,10 +133,8 @@ class ChainSwitch:
     async def _fork(self, peer: PeerId, their_round: int) -> Fork | None:
         ctx = self.ctx
         return await find_fork(
-            ctx.run,
-            ctx.replica.store,
-            self.caller,
-            peer,
+            StoredChain(ctx.run, ctx.replica.store, ctx.head.mark),
+            donor_source(self.caller, peer),
             our_round=ctx.head.round,
             their_round=their_round,
             first_look=ctx.run.kept_rounds,

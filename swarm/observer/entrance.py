@@ -93,7 +93,7 @@ class Entrance:
         """Brings a chain up to date from those of the peers that answer."""
         await self.dial(peers)
         await chain.look(peers)
-        await chain.follow()
+        await chain.update()
 
     async def dial(self, peers: Collection[PeerId]) -> None:
         """Connects to those of the peers that are known, or to their relays."""

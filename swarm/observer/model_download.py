@@ -82,7 +82,7 @@ class ModelDownload:
         if not self.chain.donors:
             raise NetworkError(f"no node of the run gives its model ({self.chain.refusal}): try again later")
         if round_number != 0:
-            await self.chain.follow()
+            await self.chain.update()
         doubt = self._doubt() if round_number is None else ""
         wanted = self.chain.end.round if round_number is None else round_number
         if wanted > self.chain.end.round:

@@ -36,7 +36,7 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tokens import TokensOnRecord
 from swarm.sync.client import shows_state_zero
-from swarm.sync.records import fetch_records
+from swarm.sync.records import donor_source, fetch_records
 
 _MOST_OFFERS = 100_000
 _PASSES = 4
@@ -247,7 +247,7 @@ class Rollback:
             await asyncio.sleep(_PAUSE_S)
             status, records = await entrance.ask(voter, wire.GetStatus(), wire.Status), list[Decided]()
             if status is not None and status.term == start.electorate.term:
-                records = await fetch_records(run.genesis, entrance.caller, voter, start, start.round + 1)
+                records = await fetch_records(run.genesis, donor_source(entrance.caller, voter), start, start.round + 1)
             others = few_of(sorted(self._chain.donors), _MOST_HOLDERS, f"{monotonic_s()}")
             asking = (entrance.ask(peer, wire.GetRestarts(), wire.RestartsAre) for peer in {voter, *others})
             for answer in await asyncio.gather(*asking):

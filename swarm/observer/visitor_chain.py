@@ -29,12 +29,13 @@ BOOTSTRAP = "bootstrap"
 
 
 class VisitorChain(ChainClient):
-    """Call `look`, then `follow`. Both may be repeated with other donors."""
+    """Call `look`, then `update`. Both may be repeated with other donors."""
 
     def __init__(self, run: Run, caller: Caller, say: Callable[[str], None], store: Store | None = None) -> None:
         """`say` gets the current work, for a display of progress. `store` keeps the records (`cached_records`)."""
         stored = StoredChain(run, store or MemoryStore(), ChainPosition.genesis(run))
-        super().__init__(stored, caller, say, say)
+        super().__init__(stored, say, say)
+        self._caller = caller
         self._end, stored.mark = stored.start, kept_end(run, stored.store.load_record)
         self.donors: dict[PeerId, wire.Status] = {}
         """The donors that answered the last look."""
@@ -60,10 +61,10 @@ class VisitorChain(ChainClient):
         self.donors = {}
         await asyncio.gather(*map(self._ask, donors))
 
-    async def follow(self) -> None:
+    async def update(self) -> None:
         """Goes to the end of the best chain that a donor proves."""
         self._progress("verifying the run's records")
-        await self.sync(self.donors)
+        await self.sync(self._caller, self.donors)
         if (restart := self.pending_restart) is not None:  # the founders have taken later rounds back
             self._end = self.position(min(self.end.round, restart.round))
 

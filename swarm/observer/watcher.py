@@ -8,7 +8,8 @@ and for amendments and revocations, which are as public as the charter. So no up
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from contextlib import closing, suppress
 from dataclasses import astuple
 from itertools import count
 
@@ -23,16 +24,16 @@ from swarm.clock import WallClock
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
 from swarm.net.transport import DHT, StreamLostError
 from swarm.node.discovery.announcements import read_announcement
-from swarm.node.reporting.observatory import MAX_SUMMARY_BYTES, MOST_RECORDS, TOO_OFTEN
+from swarm.node.reporting.observatory import EVERY_S, MAX_SUMMARY_BYTES, MOST_RECORDS, TOO_OFTEN
 from swarm.observer.observed_chain import ObservedChain
 from swarm.observer.reporting import remarker, run_seen
 from swarm.printable import printable
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
+from swarm.sync.client import ChainClient
 from swarm.telemetry import seen, warnings
 
 LOOK_EVERY_S = 2.0
@@ -43,6 +44,9 @@ MOST_ASKED = 32
 MOST_RELAYED = 4
 """Peers behind NATs that are asked at each look: each answer costs a relay twice its bytes."""
 _ASK_LIMIT_S = 4.0
+_ASK_AGAIN_S = 1.2 * EVERY_S
+_FOLLOW_LIMIT_S = 30.0
+"""For one peer's records and the search for a fork, so that a slow peer does not hold up the next look for long."""
 _LONGEST_TEXT = 80
 _MOST_BARRED = 8
 _MOST_LISTED = 128
@@ -77,7 +81,7 @@ class Watcher:
         self._wall_clock = wall_clock
         self._connect = connect
         self._may_relay = may_relay
-        self._chain = ObservedChain(run, MOST_RECORDS)
+        self._chain = ObservedChain(run, self._take_of_chain)
         self._shelf = DocumentStore(MemoryStore(), lambda event: None)
         """Amendments and revocations that peers gave: an observer without records learns of them only here."""
         self._heads: dict[PeerId, int] = {}
@@ -120,8 +124,9 @@ class Watcher:
         hidden = [peer for peer, entry in self._known.items() if not entry.dialable and entry.relays]
         relayed = few_of(hidden, MOST_RELAYED, f"{self._caller.peer_id}/{number}") if self._may_relay else []
         source = self._source(few, number)
-        asked = ((peer, self._chain.first_for(peer) if peer == source else 0) for peer in (*few, *relayed))
-        await asyncio.gather(*(self._ask(peer, first) for peer, first in asked))
+        asked = (self._follow(peer) if peer == source else self._ask(peer, 0) for peer in (*few, *relayed))
+        await asyncio.gather(*asked)
+        self._tell_of_chain()
         self._tell_releases()
 
     def _tell_releases(self) -> None:
@@ -132,9 +137,8 @@ class Watcher:
 
     def _source(self, peers: Sequence[PeerId], number: int) -> PeerId | None:
         """The peer to ask for records this time."""
-        doubted = [peer for peer in peers if self._chain.is_doubted(peer)]
         ahead = [peer for peer in peers if self._heads.get(peer, 0) > self._chain.mark.round]
-        best = doubted or ahead or list(peers)
+        best = ahead or list(peers)
         return best[number % len(best)] if best else None
 
     @property
@@ -211,46 +215,58 @@ class Watcher:
 
     # --- asking -------------------------------------------------------------------------------------------------------
 
-    async def _ask(self, peer: PeerId, first: int) -> None:
+    async def _follow(self, peer: PeerId) -> None:
+        """Takes a peer's figures and one answer's records, or goes over to its chain if that is the better one."""
+
+        async def records(first: int) -> AsyncGenerator[bytes]:
+            if first <= self._chain.mark.round:  # the client looks back, so the peer has only just answered
+                await asyncio.sleep(_ASK_AGAIN_S)
+            for record in await self._ask(peer, first):
+                yield record
+
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_FOLLOW_LIMIT_S):
+                if (fault := await ChainClient(self._chain).follow(records)) and peer in self._heads:
+                    self._blame(peer, fault)
+
+    async def _ask(self, peer: PeerId, first: int) -> list[bytes]:
+        """Takes a peer's figures. Returns its unverified records from round `first` on; 0 asks for none."""
+        found: list[bytes] = []
         try:
-            stream = await self._caller.open(peer, wire.Observe(first), _ASK_LIMIT_S)
-        except StreamLostError:
-            self._heads.pop(peer, None)
-            return
-        try:
-            async with asyncio.timeout(_ASK_LIMIT_S * (4 if first else 1)):
-                answer = await stream.receive(wire.Observed | wire.Refusal, MAX_SUMMARY_BYTES)
-                if isinstance(answer, wire.Refusal):
-                    if answer.code != TOO_OFTEN:
-                        self._remark(NO_PASSPORT, _refused(_text(answer.reason)))
-                    return
-                self._remark(NO_PASSPORT, "")
-                self._heads[peer] = answer.head
-                self._releases[peer] = answer.release or growing.FIRST
-                if answer.summary is not None:
-                    self._take(self._read_summary(peer, answer.summary))
-                await self._read_records(peer, stream)
+            with closing(await self._caller.open(peer, wire.Observe(first), _ASK_LIMIT_S)) as stream:
+                async with asyncio.timeout(_ASK_LIMIT_S * (4 if first else 1)):
+                    answer = await stream.receive(wire.Observed | wire.Refusal, MAX_SUMMARY_BYTES)
+                    if isinstance(answer, wire.Refusal):
+                        if answer.code != TOO_OFTEN:
+                            self._remark(NO_PASSPORT, _refused(_text(answer.reason)))
+                        return []
+                    self._remark(NO_PASSPORT, "")
+                    self._heads[peer] = answer.head
+                    self._releases[peer] = answer.release or growing.FIRST
+                    if answer.summary is not None:
+                        self._take(self._read_summary(peer, answer.summary))
+                    for _ in range(MOST_RECORDS + 1):
+                        given = await stream.receive(wire.ObservedRecord | wire.Missing, wire.MAX_CONTROL_BYTES)
+                        if isinstance(given, wire.Missing):
+                            break
+                        found.append(given.record)
         except ProtocolError as error:
-            self._remark(f"peer {peer}", f"{peer[-6:]} gave something that does not hold: {_text(str(error))}")
+            self._blame(peer, str(error))
         except (StreamLostError, TimeoutError):
             self._heads.pop(peer, None)
-        finally:
-            stream.close()
+        return found
 
-    async def _read_records(self, peer: PeerId, stream: AuditedStream) -> None:
-        """Takes a peer's records, as far as they follow. Raises ProtocolError for a record that follows nothing."""
-        found: list[bytes] = []
-        for _ in range(MOST_RECORDS + 1):
-            answer = await stream.receive(wire.ObservedRecord | wire.Missing, wire.MAX_CONTROL_BYTES)
-            if isinstance(answer, wire.Missing):
-                break
-            found.append(answer.record)
-        for each in self._chain.offer(peer, found):
-            if isinstance(each, seen.Parted):
-                self._remark(
-                    "chain", f"the swarm went over to another chain after round {each.round}: watched from there"
-                )
-            self._take(each)
+    def _blame(self, peer: PeerId, fault: str) -> None:
+        self._remark(f"peer {peer}", f"{peer[-6:]} gave something that does not hold: {_text(fault)}")
+
+    def _take_of_chain(self, each: seen.Seen) -> None:
+        if isinstance(each, seen.Parted):
+            self._remark("chain", f"the swarm went over to another chain after round {each.round}: watched from there")
+        self._take(each)
+
+    def _tell_of_chain(self) -> None:
+        if not self._heads:
+            return  # without answers, the charter's first voters would be taken for today's
         first, *others = self._chain.mark.electorate.voters
         self._remark("voters", "" if others else warnings.one_voter(first))
         owners = sorted(barred(self._chain.mark.electorate.origin.service))[:_MOST_BARRED]

@@ -1,19 +1,17 @@
-"""Reads the past of a run from state folders: the verified chain, and each peer's own records of its training.
+"""Reads the past of a run from state folders: what they can restore, and each peer's own records of its training.
 
-Nothing is written, so a folder's peer may run meanwhile. The chain is verified from the charter on. Sessions are
-checked against their digests in the ledger, and every one that does not fit is reported.
+Nothing is written, so a folder's peer may run meanwhile. Sessions are checked against their digests in the ledger, and
+every one that does not fit is reported.
 """
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from swarm.chain.position import kept_chain
-from swarm.chain.records import Record, Value
-from swarm.chain.run import Run
+from swarm.chain.records import Decided, Record, Value
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
 from swarm.sovereignty.auditing.audit import owner_of
-from swarm.sovereignty.auditing.withdrawal import Base, Round, Trail
+from swarm.sovereignty.auditing.withdrawal import Round, Trail
 from swarm.sovereignty.ledger import LEDGER_NAME, whole
 from swarm.sovereignty.permit import Decision, Kind, basis_of, read_decision
 from swarm.sovereignty.trained import POLICY_ENTRY, TRAINED_NAME, read_lines
@@ -49,22 +47,17 @@ def read_trail(state: Path) -> Trail:
     return Trail(str(state), owner_of(ledger), sessions, tuple(updates), tuple(faults))
 
 
-def read_rounds(run: Run, state: Path) -> tuple[Base, tuple[Round, ...]]:
-    """The charter's state 0, and the rounds whose records in a state folder verify. Raises StateError."""
-    rounds: list[Round] = []
-    for _, decided in kept_chain(run, record_reader(state)):
-        value, roster = decided.value, decided.roster
-        rounds.append(
-            Round(
-                number=value.round,
-                record=decided.digest.hex(),
-                basis=basis_of(value.base_digest, roster.ballot.term, roster.ballot.attempt),
-                state=value.state_digest.hex(),
-                peers=roster.peers,
-                counted=frozenset(roster.peers[seat] for seat in decided.counted),
-            )
-        )
-    return Base(0, "", run.charter.model.state_digest), tuple(rounds)
+def as_round(decided: Decided) -> Round:
+    """A verified record, as the audit of a withdrawal needs it."""
+    value, roster = decided.value, decided.roster
+    return Round(
+        number=value.round,
+        record=decided.digest.hex(),
+        basis=basis_of(value.base_digest, roster.ballot.term, roster.ballot.attempt),
+        state=value.state_digest.hex(),
+        peers=roster.peers,
+        counted=frozenset(roster.peers[seat] for seat in decided.counted),
+    )
 
 
 def record_reader(state: Path) -> Callable[[int], bytes | None]:

@@ -141,6 +141,10 @@ class StoredChain:
         for known in (self.mark, self.start):
             if known.round == round_number:
                 return known
+        return self.saved_at(round_number)
+
+    def saved_at(self, round_number: int) -> ChainPosition | None:
+        """As `at`, by the records alone: a restart that no record carries yet does not count."""
         return kept_mark(self.run, self.store.load_record, round_number)
 
     def after(self, mark: ChainPosition) -> Decided | None:

@@ -80,7 +80,7 @@ class CatchUp:
         self._sink = sink
         self.records = StoredChain(run, store, ChainPosition.genesis(run))
         """The verified records, which may reach beyond the head."""
-        self._client = ChainClient(self.records, caller, self._tell, self._say)
+        self._client = ChainClient(self.records, self._tell, self._say)
         self.answers = Survey()
         self._state_bytes = 0
         self.is_in_line = False
@@ -153,15 +153,15 @@ class CatchUp:
         """Takes new records. A peer that `is_close` asks only the best donor, since silent ones cost time."""
         if is_close:
             for donor in self.answers.donors[:1]:
-                await self._client.fetch(donor)
+                await self._client.fetch(self._caller, donor)
             return
         await self._survey()
         answers = self.answers
         # Only a change of chains (swarm.node.chain_switch) may take back records that the head stands on.
-        await self._client.sync(answers.statuses, floor=max(self._reached, self.records.start.round))
+        await self._client.sync(self._caller, answers.statuses, floor=max(self._reached, self.records.start.round))
         for donor in answers.donors[len(answers.statuses) :]:  # a slow link may be all that kept them silent
             if not 0 <= answers.furthest <= self.records.mark.round:
-                await self._client.fetch(donor)
+                await self._client.fetch(self._caller, donor)
 
     async def _survey(self) -> None:
         donors = self._donors if isinstance(self._donors, Sequence) else await self._donors(self.records.mark)
@@ -304,7 +304,7 @@ class CatchUp:
         current = [donor for donor, status in answers.statuses.items() if status.head >= first - 1]
         for donor in cycle(current or answers.donors):
             await asyncio.sleep(max(_SHORTEST_LOOK_S, round_s / _LOOKS_A_ROUND))
-            await self._client.fetch(donor)
+            await self._client.fetch(self._caller, donor)
             while collected < self.records.mark.round:
                 size_bytes = (collected - first) * self._run.of_round(1).encoded_bytes_total
                 if download.follows or size_bytes > _COLLECTED_BYTES or monotonic_s() - began_s > _HELD_FOR_S:

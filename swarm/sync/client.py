@@ -1,6 +1,7 @@
-"""Follows the chain of records that donors prove, for peers, the bootstrap node and visitors of a run.
+"""Follows and verifies the chain of records, for peers, the bootstrap node, visitors, `watch` and folders' readers.
 
-Donors are taken term by term, the highest first, and those of a lower term than the kept chain's are left out:
+`take` and `follow` read one source of records. `sync` takes many donors term by term, the highest first, and leaves out
+those of a lower term than the kept chain's:
 
  1. old records come in batches from all donors at once, and are checked by their certificates    records.py
  2. the newest records come from one donor at a time, and are verified in full                    records.py
@@ -11,6 +12,7 @@ A donor's status only says whom to ask. A record is kept once it is verified fro
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from typing import NoReturn
 
@@ -23,8 +25,8 @@ from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.storage.stored_chain import StoredChain
-from swarm.sync.forks import find_fork
-from swarm.sync.records import OldRecords, take_records
+from swarm.sync.forks import Fork, find_fork
+from swarm.sync.records import OldRecords, RecordSource, donor_source, verified
 from swarm.vector.digest import root_of_state
 
 _SURVEY_LIMIT_S = 2.0
@@ -88,7 +90,6 @@ class ChainClient:
     def __init__(
         self,
         chain: StoredChain,
-        caller: Caller,
         progress: Callable[[str], None] = lambda text: None,
         say: Callable[[str], None] = lambda text: None,
     ) -> None:
@@ -97,7 +98,6 @@ class ChainClient:
         self.received_bytes = 0
         self.proven_round = 0
         """The highest round with a verified record, on any chain."""
-        self._caller = caller
         self._progress = progress
         self._say = say
         self._claimed_round = 0
@@ -113,43 +113,65 @@ class ChainClient:
         """Whether a peer with this status stands on the verified chain."""
         return status.head <= self.end.round and self._is_stored(status)
 
-    async def sync(self, statuses: Mapping[PeerId, wire.Status], floor: int = 0) -> None:
+    async def sync(self, caller: Caller, statuses: Mapping[PeerId, wire.Status], floor: int = 0) -> None:
         """Goes to the end of the best chain that these donors prove. The records up to round `floor` always stay."""
         furthest_first = sorted(statuses.items(), key=lambda each: -each[1].head)
         self._claimed_round = max((status.head for status in statuses.values()), default=0)
         for term in sorted({status.term for status in statuses.values()}, reverse=True):
             alike = {donor: status for donor, status in furthest_first if status.term == term}
-            await self._extend(alike)
+            await self._extend(caller, alike)
             for donor, status in alike.items():
                 if self.has(status):
                     continue
+                source = donor_source(caller, donor)
                 if term < self.stored.mark.electorate.term:  # its chain has lost, and may have parted months ago
                     self._end, self.proven_round = None, max(self.proven_round, status.head)
-                elif min(status.head, self.stored.mark.round) > floor and await self.switch(donor, status, floor):
-                    await self._extend(alike)
+                elif min(status.head, self.stored.mark.round) > floor and await self.switch(source, status.head, floor):
+                    await self._extend(caller, alike)
         self.proven_round = max(self.proven_round, self.end.round)
 
-    async def fetch(self, donor: PeerId) -> None:
-        """Adds the records that one donor has after the stored ones."""
+    async def take(self, source: RecordSource) -> str:
+        """Adds the records that a source has after the stored ones. Returns the fault that ended them, if any."""
+        try:
+            async with aclosing(verified(self.stored.run, source, self.stored.mark)) as records:
+                async for decided in records:
+                    await self.stored.add(decided)
+                    self._grew(len(decided.record))
+        except (StreamLostError, ProtocolError) as error:
+            return str(error)
+        return ""
 
-        async def take(decided: Decided) -> None:
-            await self.stored.add(decided)
-            self._grew(len(decided.record))
-
-        if fault := await take_records(self.stored.run, self._caller, donor, self.stored.mark, take):
+    async def fetch(self, caller: Caller, donor: PeerId) -> None:
+        """Takes one donor's records, and reports its fault."""
+        if fault := await self.take(donor_source(caller, donor)):
             self._blame(donor, fault)
 
-    async def switch(self, donor: PeerId, status: wire.Status, floor: int = 0) -> bool:
-        """Takes a donor's chain if it is the better one and has our round `floor`. Returns whether it did."""
-        stored, ours = self.stored, self.stored.mark
-        fork = await find_fork(
-            stored.run, stored.store, self._caller, donor, our_round=ours.round, their_round=status.head, first_look=1
-        )
-        if fork is None or not fork.theirs or fork.at.round < floor:
+    async def follow(self, source: RecordSource) -> str:
+        """As `take`, but a source whose next record does not follow may have another chain, and the better one wins.
+
+        Returns a fault only if the source's records follow no stored one.
+        """
+        fault, ours = await self.take(source), self.stored.mark
+        if fault and (fork := await self._fork(source, ours.round)) is not None:
+            await self._go_over(fork, ours, 0)
+            return ""
+        return fault
+
+    async def switch(self, source: RecordSource, their_round: int, floor: int = 0) -> bool:
+        """Takes a source's chain if it is the better one and has our round `floor`. Returns whether it did."""
+        ours, fork = self.stored.mark, await self._fork(source, their_round)
+        return fork is not None and await self._go_over(fork, ours, floor)
+
+    async def _fork(self, source: RecordSource, their_round: int) -> Fork | None:
+        our_round = self.stored.mark.round
+        return await find_fork(self.stored, source, our_round=our_round, their_round=their_round, first_look=1)
+
+    async def _go_over(self, fork: Fork, ours: ChainPosition, floor: int) -> bool:
+        if not fork.theirs or fork.at.round < floor:
             return False
         self.proven_round = max(self.proven_round, self.end.round, fork.theirs[-1].value.round)
         counted = replace(fork, ours=fork.ours[: max(0, self.end.round - fork.at.round)])
-        if not counted.is_theirs_better or not await stored.exchange(fork.at, ours, fork.theirs):
+        if not counted.is_theirs_better or not await self.stored.exchange(fork.at, ours, fork.theirs):
             return False
         self._end = None
         return True
@@ -166,14 +188,14 @@ class ChainClient:
         """A round from 1 on, verified again. Raises StateError if its record is damaged."""
         return self.stored.after(self.position(round_number - 1)) or self._damaged(round_number)
 
-    async def _extend(self, donors: Mapping[PeerId, wire.Status]) -> None:
+    async def _extend(self, caller: Caller, donors: Mapping[PeerId, wire.Status]) -> None:
         """Moves `end` along the stored chain and beyond it, as far as some donors of one term stand on it."""
         term = self.stored.mark.electorate.term
         ahead = {donor: status for donor, status in donors.items() if status.term >= term}
-        await OldRecords(self.stored, self._caller, self._grew, self._blame).take(ahead)
+        await OldRecords(self.stored, caller, self._grew, self._blame).take(ahead)
         for donor, status in donors.items():
             if status.head > self.stored.mark.round and donor in ahead:
-                await self.fetch(donor)
+                await self.fetch(caller, donor)
             elif status.head > self.end.round and self._is_stored(status):
                 self._end = self.position(status.head)
 

@@ -1,20 +1,24 @@
-"""Reads the chain of records from a state folder and verifies it from the charter on, for exports, lineage and bundles.
+"""Gives a state folder's records to the chain client, for exports, lineage, bundles, audits and `watch`.
 
-Reads only, also while the folder's peer runs. A starting peer takes the records that verify and asks the swarm for the
-rest. This reader is stricter: it stops with an error at the first record that is missing or lacks its quorum's votes.
+Reads only, also while the folder's peer runs. A starting peer trusts its own records and asks the swarm for the rest.
+This reader is stricter: it verifies each record from the charter on.
 """
 
-from collections.abc import Iterator, Sequence
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass
-from hashlib import sha256
 from pathlib import Path
 from weakref import WeakValueDictionary
 
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
-from swarm.errors import LineageError, ProtocolError
+from swarm.errors import LineageError
+from swarm.storage.memory_store import MemoryStore
 from swarm.storage.past_rounds import record_reader
+from swarm.storage.stored_chain import StoredChain
+from swarm.sync.client import ChainClient
+from swarm.sync.records import RecordSource
 
 
 @dataclass(frozen=True)
@@ -27,30 +31,64 @@ class Step:
 
 
 _STILL_HELD: WeakValueDictionary[bytes, Step] = WeakValueDictionary()
-"""Steps still in use, by a hash over the run and all records up to theirs: equal bytes are verified once."""
+"""Steps still in use, by their records. So a command that reads a chain several times verifies it once."""
 
 
-def walk(run: Run, state: Path, until: int) -> Iterator[Step]:
-    """The rounds from 1 to `until`, each verified from the one before.
+class _Steps(StoredChain):
+    """A chain in memory that keeps every round as a `Step`."""
+
+    def __init__(self, run: Run, steps: list[Step]) -> None:
+        super().__init__(run, MemoryStore(), end_of(run, steps))
+        self._steps = steps
+
+    async def add(self, decided: Decided) -> None:
+        before = self.mark
+        await super().add(decided)
+        self._steps.append(Step(decided, before, self.mark))
+        _STILL_HELD[decided.record] = self._steps[-1]
+
+
+def folder_source(state: Path, until: int, say: Callable[[str], None] = lambda text: None) -> RecordSource:
+    """A state folder's records up to a round, or to the first missing one. Reading raises StateError."""
+
+    async def records(first: int) -> AsyncGenerator[bytes]:
+        for number in range(first, until + 1):
+            if (record := record_reader(state)(number)) is None:
+                return
+            yield record
+            say(f"verifying the records of all rounds: {number:,} of {until:,}")
+            await asyncio.sleep(0)  # Ctrl+C and other tasks get a turn
+
+    return records
+
+
+def walk(run: Run, state: Path, until: int | None = None, say: Callable[[str], None] = lambda text: None) -> list[Step]:
+    """The rounds from 1 to `until` (None: the last on record), each verified from the one before.
 
     Raises:
         LineageError: a record is missing, or its quorum did not sign it.
     """
-    load, mark, trail = record_reader(state), ChainPosition.genesis(run), sha256(run.id.encode()).digest()
-    while mark.round < until:
-        data = load(mark.round + 1)
-        if data is None:
-            raise LineageError(f"the record of round {mark.round + 1} is missing in {state / 'records'}")
-        trail = sha256(trail + data).digest()
-        step = _STILL_HELD.get(trail)
-        if step is None:
-            try:
-                decided = mark.verify(run, data)
-            except ProtocolError as error:
-                raise LineageError(f"{state / 'records'}, round {mark.round + 1}: {error}") from None
-            step = _STILL_HELD[trail] = Step(decided, mark, ChainPosition.after(run, decided))
-        yield step
-        mark = step.after
+    until = last_record(state) if until is None else until
+    steps, fault = _read(run, state, until, say)
+    if fault:
+        raise LineageError(f"{state / 'records'}, round {len(steps) + 1}: {fault}")
+    if len(steps) < until:
+        raise LineageError(f"the record of round {len(steps) + 1} is missing in {state / 'records'}")
+    return steps
+
+
+def valid_steps(run: Run, state: Path) -> list[Step]:
+    """The rounds from 1 on, as far as their records verify."""
+    return _read(run, state, last_record(state), lambda text: None)[0]
+
+
+def _read(run: Run, state: Path, until: int, say: Callable[[str], None]) -> tuple[list[Step], str]:
+    load, steps = record_reader(state), list[Step]()
+    while len(steps) < until and (held := _STILL_HELD.get(load(len(steps) + 1) or b"")):
+        if held.before != end_of(run, steps):
+            break
+        steps.append(held)
+    return steps, asyncio.run(ChainClient(_Steps(run, steps)).take(folder_source(state, until, say)))
 
 
 def end_of(run: Run, steps: Sequence[Step]) -> ChainPosition:

@@ -17,13 +17,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 
-from swarm.chain.position import ChainPosition, kept_chain, kept_mark
+from swarm.chain.position import ChainPosition, kept_chain
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
-from swarm.identity.peer_id import PeerId
-from swarm.net.calls import Caller
-from swarm.storage.store import Store
-from swarm.sync.records import fetch_records
+from swarm.storage.stored_chain import StoredChain
+from swarm.sync.records import RecordSource, fetch_records
 
 _BEYOND = 256
 """Rounds beyond this peer's chain after which a better chain is not read on: more records only make it better."""
@@ -69,43 +67,37 @@ def weight_of(run: Run, decided: Decided) -> int:
 
 
 async def find_fork(
-    run: Run, store: Store, caller: Caller, donor: PeerId, *, our_round: int, their_round: int, first_look: int
+    chain: StoredChain, source: RecordSource, *, our_round: int, their_round: int, first_look: int
 ) -> Fork | None:
-    """The fork between the chain of `donor` and the one in `store`; None if the donor gives no record that verifies.
+    """The fork between a source's chain and the stored one; None if the source gives no record that verifies.
 
     The search begins `first_look` rounds back, then goes twice as far each time, down to the charter.
     """
-    back = first_look
+    run, back = chain.run, first_look
     while True:
         start = max(0, min(our_round, their_round) - back)
-        mark = kept_mark(run, store.load_record, start)
-        if mark is not None:
-            theirs = await fetch_records(run, caller, donor, mark, our_round + _BEYOND)
-            if theirs:
-                fork = _parted(run, store, mark, theirs, our_round)
-                if fork.is_theirs_better or theirs[-1].value.round < our_round + _BEYOND:
-                    return fork
-                more = await fetch_records(run, caller, donor, ChainPosition.after(run, theirs[-1]))
-                return replace(fork, theirs=(*fork.theirs, *more))
+        mark = chain.saved_at(start)
+        if mark is not None and (theirs := await fetch_records(run, source, mark, our_round + _BEYOND)):
+            fork = _parted(chain, mark, theirs, our_round)
+            if fork.is_theirs_better or theirs[-1].value.round < our_round + _BEYOND:
+                return fork
+            more = await fetch_records(run, source, ChainPosition.after(run, theirs[-1]))
+            return replace(fork, theirs=(*fork.theirs, *more))
         if start == 0:
             return None
         back *= 2
 
 
-def _parted(run: Run, store: Store, mark: ChainPosition, theirs: Sequence[Decided], our_round: int) -> Fork:
+def _parted(chain: StoredChain, mark: ChainPosition, theirs: Sequence[Decided], our_round: int) -> Fork:
     """The fork, without the records that both chains have."""
     at, shared = mark, 0
     for item in theirs:
-        ours = kept_mark(run, store.load_record, item.value.round)
-        if ours is None or item.value.round > our_round or ours != ChainPosition.after(run, item):
+        ours = chain.saved_at(item.value.round)
+        if ours is None or item.value.round > our_round or ours != ChainPosition.after(chain.run, item):
             break
         at, shared = ours, shared + 1
-    return Fork(run, at, tuple(_kept_records(run, store, at, our_round)), tuple(theirs[shared:]))
-
-
-def _kept_records(run: Run, store: Store, mark: ChainPosition, last: int) -> list[Decided]:
-    """This peer's own records after a point of its chain, up to round `last`."""
-    return [decided for _, decided in islice(kept_chain(run, store.load_record, mark), max(0, last - mark.round))]
+    kept = islice(kept_chain(chain.run, chain.store.load_record, at), max(0, our_round - at.round))
+    return Fork(chain.run, at, tuple(decided for _, decided in kept), tuple(theirs[shared:]))
 
 
 def _term_of(chain: Sequence[Decided]) -> int:

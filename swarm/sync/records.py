@@ -1,12 +1,12 @@
-"""Fetches records from donors: new ones from one donor, each verified in full, and old ones in batches from many.
+"""Fetches records: new ones from one source, each verified in full, and old ones in batches from many donors.
 
-If a donor fails, everything verified so far is kept, and the caller (`client.py`) goes on with another donor.
+If a source fails, everything verified so far is kept, and the caller (`client.py`) goes on with another.
 """
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import aclosing, closing, suppress
 from itertools import takewhile
 
 from swarm.chain.position import ChainPosition
@@ -16,6 +16,7 @@ from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
 from swarm.net.tasks import Signal
 from swarm.net.transport import StreamLostError
@@ -39,56 +40,60 @@ _BATCHES_AHEAD = 16
 _AHEAD_BYTES = _BATCHES_AHEAD * _BATCH_BYTES
 
 
+RecordSource = Callable[[int], AsyncGenerator[bytes]]
+"""Gives unverified records from a round on: those of a donor, of an observed peer, or of a state folder.
+
+It raises ProtocolError or StreamLostError with the fault that ends it early.
+"""
+
+
+def donor_source(caller: Caller, donor: PeerId) -> RecordSource:
+    async def records(first: int) -> AsyncGenerator[bytes]:
+        until_s, count = monotonic_s() + DONOR_LIMIT_S, MAX_RECORDS_PER_REQUEST
+        while count >= MAX_RECORDS_PER_REQUEST:
+            try:
+                stream, count = await caller.open(donor, wire.GetRecords(first), _ASK_LIMIT_S), 0
+            except StreamLostError:
+                return  # a lost donor is no fault of its records
+            with closing(stream):
+                while (record := await _next_record(stream, until_s)) is not None:
+                    yield record
+                    first, count, until_s = first + 1, count + 1, until_s + _RECORD_S
+
+    return records
+
+
+async def _next_record(stream: AuditedStream, until_s: float) -> bytes | None:
+    try:
+        async with asyncio.timeout(max(0.0, min(_STALL_LIMIT_S, until_s - monotonic_s()))):
+            answer = await stream.receive(wire.RecordIs | wire.Missing | wire.Refusal, wire.MAX_CONTROL_BYTES)
+    except TimeoutError:
+        raise ProtocolError("then it stalled") from None
+    if isinstance(answer, wire.Refusal):
+        raise ProtocolError(answer.reason)
+    return answer.record if isinstance(answer, wire.RecordIs) else None
+
+
+async def verified(run: Run, source: RecordSource, mark: ChainPosition) -> AsyncGenerator[Decided]:
+    """A source's records after `mark`, each verified from the one before. Raises ProtocolError or StreamLostError."""
+    async with aclosing(source(mark.round + 1)) as records:
+        async for record in records:
+            yield (decided := mark.verify(run, record))
+            mark = ChainPosition.after(run, decided)
+
+
 async def fetch_records(
-    run: Run, caller: Caller, donor: PeerId, mark: ChainPosition, until: int = wire.MAX_ROUND
+    run: Run, source: RecordSource, mark: ChainPosition, until: int = wire.MAX_ROUND
 ) -> list[Decided]:
-    """The donor's records after `mark` up to round `until`, as far as they verify."""
+    """A source's records after `mark` up to round `until`, as far as they verify."""
     found: list[Decided] = []
-
-    async def take(decided: Decided) -> None:
-        found.append(decided)
-
-    await take_records(run, caller, donor, mark, take, until)
-    return found
-
-
-async def take_records(
-    run: Run,
-    caller: Caller,
-    donor: PeerId,
-    mark: ChainPosition,
-    take: Callable[[Decided], Awaitable[None]],
-    until: int = wire.MAX_ROUND,
-) -> str:
-    """As `fetch_records`, but hands each verified record to `take`, and returns the fault that ended it, if any."""
-    until_s = monotonic_s() + DONOR_LIMIT_S
-    while True:
-        before = mark.round
-        try:
-            stream = await caller.open(donor, wire.GetRecords(mark.round + 1), _ASK_LIMIT_S)
-        except StreamLostError:
-            return ""  # a lost donor is no fault of its records
-        try:
-            while True:
-                async with asyncio.timeout(max(0.0, min(_STALL_LIMIT_S, until_s - monotonic_s()))):
-                    answer = await stream.receive(wire.RecordIs | wire.Missing | wire.Refusal, wire.MAX_CONTROL_BYTES)
-                if isinstance(answer, wire.Refusal):
-                    return answer.reason
-                if isinstance(answer, wire.Missing):
+    with suppress(ProtocolError, StreamLostError):
+        async with aclosing(verified(run, source, mark)) as records:
+            async for decided in records:
+                found.append(decided)
+                if decided.value.round >= until:
                     break
-                decided = mark.verify(run, answer.record)
-                await take(decided)
-                mark, until_s = ChainPosition.after(run, decided), until_s + _RECORD_S
-                if mark.round >= until:
-                    return ""
-        except TimeoutError:
-            return "then it stalled"
-        except (StreamLostError, ProtocolError) as error:
-            return str(error)
-        finally:
-            stream.close()
-        if mark.round - before < MAX_RECORDS_PER_REQUEST:
-            return ""
+    return found
 
 
 class OldRecords:

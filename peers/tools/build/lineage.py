@@ -77,7 +77,7 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
     run = read_run(require_state(folder), record.base.run_id)
     # Stages may have been trained on a round above the base that was taken back since.
     highest = max((place.base.round for place, _ in record.moves), default=0)
-    rounds = list(walk(run, folder, max(record.base.round, min(highest, last_record(folder)))))
+    rounds = walk(run, folder, max(record.base.round, min(highest, last_record(folder))))
     steps = rounds[: record.base.round]
     base = base_at(run, end_of(run, steps))
     held = replay(run, folder, steps).base_N

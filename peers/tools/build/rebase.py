@@ -196,7 +196,7 @@ def _require_newer(build: Path, record: BuildRecord, source: Path, verified: Ver
         raise BuildError(f"{build} stands on that Shared Base already (round {base.round})")
     places = [base, *(place.base for place, _ in record.moves)]
     until = min(last_record(verified.state), max(place.round for place in places))
-    steps = list(walk(run, verified.state, until))
+    steps = walk(run, verified.state, until)
     for place in places:
         found = round_with(run, steps, place.state)
         if found is None and place.round > until:

@@ -90,15 +90,17 @@ def withdraw(
     from swarm.chain.run import Run
     from swarm.charter import files
     from swarm.charter.signing import verify_charter
-    from swarm.sovereignty.auditing.withdrawal import impact
-    from swarm.storage.past_rounds import read_rounds, read_trail
+    from swarm.sovereignty.auditing.withdrawal import Base, impact
+    from swarm.storage.past_rounds import as_round, read_trail
+    from swarm.sync.folder import valid_steps
 
     states = [arguments.existing_file(each, "--state") for each in state]
     run = Run(verify_charter(files.read(states[0] / "charter.toml")))
     trails = [read_trail(each) for each in states]
     _require_on_record(dataset, trails)
-    zero, rounds = max((read_rounds(run, each) for each in states), key=lambda found: len(found[1]))
-    found = impact(dataset, trails, rounds, zero)
+    steps = max((valid_steps(run, each) for each in states), key=len)
+    zero = Base(0, "", run.charter.model.state_digest)
+    found = impact(dataset, trails, [as_round(step.decided) for step in steps], zero)
     document = _document(found, states, run)
     document["erased"] = [str(path) for state in states for path in erase(state, dataset)]
     show(document, _text(document), as_json=json)

@@ -48,7 +48,7 @@ from swarm.sovereignty.witness import WITNESS_NAME
 from swarm.storage.past_rounds import read_trail
 from swarm.storage.policies import kept_policies, policies_of
 from swarm.storage.shared_base import EXPORT
-from swarm.sync.folder import Step, end_of, last_record, walk
+from swarm.sync.folder import Step, end_of, walk
 
 
 @dataclass(frozen=True)
@@ -122,7 +122,7 @@ def _check(bundle: Path, run_id: str, witnesses: Sequence[Path], into: Path) -> 
         run = read_run(state, run_id)
     except UsageError:
         raise LineageError(f"{bundle} holds no charter") from None
-    steps = list(walk(run, state, last_record(state)))
+    steps = walk(run, state)
     mark = end_of(run, steps)
     if base_at(run, mark) != leaving.base:
         raise LineageError(f"{manifests.MANIFEST_NAME} names another head than the records lead to")

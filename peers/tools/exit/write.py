@@ -48,7 +48,7 @@ from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.sovereignty.policy import read_policy
 from swarm.storage.policies import policy_path
 from swarm.storage.shared_base import EXPORT
-from swarm.sync.folder import Step, end_of, last_record, walk
+from swarm.sync.folder import Step, end_of, walk
 
 _TEXT = """# How to use this bundle
 
@@ -218,7 +218,7 @@ def _written(
     pieces = settled([*state_pieces(state), *of_model], scratch)
     taken = scratch / manifests.STATE_FOLDER
     run = read_run(taken, None)
-    steps = _walked(run, taken, say)
+    steps = walk(run, taken, say=say)
     head = base_at(run, end_of(run, steps))
     say(f"signing the Shared Base of round {head.round}")
     pieces += shared_base_pieces(_shared_base(state, run, head, scratch, identity, at))
@@ -230,14 +230,6 @@ def _written(
     found = check_bundle(bundle, run.id, (), into)
     bundle.rename(out)
     return found
-
-
-def _walked(run: Run, state: Path, say: Callable[[str], None]) -> list[Step]:
-    last, steps = last_record(state), list[Step]()
-    for step in walk(run, state, last):
-        steps.append(step)
-        say(f"verifying the records of all rounds: {step.after.round:,} of {last:,}")
-    return steps
 
 
 def _shared_base(state: Path, run: Run, head: Base, scratch: Path, identity: Identity, at: float) -> Path:

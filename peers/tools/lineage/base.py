@@ -88,7 +88,7 @@ def proven_base(
         if wanted > last:
             raise StateError(f"the records in {state} end at round {last}")
         try:
-            steps = list(walk(run, state, wanted))
+            steps = walk(run, state, wanted)
             base_N = restore(run, state, steps, say)
             if base_N is None:
                 raise StateError(f"no checkpoint in {state} leads to round {wanted}: {_others(checkpoints)}")

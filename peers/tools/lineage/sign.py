@@ -43,7 +43,7 @@ from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.storage.disk import read_file, replace_file
 from swarm.storage.past_rounds import read_trail
 from swarm.storage.shared_base import EXPORT, set_aside
-from swarm.sync.folder import Step, end_of, last_record, walk
+from swarm.sync.folder import Step, end_of, walk
 from swarm.vector.grid import Readable
 
 Measuring = Callable[[Run, Readable, Path], tuple[Measure, ...]]
@@ -82,7 +82,7 @@ def sign_state(
         StateError: a file cannot be read or written.
     """
     run = read_run(require_state(state), None)
-    steps = list(walk(run, state, last_record(state)))
+    steps = walk(run, state)
     base_N = replay(run, state, steps).base_N
     if base_N is None:
         raise LineageError(

@@ -136,7 +136,7 @@ def walk_base(run: Run, state: Path, lineage: Lineage, zero: Path | None) -> tup
         raise LineageError(
             f"a missing parent: the records in {state} end at round {last_record(state)}, the base is of {base.round}"
         )
-    steps = list(walk(run, state, base.round))
+    steps = walk(run, state, base.round)
     mark = end_of(run, steps)
     if base_at(run, mark) != base:
         raise LineageError(f"the base is not the state of round {base.round} in the chain of {state}")

@@ -1,10 +1,12 @@
 """Reads event logs as they grow: one `events.jsonl`, or all logs in a folder. No network.
 
-If a log lies in a state folder with commit records, these are verified from the charter on (`kept.py`).
+If a log lies in a state folder with commit records, these are verified from the charter on. All records are of one run:
+that of the first folder with a charter that its founders signed. A folder with invalid ones is reported, and skipped.
 """
 
 import asyncio
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, NoReturn
 
@@ -13,15 +15,17 @@ import msgspec
 from swarm import events
 from swarm.charter import files, signing
 from swarm.clock import unix_s
-from swarm.errors import CharterError, StateError, UsageError
+from swarm.errors import CharterError, LineageError, StateError, UsageError
 from swarm.events.tail import LOG_NAME, Tail
 from swarm.observer.reporting import PeerEvents, remarker, run_seen
 from swarm.telemetry.seen import Seen
 
 if TYPE_CHECKING:
-    from peers.tools.watch.kept import KeptRecords
+    from swarm.sync.client import ChainClient
 
 LOOK_EVERY_S = 0.5
+_RECORDS_AT_ONCE = 64
+"""Of one folder, before the logs are read again."""
 _MOST_LOGS = 256
 _DEPTHS = ("", "*/", "*/*/", "*/*/*/")
 """Depths of the search for logs: a state folder, a folder of them, a pilot's output, and a folder of those."""
@@ -37,17 +41,18 @@ class Logs:
         self._path = path
         self._take = take
         self._logs: dict[Path, tuple[Tail, PeerEvents]] = {}
-        self._records: KeptRecords | None = None
+        self._client: ChainClient | None = None
+        self._with_records: list[Path] = []
         self._bad_lines = 0
         self._remark = remarker(take, unix_s)
 
     async def keep_reading(self) -> NoReturn:
         """Reads until cancelled. Raises StateError if the disk refuses."""
         while True:
-            has_more = self.read()
+            has_more = await self.read()
             await asyncio.sleep(0.0 if has_more else LOOK_EVERY_S)
 
-    def read(self) -> bool:
+    async def read(self) -> bool:
         """Hands on new events. Returns whether there are more. Raises StateError if the disk refuses."""
         found = sorted(self._find())[:_MOST_LOGS]
         for path in found:
@@ -59,10 +64,7 @@ class Logs:
             self._remark("logs", f"no {LOG_NAME} lies in {self._path} yet")
         elif len(self._logs) == len(found):
             self._remark("logs", "")
-        has_more = False
-        if self._records is not None:
-            has_more = self._records.read()
-            self._remark("records", self._records.fault)
+        has_more = await self._read_records()
         for path, (tail, peer) in self._logs.items():
             try:
                 lines = tail.lines()
@@ -80,11 +82,28 @@ class Logs:
     def _look_for_records(self, folder: Path) -> None:
         if not (folder / "records").is_dir():
             return
-        if self._records is None:
-            from peers.tools.watch.kept import KeptRecords  # verifying takes two seconds of imports
+        # Verifying takes two seconds of imports.
+        from peers.tools.lineage.history import read_run
+        from swarm.observer.observed_chain import ObservedChain
+        from swarm.sync.client import ChainClient
 
-            self._records = KeptRecords(self._take)
-        self._records.add(folder)
+        with suppress(LineageError, UsageError):  # its logs are shown without verified records
+            run = read_run(folder, None if self._client is None else self._client.stored.run.id)
+            self._client = self._client or ChainClient(ObservedChain(run, self._take))
+            self._with_records.append(folder)
+
+    async def _read_records(self) -> bool:
+        """Hands on new records. Returns whether there were any."""
+        if (client := self._client) is None:
+            return False
+        from swarm.sync.folder import folder_source
+
+        before = client.end
+        for folder in tuple(self._with_records):
+            if fault := await client.follow(folder_source(folder, client.end.round + _RECORDS_AT_ONCE)):
+                self._remark("records", f"records in {folder} do not hold: {fault}")
+                self._with_records.remove(folder)
+        return client.end is not before
 
     def _find(self) -> Iterator[Path]:
         if self._path.is_file():

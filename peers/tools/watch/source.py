@@ -59,7 +59,7 @@ class Source:
         if self._logs is None:
             await self._observe(_LOOKS)
             return
-        while self._logs.read():
+        while await self._logs.read():
             pass
 
     async def _observe(self, looks: int | None = None) -> None:

@@ -1,8 +1,9 @@
 """The chain that an observer follows: through amendments, rejections and restarts, and never a false chain."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable, Mapping
 from functools import reduce
+from itertools import takewhile
 
 import msgspec
 import numpy as np
@@ -14,9 +15,9 @@ from swarm.charter import restart as restarts
 from swarm.charter.manifest import Charter, QualityVotes, Quorum
 from swarm.charter.restart import Restart, SignedRestart
 from swarm.charter.signing import run_id
-from swarm.errors import ProtocolError
-from swarm.identity.peer_id import PeerId
 from swarm.observer.observed_chain import KEPT, ObservedChain
+from swarm.sync.client import ChainClient
+from swarm.sync.records import RecordSource
 from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Decided, Parted, Seen
 from swarm.telemetry.view import View, view
@@ -28,25 +29,36 @@ MOST = 16
 """The most records in one answer."""
 
 
+def giving(records: Mapping[int, bytes]) -> RecordSource:
+    """A source that answers with a few of these records, as an observed peer does."""
+
+    async def source(first: int) -> AsyncGenerator[bytes]:
+        for number in takewhile(records.__contains__, range(first, first + MOST)):
+            yield records[number]
+
+    return source
+
+
+def records_of(sim: Simulation, number: int) -> dict[int, bytes]:
+    return {each: sim.decided(number, each).record for each in range(1, sim.committed(number) + 1)}
+
+
 class Watching:
     """An observer that asks simulated peers for their records."""
 
     def __init__(self, run: Run) -> None:
-        self.chain = ObservedChain(run, MOST)
         self.told: list[Seen] = []
+        self.chain = ObservedChain(run, self.told.append)
+        self.follow = ChainClient(self.chain).follow
 
-    def ask(self, sim: Simulation, number: int) -> None:
-        first, last = self.chain.first_for(IDS[number]), sim.committed(number)
-        load = sim.peers[number].store.load_record
-        found = [load(each) for each in range(first, min(last, first + MOST - 1) + 1)]
-        assert all(found)
-        self.told += self.chain.offer(IDS[number], [record for record in found if record])
+    async def ask(self, sim: Simulation, number: int) -> None:
+        assert not await self.follow(giving(records_of(sim, number)))
 
-    def until_level(self, sim: Simulation, number: int) -> None:
+    async def until_level(self, sim: Simulation, number: int) -> None:
         """Asks until there is nothing to ask."""
         for _ in range(20):
-            self.ask(sim, number)
-            if self.chain.mark.round == sim.committed(number) and not self.chain.is_doubted(IDS[number]):
+            await self.ask(sim, number)
+            if self.chain.mark.digest == sim.decided(number, sim.committed(number)).digest:
                 return
         raise AssertionError("it does not come to an end")
 
@@ -80,7 +92,7 @@ def test_amended_rules_are_followed() -> None:
         await sim.peers[1].store.save_document("dropped.json", document)
         await sim.until_round(6)
         watching = Watching(Run(sim.charter))
-        watching.until_level(sim, 2)
+        await watching.until_level(sim, 2)
         assert watching.chain.mark.rules.epoch == 1 and len(watching.seen.rounds) == sim.committed(2)
 
     played(script, make_charter(3))
@@ -92,7 +104,7 @@ def test_a_rejected_round_says_so_and_counts_nobody() -> None:
 
     async def script(sim: Simulation) -> None:
         watching = Watching(Run(sim.charter))
-        watching.until_level(sim, 0)
+        await watching.until_level(sim, 0)
         for row in watching.seen.rounds:
             assert row.verified and (row.rejecting, row.accepting, row.counted) == (3.0, 0.0, 0)
 
@@ -119,22 +131,22 @@ def test_a_restart_by_the_founders_is_gone_over_to_whatever_was_seen_before() ->
         await asyncio.sleep(12)
         stood = sim.committed(0)
         watching = Watching(Run(sim.charter))
-        watching.until_level(sim, 2)
+        await watching.until_level(sim, 2)
         assert watching.chain.mark.round > stood
         old = digests(sim, 2)
         engine = sim.peers[0].engine
         assert engine is not None
         engine.restart((restart(sim, stood, 0, 0, 1),))
         await sim.until_round(sim.committed(2) + 2, 0, 1)
-        watching.until_level(sim, 0)
+        await watching.until_level(sim, 0)
         (parted,) = [each for each in watching.told if isinstance(each, Parted)]
         assert parted.round == stood and watching.chain.mark.electorate.term == 1
         new = digests(sim, 0)
         assert new[stood] != old[stood]
         assert [row.state_digest for row in watching.seen.rounds] == new
         assert not any(row.apart for row in watching.seen.rounds)
-        watching.ask(sim, 2)  # a peer that is still on the old chain convinces no observer
-        watching.ask(sim, 2)
+        await watching.ask(sim, 2)  # a peer that is still on the old chain convinces no observer
+        await watching.ask(sim, 2)
         assert [row.state_digest for row in watching.seen.rounds] == new
 
     played(script, make_charter(5))
@@ -145,16 +157,16 @@ def test_of_two_sides_of_a_partition_the_heavier_one_is_watched() -> None:
         sim.network.partition([IDS[0], IDS[1]], [IDS[2], IDS[3], IDS[4]])
         await asyncio.sleep(20)
         watching = Watching(Run(sim.charter))
-        watching.until_level(sim, 0)
+        await watching.until_level(sim, 0)
         lighter = digests(sim, 0)
         assert [row.state_digest for row in watching.seen.rounds] == lighter
         await sim.until_round(len(lighter) + 1, 2, 3, 4)
         for _ in range(6):
-            watching.ask(sim, 2)
+            await watching.ask(sim, 2)
         heavier = digests(sim, 2)
         assert [row.state_digest for row in watching.seen.rounds] == heavier and heavier[-1] not in lighter
         for _ in range(6):
-            watching.ask(sim, 0)
+            await watching.ask(sim, 0)
         assert [row.state_digest for row in watching.seen.rounds] == heavier
         assert sum(isinstance(each, Parted) for each in watching.told) == 1
 
@@ -164,28 +176,16 @@ def test_of_two_sides_of_a_partition_the_heavier_one_is_watched() -> None:
 def test_what_follows_nothing_is_refused_after_looking_back() -> None:
     async def script(sim: Simulation) -> None:
         await sim.until_round(4)
-        watching, liar = Watching(Run(sim.charter)), PeerId("liar")
-        watching.until_level(sim, 0)
-        good = [sim.decided(0, each).record for each in range(1, sim.committed(0) + 1)]
+        watching = Watching(Run(sim.charter))
+        await watching.until_level(sim, 0)
+        good = records_of(sim, 0)
         elsewhere = Watching(Run(msgspec.structs.replace(sim.charter, members=sim.charter.members[:11])))
-        with pytest.raises(ProtocolError):
-            elsewhere.chain.offer(liar, good[:1])
+        assert await elsewhere.follow(giving(good)) and not elsewhere.told
         last = watching.chain.mark.round
         await sim.until_round(last + 1)
-        bad = bytearray(sim.decided(0, last + 1).record)
-        bad[-8] ^= 1
-        assert watching.chain.offer(liar, [bytes(bad)]) == [] and watching.chain.is_doubted(liar)
-        first = watching.chain.first_for(liar)
-        assert first <= last
-        assert watching.chain.offer(liar, good[first - 1 :]) == [], "nothing new, and nothing wrong"
-        assert not watching.chain.is_doubted(liar)
-        watching.chain.offer(liar, [bytes(bad)])
-        first = watching.chain.first_for(liar)
-        broken = bytearray(good[first - 1])
-        broken[-8] ^= 1
-        with pytest.raises(ProtocolError):
-            for _ in range(4):
-                watching.chain.offer(liar, [bytes(broken), *good[first:]])
+        bad = {each: data[:-8] + bytes([data[-8] ^ 1]) + data[-7:] for each, data in records_of(sim, 0).items()}
+        assert not await watching.follow(giving(bad | good)), "nothing new, and nothing wrong"
+        assert await watching.follow(giving(bad))
         assert watching.chain.mark.round == last
 
     played(script, make_charter(3))
@@ -195,8 +195,14 @@ def test_old_records_are_let_go(monkeypatch: pytest.MonkeyPatch) -> None:
     async def script(sim: Simulation) -> None:
         await sim.until_round(6)
         watching = Watching(Run(sim.charter))
-        watching.until_level(sim, 0)
-        assert len(watching.chain._kept) == 3 < len(watching.told) == sim.committed(0)
+        await watching.until_level(sim, 0)
+        assert (
+            len(watching.chain.store._records)
+            == len(watching.chain._points) - 1
+            == 3
+            < len(watching.told)
+            == sim.committed(0)
+        )
         assert all(isinstance(each, Decided) for each in watching.told)
 
     monkeypatch.setattr("swarm.observer.observed_chain.KEPT", 3)

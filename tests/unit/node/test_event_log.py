@@ -1,5 +1,6 @@
 """The file of events: one line each, and a line torn by a full disk spoils no other."""
 
+import asyncio
 from pathlib import Path
 
 import pytest
@@ -69,7 +70,7 @@ def test_a_long_log_is_rotated_and_its_readers_get_each_event_once(
     sink, along, late = EventLog(tmp_path, lambda *_: None), list[Seen](), list[Seen]()
 
     def read(logs: Logs) -> None:
-        while logs.read():
+        while asyncio.run(logs.read()):
             pass
 
     watching = Logs(tmp_path, along.append)

@@ -538,7 +538,7 @@ def test_a_donor_that_keeps_giving_records_has_as_long_as_it_needs() -> None:
     async def main() -> None:
         crowd = Crowd(RUN, chain)
         kept, faults = StoredChain(RUN, MemoryStore()), list[str]()
-        await ChainClient(kept, crowd.caller(), say=faults.append).fetch(await crowd.add(50, slowly))
+        await ChainClient(kept, say=faults.append).fetch(crowd.caller(), await crowd.add(50, slowly))
         assert (kept.mark.round, faults) == (len(chain), [])
 
     run_virtual(main())

@@ -278,7 +278,7 @@ def test_a_client_leaves_a_lost_chain_but_no_record_up_to_its_floor(floor: int, 
     async def main() -> None:
         other, crowd, stored = await rolled_back(10), crowd_of(chain()), StoredChain(RUN, Counting(chain()))
         answers = await survey(crowd.caller(), [await crowd.add(50), await crowd.add(51, chain=other)])
-        await ChainClient(stored, crowd.caller()).sync(answers.statuses, floor)
+        await ChainClient(stored).sync(crowd.caller(), answers.statuses, floor)
         assert stored.mark == StoredChain(RUN, stored.store).mark == (other if is_left else chain())[-1].after.mark
 
     run_virtual(main())
@@ -297,7 +297,7 @@ def test_a_fork_is_not_taken_if_the_chain_has_moved_meanwhile() -> None:
 async def visit(crowd: Crowd, store: Store, *donors: PeerId) -> VisitorChain:
     taking = VisitorChain(RUN, crowd.caller(), lambda text: None, store)
     await taking.look(donors)
-    await taking.follow()
+    await taking.update()
     return taking
 
 

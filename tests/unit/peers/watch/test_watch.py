@@ -139,21 +139,21 @@ def test_logs_are_read_as_they_grow_and_torn_lines_wait(tmp_path: Path) -> None:
     told = story()
     seen: list[Seen] = []
     logs = Logs(tmp_path, seen.append)
-    logs.read()
+    asyncio.run(logs.read())
     assert [each.text for each in seen if isinstance(each, Remark)] == [f"no {LOG_NAME} lies in {tmp_path} yet"]
     seen.clear()
     write_logs(tmp_path, told[:40])
-    logs.read()
+    asyncio.run(logs.read())
     torn = events.encode_line(BEGAN_AT, events.Note(text="torn"))
     path = tmp_path / told[0].peer / LOG_NAME
     before = len(seen)
     with path.open("ab") as file:
         file.write(torn[:-5])
-    logs.read()
+    asyncio.run(logs.read())
     assert len(seen) == before
     with path.open("ab") as file:
         file.write(torn[-5:] + b"nonsense\n" + torn)
-    logs.read()
+    asyncio.run(logs.read())
     assert sum(not isinstance(each, Remark) for each in seen) == 40 + 2
     assert "1 lines are no events" in [each for each in seen if isinstance(each, Remark)][-1].text
 
@@ -164,7 +164,7 @@ def test_what_happened_before_a_log_named_its_peer_is_that_peers(tmp_path: Path)
     path = tmp_path / LOG_NAME
     path.write_bytes(events.encode_line(1.0, events.Note(text="coming up")) + events.encode_line(first.at, first.event))
     seen: list[Seen] = []
-    Logs(path, seen.append).read()
+    asyncio.run(Logs(path, seen.append).read())
     assert [getattr(each, "peer", None) for each in seen] == [first.peer, first.peer]
 
 
@@ -175,10 +175,10 @@ def test_records_beside_a_log_are_verified_from_the_charter(tmp_path: Path) -> N
     logs = Logs(tmp_path / "run", seen.append)
     last = (state / "records" / "000000003").read_bytes()
     (state / "records" / "000000003").unlink()
-    logs.read()
+    asyncio.run(logs.read())
     assert [each.round for each in seen if isinstance(each, Decided)] == [1, 2]
     (state / "records" / "000000003").write_bytes(last)
-    logs.read()
+    asyncio.run(logs.read())
     assert [each.round for each in seen if isinstance(each, Decided)] == [1, 2, 3]
     assert not any(isinstance(each, Remark) and "do not hold" in each.text for each in seen)
 
@@ -190,7 +190,7 @@ def test_records_that_do_not_hold_are_said_and_not_shown(tmp_path: Path) -> None
     data[-8] ^= 1
     (state / "records" / "000000001").write_bytes(data)
     seen: list[Seen] = []
-    Logs(state, seen.append).read()
+    asyncio.run(Logs(state, seen.append).read())
     assert not any(isinstance(each, Decided) for each in seen)
     assert any(isinstance(each, Remark) and "do not hold" in each.text for each in seen)
 
