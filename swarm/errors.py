@@ -86,3 +86,9 @@ class ProtocolError(TapestryError):
 
 class RulesApartError(ProtocolError):
     """A frame was made under other rules of the run than those in force here."""
+
+
+def first_line(error: BaseException) -> str:
+    """The beginning of a library's message, for a sentence of ours."""
+    first, *more = str(error).splitlines() or [type(error).__name__]
+    return f"{first} {more[0].strip()}" if more and first.endswith(":") else first

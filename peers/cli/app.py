@@ -20,8 +20,8 @@ from peers.cli.charter import commands as charter
 from peers.cli.corpus import commands as corpus
 from peers.cli.output import TapestryGroup
 from peers.demo.cli import demo
-from peers.tools.cli import audit, build, doctor, evaluate, exit, export, lineage, page, sample, watch
-from peers.tools.cli.final_model import final_model
+from peers.tools.cli import audit, build, doctor, evaluate, exit, export, lineage, page, watch
+from peers.tools.cli.export import final_model
 
 _HELP = """Train one language model with others over the internet, and keep your data at home.
 
@@ -60,7 +60,7 @@ _GROUPS: dict[str, dict[str, typer.Typer | Callable[..., None]]] = {
     },
     "For model users": {
         "export": export.export,
-        "sample": sample.sample,
+        "sample": export.sample,
         "eval": evaluate.evaluate,
         "build": build.app,
     },

@@ -18,7 +18,7 @@ import msgspec
 import numpy as np
 
 from peers.data.formats.remarks import Remarks
-from peers.data.formats.rows import documents
+from peers.data.formats.rows import as_text, documents
 from peers.data.text import OpenFile, Text, open_piece, read_errors
 from swarm.errors import DataError
 from swarm.sovereignty.files.formats import Format, Kind, format_of
@@ -228,3 +228,10 @@ def keeping_copy(scratch: Path | None) -> Generator[None]:
     except OSError as error:
         place = scratch or tempfile.gettempdir()
         raise DataError(f"no copy of the data can be kept in {place}: {error.strerror}") from None
+
+
+def as_text_files(files: Sequence[DataFile], scratch: Path, remarks: Remarks | None = None) -> list[Path]:
+    """Each file as plain text: the file itself, or a copy below `scratch`. Raises DataError."""
+    fields, encodings = {file.name: file.field for file in files}, {file.name: file.encoding for file in files}
+    quotings: dict[str, Quoting] = {file.name: file.quoting for file in files}
+    return as_text([Path(file.name) for file in files], fields, scratch, encodings, quotings, remarks)

@@ -22,3 +22,8 @@ def listen(host: str, port: int, remedy: str) -> socket.socket:
     except (OSError, TypeError, UnicodeError) as error:
         cause = str(getattr(error, "strerror", None) or error).partition(" (while attempting")[0]
         raise NetworkError(f"cannot serve on {host}:{port}: {cause}; {remedy}") from None
+
+
+def url_of(listening: socket.socket) -> str:
+    host, port = listening.getsockname()[:2]
+    return f"http://[{host}]:{port}/" if ":" in host else f"http://{host}:{port}/"

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import msgspec
 
-from peers.models.files import CARD_NAME
+from peers.models.files import CARD_NAME, front_matter
 from peers.models.hub import is_commit
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
@@ -106,12 +106,9 @@ def model_card(run: Run, mark: ChainPosition, dtype: str, *, is_adapter: bool = 
 
 def read_place(folder: Path) -> Place | None:
     """Run and round by a folder's card; None if the folder has no card of an export."""
-    from huggingface_hub.repocard import metadata_load
-    from yaml import YAMLError
-
     try:
-        place = msgspec.convert((metadata_load(folder / CARD_NAME) or {}).get("tapestry"), Place)
-    except (OSError, ValueError, YAMLError, RecursionError, msgspec.ValidationError):
+        place = msgspec.convert(front_matter((folder / CARD_NAME).read_bytes()).get("tapestry"), Place)
+    except (OSError, msgspec.ValidationError):
         return None
     return place if place.round >= 0 else None
 

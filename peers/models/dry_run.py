@@ -12,12 +12,12 @@ from torch import Tensor
 
 from peers.models.files import BUFFERS_NAME
 from peers.models.loss import plain_loss
-from peers.models.model import PIECE_ELEMENTS, first_line
+from peers.models.model import PIECE_ELEMENTS
 from peers.models.packing import within_documents
 from peers.models.weights import around
 from swarm.charter.manifest import Charter
 from swarm.charter.model_config import context_of
-from swarm.errors import ModelError
+from swarm.errors import ModelError, first_line
 from swarm.node.lifecycle.heap import return_freed
 from swarm.vector.flatten import named_parameters, schema, schema_digest
 

@@ -27,7 +27,7 @@ from peers.models.outline import Outline, Take, weightless
 from peers.models.torch_modes import product_dtype
 from swarm.chain.run import outer_rule
 from swarm.charter.manifest import Outer, Reduce
-from swarm.errors import ModelError, UsageError
+from swarm.errors import ModelError, UsageError, first_line
 from swarm.vector.digest import state_digest
 from swarm.vector.flatten import elements, named_parameters, places, scatter, schema, schema_digest, trained_parameters
 from swarm.vector.grid import Grid, Readable, Vector
@@ -207,12 +207,6 @@ class _Checked:
 def _special_float(fields: dict[str, Any]) -> Any:
     """JSON has no infinity, so `transformers` writes {"__float__": "Infinity"}."""
     return float(fields["__float__"]) if fields.keys() == {"__float__"} else fields
-
-
-def first_line(error: BaseException) -> str:
-    """The beginning of a library's message, for a sentence of ours."""
-    first, *more = str(error).splitlines() or [type(error).__name__]
-    return f"{first} {more[0].strip()}" if more and first.endswith(":") else first
 
 
 def cast_experts(model: Any) -> None:

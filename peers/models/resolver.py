@@ -1,4 +1,6 @@
-"""Finds the frozen weights by their digests: in folders of this machine, at the hub, or at other peers.
+"""Finds weights by the charter's digests: in folders of this machine, at the hub, or at other peers.
+
+`find` takes the first place whose weights have the digest: those of round 0, or frozen weights that are used in place.
 
 `fill` asks sources in order until a folder is whole. The contents that the charter names give each file's size and
 digest, and a file gets its name in the folder only once it has both. So no source needs to be trusted, and each goes on
@@ -11,6 +13,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
 
 from peers.models import hub
 from peers.models.hub import HubId
@@ -18,7 +21,7 @@ from swarm.clock import process_s
 from swarm.corpora import frozen
 from swarm.corpora.contents import CONTENTS_NAME, Count, File, described, pieces_of, uncounted
 from swarm.corpora.folder import CorpusFolder
-from swarm.errors import ModelError, StateError
+from swarm.errors import ModelError, StateError, TapestryError
 from swarm.printable import printable
 from swarm.storage.disk import disk_errors, write_at
 
@@ -37,8 +40,27 @@ _REFUSALS = {
     404: "it has no such model or commit",
 }
 
+Place = TypeVar("Place")
+Found = TypeVar("Found")
 Source = Callable[[CorpusFolder], list[str]]
 """Adds to a folder those of the lacking files that it has. Returns its faults, as sentences."""
+
+
+def find(places: Iterable[Place], check: Callable[[Place], Found], report: Callable[[str], None]) -> Found | None:
+    """What `check` gives for the first place that has the digest. It raises a TapestryError for each other one."""
+    for place in places:
+        try:
+            return check(place)
+        except TapestryError as error:
+            report(str(error))
+    return None
+
+
+def whole(folder: CorpusFolder, place: Path) -> Path:
+    """A check for `find`: the place has all files of the folder's contents. Raises ModelError."""
+    if fault := next(filter(None, (fault_of(place / file.name, file) for file in folder.files)), ""):
+        raise ModelError(fault)
+    return place
 
 
 def fill(folder: CorpusFolder, sources: Iterable[Source], report: Callable[[str], None]) -> bool:

@@ -24,11 +24,11 @@ from transformers.utils import logging as transformers_logging
 from peers.models.files import BUFFERS_NAME, FLOAT32_NAME, GENERATION_NAME, put_files
 from peers.models.hub import CONFIG_NAME, weight_names
 from peers.models.mapped import forget_pages, mapped_tensors
-from peers.models.model import Say, build, first_line, quiet
+from peers.models.model import Say, build, quiet
 from peers.models.outline import Outline, Take, weightless
 from peers.models.shard_writer import save_weights
 from swarm.charter.model import Dtype, Model
-from swarm.errors import ModelError
+from swarm.errors import ModelError, first_line
 from swarm.vector.flatten import check_length, gather, named_parameters, places, put
 from swarm.vector.grid import Readable
 

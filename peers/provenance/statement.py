@@ -5,13 +5,17 @@
 
 There are two domains: a run's shared models (Shared Bases) and a member's own models (builds). A build descends from a
 Shared Base, never the reverse. A statement shows data sets as its tier may see them. The types have no fields for the
-private tier (names, digests, salts). Pure; signatures are in `dsse.py`.
+private tier (names, digests, salts). Signatures are in `dsse.py`.
 """
 
+from importlib.metadata import version
+from pathlib import Path
 from typing import Literal
 
 import msgspec
+from blake3 import blake3
 
+import swarm
 from peers.provenance.subjects import Subject
 from swarm import growing
 from swarm.chain.run import Run
@@ -37,6 +41,8 @@ Relation = Literal["shared-base", "fine-tune", "adapter", "rebase", "withdrawn"]
 """`withdrawn`: a Shared Base that stages were trained on, and whose round was taken back since."""
 FrozenRelation = Literal["", "adapter", "merge"]
 """In an adapter run: whether the files hold the adapter alone, or the frozen weights with the adapter merged in."""
+_PACKAGES = ("swarm", "peers")
+DISTRIBUTION = "tapestry-swarm"
 
 
 class _Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -265,3 +271,14 @@ def _check_stages(lineage: Lineage) -> None:
         if unknown:
             raise LineageError(f"stage {stage.name} names data that the statement does not: {unknown[0][:16]}...")
         known.add(stage.result)
+
+
+def code() -> Code:
+    """Version and digest of the packages that are installed here. The digest reveals a changed copy."""
+    root, tree = Path(swarm.__file__).parent.parent, blake3()
+    for package in _PACKAGES:
+        for path in sorted((root / package).rglob("*.py")):
+            data = path.read_bytes()
+            tree.update(f"{path.relative_to(root).as_posix()}\0{len(data)}\0".encode())
+            tree.update(data)
+    return Code(version=version(DISTRIBUTION), digest=tree.hexdigest())

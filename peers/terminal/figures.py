@@ -1,4 +1,8 @@
-"""Formats sizes and speeds for people."""
+"""Formats sizes, speeds, counts and times for people: in commands, in `watch` and on the page."""
+
+from datetime import UTC, datetime
+
+_UNITS = ((1e12, "T"), (1e9, "B"), (1e6, "M"), (1e3, "k"))
 
 
 def in_bytes(count: float) -> str:
@@ -35,3 +39,27 @@ def in_words(number: int) -> str:
 def counted(count: int, noun: str) -> str:
     """A number with its noun, such as "1 shard" or "2,000 shards"."""
     return f"{count:,} {noun}" + "s" * (count != 1)
+
+
+def in_short(count: float) -> str:
+    """A count with three digits, such as "1.24 B". The space does not break."""
+    rounded = float(f"{count:.3g}")
+    size, unit = next(((size, unit) for size, unit in _UNITS if rounded >= size), (1, ""))
+    return f"{rounded / size:g}\N{NO-BREAK SPACE}{unit}" if unit else f"{rounded:g}"
+
+
+def in_percent(share: float) -> str:
+    """A share, such as "42%". Only all of it is 100%, and only none of it 0%."""
+    if 0 < share < 0.001:
+        return "<0.1%"
+    return f"{share:.1%}" if 0 < share < 0.0995 else f"{min(share, 0.99) if share < 1 else 1:.0%}"
+
+
+def in_date(unix_s: int) -> str:
+    """A date, such as "13 Sep 2026". Its spaces do not break."""
+    time = datetime.fromtimestamp(unix_s, UTC)
+    return f"{time.day} {time:%b %Y}".replace(" ", "\N{NO-BREAK SPACE}")
+
+
+def in_date_and_time(unix_s: int) -> str:
+    return f"{datetime.fromtimestamp(unix_s, UTC):%Y-%m-%d %H:%M} UTC"

@@ -53,62 +53,49 @@ async def observe(
     shown = b"" if passport is None else read_document(passport, passports.MAX_PASSPORT_BYTES, PassportError)
     if shown and identity is not None and passports.decode(shown).payload.peer_id != Identity.load(identity).peer_id:
         raise PassportError(f"{passport} was issued to another key than {identity}")
+
+    async def watch(key: Path, network: Network) -> None:
+        transport = network.transport
+        if not (entries := await reach(transport, by_peer(joins))):
+            cause = f"cannot reach {' or '.join(map(str, joins))}"
+            raise no_way_in(transport, joins, cause, "is it running, and is the address the one it printed?")
+        seeds = [peer_of(address) for address in entries]
+        ledger = network.stack.enter_context(Ledger(None, unix_s))
+        direct = strangers_door(transport, ledger)
+        _, charter = await ask_charter(Caller(direct), entries, run_id)
+        run = Run(charter)
+        hello = wire.Hello(run.id, shown)
+        relayed = Relayed(transport, Caller(direct, hello), Identity.load(key), run.id)
+        network.stack.push_async_callback(relayed.close)
+
+        watcher: Watcher | None = None
+
+        def run_now() -> Run:
+            return run if watcher is None else watcher.run_now
+
+        async def connect(peer: PeerId, addresses: Sequence[str]) -> None:
+            try:
+                parsed = [parse_join_address(text) for text in addresses]
+            except UsageError:
+                return  # a peer's own mistake; others reach it, or do not
+            if all(peer_of(address) == peer for address in parsed):
+                await transport.connect(parsed)
+
+        dht = await network.join_dht(run_now, seeds, is_dialable=False)
+        trust = "as the invite or --run-id asked" if run_id else "trusted because it was found there: --run-id pins it"
+        take(Remark(subject="charter", at=unix_s(), text=f"run {run.id[:16]}, {trust}"))
+        watcher = Watcher(
+            run=run,
+            caller=Caller(strangers_door(relayed, ledger, least_release(run.charter)), hello),
+            dht=dht,
+            entries=seeds,
+            take=take,
+            wall_clock=unix_s,
+            connect=connect,
+            may_relay=bool(shown),
+        )
+        relayed.announced = lambda: watcher.announced
+        await watcher.keep_watching(looks)
+
     with contextlib.nullcontext(identity) if identity is not None else fresh_identity() as key:
-        await from_outside(key, partial(_watch, joins, take, run_id, shown, Identity.load(key), looks))
-
-
-async def _watch(
-    joins: Sequence[Multiaddr],
-    take: Callable[[Seen], None],
-    run_id: str | None,
-    shown: bytes,
-    identity: Identity,
-    looks: int | None,
-    network: Network,
-) -> None:
-    """Watches over a daemon that is up; `shown` is the passport, if there is one."""
-    transport = network.transport
-    if not (entries := await reach(transport, by_peer(joins))):
-        cause = f"cannot reach {' or '.join(map(str, joins))}"
-        raise no_way_in(transport, joins, cause, "is it running, and is the address the one it printed?")
-    seeds = [peer_of(address) for address in entries]
-    ledger = network.stack.enter_context(Ledger(None, unix_s))
-    direct = strangers_door(transport, ledger)
-    _, charter = await ask_charter(Caller(direct), entries, run_id)
-    run = Run(charter)
-    hello = wire.Hello(run.id, shown)
-    relayed = Relayed(transport, Caller(direct, hello), identity, run.id)
-    network.stack.push_async_callback(relayed.close)
-
-    watcher: Watcher | None = None
-
-    def run_now() -> Run:
-        return run if watcher is None else watcher.run_now
-
-    async def connect(peer: PeerId, addresses: Sequence[str]) -> None:
-        try:
-            parsed = [parse_join_address(text) for text in addresses]
-        except UsageError:
-            return  # a peer's own mistake; others reach it, or do not
-        if all(peer_of(address) == peer for address in parsed):
-            await transport.connect(parsed)
-
-    dht = await network.join_dht(run_now, seeds, is_dialable=False)
-    trust = (
-        "as the invite or --run-id asked"
-        if run_id is not None
-        else "trusted because it was found there: --run-id pins it"
-    )
-    take(Remark(subject="charter", at=unix_s(), text=f"run {run.id[:16]}, {trust}"))
-    watcher = Watcher(
-        run=run,
-        caller=Caller(strangers_door(relayed, ledger, least_release(run.charter)), hello),
-        dht=dht,
-        entries=seeds,
-        take=take,
-        wall_clock=unix_s,
-        connect=connect,
-        may_relay=bool(shown),
-    )
-    relayed.announced = lambda: watcher.announced
-    await watcher.keep_watching(looks)
+        await from_outside(key, partial(watch, key))

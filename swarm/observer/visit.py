@@ -1,16 +1,19 @@
-"""Visits a run on the real network for its Shared Base and the model's files (`model_download.py`).
+"""Visits a run for the Shared Base of one round, the model's files, or frozen weights.
 
-A visitor shows a passport and sends only requests. It reads the DHT, announces nothing and joins no round, so no
-peer waits for it.
+A visitor shows a passport and sends only requests. It reads the DHT, announces nothing and joins no round, so no peer
+waits for it. Records are verified from the charter on, and each piece of the state against its record
+(`swarm.sync.download`). Unlike `CatchUp`, a visit leaves out the outer optimiser's state if it can.
 """
 
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
+from swarm import events
 from swarm.chain.electorate import few_of
+from swarm.chain.position import ChainPosition
+from swarm.chain.records import Decided
 from swarm.chain.run import Run
 from swarm.corpora import frozen, model_files
 from swarm.corpora.folder import CorpusFolder
@@ -23,12 +26,20 @@ from swarm.node.chain_sync import MOST_DONORS
 from swarm.node.discovery.client_network import from_outside
 from swarm.node.discovery.network import Network
 from swarm.node.lifecycle.paths import CHARTER_NAME
-from swarm.observer.entrance import Visitor, enter
-from swarm.observer.model_download import ModelDownload, Taken
+from swarm.node.reporting.observatory import MAX_SUMMARY_BYTES
+from swarm.observer.entrance import Entrance, Visitor, enter
+from swarm.observer.visitor_chain import ASK_LIMIT_S, BOOTSTRAP, VisitorChain
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.disk import replace_file
+from swarm.storage.head import Head, replay_round
+from swarm.storage.memory_store import MemoryStore
 from swarm.storage.placement import IN_FILES
-from swarm.storage.store import DiskStore
+from swarm.storage.store import DiskStore, Store
+from swarm.storage.stored_chain import Archive
+from swarm.sync.download import Download
+from swarm.sync.partial import Partials, Target
+from swarm.sync.results import fetch_results
+from swarm.vector.stored import StoredVector, pin_all
 
 _TRIES = 5
 """A round may end between the look and the download. Every try asks other donors."""
@@ -37,60 +48,192 @@ _SCRATCH_NAME = "scratch"
 
 
 @dataclass(frozen=True)
-class Visit:
-    """One visit."""
+class Taken:
+    """A verified Shared Base."""
 
-    invite: Invite
-    visitor: Visitor
-    folder: Path
-    """Takes the charter and the model's files, in the places that they have in a state folder; and the base."""
-    say: Callable[[str], None]
-    """Gets the current work, for a display of progress."""
+    mark: ChainPosition
+    base_N: StoredVector
+    doubt: str
+    """Why the run may have a later round; empty if nothing speaks for one, or if this round was asked for."""
 
-    async def take(self, round_number: int | None) -> tuple[Run, Taken]:
-        """The run under its founding charter, and its base after a round (None: the newest).
+
+class ModelDownload:
+    """Call `look`, then `take`. Both may be repeated with other donors: verified records and pieces are kept."""
+
+    def __init__(
+        self,
+        run: Run,
+        caller: Caller,
+        say: Callable[[str], None],
+        store: Store | None = None,
+        scratch: Store | None = None,
+    ) -> None:
+        """
+        Args:
+            say: gets the current work, for a display of progress.
+            store: keeps the records (`cached_records`).
+            scratch: takes the vectors, and the results of rounds that are replayed. By default they lie in memory.
+        """
+        self._run = run
+        self._caller = caller
+        self._say = say
+        self._scratch = scratch or MemoryStore()
+        self._partials = Partials(run, None, say, self._scratch.chunks)
+        self.chain = VisitorChain(run, caller, say, store)
+        self._claimed = 0
+        """The furthest round that any node speaks of."""
+
+    async def look(self, donors: Sequence[PeerId], announced_round: int) -> None:
+        """Asks donors how far the run is. `announced_round` is the last committed round by the DHT."""
+        await self.chain.look(donors)
+        self._claimed = max([announced_round, *(status.head for status in self.chain.donors.values())])
+        for donor, status in self.chain.donors.items():
+            if status.phase == BOOTSTRAP:  # its status may say round 0, though it has records
+                seen = await self._caller.try_ask(donor, wire.Observe(0), wire.Observed, MAX_SUMMARY_BYTES, ASK_LIMIT_S)
+                self._claimed = max(self._claimed, 0 if seen is None else seen.head)
+
+    async def take(self, round_number: int | None) -> Taken:
+        """The base after a round; None: the newest on the best chain.
 
         Raises:
-            NetworkError: no node answers, or none gives the base or the model's files.
-            CharterError: the charter is not that of the invite.
-            ModelError: the run has a tokenizer that does not travel.
+            NetworkError: these donors cannot give it.
             StateError: the disk refuses.
         """
-        return await from_outside(self.visitor.key, partial(self._over, round_number))
+        if not self.chain.donors:
+            raise NetworkError(f"no node of the run gives its model ({self.chain.refusal}): try again later")
+        if round_number != 0:
+            await self.chain.update()
+        doubt = self._doubt() if round_number is None else ""
+        wanted = self.chain.end.round if round_number is None else round_number
+        if wanted > self.chain.end.round:
+            raise NetworkError(f"the nodes that answer are at round {self.chain.end.round}: try round {wanted} later")
+        vectors = await self._download(wanted, 1)
+        base_N = await self._replayed(wanted) if vectors is None else vectors[0].pin()
+        if base_N is not None:
+            return Taken(self.chain.position(wanted), base_N, doubt)
+        remedy = "take the newest round, or the state folder of a `tapestry peer --archive`"
+        if wanted and all(status.phase == BOOTSTRAP for status in self.chain.donors.values()):
+            remedy = "only peers keep it, so try again while one is online"
+        elif wanted == self.chain.end.round:
+            remedy = "try again" if wanted else "try again while the run's bootstrap node is online"
+        raise NetworkError(f"no node that answers gave the model of round {wanted}: {remedy}")
 
-    async def _over(self, round_number: int | None, network: Network) -> tuple[Run, Taken]:
-        entrance = await enter(network, self.invite, self.visitor)
-        replace_file(self.folder / CHARTER_NAME, [entrance.charter_bytes])
-        run, now, caller, known = entrance.run.genesis, entrance.run, entrance.caller, entrance.known
-        if run.charter.model.tokenizer_digest and not model_files.digest_of(now.charter):
+    def _doubt(self) -> str:
+        """Why the chain's end may not be the run's. Raises NetworkError rather than pass off state 0 as trained."""
+        proven, is_behind = self.chain.end.round, self._claimed > self.chain.proven_round
+        is_alone = all(status.phase == BOOTSTRAP for status in self.chain.donors.values())
+        if not proven and (is_behind or (is_alone and self.chain.restart is not None)):
+            raise NetworkError(
+                "the run has begun, but no peer with its rounds answers: try again while one is online, "
+                "or give --round 0 for the model before training"
+            )
+        if is_behind:
+            return f"a node speaks of round {self._claimed}, but those that answer prove only round {proven}"
+        return "no peer is online, and the bootstrap node knows of no round: this is round 0" if is_alone else ""
+
+    async def _download(self, round_number: int, count: int) -> tuple[StoredVector, ...] | None:
+        """The first `count` vectors of a state; None if the donors do not give them."""
+        run, target = self._run, Target(round_number, self.chain.position(round_number).state_digest)
+        wanted = count * run.grid.chunks
+        unwanted = range(wanted, (1 + run.rule.vectors) * run.grid.chunks)
+
+        def see(event: events.AnyEvent) -> None:
+            if isinstance(event, events.StateProgress):
+                share, megabytes = (event.pieces - len(unwanted)) / wanted, 4e-6 * count * run.grid.elements
+                self._say(f"downloading round {round_number}: {share:.0%} of {megabytes:,.1f} MB")
+
+        self._say(f"asking for the model of round {round_number}")
+        partial = await self._partials.open(target)
+        partial.held.update(unwanted)  # pieces that count as held are not asked for
+        download = Download(run, self._caller, self._partials, target, set(self._partials.liars), see)
+        vectors = await download.run(list(self.chain.donors))
+        partial.held.difference_update(unwanted)
+        return None if vectors is None else vectors[:count]
+
+    async def _replayed(self, wanted: int) -> StoredVector | None:
+        """The base of a round from an earlier checkpoint and the means since; None if they are gone."""
+        run = self._run
+        if len(run.under(self.chain.end.rules).charter.regions) > 1:
+            return None  # donors give means by the passport's region, and a visitor's passport names any
+        later: list[Decided] = []
+        for number in range(wanted, max(0, wanted - 2 * run.kept_rounds), -1):
+            decided = self.chain.decided(number)
+            # Before the state: its download may take longer than donors keep results.
+            if not decided.value.keeps_base and not await self._fetch_results(decided):
+                return None
+            later.insert(0, decided)
+            mark = self.chain.position(decided.value.round - 1)
+            vectors = await self._download(mark.round, 1 + run.rule.vectors)
+            if vectors is not None:
+                break
+        else:
+            return None
+        head, archive = Head.at(mark, pin_all(vectors)), Archive(run, self._scratch)
+        await self._partials.clear()  # so the outer steps write in place
+        for decided in later:
+            results = () if decided.value.keeps_base else archive.results(decided.value, decided.digest)
+            if results is None or (head := await replay_round(run, head, decided, results)) is None:
+                return None
+        with head:
+            return head.base_N.pin()
+
+    async def _fetch_results(self, decided: Decided) -> bool:
+        """Saves the results of a round in the scratch store. Returns whether donors gave all."""
+        chunks = range(len(decided.value.chunk_digests))
+        holders = [donor for donor, status in self.chain.donors.items() if status.phase != BOOTSTRAP]
+        hold = Archive(self._run, self._scratch).hold
+        found = await fetch_results(self._run, self._caller, holders, decided.value, decided.digest, chunks, hold=hold)
+        if len(found) < len(chunks):
+            return False
+        await self._scratch.save_results(decided.value.round, decided.digest, [found[chunk] for chunk in chunks])
+        return True
+
+
+async def fetch_base(
+    invite: Invite, visitor: Visitor, folder: Path, round_number: int | None, say: Callable[[str], None]
+) -> tuple[Run, Taken]:
+    """The run under its founding charter, and its base after a round (None: the newest).
+
+    `folder` takes the base, and the charter and the model's files in the places that they have in a state folder.
+
+    Raises:
+        NetworkError: no node answers, or none gives the base or the model's files.
+        CharterError: the charter is not that of the invite.
+        ModelError: the run has a tokenizer that does not travel.
+        StateError: the disk refuses.
+    """
+
+    async def over(network: Network) -> tuple[Run, Taken]:
+        entrance = await enter(network, invite, visitor)
+        replace_file(folder / CHARTER_NAME, [entrance.charter_bytes])
+        run, charter, caller = entrance.run.genesis, entrance.run.charter, entrance.caller
+        if run.charter.model.tokenizer_digest and not model_files.digest_of(charter):
             raise ModelError("this run's nodes do not pass its tokenizer on: give a peer's state folder instead")
-        chunks = ChunkStores(IN_FILES, self.folder)
-        scratch = DiskStore(self.folder / _SCRATCH_NAME, archive=True, chunks=chunks)
-        taking = ModelDownload(run, caller, self.say, entrance.records, scratch)
-        for tries_left in reversed(range(_TRIES)):
-            await entrance.look()
-            donors = _some_donors(caller.peer_id, known, tries_left)
-            await entrance.dial(donors)
-            announced_round = max((entry.round - 1 for entry in known.values()), default=0)
-            await taking.look(list(dict.fromkeys([*donors, *entrance.seeds])), announced_round)
-            try:
-                taken = await taking.take(round_number)
-            except NetworkError:
-                if not tries_left:
-                    raise
-                await asyncio.sleep(_PAUSE_S)
-                continue
-            await self._files(caller, list(taking.chain.donors), now)
-            return run, taken
-        raise AssertionError("the last try returns or raises")
+        scratch = DiskStore(folder / _SCRATCH_NAME, archive=True, chunks=ChunkStores(IN_FILES, folder))
+        download = ModelDownload(run, caller, say, entrance.records, scratch)
+        taken = await _take(entrance, download, round_number)
+        if charter.model.files_digest or charter.model.tokenizer_digest:
+            say("downloading the tokenizer and the model's other files")
+            if not await model_files.fetch(caller, list(download.chain.donors), charter, folder, lambda *_: None):
+                remedy = "try again while the bootstrap node is online"
+                raise NetworkError(f"no node that answers gave the tokenizer: {remedy}")
+        return run, taken
 
-    async def _files(self, caller: Caller, donors: Sequence[PeerId], run: Run) -> None:
-        model = run.charter.model
-        if not (model.files_digest or model.tokenizer_digest):
-            return
-        self.say("downloading the tokenizer and the model's other files")
-        if await model_files.fetch(caller, donors, run.charter, self.folder, lambda donor, fault: None) is None:
-            raise NetworkError("no node that answers gave the tokenizer: try again while the bootstrap node is online")
+    return await from_outside(visitor.key, over)
+
+
+async def _take(entrance: Entrance, download: ModelDownload, round_number: int | None) -> Taken:
+    for tries_left in reversed(range(_TRIES)):
+        donors = await _some_donors(entrance, tries_left)
+        announced_round = max((entry.round - 1 for entry in entrance.known.values()), default=0)
+        await download.look(list(dict.fromkeys([*donors, *entrance.seeds])), announced_round)
+        try:
+            return await download.take(round_number)
+        except NetworkError:
+            if not tries_left:
+                raise
+        await asyncio.sleep(_PAUSE_S)
+    raise AssertionError("the last try returns or raises")
 
 
 async def fetch_frozen(invite: Invite, visitor: Visitor, folder: CorpusFolder, tell: Callable[[int], None]) -> None:
@@ -104,10 +247,7 @@ async def fetch_frozen(invite: Invite, visitor: Visitor, folder: CorpusFolder, t
     async def over(network: Network) -> None:
         entrance, liars, faults = await enter(network, invite, visitor), set[PeerId](), dict[PeerId, str]()
         for salt in range(_TRIES):
-            await entrance.look()
-            some = _some_donors(entrance.caller.peer_id, entrance.known, salt)
-            await entrance.dial(some)
-            donors = list(dict.fromkeys([*entrance.seeds, *some]))
+            donors = list(dict.fromkeys([*entrance.seeds, *await _some_donors(entrance, salt)]))
             if await frozen.fetch(entrance.caller, donors, folder, liars, faults.__setitem__, tell):
                 return
         name, why = folder.files[folder.lacking()[0]].name, next(iter(faults.values()), "none has it")
@@ -116,8 +256,11 @@ async def fetch_frozen(invite: Invite, visitor: Visitor, folder: CorpusFolder, t
     await from_outside(visitor.key, over)
 
 
-def _some_donors(me: PeerId, known: dict[PeerId, wire.Announcement], salt: int) -> list[PeerId]:
-    """Picks donors, the furthest peer among them."""
+async def _some_donors(entrance: Entrance, salt: int) -> list[PeerId]:
+    """Reads the DHT, and dials a few peers, the furthest among them."""
+    await entrance.look()
+    me, known = entrance.caller.peer_id, entrance.known
     present = [peer for peer, entry in known.items() if entry.phase != "leaving" and peer != me]
     furthest = sorted(present, key=lambda peer: known[peer].round)[-1:]
-    return [*furthest, *few_of(present, MOST_DONORS, f"{me}/{salt}")]
+    await entrance.dial(donors := [*furthest, *few_of(present, MOST_DONORS, f"{me}/{salt}")])
+    return donors

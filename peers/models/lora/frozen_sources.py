@@ -23,7 +23,7 @@ from peers.data.places import noted_place
 from peers.data.progress import shown_reading
 from peers.models import hub, resolver
 from peers.models.locate import resolve
-from peers.models.resolver import MISSING, Hub, Source, fault_of, fill, from_folder
+from peers.models.resolver import MISSING, Hub, Source, fill, find, from_folder
 from swarm import events
 from swarm.charter.model import Model
 from swarm.clock import process_s
@@ -64,16 +64,17 @@ def frozen_of(state: Path | None, model: Model) -> Path:
     Raises:
         ModelError, UsageError: they are missing or changed.
     """
+    faults: list[str] = []
     if state is None:
-        kept = next(filter(hub.has_weights, filter(None, (_downloaded(model), _in_cache(model)))), None)
-        if kept is None and not hub.pinned(model.origin):
-            raise ModelError(f"{printable(model.origin)} is not on the hub")
-        return require_frozen(kept or resolve(model.origin).folder, model)
-    folder, faults = frozen.folder_in(state, model.adapter), list[str]()
-    for place in _places(state, model):
-        if not (fault := next(filter(None, (fault_of(place / file.name, file) for file in folder.files)), "")):
-            return only_listed(place, folder)
-        faults.append(fault)
+        places = list(filter(hub.has_weights, filter(None, (_downloaded(model), _in_cache(model)))))
+        if not places and hub.pinned(model.origin):
+            places = [resolve(model.origin).folder]
+        if found := find(places, partial(require_frozen, model=model), faults.append):
+            return found
+        raise ModelError(faults[0] if faults else f"{printable(model.origin)} is not on the hub")
+    folder = frozen.folder_in(state, model.adapter)
+    if found := find(_places(state, model), partial(resolver.whole, folder), faults.append):
+        return only_listed(found, folder)
     if changed := [fault for fault in faults if not fault.endswith(MISSING)]:
         raise ModelError(f"other frozen weights than the charter's: {changed[0]}. Delete that file, and try again")
     raise ModelError(f"the frozen weights are not here, since {faults[0]}: start the peer, which fetches them")

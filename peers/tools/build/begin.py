@@ -8,18 +8,15 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from peers.provenance.mark import BASE_FOLDER
-from peers.tools.build.folder import make_folder
+from peers.provenance.statement import DISTRIBUTION
+from peers.tools.build.folder import BuildError, make_folder
 from peers.tools.build.limits import missing
 from peers.tools.build.record import Base, BuildRecord, write_record
-from peers.tools.build.sandboxed import BuildError
 from peers.tools.build.sources import Ground, decide, held_out_files, own_languages, read_ground
 from peers.tools.lineage.base import Verified, verify_base, write_base
 from swarm.clock import unix_s
 from swarm.errors import StateError
 from swarm.storage.policies import keep_policy
-
-DISTRIBUTION = "tapestry-swarm"
-
 
 _NOT_YET = Base(run_id="", round=0, record="", state="", checkpoint="", weights="")
 """Stands in until the base is verified, which takes longer than reading a policy."""

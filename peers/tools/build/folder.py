@@ -1,16 +1,31 @@
-"""Makes a build's folder in a safe place, and lets one command at a time work in it."""
+"""Keeps a build's folder: makes it in a safe place, lets one command at a time work in it, and places accepted stages.
+
+BUILD/model is exchanged by renaming. The old model is removed only after the new record is on disk, which is written
+last. After a crash or a power cut `mended_record` keeps the model that the record names.
+"""
 
 import fcntl
 import os
+import shutil
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 
-from swarm.errors import StateError, UsageError
+import msgspec
+
+from peers.data.digests import is_whole, weights_digest
+from peers.provenance.mark import MODEL_FOLDER
+from peers.tools.build.card import model_card
+from peers.tools.build.jobs import ADAPTER_FOLDER, WEIGHTS_FOLDER
+from peers.tools.build.record import BuildRecord, Method, Result, Stage, read_record, write_record
+from swarm.errors import StateError, TapestryError, UsageError
+from swarm.sandbox.start import Scratch
 from swarm.sovereignty.ledger import LEDGER_NAME
-from swarm.storage.disk import disk_errors
+from swarm.storage.disk import disk_errors, replace_file
 
 _OWNER_ONLY = 0o700
+_NEW, _BEFORE = "model.new", "model.before"
+CARD = "README.md"
 
 
 def make_folder(build: Path, data: Path) -> None:
@@ -52,3 +67,84 @@ def alone(build: Path) -> Generator[None]:
         raise StateError(f"another command is at work on {build}") from None
     finally:
         os.close(descriptor)
+
+
+class BuildError(TapestryError):
+    """A stage failed, or its gate refused it."""
+
+
+def work_folder(folder: Path) -> Path:
+    """The scratch folder below `folder`, where a worker may write; made if absent. Raises StateError."""
+    with disk_errors(folder):
+        return Scratch(folder).path
+
+
+def remove(folder: Path) -> None:
+    """Removes a folder with its content, if it exists. Raises StateError."""
+    try:
+        if folder.exists():
+            shutil.rmtree(folder)
+    except OSError as error:
+        raise StateError(f"cannot remove {folder}: {error.strerror}") from None
+
+
+def place_stage(made: Path, method: Method, folder: Path) -> str:
+    """Makes the stage's own folder from its worker's output, with hard links. Returns its `weights_digest`."""
+    source = made / (ADAPTER_FOLDER if method == "lora" else WEIGHTS_FOLDER)
+    remove(folder)
+    _link(source, folder)
+    return weights_digest(folder)
+
+
+def place_model(build: Path, weights: Path, record: BuildRecord) -> BuildRecord:
+    """Makes `weights` the build's model, with its card, and writes the record with it as the result.
+
+    Raises:
+        StateError: the disk refuses; the old model and record stay.
+    """
+    new, before, model = build / _NEW, build / _BEFORE, build / MODEL_FOLDER
+    remove(new)
+    _link(weights, new)
+    last = record.accepted[-1]
+    record = msgspec.structs.replace(
+        record, result=Result(folder=MODEL_FOLDER, digest=weights_digest(new), stage=last.n)
+    )
+    replace_file(new / CARD, [model_card(record, build.resolve().name).encode()])
+    with disk_errors(model):
+        if model.exists():
+            model.rename(before)
+        new.rename(model)
+    write_record(build, record)
+    remove(before)
+    return record
+
+
+def mended_record(build: Path) -> BuildRecord:
+    """The build's record, after repairing what a crash in `place_model` left.
+
+    Raises:
+        UsageError: the folder does not exist.
+        StateError: the folder is no build, its record cannot be used, or the disk refuses.
+    """
+    record = read_record(build)
+    before, model = build / _BEFORE, build / MODEL_FOLDER
+    named = "" if record.result is None else record.result.digest
+    remove(build / _NEW)
+    if is_whole(before, named) and not is_whole(model, named):
+        remove(model)
+        with disk_errors(model):
+            before.rename(model)
+    remove(before)
+    if not named:
+        remove(model)
+    return record
+
+
+def with_stage(record: BuildRecord, stage: Stage) -> BuildRecord:
+    """The record with a stage at its end. A refused stage there is replaced."""
+    return msgspec.structs.replace(record, stages=(*record.accepted, stage))
+
+
+def _link(source: Path, target: Path) -> None:
+    with disk_errors(target):
+        shutil.copytree(source, target, copy_function=os.link)

@@ -8,10 +8,10 @@ from typing import Literal
 
 import msgspec
 
+from peers.data.gather import DataFile
 from peers.machine.accelerator import Kind, Precision
 from peers.privacy.extraction import Canary
 from peers.tools.build.record import Evaluation, Method, Settings, StageName, TaskLimits
-from swarm.sovereignty.policy import Quoting
 
 STOP = b"stop\n"
 """The parent's request to write a checkpoint and end."""
@@ -20,16 +20,6 @@ ADAPTER_FOLDER, WEIGHTS_FOLDER, CHECKPOINTS_FOLDER = "stage", "model", "checkpoi
 """Folders below `out`: the stage's own output, the whole model after it, and its checkpoints."""
 KNOWN_TO_TRAINER = ("cpu", "cuda", "xpu", "mps")
 """Only on these kinds of devices does the Trainer of `transformers` have mixed precision and several ranks."""
-
-
-class DataFile(msgspec.Struct, frozen=True, kw_only=True):
-    """A member's file. If it has rows, `field` names the one that holds the text."""
-
-    path: str
-    field: str
-    encoding: str = ""
-    """Its code page; empty for UTF-8."""
-    quoting: Quoting = "auto"
 
 
 class GateTask(msgspec.Struct, frozen=True, kw_only=True):

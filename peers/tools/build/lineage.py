@@ -21,6 +21,7 @@ from peers.provenance.statement import (
     Relation,
     Stage,
     check_rules,
+    code,
     source_of,
 )
 from peers.tools.build.folder import alone
@@ -28,16 +29,7 @@ from peers.tools.build.record import Base as BaseRecord
 from peers.tools.build.record import BuildRecord, read_record, trained
 from peers.tools.build.record import Stage as StageRecord
 from peers.tools.build.sources import Ground, require_allowed
-from peers.tools.lineage.code import code
-from peers.tools.lineage.history import (
-    CHARTER_NAME,
-    base_at,
-    check_parents,
-    read_run,
-    require_state,
-    round_with,
-    spans_of,
-)
+from peers.tools.lineage.history import base_at, check_parents, read_run, round_with, spans_of
 from peers.tools.lineage.replay import replay
 from peers.tools.lineage.sign import Signed, write_statement
 from peers.tools.lineage.weights import frozen_relation, holds_base
@@ -45,6 +37,7 @@ from swarm import growing
 from swarm.chain.run import Run
 from swarm.errors import LineageError, ModelError, StateError, UsageError
 from swarm.identity.key import Identity
+from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.sandbox.levels import NONE
 from swarm.sovereignty.artefacts import Artefact, is_what_it_says, record_of
 from swarm.sovereignty.entry import SALT_BYTES, Tier
@@ -74,7 +67,7 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
     folder = state or _state_of(Path(record.base.checkpoint))
     if folder is None:
         raise UsageError(f"nothing says where the records below the base of {build} are: give `lineage sign --state`")
-    run = read_run(require_state(folder), record.base.run_id)
+    run = read_run(folder, record.base.run_id)
     # Stages may have been trained on a round above the base that was taken back since.
     highest = max((place.base.round for place, _ in record.moves), default=0)
     rounds = walk(run, folder, max(record.base.round, min(highest, last_record(folder))))

@@ -6,7 +6,7 @@ The scores tell whether the result is as good as training again.
 
 import shutil
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from importlib.metadata import version
 from pathlib import Path
 
@@ -16,11 +16,11 @@ from peers.data.digests import require_digest
 from peers.machine.accelerator import Device, cpu
 from peers.machine.sandbox_level import HIGHEST, SandboxChoice
 from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
-from peers.tools.build.begin import DISTRIBUTION, put_base
-from peers.tools.build.folder import alone, make_folder
+from peers.provenance.statement import DISTRIBUTION
+from peers.tools.build.begin import put_base
+from peers.tools.build.folder import BuildError, alone, make_folder, mended_record, place_model, remove, work_folder
 from peers.tools.build.jobs import WEIGHTS_FOLDER, FromWorker, Rebase, Score
 from peers.tools.build.limits import judge
-from peers.tools.build.place import mended_record, place_model
 from peers.tools.build.record import (
     DECISIONS_NAME,
     WORK_FOLDER,
@@ -32,9 +32,8 @@ from peers.tools.build.record import (
     Result,
     write_record,
 )
-from peers.tools.build.sandboxed import BuildError, Ended, remove, run_sandboxed, work_folder
-from peers.tools.build.scored_on import readable, scoring_of
-from peers.tools.build.sources import read_ground, require_allowed
+from peers.tools.build.sandboxed import run_sandboxed
+from peers.tools.build.sources import Ground, read_ground, readable, require_allowed, scoring_of
 from peers.tools.lineage.base import Verified, verify_base
 from peers.tools.lineage.history import round_with
 from swarm.clock import unix_s
@@ -70,23 +69,12 @@ def evaluate_build(
         ground = read_ground(Path(record.data_folder), Path(record.policy))
         scoring = scoring_of(build, record, ground, record.accepted[-1].limits.tasks)
         base, model, work = build / BASE_FOLDER, build / MODEL_FOLDER, build / WORK_FOLDER / "evaluate"
-        out = work_folder(work)
-        kind = (device or cpu()).kind
-        job = Score(
-            base=str(base.absolute()),
-            model=str(model.absolute()),
-            scoring=scoring,
-            out=str(out.absolute()),
-            device=kind,
-        )
-        read = [base, model, *readable(scoring)]
+        out, kind = str(work_folder(work).absolute()), (device or cpu()).kind
+        job = Score(base=str(base.absolute()), model=str(model.absolute()), scoring=scoring, out=out, device=kind)
         try:
-            ended = run_sandboxed(job, work, read=read, required=ground.policy.isolation, show=show, sandbox=sandbox)
+            return _judged(record, job, work, [base, model], ground, show, sandbox)
         finally:
             remove(work)
-        found = ended.done.evaluation
-        reasons = judge(found, scoring.held_out, len(scoring.canaries), record.accepted[-1].limits)
-        return Judged(record, found, reasons, ended.isolation)
 
 
 def rebase(
@@ -134,18 +122,9 @@ def rebase(
                 device=(device or cpu()).kind,
             )
             read = [out / BASE_FOLDER, build / MODEL_FOLDER, *(out / stage.folder for stage in record.accepted)]
-            ended = run_sandboxed(
-                job,
-                work,
-                read=[*read, *readable(scoring)],
-                required=ground.policy.isolation,
-                show=show,
-                sandbox=sandbox,
-            )
-            found = ended.done.evaluation
-            reasons = judge(found, scoring.held_out, len(scoring.canaries), record.accepted[-1].limits)
-            moved = _moved(record, result, base, ended, reasons)
-            if reasons:
+            judged = _judged(record, job, work, read, ground, show, sandbox)
+            moved = _moved(judged, result, base)
+            if judged.reasons:
                 write_record(out, moved)
             else:
                 moved = place_model(out, Path(job.out) / WEIGHTS_FOLDER, moved)
@@ -153,7 +132,22 @@ def rebase(
         except BaseException:
             shutil.rmtree(out)  # made a moment ago; half a build is useless
             raise
-        return Judged(moved, found, reasons, ended.isolation)
+        return replace(judged, record=moved)
+
+
+def _judged(
+    record: BuildRecord,
+    job: Score | Rebase,
+    work: Path,
+    models: list[Path],
+    ground: Ground,
+    show: Callable[[FromWorker], None],
+    sandbox: SandboxChoice,
+) -> Judged:
+    scoring, read = job.scoring, [*models, *readable(job.scoring)]
+    ended = run_sandboxed(job, work, read=read, required=ground.policy.isolation, show=show, sandbox=sandbox)
+    reasons = judge(ended.done.evaluation, scoring.held_out, len(scoring.canaries), record.accepted[-1].limits)
+    return Judged(record, ended.done.evaluation, reasons, ended.isolation)
 
 
 def _finished(build: Path) -> tuple[BuildRecord, Result]:
@@ -211,11 +205,11 @@ def _require_newer(build: Path, record: BuildRecord, source: Path, verified: Ver
             )
 
 
-def _moved(record: BuildRecord, result: Result, base: Base, ended: Ended, reasons: tuple[str, ...]) -> BuildRecord:
+def _moved(judged: Judged, result: Result, base: Base) -> BuildRecord:
     """The record on the newer base, without a result. The first stage begins with it; the last has new scores."""
+    record, found, reasons = judged.record, judged.evaluation, judged.reasons
     first, *rest = record.accepted
     stages = [msgspec.structs.replace(first, parent=base.weights), *rest]
-    found = ended.done.evaluation
     stages[-1] = msgspec.structs.replace(
         stages[-1], evaluation=found, reasons=reasons, verdict="refused" if reasons else "accepted"
     )

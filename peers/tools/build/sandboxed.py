@@ -6,7 +6,6 @@ always dies with this process.
 
 import os
 import select
-import shutil
 import socket
 import sys
 from collections.abc import Callable, Sequence
@@ -17,10 +16,10 @@ from pathlib import Path
 import msgspec
 
 from peers.machine.sandbox_level import HIGHEST, SandboxChoice
+from peers.tools.build.folder import BuildError
 from peers.tools.build.jobs import STOP, Answered, Confined, Doing, Done, FromWorker, Job, Step, Stopped
 from peers.training.launcher import Launch
 from swarm.clock import process_s
-from swarm.errors import StateError, TapestryError
 from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_cause
 from swarm.sandbox.levels import LADDER, NONE
 from swarm.sandbox.start import Scratch, start_sandboxed
@@ -32,10 +31,6 @@ _LOOK_S = 0.2
 _OWNER_ONLY = 0o600
 
 
-class BuildError(TapestryError):
-    """A stage failed, or its gate refused it."""
-
-
 @dataclass(frozen=True)
 class Ended:
     """A worker's outcome."""
@@ -43,14 +38,6 @@ class Ended:
     done: Done
     isolation: str
     """The isolation level that the worker reports."""
-
-
-def work_folder(folder: Path) -> Path:
-    """The scratch folder below `folder`, where a worker may write; made if absent. Raises StateError."""
-    try:
-        return Scratch(folder).path
-    except OSError as error:
-        raise StateError(f"cannot use {folder}: {error.strerror}") from None
 
 
 def run_sandboxed(
@@ -128,15 +115,6 @@ def run_sandboxed(
         case _:
             cause = read_cause(errors.read_bytes(), code)
             raise BuildError(cause or f"the process that trains {describe_exit(code)}")
-
-
-def remove(folder: Path) -> None:
-    """Removes a folder with its content, if it exists. Raises StateError."""
-    try:
-        if folder.exists():
-            shutil.rmtree(folder)
-    except OSError as error:
-        raise StateError(f"cannot remove {folder}: {error.strerror}") from None
 
 
 def follow(ours: socket.socket, show: Callable[[FromWorker], None]) -> list[Confined | Done | Stopped]:

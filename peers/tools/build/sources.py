@@ -3,6 +3,8 @@
 A stage names data sets of the policy. Four rules are checked in this order. The data set has a label. Its `uses` name
 `sovereign-build`. It needs no attested enclave. It may be used in the machine's jurisdiction. The data of all earlier
 stages must meet the same rules, by the policy as it is now. The first broken rule gives the refusal's reason code.
+
+`scoring_of` chooses all that a build is scored on: held-out text, tasks, and the canaries of all stages.
 """
 
 from collections.abc import Collection, Sequence
@@ -12,13 +14,21 @@ from pathlib import Path
 import msgspec
 
 from peers.data.accounting import Accounting, accounting_of
-from peers.tools.build.jobs import DataFile
-from peers.tools.build.record import DECISIONS_NAME, BuildRecord, Stage, StageName, read_record
+from peers.data.gather import DataFile
+from peers.privacy.extraction import Canary, read_canaries
+from peers.provenance.mark import BASE_FOLDER
+from peers.tools.build.folder import BuildError
+from peers.tools.build.jobs import GateTask, Scoring
+from peers.tools.build.limits import missing
+from peers.tools.build.record import DECISIONS_NAME, BuildRecord, Stage, StageName, TaskLimits, read_record
+from peers.tools.eval_tasks.task_files import require_harness, tasks_at
+from peers.tools.lineage.base import longest_of
 from swarm.clock import unix_s
 from swarm.errors import DataError, PolicyError, StateError, UnlabelledDataError
 from swarm.sovereignty.files.formats import format_of
 from swarm.sovereignty.files.labelling import LabelledFile, label_folder, survey
-from swarm.sovereignty.lattice import Labelled, restrictions_of
+from swarm.sovereignty.labels import Label
+from swarm.sovereignty.lattice import restrictions_of
 from swarm.sovereignty.permit import Decision, read_decision
 from swarm.sovereignty.policy import Dataset, Policy, read_policy
 from swarm.sovereignty.reasons import Reason
@@ -29,6 +39,9 @@ from swarm.storage.policies import keep_policy
 _OWNER_ONLY = 0o600
 SUBJECT = "build"
 """The subject of these decisions; the gate's decisions are about updates."""
+CANARIES_NAME = "canaries.json"
+"""In a stage's folder; `tapestry audit extraction` reads it."""
+_WINDOW = 256
 
 
 class _Noted(msgspec.Struct, frozen=True, kw_only=True):
@@ -169,7 +182,8 @@ def _broken_rule(dataset: Dataset, said: str, ground: Ground, record: BuildRecor
 def _not_here(dataset: Dataset, said: str, ground: Ground, record: BuildRecord) -> tuple[Reason, str] | None:
     if dataset.privacy is Privacy.ENCLAVE:
         return Reason.PRIVACY_MISSING, f"{said} may be used in an attested enclave only; there is none here"
-    if not _may_be_here(dataset, ground, record):
+    bound = restrictions_of(dataset, ground.policy.isolation)
+    if bound.residency is not None and not bound.may_be_used_in(record.jurisdiction):
         where = record.jurisdiction or "unknown: say it with `tapestry build new --jurisdiction`"
         return (
             Reason.OUTSIDE_RESIDENCY,
@@ -195,11 +209,6 @@ def training_files(ground: Ground, stage: StageName, names: Sequence[str]) -> tu
     return found
 
 
-def data_file(file: LabelledFile) -> DataFile:
-    of = file.dataset
-    return DataFile(path=str(file.path.absolute()), field=of.field, encoding=of.encoding, quoting=of.quoting)
-
-
 def held_out_files(
     ground: Ground, names: Sequence[str], record: BuildRecord, of_tasks: Collection[Path] = ()
 ) -> dict[str, tuple[DataFile, ...]]:
@@ -211,7 +220,7 @@ def held_out_files(
     found: dict[str, list[DataFile]] = {}
     for file in ground.labelled:
         if not_held_out(file.dataset, ground, names, record) is None and file.path.resolve() not in of_tasks:
-            found.setdefault(file.dataset.language, []).append(data_file(file))
+            found.setdefault(file.dataset.language, []).append(DataFile.of(file))
     return {language: tuple(files) for language, files in sorted(found.items())}
 
 
@@ -232,6 +241,70 @@ def own_languages(ground: Ground, names: Sequence[str], record: BuildRecord) -> 
     return frozenset(before | {file.dataset.language for file in ground.labelled if file.dataset.name in names})
 
 
-def _may_be_here(dataset: Labelled, ground: Ground, record: BuildRecord) -> bool:
-    bound = restrictions_of(dataset, ground.policy.isolation)
-    return bound.residency is None or bound.may_be_used_in(record.jurisdiction)
+def scoring_of(
+    build: Path, record: BuildRecord, ground: Ground, tasks: Sequence[TaskLimits], names: Sequence[str] = ()
+) -> Scoring:
+    """The text, canaries and tasks for scoring a build, before a stage is trained on the data sets in `names`.
+
+    Raises:
+        BuildError: the policy lacks text that the gate needs.
+        StateError: the canaries of a stage are missing.
+        PolicyError: the policy does not allow a task's data.
+        UsageError, DataError: a task cannot run in the gate.
+    """
+    allowed = tuple(_allowed(task, record, ground, names) for task in tasks)
+    held_out = held_out_files(ground, names, record, {path for task in allowed for path in _data_of(task)})
+    own = own_languages(ground, names, record)
+    before = {score.language for stage in record.accepted for score in stage.evaluation.languages}
+    if lacking := missing(own, held_out, before):
+        raise BuildError("; ".join(lacking))
+    longest = longest_of(build / BASE_FOLDER)
+    return Scoring(
+        held_out=held_out,
+        own=own,
+        window=_WINDOW if longest is None else min(longest, _WINDOW),
+        canaries=tuple(canary for stage in record.accepted for canary in _canaries(build / stage.folder)),
+        alternatives=max((stage.canaries.alternatives for stage in record.accepted), default=1),
+        tasks=allowed,
+    )
+
+
+def readable(scoring: Scoring) -> list[Path]:
+    """The files a worker needs for scoring."""
+    of_tasks = (path for task in scoring.tasks for path in (*map(Path, task.described_in), *_data_of(task)))
+    return [*(Path(file.name) for files in scoring.held_out.values() for file in files), *of_tasks]
+
+
+def _allowed(limits: TaskLimits, record: BuildRecord, ground: Ground, names: Sequence[str]) -> GateTask:
+    require_harness()
+    task = tasks_at(Path(limits.task))[0]
+    if task.has_code:
+        raise DataError(f"{task.path} names Python functions, and the gate runs no code of a task: use templates")
+    if not task.splits:
+        raise DataError(f"{task.path} takes its data from the hub, and the gate has no network: give it `data_files`")
+    labelled = {file.path.resolve(): file.dataset for file in ground.labelled}
+    for path in task.files:
+        if path not in labelled:
+            remedy = f"put it into {ground.folder}, in a data set for evaluation"
+            raise UnlabelledDataError(f"{path}, the data of the task {task.name}, has no label: {remedy}")
+        if broken := not_held_out(labelled[path], ground, names, record):
+            raise PolicyError(f"the gate cannot use the task {task.name}: {broken[1]}", broken[0])
+    return GateTask(
+        limits=limits,
+        name=task.name,
+        described_in=tuple(map(str, task.described_in)),
+        splits={split: tuple(map(str, paths)) for split, paths in task.splits.items()},
+        encoding=labelled[task.files[0]].encoding,
+        is_open=all(labelled[path].label is Label.OPEN for path in task.files),
+    )
+
+
+def _data_of(task: GateTask) -> list[Path]:
+    return [Path(path) for paths in task.splits.values() for path in paths]
+
+
+def _canaries(folder: Path) -> tuple[Canary, ...]:
+    path = folder / CANARIES_NAME
+    if not path.is_file():
+        raise StateError(f"{path} is missing: without it nobody can tell what the stage has memorised")
+    return read_canaries(path)

@@ -6,6 +6,7 @@ checkpoint.
 """
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,28 +14,100 @@ import msgspec
 
 from peers.data.digests import require_digest
 from peers.data.fingerprint import data_used
+from peers.data.gather import DataFile
 from peers.machine.accelerator import Device, cpu, devices_for
 from peers.machine.sandbox_level import HIGHEST, SandboxChoice
-from peers.privacy.extraction import write_canaries
+from peers.privacy.extraction import Canary, new_canaries, write_canaries
 from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
-from peers.tools.build.folder import alone
-from peers.tools.build.jobs import KNOWN_TO_TRAINER, WEIGHTS_FOLDER, FromWorker, Scoring, TrainStage
+from peers.tools.build.folder import (
+    BuildError,
+    alone,
+    mended_record,
+    place_model,
+    place_stage,
+    remove,
+    with_stage,
+    work_folder,
+)
+from peers.tools.build.jobs import KNOWN_TO_TRAINER, WEIGHTS_FOLDER, FromWorker, TrainStage
 from peers.tools.build.limits import judge
-from peers.tools.build.place import mended_record, place_model, place_stage, with_stage
-from peers.tools.build.plan import Plan, begin_or_resume, plan_behind, plan_of
 from peers.tools.build.recipe import Asked
-from peers.tools.build.record import WORK_FOLDER, BuildRecord, Stage, write_record
-from peers.tools.build.sandboxed import BuildError, Ended, remove, run_sandboxed, work_folder
-from peers.tools.build.scored_on import CANARIES_NAME, readable, scoring_of
-from peers.tools.build.sources import Ground, data_file, read_ground, require_allowed, training_files
+from peers.tools.build.record import (
+    WORK_FOLDER,
+    BuildRecord,
+    Canaries,
+    Method,
+    Settings,
+    Stage,
+    StageName,
+    write_record,
+)
+from peers.tools.build.sandboxed import run_sandboxed
+from peers.tools.build.sources import (
+    CANARIES_NAME,
+    Ground,
+    read_ground,
+    readable,
+    require_allowed,
+    scoring_of,
+    training_files,
+)
 from peers.tools.lineage.base import longest_of
 from swarm.clock import unix_s
 from swarm.errors import DataError
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.sovereignty.files.labelling import LabelledFile
-from swarm.storage.disk import disk_errors
+from swarm.storage.disk import disk_errors, read_file, replace_file
 
+_PLAN_NAME = "plan.json"
 _OWNER_ONLY = 0o600
+
+
+class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The settings that decide a stage's weights. They lie beside its checkpoints, to recognise a repeated stage."""
+
+    name: StageName
+    method: Method
+    settings: Settings
+    canaries: Canaries
+    data: tuple[tuple[str, str], ...]
+    """Of the data sets."""
+    parent: str
+    """Digest of the model that the stage begins with."""
+    planted: tuple[Canary, ...] = ()
+    started: float = 0.0
+
+    def is_like(self, other: "Plan") -> bool:
+        """Whether the plans differ only in drawn canaries and start time."""
+        return msgspec.structs.replace(self, planted=other.planted, started=other.started) == other
+
+
+def plan_of(asked: Asked | Stage, used: Sequence[DataUsed], parent: str) -> Plan:
+    """The plan of a stage on this content, whether it is asked for or on record, without its canaries."""
+    return Plan(
+        name=asked.name,
+        method=asked.method,
+        settings=asked.settings,
+        canaries=asked.canaries,
+        data=tuple((each.name, each.digest) for each in used),
+        parent=parent,
+    )
+
+
+def begin_or_resume(work: Path, wanted: Plan) -> Plan:
+    """The plan in `work` if it is like the wanted one. Otherwise empties `work` and makes a new plan.
+
+    Raises:
+        StateError: the disk refuses.
+    """
+    with suppress(msgspec.DecodeError):  # the plan is missing or damaged
+        if wanted.is_like(kept := msgspec.json.decode(read_file(work / _PLAN_NAME) or b"", type=Plan)):
+            return kept
+    remove(work)
+    plan = msgspec.structs.replace(wanted, planted=new_canaries(wanted.canaries.count), started=unix_s())
+    work_folder(work)
+    replace_file(work / _PLAN_NAME, [msgspec.json.encode(plan)], mode=_OWNER_ONLY)
+    return plan
 
 
 @dataclass(frozen=True)
@@ -103,7 +176,7 @@ def _position(record: BuildRecord, asked: Asked, used: Sequence[DataUsed]) -> in
 
 
 def _is_stage(stage: Stage, asked: Asked, used: Sequence[DataUsed]) -> bool:
-    return plan_behind(stage) == plan_of(asked, used, stage.parent)
+    return plan_of(stage, stage.data, stage.parent) == plan_of(asked, used, stage.parent)
 
 
 def _train(
@@ -135,7 +208,7 @@ def _train(
         settings=asked.settings,
         base=str((build / BASE_FOLDER).absolute()),
         parent=str(parent.absolute()),
-        files=tuple(data_file(file) for file in allowed.files),
+        files=tuple(DataFile.of(file) for file in allowed.files),
         planted=plan.planted,
         insertions=asked.canaries.insertions,
         scoring=scoring,
@@ -148,14 +221,8 @@ def _train(
     ended = run_sandboxed(
         job, work, read=read, required=ground.policy.isolation, show=show, ranks=ranks, sandbox=sandbox
     )
-    stage = _stage(n, folder, allowed, plan, scoring, ended)
-    return _settle(build, record, stage, out, plan)
-
-
-def _stage(n: int, folder: str, allowed: _Allowed, plan: Plan, scoring: Scoring, ended: Ended) -> Stage:
-    asked = allowed.asked
     reasons = judge(ended.done.evaluation, scoring.held_out, len(scoring.canaries), asked.limits)
-    return Stage(
+    stage = Stage(
         n=n,
         name=asked.name,
         method=asked.method,
@@ -175,6 +242,7 @@ def _stage(n: int, folder: str, allowed: _Allowed, plan: Plan, scoring: Scoring,
         started=plan.started,
         finished=unix_s(),
     )
+    return _settle(build, record, stage, out, plan)
 
 
 def _settle(build: Path, record: BuildRecord, stage: Stage, out: Path, plan: Plan) -> StageEnd:

@@ -23,7 +23,7 @@ from transformers.trainer import SCALER_NAME
 from peers.data.batches import as_one
 from peers.data.chat import Cause, ChatTemplate, Tally
 from peers.data.formats.remarks import Remarks
-from peers.data.gather import DataFile, gather
+from peers.data.gather import gather
 from peers.data.text import Text
 from peers.models.reading import Encode, Reading, encoder
 from peers.privacy.extraction import Canary
@@ -197,13 +197,6 @@ def _require_room(settings: Settings, needed: int) -> None:
         )
 
 
-def _files(job: TrainStage) -> list[DataFile]:
-    return [
-        DataFile(path=os.fsencode(file.path), field=file.field, encoding=file.encoding, quoting=file.quoting)
-        for file in job.files
-    ]
-
-
 def _pre_training(job: TrainStage, model: Any, reading: Reading, ranks: Ranks, remarks: Remarks) -> Trainer:
     settings = job.settings
     encode, count = encoder(reading), settings.steps * settings.batch_size
@@ -211,7 +204,7 @@ def _pre_training(job: TrainStage, model: Any, reading: Reading, ranks: Ranks, r
     scratch = Path(job.out) if ranks.is_first else Path(job.out, f"rank-{ranks.number}")
     scratch.mkdir(exist_ok=True)
     data = Windows(
-        gather(_files(job), scratch, remarks=remarks),
+        gather(job.files, scratch, remarks=remarks),
         encode,
         1 if reading.words is None else _BYTES_PER_TOKEN,
         count=count,
@@ -235,7 +228,7 @@ def _on_examples(
 
     settings, planted = job.settings, len(job.planted) * job.insertions
     order = Order(
-        files=_files(job),
+        files=job.files,
         planted=job.planted,
         insertions=job.insertions,
         seed=settings.seed,

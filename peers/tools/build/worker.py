@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from peers.data.digests import is_whole, weights_digest
-from peers.data.formats.rows import as_text
+from peers.data.gather import as_text_files
 from peers.models.files import put_licences
 from peers.models.reading import Reading, encoder, reading_of
 from peers.models.scoring import MAX_SCORED_BYTES
@@ -30,7 +30,6 @@ from peers.provenance.mark import DOMAIN_KEY, SOVEREIGN, mark_weights
 from peers.tools.build.jobs import (
     ADAPTER_FOLDER,
     WEIGHTS_FOLDER,
-    DataFile,
     Doing,
     Done,
     FromWorker,
@@ -42,16 +41,16 @@ from peers.tools.build.jobs import (
     TrainStage,
 )
 from peers.tools.build.record import CanaryScore, Evaluation, LanguageScore
-from swarm.errors import DataError, ModelError, TapestryError
+from swarm.errors import DataError, ModelError, TapestryError, first_line
 from swarm.net.lifeline import ignore_stop_signals
 from swarm.node.lifecycle.heap import importing
 from swarm.node.lifecycle.spawn import write_cause
 from swarm.sandbox.start import CONTROL_VARIABLE
-from swarm.sovereignty.policy import Quoting
 from swarm.storage.disk import read_file, replace_file, sync_folder
 
 if TYPE_CHECKING:
     from peers.tools.build.tasks import GateTasks
+    from peers.tools.build.training import Trained
 
 HeldOut = Mapping[str, Sequence[Path]]
 """Files of plain text by language."""
@@ -125,10 +124,6 @@ def canary_scores(model: Any, reading: Reading, scoring: Scoring) -> tuple[Canar
     return tuple(found)
 
 
-if TYPE_CHECKING:
-    from peers.tools.build.tasks import GateTasks
-    from swarm.diloco.ranks import Ranks
-
 OFFLINE = ("HF_HUB_OFFLINE", "HF_DATASETS_OFFLINE", "TRANSFORMERS_OFFLINE", "HF_HUB_DISABLE_TELEMETRY")
 """Keeps libraries from trying to download files: the worker has no network."""
 _TRAINED = "trained.json"
@@ -147,9 +142,10 @@ def main() -> None:
     os.environ.update(dict.fromkeys(OFFLINE, "1"))
     ignore_stop_signals()  # Ctrl+C reaches the whole terminal; the parent decides
     job: Job = msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Job)
-    if CONTROL_VARIABLE not in os.environ:
+    if CONTROL_VARIABLE not in os.environ:  # another rank: it trains with the first, which does everything else
+        assert isinstance(job, TrainStage), "nothing else has several ranks"
         _import_for(job)
-        _help(job)
+        _fit(job, lambda message: None, lambda: False)
         os._exit(0)
     control = socket.socket(fileno=int(os.environ[CONTROL_VARIABLE]))
 
@@ -174,23 +170,6 @@ def _import_for(job: Job) -> None:
     with importing():
         _quiet()
         import_module("peers.tools.build.training" if isinstance(job, TrainStage) else "transformers.modeling_utils")
-
-
-def _help(job: Job) -> None:
-    """Another rank's part of a stage. It trains with the first rank, which does everything else."""
-    from peers.tools.build.training import train
-
-    assert isinstance(job, TrainStage), "nothing else has several ranks"
-    ranks = _come_together(job)
-    model = load(job.parent, job.device)
-    reading = reading_of(Path(job.parent), model.config)
-    train(job, model, _tokenizer(job.parent), reading, lambda message: None, lambda: False, ranks)
-
-
-def _come_together(job: TrainStage) -> "Ranks":
-    from peers.training.parallel import come_together, offered
-
-    return come_together(job.device, *offered())
 
 
 def run(job: Job, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool]) -> Done | Stopped:
@@ -236,16 +215,24 @@ def _tasks(job: Job, tell: Callable[[FromWorker], None]) -> "GateTasks | None":
     return GateTasks(job.scoring.tasks, Path(job.base), Path(job.out), tell)
 
 
+def _fit(
+    job: TrainStage, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool]
+) -> "tuple[Trained, Any]":
+    """One rank's part of a stage. Returns its outcome and the tokenizer."""
+    from peers.tools.build.training import train
+    from peers.training.parallel import come_together, offered
+
+    ranks = come_together(job.device, *offered())
+    tokenizer, model = _tokenizer(job.parent), load(job.parent, job.device)
+    reading = reading_of(Path(job.parent), model.config)
+    return train(job, model, tokenizer, reading, tell, is_asked_to_stop, ranks), tokenizer
+
+
 def _train(
     job: TrainStage, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool]
 ) -> _Trained | Stopped:
     """Trains a stage and writes its output, unless the parent asks to stop earlier."""
-    from peers.tools.build.training import train
-
-    ranks = _come_together(job)
-    out, tokenizer, model = Path(job.out), _tokenizer(job.parent), load(job.parent, job.device)
-    reading = reading_of(Path(job.parent), model.config)
-    trained = train(job, model, tokenizer, reading, tell, is_asked_to_stop, ranks)
+    out, (trained, tokenizer) = Path(job.out), _fit(job, tell, is_asked_to_stop)
     if not trained.is_finished:
         return Stopped(step=trained.step)
     if job.method == "lora":
@@ -267,14 +254,11 @@ def _train(
 def _kept(job: TrainStage) -> _Trained | None:
     """The stage's earlier output, if it was trained to its end and is all intact."""
     out = Path(job.out)
-    data = read_file(out / _TRAINED)
     try:
-        done = None if data is None else msgspec.json.decode(data, type=_Trained)
-    except msgspec.DecodeError:  # from an earlier version, without digests
+        done = msgspec.json.decode(read_file(out / _TRAINED) or b"", type=_Trained)
+    except msgspec.DecodeError:  # missing, or from an earlier version without digests
         return None
-    if done is None or not all(is_whole(out / name, done.digests.get(name, "")) for name in _made(job)):
-        return None
-    return done
+    return done if all(is_whole(out / name, done.digests.get(name, "")) for name in _made(job)) else None
 
 
 def _made(job: TrainStage) -> tuple[str, ...]:
@@ -284,16 +268,9 @@ def _made(job: TrainStage) -> tuple[str, ...]:
 def _held_out(job: Job) -> dict[str, list[Path]]:
     """The text to score on, by language. Raises DataError."""
     of_all = [file for files in job.scoring.held_out.values() for file in files]
-    text = dict(zip(of_all, _as_text(of_all, Path(job.out, "held_out")), strict=True))
+    (scratch := Path(job.out, "held_out")).mkdir(exist_ok=True)
+    text = dict(zip(of_all, as_text_files(of_all, scratch), strict=True))
     return {language: [text[file] for file in files] for language, files in job.scoring.held_out.items()}
-
-
-def _as_text(files: Sequence[DataFile], scratch: Path) -> list[Path]:
-    scratch.mkdir(exist_ok=True)
-    fields = {file.path: file.field for file in files}
-    encodings = {file.path: file.encoding for file in files}
-    quotings: dict[str, Quoting] = {file.path: file.quoting for file in files}
-    return as_text([Path(file.path) for file in files], fields, scratch, encodings, quotings)
 
 
 def load(folder: str, device: str = "cpu") -> Any:
@@ -306,7 +283,7 @@ def load(folder: str, device: str = "cpu") -> Any:
             folder, dtype=torch.float32, local_files_only=True, use_safetensors=True
         )
     except (OSError, ValueError, RuntimeError) as error:
-        raise ModelError(f"transformers refuses the model in {folder}: {_first_line(error)}") from None
+        raise ModelError(f"transformers refuses the model in {folder}: {first_line(error)}") from None
     return model.to(device)
 
 
@@ -338,7 +315,7 @@ def _with_adapter(model: Any, folder: str) -> Any:
     try:
         return PeftModel.from_pretrained(model, folder).merge_and_unload()
     except (OSError, ValueError, RuntimeError, KeyError) as error:
-        raise ModelError(f"the adapter in {folder} does not fit the model: {_first_line(error)}") from None
+        raise ModelError(f"the adapter in {folder} does not fit the model: {first_line(error)}") from None
 
 
 def _save_adapter(model: Any, folder: Path) -> None:
@@ -356,10 +333,6 @@ def _quiet() -> None:
     warnings.simplefilter("ignore")
     logging.set_verbosity_error()
     logging.disable_progress_bar()
-
-
-def _first_line(error: BaseException) -> str:
-    return next(iter(str(error).splitlines()), type(error).__name__)
 
 
 if __name__ == "__main__":

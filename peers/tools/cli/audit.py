@@ -1,9 +1,11 @@
 """`tapestry audit`: checks and exports ledgers, traces a withdrawn data set, and tests a model for memorised
 secrets."""
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
+import msgspec
 import typer
 
 from peers.cli import arguments
@@ -11,6 +13,11 @@ from peers.cli.output import JsonFlag, show
 from peers.privacy.extraction import REFERENCES, THRESHOLD_BITS
 from swarm.errors import ModelError, StateError, UsageError
 
+if TYPE_CHECKING:
+    from swarm.chain.run import Run
+    from swarm.sovereignty.auditing.withdrawal import Impact
+
+RESTART_FILE = "restart.json"
 app = typer.Typer(help="Check a ledger without trusting the machine that wrote it, or show a part of it.")
 
 Peer = Annotated[
@@ -24,15 +31,13 @@ def canaries(
     json: JsonFlag = False,
 ) -> None:
     """Make secrets to plant in training text: put each printed line into the text once, and keep the file."""
-    import msgspec
-
     from peers.privacy.extraction import new_canaries, write_canaries
 
     arguments.new_file(out)
     made = new_canaries(count)
     write_canaries(out, made)
     lines = [canary.text for canary in made]
-    show({"file": str(out), "canaries": msgspec.to_builtins(lines)}, "\n".join(lines), as_json=json)
+    show({"file": str(out), "canaries": lines}, "\n".join(lines), as_json=json)
 
 
 def extraction(
@@ -48,8 +53,6 @@ def extraction(
 
     Exit 1 when one reaches the threshold. A folder without a tokenizer holds a model whose tokens are bytes.
     """
-    import msgspec
-
     from peers.models.files import ADAPTER_CONFIG_NAME
     from peers.privacy import extraction as gate
     from peers.privacy.checkpoint_score import score_of
@@ -68,15 +71,6 @@ def extraction(
         raise ModelError(f"canary extraction: {verdict.text}")
 
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from swarm.chain.run import Run
-    from swarm.sovereignty.auditing.withdrawal import Impact, Trail
-
-RESTART_FILE = "restart.json"
-
-
 def withdraw(
     dataset: Annotated[str, typer.Argument(help="The data set's name in the policy file.")],
     state: Annotated[
@@ -87,17 +81,18 @@ def withdraw(
 ) -> None:
     """Name the rounds and bases a data set went into, the last clean base, and erase the packed copies of its text."""
     from peers.data.shards.own import erase
-    from swarm.chain.run import Run
-    from swarm.charter import files
-    from swarm.charter.signing import verify_charter
+    from peers.tools.lineage.history import run_in
     from swarm.sovereignty.auditing.withdrawal import Base, impact
     from swarm.storage.past_rounds import as_round, read_trail
     from swarm.sync.folder import valid_steps
 
     states = [arguments.existing_file(each, "--state") for each in state]
-    run = Run(verify_charter(files.read(states[0] / "charter.toml")))
+    run = run_in(states[0] / "charter.toml", None)
     trails = [read_trail(each) for each in states]
-    _require_on_record(dataset, trails)
+    known = {artefact.source for trail in trails for session in trail.sessions for artefact in session.data}
+    if dataset not in known:
+        names = ", ".join(sorted(known)) or "none at all"
+        raise UsageError(f"no peer here has trained on a data set called {dataset!r}; on record: {names}")
     steps = max((valid_steps(run, each) for each in states), key=len)
     zero = Base(0, "", run.charter.model.state_digest)
     found = impact(dataset, trails, [as_round(step.decided) for step in steps], zero)
@@ -106,16 +101,7 @@ def withdraw(
     show(document, _text(document), as_json=json)
 
 
-def _require_on_record(dataset: str, trails: "Sequence[Trail]") -> None:
-    known = {artefact.source for trail in trails for session in trail.sessions for artefact in session.data}
-    if dataset not in known:
-        names = ", ".join(sorted(known)) or "none at all"
-        raise UsageError(f"no peer here has trained on a data set called {dataset!r}; on record: {names}")
-
-
 def _document(found: "Impact", states: "Sequence[Path]", run: "Run") -> dict[str, Any]:
-    import msgspec
-
     from swarm.storage.past_rounds import copies, restorable
 
     document: dict[str, Any] = msgspec.to_builtins(found)
@@ -187,8 +173,6 @@ def verify(
 
     Exit 1 with the cause, and its codes in brackets, when anything does not hold.
     """
-    import msgspec
-
     from swarm.sovereignty.auditing.audit import Audit, audit
     from swarm.sovereignty.auditing.export import check_export, is_export
 
@@ -216,8 +200,6 @@ def reconcile(
     Frames that were sent and never countersigned are named: streams may be cut. Exit 1 when a peer has countersigned
     what the other one's ledger does not have.
     """
-    import msgspec
-
     from swarm.sovereignty.auditing.reconcile import reconcile as compare
 
     found = compare(_ledger(a), _ledger(b))

@@ -1,29 +1,20 @@
 """`tapestry build`: from the Shared Base to a member's own model, on the member's own machine, stage by stage."""
 
-import os
-import signal
-from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import replace
-from functools import cache, partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal, NoReturn
+from typing import TYPE_CHECKING, Annotated, Literal
 
+import msgspec
 import typer
 
 from peers.cli import arguments
 from peers.cli.output import JsonFlag, show
-from peers.running.options import SANDBOX_HELP, sandbox_level
+from peers.running.options import SANDBOX_HELP
 from peers.terminal.option_names import said_with_options
 
 if TYPE_CHECKING:
-    from peers.machine import accelerator
-    from peers.machine.sandbox_level import SandboxChoice
-    from peers.tools.build.jobs import FromWorker
-    from peers.tools.build.rebase import Judged
-    from peers.tools.build.recipe import Asked
-    from peers.tools.build.record import BuildRecord, StageName
-    from swarm.sovereignty.entry import Tier
+    from peers.tools.build.record import StageName
 
 app = typer.Typer(help="Fine-tune the Shared Base into your own model (CPT, SFT, DPO); nothing of it leaves.")
 
@@ -82,6 +73,7 @@ def new(
     as_json: JsonFlag = False,
 ) -> None:
     """Verify a Shared Base from the charter on, and begin a build on it."""
+    from peers.tools.build import console
     from peers.tools.build.begin import Beginning, begin
     from swarm.charter import countries
     from swarm.sovereignty.policy import find_policy, read_policy
@@ -94,7 +86,7 @@ def new(
         jurisdiction = countries.code_of(jurisdiction, "--jurisdiction", homes)
     record = begin(build, Beginning(base, round_number, data, found, member, jurisdiction))
     text = f"verified: the Shared Base of round {record.base.round}\nnext: `tapestry build run {build} --recipe FILE`"
-    show(_document(record) | _accounted(record), text, as_json=as_json)
+    show(msgspec.to_builtins(record) | console.accounted(record), text, as_json=as_json)
 
 
 @app.command("run")
@@ -111,18 +103,19 @@ def run(
     as_json: JsonFlag = False,
 ) -> None:
     """Run the stages of a recipe in order; what is done already is passed over."""
+    from peers.tools.build import console
+    from peers.tools.build.lineage import sign_build
     from peers.tools.build.recipe import read_recipe
+    from swarm.clock import unix_s
+    from swarm.identity.key import Identity
 
     shown_to = arguments.shown_to(tier)
-    if identity is not None:
-        from swarm.identity.key import Identity
-
-        Identity.load(identity)  # fails now rather than after hours of training
+    key = None if identity is None else Identity.load(identity)  # fails now rather than after hours of training
     asked = read_recipe(recipe)
-    chosen = _choose(build, device, devices, sandbox)
-    document, text = _stages(build, asked, as_json=as_json, in_order=True, chosen=chosen)
-    if identity is not None:
-        document["statement"] = _sign(build, identity, shown_to)
+    chosen = console.choose(build, device, devices, sandbox)
+    document, text = console.run_stages(build, asked, as_json=as_json, in_order=True, chosen=chosen)
+    if key is not None:
+        document["statement"] = str(sign_build(build, key, tier=shown_to, at=unix_s()).file)
     show(document, text, as_json=as_json)
 
 
@@ -144,8 +137,7 @@ def _single(name: "StageName", summary: str) -> Callable[..., None]:
         sandbox: Sandbox = None,
         as_json: JsonFlag = False,
     ) -> None:
-        import msgspec
-
+        from peers.tools.build import console
         from peers.tools.build.recipe import Asked, check_asked
         from peers.tools.build.record import Canaries, Limits, Settings, read_record
 
@@ -162,8 +154,8 @@ def _single(name: "StageName", summary: str) -> Callable[..., None]:
             check_asked(asked, "the command line")
         if earlier := read_record(build).accepted:  # no option names tasks, and the gate must not lose them
             asked = replace(asked, limits=msgspec.structs.replace(limits, tasks=earlier[-1].limits.tasks))
-        chosen = _choose(build, device, devices, sandbox)
-        show(*_stages(build, [asked], as_json=as_json, in_order=False, chosen=chosen), as_json=as_json)
+        chosen = console.choose(build, device, devices, sandbox)
+        show(*console.run_stages(build, [asked], as_json=as_json, in_order=False, chosen=chosen), as_json=as_json)
 
     command.__doc__ = summary
     return command
@@ -177,11 +169,12 @@ app.command("dpo")(_single("dpo", "Preference alignment (DPO), on JSON lines of 
 @app.command("evaluate")
 def evaluate(build: Build, device: Device = "auto", sandbox: Sandbox = None, as_json: JsonFlag = False) -> None:
     """Score the model as it lies beside its Shared Base; exit 1 if the gate would refuse it now."""
+    from peers.tools.build import console
     from peers.tools.build.rebase import evaluate_build
 
-    with _ending(build, "the same command scores it"):
-        judged = evaluate_build(build, _progress("evaluate"), *_choose(build, device, 1, sandbox))
-    _show_judged(judged, "the model as it lies", {"base": "Shared Base", "after": "model"}, as_json=as_json)
+    with console.ending(build, "the same command scores it"):
+        judged = evaluate_build(build, console.progress_of("evaluate"), *console.choose(build, device, 1, sandbox))
+    console.show_judged(judged, "the model as it lies", {"base": "Shared Base", "after": "model"}, as_json=as_json)
 
 
 @app.command("rebase")
@@ -195,156 +188,22 @@ def rebase(
     as_json: JsonFlag = False,
 ) -> None:
     """Put the build's adapters on a newer Shared Base, and say what that gained or lost."""
+    from peers.tools.build import console
     from peers.tools.build.rebase import rebase as put_on
 
     arguments.existing_file(base, "--base")
-    with _ending(build, "the same command begins anew"):
-        judged = put_on(build, base, round_number, out, _progress("rebase"), *_choose(build, device, 1, sandbox))
+    with console.ending(build, "the same command begins anew"):
+        chosen = console.choose(build, device, 1, sandbox)
+        judged = put_on(build, base, round_number, out, console.progress_of("rebase"), *chosen)
     columns = {"base": "new Shared Base", "before": "before", "after": "rebased"}
-    _show_judged(judged, f"on the Shared Base of round {judged.record.base.round}", columns, as_json=as_json)
+    console.show_judged(judged, f"on the Shared Base of round {judged.record.base.round}", columns, as_json=as_json)
 
 
 @app.command("show")
 def show_build(build: Build, as_json: JsonFlag = False) -> None:
     """Print what a build was made from, and how far it is."""
+    from peers.tools.build import console
     from peers.tools.build.record import read_record
-    from peers.tools.build.table import record_lines
 
     record = read_record(build)
-    show(_document(record), "\n".join(record_lines(record)), as_json=as_json)
-
-
-def _choose(
-    build: Path, device: Literal["auto", "cpu"], devices: int | None, sandbox: str | None
-) -> "tuple[SandboxChoice, accelerator.Device]":
-    """The sandbox of the processes that compute, and their number. A build stays without network, even on open text.
-
-    Raises DeviceError if an accelerator does not start: training on the CPU instead could take hours.
-    """
-    from peers.machine.accelerator import devices_to_use
-    from peers.machine.discovery import find
-    from peers.machine.sandbox_level import Allowed, choose_level
-    from peers.tools.build.record import read_record
-    from swarm.sovereignty.policy import read_policy
-
-    if device == "cpu":
-        os.environ["CUDA_VISIBLE_DEVICES"] = ""  # or the worker's checkpoints would start the driver of CUDA or ROCm
-    required = read_policy(Path(read_record(build).policy)).isolation
-    allowed = Allowed(is_open=False, required=required, typed=sandbox_level(sandbox))
-    found = find(device, [build])
-    chosen = choose_level(found, devices_to_use(found, devices), allowed, [build], needs_all=bool(devices))
-    if chosen.fewer:
-        typer.echo(chosen.fewer, err=True)
-    return chosen, found
-
-
-def _stages(
-    build: Path,
-    asked: "Sequence[Asked]",
-    *,
-    as_json: bool,
-    in_order: bool,
-    chosen: "tuple[SandboxChoice, accelerator.Device]",
-) -> tuple[dict[str, Any], str]:
-    """Runs the stages. Returns the build's record, as a document and as text."""
-    from rich.console import Console
-
-    from peers.tools.build.record import read_record
-    from peers.tools.build.sandboxed import BuildError
-    from peers.tools.build.stages import run_stage
-    from peers.tools.build.table import print_scores, record_lines, stage_line
-
-    console = Console(stderr=True)
-    record = read_record(build)
-    accounted = cache(partial(_accounted, record))
-
-    def tell(progress: "Callable[[FromWorker], None]", message: "FromWorker") -> None:
-        accounted()  # once the policy has allowed the stage, and before hours of training
-        progress(message)
-
-    for position, each in enumerate(asked):
-        with _ending(build, "the same command goes on from the last checkpoint"):
-            end = run_stage(build, each, partial(tell, _progress(each.name)), position if in_order else None, *chosen)
-        record = end.record
-        if end.was_done:
-            console.print(f"{each.name}: done before", highlight=False)
-            continue
-        console.print(stage_line(end.stage), highlight=False, soft_wrap=True)
-        columns = {"base": "Shared Base", "before": "before", "after": "after"}
-        print_scores(console, end.stage.evaluation, columns)
-        if end.stage.reasons:
-            if as_json:
-                show(_document(record) | accounted(), "", as_json=True)
-            raise BuildError(f"stage {end.stage.n}-{end.stage.name} is refused: {'; '.join(end.stage.reasons)}")
-    return _document(record) | accounted(), "\n".join(record_lines(record))
-
-
-def _sign(build: Path, identity: Path, tier: "Tier") -> str:
-    from peers.tools.build.lineage import sign_build
-    from swarm.clock import unix_s
-    from swarm.identity.key import Identity
-
-    return str(sign_build(build, Identity.load(identity), tier=tier, at=unix_s()).file)
-
-
-def _show_judged(judged: "Judged", title: str, columns: dict[str, str], *, as_json: bool) -> None:
-    import msgspec
-    from rich.console import Console
-
-    from peers.tools.build.sandboxed import BuildError
-    from peers.tools.build.table import gauges, print_scores
-
-    console = Console(stderr=as_json)
-    console.print(f"{title}: held-out bits per byte, lower is better", highlight=False)
-    print_scores(console, judged.evaluation, columns)
-    document = {
-        **_document(judged.record),
-        **_accounted(judged.record),
-        "evaluation": msgspec.to_builtins(judged.evaluation),
-        "refused": list(judged.reasons),
-        "isolation": judged.isolation,
-    }
-    show(document, gauges(judged.evaluation), as_json=as_json)
-    if judged.reasons:
-        raise BuildError(f"the gate refuses it: {'; '.join(judged.reasons)}")
-
-
-def _document(record: "BuildRecord") -> dict[str, Any]:
-    import msgspec
-
-    return msgspec.to_builtins(record)
-
-
-def _accounted(record: "BuildRecord") -> dict[str, Any]:
-    """Names the files that the build leaves out, and returns them for `--json`."""
-    from peers.tools.build.sources import accounting_for
-
-    accounting = accounting_for(record)
-    accounting.say()
-    return accounting.about_files
-
-
-def _progress(title: str) -> "Callable[[FromWorker], None]":
-    from rich.console import Console
-
-    from peers.tools.build.table import Progress
-
-    return Progress(Console(stderr=True), title).show
-
-
-@contextmanager
-def _ending(build: Path, what_next: str) -> Generator[None]:
-    """Treats SIGTERM like Ctrl+C, and ends either with one line that says what to do next."""
-
-    def stop(*_: object) -> NoReturn:
-        raise KeyboardInterrupt
-
-    before = signal.signal(signal.SIGTERM, stop)
-    try:
-        yield
-    except KeyboardInterrupt:
-        from peers.tools.build.sandboxed import BuildError
-
-        raise BuildError(f"interrupted; {build} is kept: {what_next}") from None
-    finally:
-        signal.signal(signal.SIGTERM, before)
+    show(msgspec.to_builtins(record), "\n".join(console.record_lines(record)), as_json=as_json)

@@ -1,17 +1,14 @@
 """`tapestry doctor`: checks whether this machine is ready to take part, and names remedies."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Literal
+from typing import Annotated, Literal
 
 import typer
 
+from peers.cli.arguments import compact_json
 from peers.cli.output import FAILED, JsonFlag
 from peers.running.options import memory_limit_bytes
 from swarm.errors import UsageError
-
-if TYPE_CHECKING:
-    from peers.machine.fit import Planned
-    from swarm.charter.manifest import Charter
 
 _MOST_GPU_GB = 1e4
 
@@ -69,11 +66,18 @@ def doctor(
     from peers.founding.planned import llamas, run_of_config
     from peers.machine.fit import described
     from peers.tools.doctor import machine, network, sandbox
-    from peers.tools.doctor.days import USUAL_OTHERS, days
     from peers.tools.doctor.finding import Finding, Verdict, good
-    from peers.tools.doctor.needs import as_typed, needs, planned_here
-    from peers.tools.doctor.ports import ports
-    from peers.tools.doctor.rungs import rungs
+    from peers.tools.doctor.machine import ports
+    from peers.tools.doctor.needs import (
+        USUAL_OTHERS,
+        as_typed,
+        days,
+        document_of,
+        needs,
+        planned_here,
+        planned_in_words,
+        rungs,
+    )
     from swarm.charter import files
     from swarm.net.addresses import parse_join_address, parse_listen_address
     from swarm.net.invite import ways_in
@@ -88,10 +92,10 @@ def doctor(
     planned = as_typed(planned, link_bps, checkpoints)
     run = None if charter is None else files.read(charter).charter
     if config is not None:
-        run = run_of_config(_config_json(config), optimizer)
+        run = run_of_config(compact_json(config / "config.json" if config.is_dir() else config, "--config"), optimizer)
     of_run = rungs(llamas(optimizer), planned) if run is None else needs(run, planned)
     if run is not None and config is not None:
-        of_run.insert(0, good("model", _planned_in_words(run)))
+        of_run.insert(0, good("model", planned_in_words(run)))
     if run is not None and not joins:
         of_run += days(run, USUAL_OTHERS, planned.choices, link_bps)
     console = Console(stderr=json, highlight=False, soft_wrap=True)
@@ -115,7 +119,7 @@ def doctor(
             network.run(listens, joins, say, lambda rules, others: days(rules, others, planned.choices, link_bps))
     is_ready = all(finding.verdict is not Verdict.WRONG for finding in found)
     if json:
-        document = {"ready": is_ready, "findings": found} | ({} if run is None else _document(run, planned))
+        document = {"ready": is_ready, "findings": found} | ({} if run is None else document_of(run, planned))
         typer.echo(msgspec.json.encode(document).decode())
     elif gpu_gb is None:
         console.print("ready to take part" if is_ready else "not ready: mend what is marked wrong", style="bold")
@@ -134,33 +138,3 @@ def _check_described(gpu_gb: float, memory_gb: float | None, *, is_probed: bool)
         raise UsageError("--gpu-gb describes another machine: give its memory as well, with --memory-gb")
     if is_probed:
         raise UsageError("--gpu-gb describes another machine: leave out --join, --listen, --state and --device")
-
-
-def _config_json(path: Path) -> str:
-    from peers.cli.arguments import compact_json
-
-    return compact_json(path / "config.json" if path.is_dir() else path, "--config")
-
-
-def _planned_in_words(run: "Charter") -> str:
-    from peers.terminal.figures import in_time, in_words
-
-    training = run.training
-    optimizer = "AdamW" if training.recipe.optimizer == "adamw" else "Muon"
-    rounds = f"rounds of {in_time(training.round_seconds)} on home links"
-    return f"{in_words(run.model.parameters)} parameters, {optimizer}, {training.sequence_length:,} tokens, {rounds}"
-
-
-def _document(run: "Charter", planned: "Planned") -> dict[str, Any]:
-    """The fields of `--json` that are about a run."""
-    from peers.machine.fit import Fit
-    from peers.tools.doctor.days import written_bytes_a_day
-
-    needs, fits = planned.needs(run), planned.fit(run) is not Fit.TOO_SMALL
-    return {
-        "fits": fits,
-        "rung": needs.rung if fits else None,
-        "placement": needs.placement if fits else None,
-        "written_gb_per_day": round(written_bytes_a_day(run, planned) / 1e9, 1) if fits else None,
-        "needs": needs,
-    }

@@ -4,6 +4,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated, Any
 
+import msgspec
 import typer
 from typer.core import TyperGroup
 
@@ -121,8 +122,6 @@ def _checking() -> Doing:
 
 
 def _show(found: Any, more: dict[str, object], text: str, *, as_json: bool) -> None:
-    import msgspec
-
     show({"valid": True, **msgspec.to_builtins(found), **more}, text, as_json=as_json)
 
 

@@ -1,6 +1,13 @@
-"""`tapestry export`: writes the Shared Base as a model folder, while the run goes on."""
+"""`tapestry export` writes the Shared Base as a model folder, and `tapestry sample` lets a model write text."""
 
+import io
+import math
+import re
+import secrets
+import shlex
+import signal
 import sys
+from dataclasses import asdict
 from pathlib import Path
 from typing import Annotated
 
@@ -9,6 +16,7 @@ import typer
 from peers.cli import arguments
 from peers.cli.long_work import Doing, ended_by_signals
 from peers.cli.output import JsonFlag, show
+from swarm import events
 from swarm.errors import StateError, UsageError
 from swarm.printable import printable
 
@@ -22,6 +30,8 @@ Round = Annotated[
 MemberKey = Annotated[
     Path | None, typer.Option(metavar="KEY", help="A member's key file, such as the founder's, for a members' run.")
 ]
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+"""Characters with which a stranger's model could steer a terminal."""
 
 
 class Warnings:
@@ -98,3 +108,71 @@ def export(
     size = f"{wanted.dtype_of(run)}, {in_bytes(sum(sizes.values()))}"
     text = f"round {mark.round} of run {run.charter.run.name} is verified and written to {path} ({size})"
     show(document, printable(text), as_json=as_json)
+
+
+def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
+    """The last step of a peer whose run has ended. Returns the model's folder and a sentence. Raises StateError."""
+    from peers.models.files import ADAPTER_NAME
+    from peers.tools.export.write import export_final
+
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # the peer that took Ctrl+C has ended
+    with ended_by_signals(), Doing() as doing:
+        folder = export_final(state, doing.say)
+    which = "the final model" if ended.is_final else "this peer's newest model"
+    told = f"{which}, of round {ended.round}, is verified and written to {folder}"
+    if (folder / ADAPTER_NAME).exists():
+        told += f". It is an adapter: `tapestry export {shlex.quote(str(state))} --out DIR` writes the merged model"
+    return folder, told
+
+
+def sample(
+    model: SourceOrModel,
+    prompt: Annotated[str, typer.Argument(help="The beginning of a text, or a question for a chat model.")],
+    chat: Annotated[
+        bool | None,
+        typer.Option("--chat/--plain", help="Answer by the chat template, or continue; chat if the model has one."),
+    ] = None,
+    max_tokens: Annotated[int, typer.Option(min=1, metavar="N", help="Write at most so many tokens.")] = 128,
+    temperature: Annotated[
+        float | None, typer.Option(min=0, metavar="T", help="Draw tokens at this temperature; else as the model says.")
+    ] = None,
+    greedy: Annotated[bool, typer.Option("--greedy", help="Always take the likeliest token.")] = False,
+    seed: Annotated[
+        int | None, typer.Option(min=0, max=2**63 - 1, metavar="N", help="The same seed draws the same text.")
+    ] = None,
+    round_number: Round = None,
+    identity: MemberKey = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Let a run's model, or any other, write text with its own generation settings."""
+    if greedy and temperature:
+        raise UsageError("--greedy draws nothing: leave it or --temperature out")
+    if not math.isfinite(temperature or 0):
+        raise UsageError("--temperature must be a number, such as 0.7")
+    if re.search("[\ud800-\udfff]", prompt):
+        raise UsageError("the prompt is not UTF-8 text: set the terminal to UTF-8")
+    seed, warn = secrets.randbits(32) if seed is None else seed, Warnings()
+
+    from peers.machine.temporary import temporary_folder
+
+    with ended_by_signals(), Doing() as doing, temporary_folder("tapestry-sample-") as scratch:
+        from peers.tools.export.loading import open_model
+        from peers.tools.export.sampling import Sampling, write_text
+        from peers.tools.export.source import BaseFetcher
+
+        fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, say=doing.say, warn=warn)
+        opened = open_model(model, round_number, fetcher)
+        doing.say(f"writing up to {max_tokens:,} tokens")
+        sampling = Sampling(chat=chat, temperature=0 if greedy else temperature, max_tokens=max_tokens, seed=seed)
+        made = write_text(opened, prompt, sampling)
+    document = {
+        "prompt": prompt,
+        **asdict(made),
+        "seed": seed,
+        "run_id": None if opened.run is None else opened.run.id,
+        "round": opened.round,
+        "warnings": warn.given,
+    }
+    if isinstance(sys.stdout, io.TextIOWrapper):  # a model may write characters that the locale lacks
+        sys.stdout.reconfigure(encoding="utf-8" if as_json else None, errors="replace")
+    show(document, _CONTROL.sub("?", made.text if made.chat else prompt + made.text), as_json=as_json)

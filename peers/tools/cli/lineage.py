@@ -1,5 +1,6 @@
 """`tapestry lineage`: signs where a model comes from, checks that down to the charter, and exports it."""
 
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -42,8 +43,6 @@ def sign(
 
     Names and digests of data sets never appear: a data set is known by a salted commitment.
     """
-    from functools import partial
-
     from peers.models.card import read_place
     from peers.tools.build.lineage import sign_build
     from peers.tools.lineage.measured import held_out, held_out_text
@@ -106,8 +105,6 @@ def verify(
 
     Says how far it could look. Exit 1 with the cause when anything does not hold.
     """
-    import msgspec
-
     from peers.tools.lineage.verify import verify as check
 
     for option, path in (("--state", state), ("--state0", state0)):
@@ -127,7 +124,7 @@ def verify(
         "frozen_relation": lineage.frozen_relation,
         "signer": found.signer,
         "signer_is": found.signer_is,
-        "coverage": msgspec.to_builtins(found.coverage),
+        "coverage": found.coverage,
     }
     show(document, found.text, as_json=json)
 
@@ -139,14 +136,12 @@ def show_graph(
     json: JsonFlag = False,
 ) -> None:
     """Print what a model was made from, as its signed statement says; `verify` checks it further."""
-    import msgspec
-
     from peers.provenance.dsse import read_statement
-    from peers.tools.lineage.graph import as_dot, as_text
+    from peers.tools.lineage.describing import as_dot, as_text
     from peers.tools.lineage.verify import find_statement
 
     signer, found = read_statement(find_statement(model)[0])
-    document = {"signer": signer, "statement": msgspec.to_builtins(found)}
+    document = {"signer": signer, "statement": found}
     show(document, as_dot(found) if dot else as_text(found, signer), as_json=json)
 
 
@@ -161,9 +156,15 @@ def export(
 
     The EU summary is Markdown, and JSON where --out ends in .json. Unrecorded facts are written as not known.
     """
-    from peers.tools.lineage.export import FORMATS, write_export
+    from peers.tools.lineage import cyclonedx, eu_summary, spdx
+    from peers.tools.lineage.verify import verify as check
+    from swarm.storage.disk import replace_file
 
-    arguments.one_of(form, list(FORMATS), "--format")
-    written = write_export(model, arguments.new_file(out), form)
-    document = {"file": str(out), "format": form, "bytes": written, "validated": form != "eu-summary"}
-    show(document, f"{form} written to {out} ({written} bytes)", as_json=json)
+    summary = eu_summary.json_document if out.suffix == ".json" else eu_summary.markdown
+    formats = {"spdx": spdx.document, "cyclonedx": cyclonedx.document, "eu-summary": summary}
+    make = formats[arguments.one_of(form, list(formats), "--format")]
+    arguments.new_file(out)
+    found = check(model, None, None)
+    replace_file(out, [data := make(found.statement, found.signer)])
+    document = {"file": str(out), "format": form, "bytes": len(data), "validated": form != "eu-summary"}
+    show(document, f"{form} written to {out} ({len(data)} bytes)", as_json=json)

@@ -2,7 +2,7 @@
 
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 
@@ -10,12 +10,7 @@ from peers.cli.long_work import Doing, ended_by_signals
 from peers.cli.output import JsonFlag, show
 from peers.tools.cli.export import MemberKey, Warnings
 from swarm.errors import StateError, UsageError
-from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME, OPENING_KEY_NAME, default_state
-
-if TYPE_CHECKING:
-    from peers.tools.page.figures import Figures
-    from peers.tools.page.publishing import Folder
-    from swarm.net.invite import Invite
+from swarm.node.lifecycle.paths import default_state
 
 
 def page(
@@ -44,11 +39,12 @@ def page(
     if out is None and serve is None:
         raise UsageError("say where the page goes: --out DIR for static files, or --serve 8471")
 
+    from peers.machine.listening import url_of
     from peers.running.visiting import run_until_signal
     from peers.tools.export.source import read_source
-    from peers.tools.page.mirror import Mirror
-    from peers.tools.page.publishing import Folder, Publishing, prepare
-    from peers.tools.page.server import open_port, url_of
+    from peers.tools.page.figures import Figures
+    from peers.tools.page.publishing import Folder, Mirror, Publishing, folder_of, invite_of, prepare
+    from peers.tools.page.server import open_port
     from swarm.identity.key import Identity
     from swarm.node.lifecycle.state_lock import StateLock
 
@@ -58,9 +54,9 @@ def page(
             f"{source} is neither a folder with a charter.toml nor an invite: give the folder that `tapestry found` "
             "made, or the word that `tapestry bootstrap` printed"
         )
-    found = _folder(named) if isinstance(named, Path) else named
+    found = folder_of(named) if isinstance(named, Path) else named
     run_id = found.run.id if isinstance(found, Folder) else found.run_id
-    line = _invite(found, run_id, invite, warn)
+    line = invite_of(found, run_id, invite, warn)
     place = state or default_state().with_name(f"page-{run_id[:16]}")
     if place.is_file():
         raise UsageError(f"--state: {place} is a file: give the page an empty folder of its own")
@@ -81,7 +77,7 @@ def page(
             if not is_ready:
                 doing.say(text)
 
-        def ready(figures: "Figures") -> None:
+        def ready(figures: Figures) -> None:
             nonlocal is_ready
             is_ready = True
             doing.say("")
@@ -117,43 +113,3 @@ def page(
         except KeyboardInterrupt:
             if not is_ready:
                 raise
-
-
-def _folder(path: Path) -> "Folder":
-    """A state folder; for the folder of a charter, that of its bootstrap node."""
-    from peers.cli.bootstrap.state_folder import place_of
-    from peers.tools.lineage.history import read_run
-    from peers.tools.page.publishing import Folder
-
-    run = read_run(path, None)
-    if (path / "records").is_dir() or (path / "lock").exists():
-        return Folder(run, path)
-    state = place_of(run.charter)
-    if not state.is_dir() and (path / BOOTSTRAP_KEY_NAME).exists() and not (path / OPENING_KEY_NAME).exists():
-        raise StateError(
-            f"this run has begun, and {state} holds nothing of it: give the bootstrap node's folder, or the invite"
-        )
-    return Folder(run, state)
-
-
-def _invite(source: "Folder | Invite", run_id: str, typed: str | None, warn: Warnings) -> str | None:
-    """The invite for the line to join."""
-    from swarm.net.invite import Invite, decode, encode
-    from swarm.storage.disk import read_file
-
-    if typed is not None:
-        if (given := decode(typed)).run_id != run_id:
-            raise UsageError(
-                "--invite leads to another run: give the word that this run's `tapestry bootstrap` printed"
-            )
-        return encode(given)
-    if isinstance(source, Invite):
-        return encode(source)
-    try:
-        kept = decode((read_file(source.path / INVITE_NAME) or b"").decode(errors="replace"))
-    except UsageError:
-        kept = None
-    if kept is None or kept.run_id != run_id:
-        warn("the page has no line to join: start `tapestry bootstrap` first, or give --invite")
-        return None
-    return encode(kept)

@@ -68,11 +68,12 @@ def dashboard(
     """
     import asyncio
 
+    from peers.machine.listening import url_of
     from peers.tools.dashboard.server import open_port, serve
     from peers.tools.watch.source import Source
 
     source = Source(address, log, run_id=run_id, passport=passport, identity=identity)
     listening = open_port(port)
-    url = f"http://127.0.0.1:{listening.getsockname()[1]}/"
+    url = url_of(listening)
     show({"url": url}, f"{url}  (Ctrl+C to stop)", as_json=as_json)
     asyncio.run(serve(source.scene, listening, source.watch))

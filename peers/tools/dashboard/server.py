@@ -23,7 +23,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from peers.machine.listening import LOOPBACK, listen
-from peers.tools.watch.scene import Scene
+from peers.tools.watch.source import Scene
 
 HEADERS = {
     "Content-Security-Policy": (

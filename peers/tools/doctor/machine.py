@@ -5,9 +5,12 @@ import resource
 import shutil
 import sys
 import tempfile
+from collections.abc import Sequence
 from importlib.machinery import EXTENSION_SUFFIXES
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
+
+from multiaddr import Multiaddr
 
 import swarm
 from peers.machine import nvidia, torch_builds
@@ -15,6 +18,8 @@ from peers.machine.accelerator import Choice
 from peers.machine.discovery import find
 from peers.machine.drivers import AcceleratorError, has_nvidia_card
 from peers.tools.doctor.finding import Finding, good, note, wrong
+from swarm.errors import NetworkError
+from swarm.net.tcp.port import check_free
 from swarm.node.lifecycle import cgroup
 
 _CHECK = "accelerator"
@@ -142,3 +147,13 @@ def clock_keeping() -> Finding:
         return good("clock keeping", "something keeps this machine's clock right")
     remedy = "`timedatectl set-ntp true`; in a container or a virtual machine the host may do it unseen"
     return note("clock keeping", "the kernel knows of nothing that keeps the clock right", remedy)
+
+
+def ports(listen: Sequence[Multiaddr]) -> Finding:
+    """Whether a peer can listen on these ports. Each is bound and released at once; the first fault is named."""
+    try:
+        check_free(listen)
+    except NetworkError as error:
+        remedy = "`ss -ltnp` names the program that has a port; ports below 1024 need root or CAP_NET_BIND_SERVICE"
+        return wrong("ports", str(error), remedy)
+    return good("ports", f"{', '.join(map(str, listen))} can be listened on")

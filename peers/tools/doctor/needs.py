@@ -1,21 +1,28 @@
-"""A run's needs as findings about a machine: rung, placement, memory, disk, and the bytes of a round."""
+"""Findings about runs on a machine: one run's needs, a day in that run, and the largest model on each rung."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from peers.machine import wear
 from peers.machine.accelerator import Choice, cpu
+from peers.machine.daily import Company, PeerInRun
 from peers.machine.discovery import find
 from peers.machine.drivers import AcceleratorError
 from peers.machine.fit import Fit, Planned, compare, frozen_in_words, traffic
+from peers.machine.largest import largest
 from peers.machine.needs import Needs
 from peers.machine.resources import Room, room_here
 from peers.machine.trainer_memory import Choices
-from peers.terminal.figures import in_bytes
+from peers.machine.wear import HOME_BPS, least_round_s
+from peers.terminal.figures import in_bytes, in_time, in_words
 from peers.tools.doctor.finding import Finding, good, note, wrong
 from swarm.charter.manifest import Charter
 from swarm.storage.placement import IN_MEMORY
+
+USUAL_OTHERS = Company(trainers=49, auxiliary=1, dialable=10)
+"""Stands for a run's peers where nobody was asked."""
 
 
 def planned_here(state: Path, choice: Choice = "auto", granted_bytes: int | None = None) -> Planned:
@@ -68,3 +75,57 @@ def _compared(found: Needs, room: Room) -> Iterator[Finding]:
                 yield note(check, f"{each.sentence}, which is tight", each.remedy)
             case Fit.TOO_SMALL:
                 yield wrong(check, each.sentence, each.remedy)
+
+
+def days(charter: Charter, others: Company, choices: Choices, link_bps: float | None = None) -> list[Finding]:
+    """Findings for a trainer beside these peers; none if the charter does not say how long rounds take."""
+    found, cases = list[Finding](), (("a day behind NAT", False), ("a day if dialable", True))
+    for check, is_dialable in cases if charter.training.round_seconds else ():
+        company = others.joined(trains=True, is_dialable=is_dialable)
+        place = PeerInRun(
+            charter=charter, company=company, is_dialable=is_dialable, choices=choices, link_bps=link_bps or HOME_BPS
+        )
+        found.append(good(check, f"{place.among}, {place.daily(charter.training.round_seconds).sentence}{place.once}"))
+    return found
+
+
+def written_bytes_a_day(charter: Charter, planned: Planned) -> int:
+    """All writes of a trainer behind NAT, among the usual peers."""
+    company = USUAL_OTHERS.joined(trains=True, is_dialable=False)
+    place = PeerInRun(charter=charter, company=company, is_dialable=False, choices=planned.choices)
+    return place.daily(least_round_s(charter, planned.needs(charter), planned.room.link_bps)).written_bytes
+
+
+def rungs(runs: Sequence[Charter], planned: Planned) -> list[Finding]:
+    """`runs` are in the order of their sizes. The link does not count: a run's founder plans for it."""
+    planned, found = replace(planned, room=replace(planned.room, link_bps=None)), list[Finding]()
+    for rung, run in largest(runs, planned).items():
+        check = f"{rung} rung"
+        if run is None:
+            found.append(note(check, f"too little room for {in_words(runs[0].model.parameters)} parameters", ""))
+            continue
+        there = planned.on(rung)
+        needs = there.needs(run)
+        files = "" if needs.placement == IN_MEMORY else "vectors in files and "
+        writes = f"{files}{in_bytes(written_bytes_a_day(run, there))} of writes a day"
+        found.append(good(check, f"up to {in_words(needs.parameters)} parameters, with {writes}"))
+    return found
+
+
+def planned_in_words(run: Charter) -> str:
+    training = run.training
+    optimizer = "AdamW" if training.recipe.optimizer == "adamw" else "Muon"
+    rounds = f"rounds of {in_time(training.round_seconds)} on home links"
+    return f"{in_words(run.model.parameters)} parameters, {optimizer}, {training.sequence_length:,} tokens, {rounds}"
+
+
+def document_of(run: Charter, planned: Planned) -> dict[str, Any]:
+    """The fields of `--json` that are about a run."""
+    needs, fits = planned.needs(run), planned.fit(run) is not Fit.TOO_SMALL
+    return {
+        "fits": fits,
+        "rung": needs.rung if fits else None,
+        "placement": needs.placement if fits else None,
+        "written_gb_per_day": round(written_bytes_a_day(run, planned) / 1e9, 1) if fits else None,
+        "needs": needs,
+    }

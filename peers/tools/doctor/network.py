@@ -11,7 +11,6 @@ from functools import partial
 from multiaddr import Multiaddr
 
 from peers.machine.daily import Company
-from peers.tools.doctor.days import others_in
 from peers.tools.doctor.finding import Finding, good, note, wrong
 from swarm import events
 from swarm.chain.run import Run
@@ -19,8 +18,10 @@ from swarm.charter.manifest import Charter
 from swarm.charter.signing import check_not_expired
 from swarm.clock import unix_s
 from swarm.errors import CharterError, NetworkError
+from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import peer_of
 from swarm.net.calls import Caller
+from swarm.node.discovery.announcements import read_announcement
 from swarm.node.discovery.charters import ask_charter, ask_documents, governed
 from swarm.node.discovery.client_network import fresh_identity, from_outside, strangers_door
 from swarm.node.discovery.clocks import MAX_ERROR_S, ClockCheck
@@ -81,11 +82,11 @@ def reachability(heard: Sequence[events.AnyEvent]) -> Finding:
     return note("reachability", "no other machine dialled back", "--join a peer on another machine")
 
 
-async def check(listen: Sequence[Multiaddr], joins: Sequence[Multiaddr], say: Say, days_of: Days) -> None:
+def run(listen: Sequence[Multiaddr], joins: Sequence[Multiaddr], say: Say, days_of: Days) -> None:
     """Reports one finding after another. Stops early if the next checks depend on something that is wrong."""
     with fresh_identity() as key:
         try:
-            await from_outside(key, partial(_with_daemon, joins, say, days_of), listen)
+            asyncio.run(from_outside(key, partial(_with_daemon, joins, say, days_of), listen))
         except NetworkError as error:
             say(wrong("p2pd", str(error), "mend what its log names"))
 
@@ -127,6 +128,11 @@ def _answered(address: str, obstacle: str, *, is_reached: bool) -> Finding:
     return wrong("way in", f"{address} does not answer", remedy)
 
 
-def run(listen: Sequence[Multiaddr], joins: Sequence[Multiaddr], say: Say, days_of: Days) -> None:
-    """Runs `check` on an event loop of its own."""
-    asyncio.run(check(listen, joins, say, days_of))
+async def others_in(run: Run, network: Network, seeds: Sequence[PeerId]) -> Company:
+    """The run's peers by its DHT, which shows a sample of a large run. Raises TimeoutError."""
+    sealed, total = await (await network.join_dht(lambda: run, seeds, is_dialable=False)).some()
+    read = (read_announcement(data, run, unix_s()) for data in sealed)
+    present = [each for each in read if each is not None and each.phase != "leaving"]
+    auxiliary = sum(each.phase == "auxiliary" for each in present)
+    trainers = len(present) - auxiliary + max(0, total - len(sealed))
+    return Company(trainers=trainers, auxiliary=auxiliary, dialable=sum(each.dialable for each in present))

@@ -19,8 +19,7 @@ import lm_eval.utils
 from jinja2 import StrictUndefined, TemplateError
 from jinja2.sandbox import SandboxedEnvironment
 
-from peers.models.model import first_line
-from swarm.errors import DataError, TapestryError
+from swarm.errors import DataError, TapestryError, first_line
 
 _METRICS_OF_THE_HUB = "evaluate"
 """This library downloads a metric's Python from the hub, and runs it."""

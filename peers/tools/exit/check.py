@@ -24,7 +24,7 @@ import msgspec
 from peers.data.tokenizer import TOKENIZER_FOLDER, has_tokenizer
 from peers.provenance.dsse import MAX_ENVELOPE_BYTES, unseal
 from peers.provenance.mark import RECORD_NAME
-from peers.provenance.subjects import STATEMENT_NAME, Subject, digests
+from peers.provenance.subjects import STATEMENT_NAME, digests
 from peers.tools.build.sources import policies_named
 from peers.tools.exit import manifest as manifests
 from peers.tools.exit import tarball
@@ -178,7 +178,8 @@ def unpack(bundle: Path, into: Path) -> tuple[PeerId, Manifest]:
                     target.chmod(0o600)
                     tarball.read_member(file, subject.name, size_bytes, copy.write)
                 with target.open("rb") as copy:
-                    _check_digests(subject, digests(copy)[0])
+                    if subject.digest != digests(copy)[0]:
+                        raise LineageError(f"{subject.name} is not the file that was signed")
             tarball.read_end(file, bundle)
     except OSError as error:
         raise StateError(f"cannot unpack {bundle}: {error.strerror}: {error.filename or into}") from None
@@ -209,11 +210,6 @@ def _charters(run: Run, steps: Sequence[Step]) -> list[Charter]:
     """The charters of all epochs, the genesis charter first."""
     charters = {0: run.genesis.charter} | {step.after.rules.epoch: step.after.rules.charter for step in steps}
     return list(charters.values())
-
-
-def _check_digests(subject: Subject, found: dict[str, str]) -> None:
-    if subject.digest != found:
-        raise LineageError(f"{subject.name} is not the file that was signed")
 
 
 def _check_keys(into: Path, expected: tuple[Key, ...]) -> None:

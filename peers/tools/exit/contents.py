@@ -37,7 +37,6 @@ from swarm.sovereignty.trained import TRAINED_NAME
 from swarm.sovereignty.witness import WITNESS_NAME
 from swarm.storage.disk import disk_errors, read_file
 from swarm.storage.policies import POLICIES_NAME
-from swarm.storage.shared_base import EXPORT
 
 _REPLACED = ("charter.toml", "acceptor", "restarts", "spent", MARK, f"trainer/{ACCOUNT}")
 _WRITTEN_ONCE = ("snapshots", "records", "results")
@@ -138,11 +137,6 @@ def _is_linked(path: Path, target: Path) -> bool:
     except OSError:
         return False  # another file system, or one without links
     return True
-
-
-def shared_base_pieces(folder: Path) -> list[Piece]:
-    """The Shared Base as a model folder with its statement. Raises UsageError or LineageError."""
-    return folder_pieces(folder, f"{STATE_FOLDER}/{EXPORT}")
 
 
 def build_pieces(build: Path) -> list[Piece]:

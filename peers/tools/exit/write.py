@@ -15,7 +15,7 @@ from peers.data.tokenizer import TOKENIZER_FOLDER, has_tokenizer
 from peers.machine.scratch import empty, hidden_beside
 from peers.models.card import as_code
 from peers.provenance.dsse import read_statement, seal
-from peers.provenance.statement import Base
+from peers.provenance.statement import DISTRIBUTION, Base, code
 from peers.provenance.subjects import STATEMENT_NAME, Subject
 from peers.terminal.figures import in_bytes
 from peers.tools.exit import manifest as manifests
@@ -24,18 +24,17 @@ from peers.tools.exit.check import Findings, check_bundle, keys_of
 from peers.tools.exit.contents import (
     Piece,
     build_pieces,
+    folder_pieces,
     model_pieces,
     settled,
-    shared_base_pieces,
     state_pieces,
     tokenizer_pieces,
 )
 from peers.tools.exit.manifest import Leaving, Manifest
-from peers.tools.lineage.code import DISTRIBUTION, code
-from peers.tools.lineage.history import base_at, read_run, require_state
+from peers.tools.lineage.describing import NOT_KNOWN
+from peers.tools.lineage.history import base_at, read_run
 from peers.tools.lineage.sign import sign_state
 from peers.tools.lineage.verify import verify
-from peers.tools.lineage.words import NOT_KNOWN
 from swarm import growing
 from swarm.chain.run import Run
 from swarm.charter.documents import read_document
@@ -159,10 +158,6 @@ def _frozen(model: Model) -> str:
     )
 
 
-def _nobody(text: str) -> None:
-    """The default for `say`: drops the message."""
-
-
 @dataclass(frozen=True)
 class Extras:
     """Things that a bundle takes besides the state folder."""
@@ -176,7 +171,13 @@ class Extras:
 
 
 def write_bundle(
-    state: Path, out: Path, identity: Identity, extras: Extras, *, at: float, say: Callable[[str], None] = _nobody
+    state: Path,
+    out: Path,
+    identity: Identity,
+    extras: Extras,
+    *,
+    at: float,
+    say: Callable[[str], None] = lambda text: None,
 ) -> Findings:
     """Writes a bundle to `out`, which must not exist yet. Returns the findings of its check.
 
@@ -188,7 +189,6 @@ def write_bundle(
         ModelError: the charter names a tokenizer, and the state folder does not hold it.
         StateError: a file cannot be read or written.
     """
-    require_state(state)
     with hidden_beside(out, "tapestry exit") as scratch:
         for _ in range(_TRIES - 1):
             before = _as_it_lies(state)
@@ -221,7 +221,7 @@ def _written(
     steps = walk(run, taken, say=say)
     head = base_at(run, end_of(run, steps))
     say(f"signing the Shared Base of round {head.round}")
-    pieces += shared_base_pieces(_shared_base(state, run, head, scratch, identity, at))
+    pieces += folder_pieces(_shared_base(state, run, head, scratch, identity, at), f"{manifests.STATE_FOLDER}/{EXPORT}")
     pieces += _extra_pieces(extras, {piece.name for piece in pieces})
     say(f"writing {len(pieces):,} files, {sum(piece.size_bytes for piece in pieces):,} bytes")
     _write(run, steps, head, pieces, bundle, identity, extras, at)

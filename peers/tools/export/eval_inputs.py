@@ -25,6 +25,10 @@ from swarm.sovereignty.policy import POLICY_NAME, Quoting, read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Use
 
+if TYPE_CHECKING:
+    from peers.tools.eval_tasks.loading import Loaded
+    from peers.tools.eval_tasks.scoring import Result
+
 
 @dataclass(frozen=True)
 class TextFile:
@@ -143,11 +147,6 @@ def _joined(parts: Iterator[str], most_characters: int) -> str:
         if len(text) >= most_characters:
             break
     return text
-
-
-if TYPE_CHECKING:
-    from peers.tools.eval_tasks.loading import Loaded
-    from peers.tools.eval_tasks.scoring import Result
 
 
 @dataclass(frozen=True)

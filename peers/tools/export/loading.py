@@ -18,7 +18,7 @@ from transformers import PreTrainedModel
 from transformers.utils import logging as transformers_logging
 
 from peers.data.tokenizer import tokenizer_files
-from peers.models import hub, locate
+from peers.models import hub, resolver
 from peers.models.card import CHARTER_COPY, hub_repository, read_place
 from peers.models.files import ADAPTER_CONFIG_NAME, files_of
 from peers.models.locate import resolve
@@ -30,10 +30,10 @@ from peers.models.reading import write_tokenizer
 from peers.models.state0_file import new_state0
 from peers.models.weights import load_each, load_model, model_with, outline_of, with_settings
 from peers.tools.export.source import BaseFetcher, read_source
-from peers.tools.lineage.base import longest_in
 from peers.tools.lineage.history import read_run, run_in
 from swarm.chain.run import Run
 from swarm.charter.model import Model
+from swarm.charter.model_config import context_of
 from swarm.errors import ModelError, TapestryError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.net.invite import Invite
@@ -65,7 +65,7 @@ class LoadedModel:
     @property
     def longest(self) -> int | None:
         """The context length in tokens; None if the model has no limit."""
-        return longest_in(self.model.config.get_text_config().to_dict())
+        return context_of(self.model.config.get_text_config().to_dict())
 
 
 def open_model(text: str, round_number: int | None, fetcher: BaseFetcher) -> LoadedModel:
@@ -187,7 +187,7 @@ def _way_to_frozen(opened: LoadedModel, run: Run, given: str | None, fetcher: Ba
         except TapestryError as error:
             return f"round 0 is not scored ({error}): give --round0 with the frozen model, a state folder or an invite"
     elif (source := read_source(given)) is None:
-        frozen = require_frozen(locate.resolve(given).folder, model)
+        frozen = require_frozen(resolve(given).folder, model)
     else:
         verified = fetcher.base(source, None)
         fetcher.frozen(source, verified)
@@ -202,12 +202,14 @@ def _way_to_frozen(opened: LoadedModel, run: Run, given: str | None, fetcher: Ba
 def _find(run: Run, source: Path | Invite | None, fetcher: BaseFetcher) -> Readable | str:
     """The base of round 0, float32 [N], or a sentence that says why it cannot be had."""
     causes: list[str] = []
-    for place, get in _places(run, source, fetcher):
-        fetcher.say(f"taking round 0 from {place}")
-        try:
-            return _verified(run, get(), place)
-        except TapestryError as error:
-            causes.append(str(error))
+
+    def check(place: tuple[str, Callable[[], Readable]]) -> Readable:
+        name, get = place
+        fetcher.say(f"taking round 0 from {name}")
+        return _verified(run, get(), name)
+
+    if (base_N := resolver.find(_places(run, source, fetcher), check, causes.append)) is not None:
+        return base_N
     cause = "; ".join(causes) or "the run began with a model that is neither kept here nor on the hub"
     return f"round 0 is not scored ({cause}): {REMEDY}"
 
@@ -221,7 +223,7 @@ def _given(run: Run, text: str, fetcher: BaseFetcher) -> Readable:
     elif source is not None:
         base_N = fetcher.base(source, 0).base_N
     else:
-        base_N = _adopted(locate.resolve(text).folder, fetcher)
+        base_N = _adopted(resolve(text).folder, fetcher)
     return _verified(run, base_N, f"--round0 {text}")
 
 
@@ -241,7 +243,7 @@ def _places(
     if isinstance(source, Invite):
         yield "the run's nodes", lambda: fetcher.base(source, 0).base_N
     if is_on_hub and cached is None:
-        yield model.origin, lambda: _adopted(locate.resolve(model.origin).folder, fetcher)
+        yield model.origin, lambda: _adopted(resolve(model.origin).folder, fetcher)
     if isinstance(source, Path) and (met := _peers_met(run, source)).addresses:
         yield "the run's peers", lambda: fetcher.visit(met, 0).base_N
 

@@ -20,7 +20,7 @@ from peers.models.lora.frozen_sources import provide
 from peers.running import state_folders
 from peers.running.visiting import new_passport, run_until_signal
 from peers.tools.lineage.base import Verified, verify_base
-from peers.tools.lineage.history import read_run, require_state
+from peers.tools.lineage.history import read_run
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.admission import Refused
@@ -71,7 +71,7 @@ class BaseFetcher:
     def base(self, source: Path | Invite, round_number: int | None) -> Verified:
         """The base after a round (None: the newest). Raises a TapestryError that names the remedy."""
         if isinstance(source, Path):
-            self.check(read_run(require_state(source), None))
+            self.check(read_run(source, None))
             self.say("verifying the run's records and the model, from the charter on")
             return verify_base(source, round_number, self.say)
         self.say("looking for the run")
@@ -135,12 +135,12 @@ class BaseFetcher:
 
     def visit(self, invite: Invite, round_number: int | None, joined: Path | None = None) -> Verified:
         """Downloads a base with the key of a state folder, or else with a throw-away key."""
-        from swarm.observer.visit import Visit
+        from swarm.observer.visit import fetch_base
 
         folder = self.scratch / invite.run_id
         folder.mkdir(exist_ok=True)
         with self._visitor(joined) as visitor:
-            run, taken = run_until_signal(Visit(invite, visitor, folder, self.say).take(round_number))
+            run, taken = run_until_signal(fetch_base(invite, visitor, folder, round_number, self.say))
         if taken.doubt:
             self.warn(taken.doubt)
         return Verified(run, taken.mark, taken.base_N, folder)

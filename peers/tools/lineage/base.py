@@ -5,7 +5,7 @@ weights alone proves nothing: it is accepted only inside a state folder that pro
 """
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,21 +14,21 @@ import msgspec
 from peers.data.digests import refuse_pickles, weights_digest
 from peers.models.files import files_of
 from peers.models.lora.frozen_sources import frozen_of
-from peers.tools.lineage.history import CHARTER_NAME, read_run
+from peers.tools.lineage.history import read_run
 from peers.tools.lineage.replay import restore
 from peers.tools.lineage.weights import holds_base, write_model
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
 from swarm.charter.model import Dtype
+from swarm.charter.model_config import context_of
 from swarm.errors import LineageError, ModelError, StateError, UsageError
+from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.storage.shared_base import EXPORT
 from swarm.storage.store import snapshot_rounds
 from swarm.sync.folder import Step, end_of, last_record, walk
 from swarm.vector.grid import Readable
 
 _TRIES = 20
-_LONGEST = ("max_position_embeddings", "n_positions")
-"""Names of the context length in configs of `transformers`."""
 
 
 @dataclass(frozen=True)
@@ -143,7 +143,7 @@ def put_byte_tokenizer(run: Run, folder: Path) -> None:
 
     model = run.charter.model
     if model.config_json and not model.tokenizer_digest:
-        longest = longest_in(json.loads(model.config_json)) if model.is_adapter else longest_of(folder)
+        longest = context_of(json.loads(model.config_json)) if model.is_adapter else longest_of(folder)
         write_tokenizer(folder, longest or run.charter.training.sequence_length)
 
 
@@ -151,12 +151,6 @@ def longest_of(folder: Path) -> int | None:
     """The context length of the model in a folder, in tokens; None if its config has none. Raises ModelError."""
     path = folder / "config.json"
     try:
-        config = msgspec.json.decode(path.read_bytes(), type=dict[str, object])
+        return context_of(msgspec.json.decode(path.read_bytes(), type=dict[str, object]))
     except (OSError, msgspec.DecodeError) as error:
         raise ModelError(f"{path} cannot be read: {error}") from None
-    return longest_in(config)
-
-
-def longest_in(config: Mapping[str, object]) -> int | None:
-    """The context length by the fields of a config, in tokens; None if it has none."""
-    return next((found for name in _LONGEST if isinstance(found := config.get(name), int)), None)

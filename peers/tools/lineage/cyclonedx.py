@@ -9,10 +9,9 @@ import json
 from typing import Any
 from uuid import NAMESPACE_URL, uuid5
 
-from peers.provenance.statement import FROZEN_DIGEST, DataSource, Lineage, Measure, Statement
-from peers.tools.lineage import words
-from peers.tools.lineage.code import DISTRIBUTION
-from peers.tools.lineage.words import spdx_expression
+from peers.provenance.statement import DISTRIBUTION, FROZEN_DIGEST, DataSource, Lineage, Measure, Statement
+from peers.tools.lineage import describing
+from peers.tools.lineage.describing import spdx_expression
 from swarm.errors import LineageError
 from swarm.identity.peer_id import PeerId
 
@@ -30,7 +29,7 @@ def document(statement: Statement, signer: PeerId) -> bytes:
     try:
         bom = _bom(statement, signer)
     except ModuleNotFoundError:
-        raise words.needs("cyclonedx-python-lib") from None
+        raise describing.needs("cyclonedx-python-lib") from None
     data = json.dumps(bom, indent=2, ensure_ascii=False)
     validate(data)
     return data.encode() + b"\n"
@@ -43,18 +42,18 @@ def validate(data: str) -> None:
         from cyclonedx.schema import SchemaVersion
         from cyclonedx.validation.json import JsonStrictValidator, JsonValidationError
     except ModuleNotFoundError:
-        raise words.needs("cyclonedx-python-lib") from None
+        raise describing.needs("cyclonedx-python-lib") from None
     try:
         fault = JsonStrictValidator(SchemaVersion.V1_6).validate_str(data)
     except MissingOptionalDependencyException:
-        raise words.needs("cyclonedx-python-lib[json-validation]") from None
+        raise describing.needs("cyclonedx-python-lib[json-validation]") from None
     if isinstance(fault, JsonValidationError):
         raise LineageError(f"the CycloneDX document does not hold: {fault.data.message}")
 
 
 def _bom(statement: Statement, signer: PeerId) -> dict[str, Any]:
     lineage = statement.predicate
-    place = f"urn:tapestry-swarm:model:{words.fingerprint(statement)}"
+    place = f"urn:tapestry-swarm:model:{describing.fingerprint(statement)}"
     frozen = [_frozen(lineage)] if lineage.base.frozen else []
     return {
         "$schema": "http://cyclonedx.org/schema/bom-1.6.schema.json",
@@ -63,7 +62,7 @@ def _bom(statement: Statement, signer: PeerId) -> dict[str, Any]:
         "serialNumber": f"urn:uuid:{uuid5(NAMESPACE_URL, place)}",
         "version": 1,
         "metadata": {
-            "timestamp": words.made_at(lineage).isoformat().replace("+00:00", "Z"),
+            "timestamp": describing.made_at(lineage).isoformat().replace("+00:00", "Z"),
             "tools": {
                 "components": [{"type": "application", "name": DISTRIBUTION, "version": lineage.code.version}],
             },
@@ -75,7 +74,7 @@ def _bom(statement: Statement, signer: PeerId) -> dict[str, Any]:
                               *(_property(key, value) for key, value in parent.digest.items())]}
               for n, parent in enumerate(lineage.parents)),
             *frozen,
-            *({"type": "data", "bom-ref": _data_ref(n), "name": words.source_name(source), "data": [_data(source)],
+            *({"type": "data", "bom-ref": _data_ref(n), "name": describing.source_name(source), "data": [_data(source)],
                "licenses": _licences(source.rights)}
               for n, source in enumerate(lineage.data)),
         ],
@@ -97,9 +96,9 @@ def _model(statement: Statement, place: str, signer: PeerId) -> dict[str, Any]:
     return {
         "type": "machine-learning-model",
         "bom-ref": place,
-        "name": words.model_name(lineage),
-        "version": words.model_version(lineage),
-        "description": words.training(lineage),
+        "name": describing.model_name(lineage),
+        "version": describing.model_version(lineage),
+        "description": describing.training(lineage),
         "components": [
             {
                 "type": "file",
@@ -148,7 +147,7 @@ def _facts(lineage: Lineage, signer: PeerId) -> list[tuple[str, str]]:
         ("code", lineage.code.digest),
     ]
     if base.origin:
-        found += [("origin", base.origin), ("origin_licence", base.licence or words.NOT_KNOWN)]
+        found += [("origin", base.origin), ("origin_licence", base.licence or describing.NOT_KNOWN)]
     if lineage.privacy is not None:
         found += [("epsilon", f"{lineage.privacy.epsilon:.9g}"), ("delta", f"{lineage.privacy.delta:g}")]
     return found
@@ -176,7 +175,7 @@ def _data(source: DataSource) -> dict[str, Any]:
     shown += [("language", source.language)] if source.language else []
     data: dict[str, Any] = {
         "type": "dataset",
-        "name": words.source_name(source),
+        "name": describing.source_name(source),
         "classification": source.visibility,
         "contents": {"properties": [_property(name, value) for name, value in shown]},
     }

@@ -9,8 +9,8 @@ import json
 from collections import Counter
 
 from peers.provenance.statement import DataSource, Lineage, Statement
-from peers.tools.lineage import words
-from peers.tools.lineage.words import NOT_KNOWN
+from peers.tools.lineage import describing
+from peers.tools.lineage.describing import NOT_KNOWN
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.entry import Tier
 
@@ -88,18 +88,20 @@ def _general(statement: Statement, signer: PeerId) -> Answers:
     lineage = statement.predicate
     members = sorted({seat.member for span in lineage.rounds for seat in span.roster})
     return [
-        ("version of this summary", f"1, of the statement on {words.fingerprint(statement)}"),
-        ("date of the latest change of this summary", words.made_at(lineage).date().isoformat()),
+        ("version of this summary", f"1, of the statement on {describing.fingerprint(statement)}"),
+        ("date of the latest change of this summary", describing.made_at(lineage).date().isoformat()),
         ("links to earlier versions of this summary", NOT_KNOWN),
         ("provider name and contact details", f"{NOT_KNOWN}; the statement is signed by peer {signer}"),
         ("authorised representative in the Union", NOT_KNOWN),
-        ("versioned model name", f"{words.model_name(lineage)} ({words.fingerprint(statement)})"),
+        ("versioned model name", f"{describing.model_name(lineage)} ({describing.fingerprint(statement)})"),
         (
             "model dependencies",
-            "; ".join([*(f"{parent.relation}: {parent.name}" for parent in lineage.parents), *words.adopted(lineage)]),
+            "; ".join(
+                [*(f"{parent.relation}: {parent.name}" for parent in lineage.parents), *describing.adopted(lineage)]
+            ),
         ),
         ("date of placing on the Union market", NOT_KNOWN),
-        ("date of this statement", words.made_at(lineage).isoformat()),
+        ("date of this statement", describing.made_at(lineage).isoformat()),
         ("modality", "text"),
         ("training data size", _size(lineage)),
         ("training data size, as a range of the template", _range(lineage)),
@@ -169,7 +171,7 @@ def _processing(lineage: Lineage) -> Answers:
         ("removal of illegal content", NOT_KNOWN),
         ("other information: protection of records", dp),
         ("where data was processed", "on each member's own machines; updates left them, data did not"),
-        ("how it was trained", words.training(lineage)),
+        ("how it was trained", describing.training(lineage)),
     ]
 
 

@@ -1,8 +1,6 @@
 """A run's past as statements name it: its charter, its bases and the seats of its rounds."""
 
-from collections import Counter
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
 
 from peers.provenance.statement import STATE_DIGEST, Base, Counted, Parent, Span
@@ -13,9 +11,8 @@ from swarm.charter import files
 from swarm.charter.signing import run_id, verify_charter
 from swarm.errors import CharterError, LineageError, UsageError
 from swarm.identity.peer_id import PeerId
+from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.sync.folder import Step
-
-CHARTER_NAME = "charter.toml"
 
 
 def read_run(state: Path, expected_run_id: str | None) -> Run:
@@ -25,6 +22,8 @@ def read_run(state: Path, expected_run_id: str | None) -> Run:
         UsageError: there is no charter.
         LineageError: the signatures are not sufficient, or the charter is another run's.
     """
+    if not (state / CHARTER_NAME).is_file():
+        raise UsageError(f"{state} is not a peer's state folder: there is no {CHARTER_NAME} in it")
     return run_in(state / CHARTER_NAME, expected_run_id)
 
 
@@ -77,88 +76,47 @@ def check_parents(run: Run, steps: Iterable[Step], parents: Iterable[Parent]) ->
             raise LineageError(f"{parent.name} is a state in the chain of run {run.id}, and is said to be withdrawn")
 
 
-def require_state(state: Path) -> Path:
-    """Returns a state folder. Raises UsageError if the folder has no charter."""
-    if not (state / CHARTER_NAME).is_file():
-        raise UsageError(f"{state} is not a peer's state folder: there is no {CHARTER_NAME} in it")
-    return state
-
-
 # --- spans ------------------------------------------------------------------------------------------------------------
 
 _Seat = tuple[PeerId, str, str, int]
 """Peer, member, region, weight."""
 
 
-@dataclass
-class _Open:
-    """A span that may still grow."""
-
-    first: int
-    last: int
-    seats: tuple[_Seat, ...]
-    rejected: int = 0
-    counted: Counter[PeerId] = field(default_factory=Counter[PeerId])
-    tokens: Counter[PeerId] = field(default_factory=Counter[PeerId])
-
-    def add(self, decided: Decided) -> None:
-        self.last = decided.value.round
-        self.rejected += decided.value.is_rejected
-        for number in decided.counted:
-            seat = decided.roster.seats[number]
-            self.counted[seat.peer] += 1
-            self.tokens[seat.peer] += seat.tokens
-
-    def closed(self) -> Span:
-        roster = tuple(
-            Counted(
-                peer=peer,
-                member=member,
-                region=region,
-                weight=weight,
-                rounds=self.counted[peer],
-                tokens=self.tokens[peer],
-            )
-            for peer, member, region, weight in self.seats
-        )
-        return Span(first=self.first, last=self.last, rejected=self.rejected, roster=roster)
-
-
 def spans_of(run: Run, steps: Iterable[Step]) -> tuple[Span, ...]:
-    """Members' seats and weights over the rounds. Successive rounds with equal rosters and weights form one span."""
-    decided = [step.decided for step in steps]
-    if run.charter.training.due == "seconds" and decided:
-        return (_summed(decided),)
-    found: list[_Open] = []
-    for each in decided:
-        roster, value = each.roster, each.value
-        if found and value.is_empty:  # nobody has a weight in it
-            found[-1].add(each)
-            continue
-        seats = tuple(
-            (seat.peer, seat.member, seat.region, weight)
-            for seat, weight in zip(roster.seats, roster.weights, strict=True)
-        )
-        if not found or found[-1].seats != seats:
-            found.append(_Open(value.round, value.round, seats))
-        found[-1].add(each)
-    return tuple(span.closed() for span in found)
+    """Members' seats and weights over the rounds. Successive rounds with equal rosters and weights form one span.
 
-
-def _summed(decided: Sequence[Decided]) -> Span:
-    """One span of the peers whose updates counted, for rounds that are due after seconds.
-
-    Their weights differ in every round. A span for each would outgrow a statement within weeks.
+    Where rounds are due after seconds, weights differ in every round, and a span for each would outgrow a statement
+    within weeks. Such a run has one span, with the summed weights of the updates that counted.
     """
+    rounds = [step.decided for step in steps]
+    if run.charter.training.due == "seconds" and rounds:
+        sums = _sums(rounds)
+        return (_span(rounds, [(*key, sums[key][0]) for key in sorted(sums)]),)
+    found: list[tuple[list[Decided], list[_Seat]]] = []
+    for each in rounds:
+        pairs = zip(each.roster.seats, each.roster.weights, strict=True)
+        seats = [(seat.peer, seat.member, seat.region, weight) for seat, weight in pairs]
+        if not found or (found[-1][1] != seats and not each.value.is_empty):  # nobody has a weight in an empty round
+            found.append(([], seats))
+        found[-1][0].append(each)
+    return tuple(_span(*each) for each in found)
+
+
+def _sums(rounds: Sequence[Decided]) -> dict[tuple[PeerId, str, str], tuple[int, int, int]]:
+    """Weight, rounds and tokens of the updates that counted, by peer, member and region."""
     sums: dict[tuple[PeerId, str, str], tuple[int, int, int]] = {}
-    for each in decided:
+    for each in rounds:
         for number in each.counted:
             seat = each.roster.seats[number]
-            weight, rounds, tokens = sums.get(key := (seat.peer, seat.member, seat.region), (0, 0, 0))
-            sums[key] = weight + each.roster.weights[number], rounds + 1, tokens + seat.tokens
-    roster = tuple(
-        Counted(peer=peer, member=member, region=region, weight=weight, rounds=rounds, tokens=tokens)
-        for (peer, member, region), (weight, rounds, tokens) in sorted(sums.items())
-    )
-    rejected = sum(each.value.is_rejected for each in decided)
-    return Span(first=decided[0].value.round, last=decided[-1].value.round, rejected=rejected, roster=roster)
+            weight, count, tokens = sums.get(key := (seat.peer, seat.member, seat.region), (0, 0, 0))
+            sums[key] = weight + each.roster.weights[number], count + 1, tokens + seat.tokens
+    return sums
+
+
+def _span(rounds: Sequence[Decided], seats: Iterable[_Seat]) -> Span:
+    sums, roster = _sums(rounds), list[Counted]()
+    for peer, member, region, weight in seats:
+        _, count, tokens = sums.get((peer, member, region), (0, 0, 0))
+        roster.append(Counted(peer=peer, member=member, region=region, weight=weight, rounds=count, tokens=tokens))
+    rejected = sum(each.value.is_rejected for each in rounds)
+    return Span(first=rounds[0].value.round, last=rounds[-1].value.round, rejected=rejected, roster=tuple(roster))

@@ -21,7 +21,7 @@ from swarm.errors import DataError, LineageError, UsageError
 from swarm.net import wire
 from swarm.sovereignty.files.labelling import LabelledFile, survey
 from swarm.sovereignty.labels import Label
-from swarm.sovereignty.policy import Dataset, Quoting, find_policy, read_policy
+from swarm.sovereignty.policy import Dataset, find_policy, read_policy
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.sync.folder import Step
 from swarm.vector.grid import Readable
@@ -84,8 +84,7 @@ def held_out(
         DataError: a file cannot be read.
         ModelError: the tokenizer is not that of the run, or the frozen weights are missing.
     """
-    from peers.data.formats.rows import as_text
-    from peers.data.gather import DataFile
+    from peers.data.gather import DataFile, as_text_files
     from peers.data.shards.chat_files import has_conversations
     from peers.models.chat_scoring import bits_per_answer_byte, first_answers
     from peers.models.lora.adapter_folder import on_frozen
@@ -103,18 +102,15 @@ def held_out(
     tokenizer = str(folder) if run.charter.model.tokenizer_digest else ""
     reading = read_as(run.charter.model, model.config, tokenizer, bos=run.charter.training.bos)
     length, bits = run.charter.training.sequence_length, dict[str, float]()
-    fields = {str(file.path): file.dataset.field for file in files}
-    encodings = {str(file.path): file.dataset.encoding for file in files}
-    quotings: dict[str, Quoting] = {str(file.path): file.dataset.quoting for file in files}
     with TemporaryDirectory() as scratch:
         for language in sorted({file.dataset.language for file in files}):
-            sources = {file.path: DataFile.of(file) for file in files if file.dataset.language == language}
-            chats = {path: source for path, source in sources.items() if has_conversations(source)}
-            if paths := [path for path in sources if path not in chats]:
-                scorer = reading.scorer(as_text(paths, fields, Path(scratch), encodings, quotings, remarks), length)
+            sources = [DataFile.of(file) for file in files if file.dataset.language == language]
+            chats = list(filter(has_conversations, sources))
+            if texts := [source for source in sources if source not in chats]:
+                scorer = reading.scorer(as_text_files(texts, Path(scratch), remarks), length)
                 bits[f"held-out {language}"] = math.nan if scorer is None else scorer(model)
             if chats:
-                pieces = first_answers(list(chats.values()), reading, length)
+                pieces = first_answers(chats, reading, length)
                 if not pieces:
                     raise DataError(f"no held-out conversation in {language!r} has an answer within {length:,} tokens")
                 total = sum(bits_per_answer_byte(model, each) * each.size_bytes for each in pieces)

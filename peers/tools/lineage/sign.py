@@ -25,12 +25,12 @@ from peers.provenance.statement import (
     Parent,
     PrivacySpent,
     Statement,
+    code,
     source_of,
 )
 from peers.provenance.subjects import STATEMENT_NAME, subjects_of
 from peers.tools.lineage.base import proven_base
-from peers.tools.lineage.code import code
-from peers.tools.lineage.history import base_at, read_run, require_state, spans_of
+from peers.tools.lineage.history import base_at, read_run, spans_of
 from peers.tools.lineage.measured import voted
 from peers.tools.lineage.replay import replay
 from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base, write_model
@@ -81,7 +81,7 @@ def sign_state(
         ModelError: the charter names a tokenizer, and the state folder does not hold it.
         StateError: a file cannot be read or written.
     """
-    run = read_run(require_state(state), None)
+    run = read_run(state, None)
     steps = walk(run, state)
     base_N = replay(run, state, steps).base_N
     if base_N is None:
@@ -102,7 +102,7 @@ def sign_export(
     """Signs a folder of `tapestry export`, in any dtype. `place` is from its card. Raises as `sign_state`."""
     if not any(folder.glob("*.safetensors")):
         raise LineageError(f"{folder} has no safetensors to compare with the base: sign one of `export --format hf`")
-    run = read_run(require_state(state), place.run_id)
+    run = read_run(state, place.run_id)
     steps, base_N = proven_base(run, state, place.round)
     if not _is_written(run, base_N, state, folder):
         raise LineageError(f"the model in {folder} is not the base of round {place.round}: export it again")
@@ -114,13 +114,14 @@ def _lineage(
     run: Run, state: Path, folder: Path, steps: list[Step], measured: tuple[Measure, ...], tier: Tier, at: float
 ) -> Lineage:
     """The checked lineage of the base that these rounds lead to."""
-    mark = end_of(run, steps)
+    name, digest = f"state 0 of run {run.charter.run.name}", {STATE_DIGEST: run.genesis.charter.model.state_digest}
+    zero = Parent(relation="shared-base", domain="shared", name=name, digest=digest)
     lineage = Lineage(
         kind="shared-base",
         made_at=at,
         tier=tier,
-        parents=(state_zero_of(run),),
-        base=base_at(run, mark),
+        parents=(zero,),
+        base=base_at(run, end_of(run, steps)),
         frozen_relation=frozen_relation(folder, run),
         rounds=spans_of(run, steps),
         data=data_of(state, tier),
@@ -131,16 +132,6 @@ def _lineage(
     statement.check_rules(lineage)
     statement.check_private_data(lineage, run)
     return lineage
-
-
-def state_zero_of(run: Run) -> Parent:
-    """State 0, from which every Shared Base of a run descends."""
-    return Parent(
-        relation="shared-base",
-        domain="shared",
-        name=f"state 0 of run {run.charter.run.name}",
-        digest={STATE_DIGEST: run.genesis.charter.model.state_digest},
-    )
 
 
 def write_statement(folder: Path, lineage: Lineage, identity: Identity) -> Signed:

@@ -13,10 +13,9 @@ import json
 from io import BytesIO
 from typing import Any
 
-from peers.provenance.statement import FROZEN_DIGEST, DataSource, Statement
-from peers.tools.lineage import words
-from peers.tools.lineage.code import DISTRIBUTION
-from peers.tools.lineage.words import spdx_expression
+from peers.provenance.statement import DISTRIBUTION, FROZEN_DIGEST, DataSource, Statement
+from peers.tools.lineage import describing
+from peers.tools.lineage.describing import spdx_expression
 from swarm.errors import LineageError
 from swarm.identity.peer_id import PeerId
 
@@ -37,7 +36,7 @@ def document(statement: Statement, signer: PeerId) -> bytes:
     try:
         from spdx_python_model import v3_0_1 as spdx
     except ModuleNotFoundError:
-        raise words.needs("spdx-python-model") from None
+        raise describing.needs("spdx-python-model") from None
     data = BytesIO()
     try:
         objects = _Document(spdx, statement, signer).objects()
@@ -73,8 +72,8 @@ class _Document:
         self._spdx = spdx
         self._statement = statement
         self._lineage = statement.predicate
-        self._place = f"urn:tapestry-swarm:spdx:{words.fingerprint(statement)}"
-        self._created = words.made_at(self._lineage)
+        self._place = f"urn:tapestry-swarm:spdx:{describing.fingerprint(statement)}"
+        self._created = describing.made_at(self._lineage)
         self._info = spdx.CreationInfo(specVersion=SPEC_VERSION, created=self._created)
         self._signer = self._element(spdx.Agent, "signer", name=signer)
         tool = self._element(spdx.Tool, "tool", name=f"{DISTRIBUTION} {self._lineage.code.version}")
@@ -87,15 +86,15 @@ class _Document:
         model = self._keep(
             spdx.ai_AIPackage,
             "model",
-            name=words.model_name(lineage),
-            description=words.training(lineage),
+            name=describing.model_name(lineage),
+            description=describing.training(lineage),
             suppliedBy=self._signer,
             originatedBy=[self._signer],
             releaseTime=self._created,
-            software_packageVersion=words.model_version(lineage),
-            software_downloadLocation=f"urn:tapestry-swarm:model:{words.fingerprint(self._statement)}",
+            software_packageVersion=describing.model_version(lineage),
+            software_downloadLocation=f"urn:tapestry-swarm:model:{describing.fingerprint(self._statement)}",
             software_primaryPurpose=spdx.software_SoftwarePurpose.model,
-            ai_informationAboutTraining=words.training(lineage),
+            ai_informationAboutTraining=describing.training(lineage),
             ai_typeOfModel=["causal language model"],
             ai_metric=[spdx.DictionaryEntry(key=each.name, value=f"{each.value:.9g}") for each in lineage.evaluation],
         )
@@ -112,7 +111,7 @@ class _Document:
         self._keep(
             spdx.SpdxDocument,
             "document",
-            name=words.model_name(lineage),
+            name=describing.model_name(lineage),
             rootElement=[bom],
             element=list(self._elements),
             profileConformance=claimed,
@@ -171,7 +170,7 @@ class _Document:
             package = self._keep(
                 spdx.dataset_DatasetPackage,
                 f"data-{n}",
-                name=words.source_name(source),
+                name=describing.source_name(source),
                 comment=f"known by the salted commitment {source.artifact_id}; label {source.visibility}; built "
                 "and released no later than the dates here, which are the statement's",
                 builtTime=self._created,

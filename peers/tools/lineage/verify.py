@@ -22,8 +22,8 @@ from peers.provenance.dsse import read_statement
 from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
 from peers.provenance.statement import Lineage, Statement
 from peers.provenance.subjects import STATEMENT_NAME, check_folder
-from peers.tools.lineage import words
-from peers.tools.lineage.history import base_at, check_parents, read_run, require_state, spans_of
+from peers.tools.lineage import describing
+from peers.tools.lineage.history import base_at, check_parents, read_run, spans_of
 from peers.tools.lineage.measured import check_voted
 from peers.tools.lineage.replay import Replayed, replay
 from peers.tools.lineage.weights import frozen_relation, has_buffers, holds_base
@@ -81,7 +81,7 @@ class Verdict:
         return (
             f"verified: {what} of round {lineage.base.round}, run {lineage.base.run_id}\n"
             f"signed by {self.signer} ({self.signer_is})\n{self.coverage.text}; {weights}"
-            + "".join(f"\n{each}" for each in words.adopted(lineage))
+            + "".join(f"\n{each}" for each in describing.adopted(lineage))
             + "".join(f"\nby the signer's word alone: {parent.name}" for parent in gone)
         )
 
@@ -119,7 +119,7 @@ def verify(path: Path, state: Path | None, expected_run_id: str | None, zero: Pa
     if state is None:
         coverage = Coverage(files, 0, lineage.base.round, 0, False)
         return Verdict(found, signer, "not known without the records: give `lineage verify --state`", coverage)
-    run = read_run(require_state(state), lineage.base.run_id)
+    run = read_run(state, lineage.base.run_id)
     steps, replayed = walk_base(run, state, lineage, zero)
     statement.check_private_data(lineage, run)
     weights = _weights(lineage, folder, replayed, run, state)
@@ -143,7 +143,7 @@ def walk_base(run: Run, state: Path, lineage: Lineage, zero: Path | None) -> tup
     if spans_of(run, steps) != lineage.rounds:
         raise LineageError("rosters or weights in the statement are not those of the commit records")
     if lineage.kind == "shared-base":
-        if lineage.parents[0].digest.get(statement.STATE_DIGEST) != _zero(run):
+        if lineage.parents[0].digest.get(statement.STATE_DIGEST) != run.genesis.charter.model.state_digest:
             raise LineageError("a missing parent: the statement descends from another state 0 than the charter's")
         check_voted(run, steps, lineage.evaluation)
     check_parents(run, steps, lineage.parents)
@@ -182,7 +182,3 @@ def _weights(lineage: Lineage, folder: Path | None, replayed: Replayed, run: Run
     if not is_same:
         raise LineageError(f"the weights in {folder} are not the base of round {lineage.base.round}")
     return True
-
-
-def _zero(run: Run) -> str:
-    return run.genesis.charter.model.state_digest

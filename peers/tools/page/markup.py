@@ -1,23 +1,31 @@
 """Turns the figures into the page's files. Each file stands alone: it has no script, and loads nothing.
 
-Every text of a stranger passes `_text`.
+Every text of a stranger passes `_text`. In the chart, labels stand at percentages and only the lines are stretched, so
+one drawing fits every width.
 """
 
 import base64
 import hashlib
+import math
 from collections.abc import Sequence
 from html import escape
 from importlib.resources import files
+from itertools import count
 
 import msgspec
 
-from peers.terminal.figures import counted
-from peers.tools.page.chart import chart
-from peers.tools.page.figures import Country, Figures, Peer, Rollback
-from peers.tools.page.words import day, minute, percent, short
+from peers.terminal.figures import counted, in_date, in_date_and_time, in_percent, in_short
+from peers.tools.page.figures import Country, Figures, Loss, Peer, Rollback
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.names import SHORT_ID
 
+_LOG_FROM = 2.5
+"""Losses further apart than this factor get a logarithmic axis, on which their long tail can still be read."""
+_LOG_STEPS = (1, 1.5, 2, 2.5, 3, 4, 5, 6, 8)
+_HIGHEST = 2.0
+"""The axis ends at so many times the first loss: a ruined model must not flatten the rest of the curve."""
+_LEAST_LOSS = 1e-3
+_MARGIN = 0.06
 INDEX, FIGURES, CREDIT, CREDIT_FIGURES = "index.html", "page.json", "credit.html", "credit.json"
 TOP_PEERS, _TOP_COUNTRIES, _LISTED_ROLLBACKS = 12, 13, 3
 _DAY_S = 86_400
@@ -35,6 +43,77 @@ _STATES = {
 _CREDIT_RULE = (
     "Tokens are the peers' own claims, as the commit records weigh them. Rounds that were rolled back count for nobody."
 )
+
+
+class _Axes:
+    """Places tokens and losses, in per cent from the top left."""
+
+    def __init__(self, figures: Figures) -> None:
+        points = [*figures.curve, *(point for each in figures.rollbacks for point in each.lost_curve)]
+        losses = [max(point.loss, _LEAST_LOSS) for point in points]
+        self.tokens = max(1, figures.tokens, *(point.tokens for point in points))
+        low, high = min(losses), min(max(losses), _HIGHEST * losses[0])
+        self.is_log = high > _LOG_FROM * low
+        margin = max(_MARGIN * (self._scaled(high) - self._scaled(low)), 0.01)
+        self._low, self._high = self._scaled(low) - margin, self._scaled(high) + margin
+
+    def x(self, tokens: float) -> float:
+        return round(100 * tokens / self.tokens, 2)
+
+    def y(self, loss: float) -> float:
+        return round(max(0.0, 100 * (self._high - self._scaled(loss)) / (self._high - self._low)), 2)
+
+    def loss_ticks(self) -> list[float]:
+        if not self.is_log:
+            return _ticks(max(0.0, self._low), self._high, 6)
+        steps = (step * 10.0**power for power in range(-3, 4) for step in _LOG_STEPS)
+        found = [loss for loss in steps if self._low <= self._scaled(loss) <= self._high]
+        return found[:: -(-len(found) // 8)]
+
+    def line(self, points: Sequence[Loss]) -> str:
+        return "M" + "L".join(f"{self.x(point.tokens):g} {self.y(point.loss):g}" for point in points)
+
+    def _scaled(self, loss: float) -> float:
+        return math.log(max(loss, _LEAST_LOSS)) if self.is_log else loss
+
+
+def _ticks(low: float, high: float, most: float) -> list[float]:
+    """Round numbers from `low` to `high`, at most `most` steps apart."""
+    first = math.floor(math.log10((high - low) / most))
+    step = next(
+        step for power in count(first) for digit in (1, 2, 5) if (step := digit * 10.0**power) * most >= high - low
+    )
+    return [step * number for number in range(math.ceil(low / step), math.floor(high / step) + 1)]
+
+
+def chart(figures: Figures) -> str:
+    """The drawing of a curve with at least one point."""
+    axes, first, last = _Axes(figures), figures.curve[0], figures.curve[-1]
+    scale = ", on a logarithmic axis" if axes.is_log else ""
+    title = f"Held-out loss from {first.loss:.2f} to {last.loss:.2f} in {in_short(last.tokens)} tokens{scale}"
+    parts = [f"<title>{title}</title>"]
+    for loss in axes.loss_ticks():
+        y = f"{axes.y(loss):g}%"
+        parts.append(
+            f'<line class="grid" x2="100%" y1="{y}" y2="{y}"/><text x="-8" y="{y}" class="left">{loss:.4g}</text>'
+        )
+    for tokens in _ticks(0, max(axes.tokens, 6), 5.5):
+        if tokens <= axes.tokens:
+            parts.append(f'<text x="{axes.x(tokens):g}%" y="100%" dy="20" class="below">{in_short(tokens)}</text>')
+    line = axes.line(figures.curve)
+    lost = "".join(axes.line(each.lost_curve) for each in figures.rollbacks if each.lost_curve)
+    parts += [
+        '<svg viewBox="0 0 100 100" preserveAspectRatio="none">',
+        f'<path class="area" d="{line}V100H{axes.x(first.tokens):g}Z"/>',
+        f'<path class="lost" d="{lost}"/>' if lost else "",
+        f'<path class="line" d="{line}"/></svg><line class="axis" x2="100%" y1="100%" y2="100%"/>',
+    ]
+    for each in figures.rollbacks:
+        x = f"{axes.x(each.tokens):g}%"
+        parts.append(f'<line class="rollback" x1="{x}" x2="{x}" y2="100%"/>')
+    look = "end alarming" if figures.alarm else "end"
+    parts.append(f'<circle class="{look}" cx="{axes.x(last.tokens):g}%" cy="{axes.y(last.loss):g}%" r="4.5"/>')
+    return f'<div class="chart"><svg role="img">{"".join(parts)}</svg></div>'
 
 
 def files_of(figures: Figures) -> dict[str, bytes]:
@@ -55,10 +134,10 @@ def _text(text: str) -> str:
 
 def _document(figures: Figures, title: str, main: str) -> bytes:
     origin = f", continued from {_text(figures.origin)}" if figures.origin else ""
-    model = f"One language model of {short(figures.parameters)} parameters{origin}"
+    model = f"One language model of {in_short(figures.parameters)} parameters{origin}"
     if figures.frozen_parameters:
-        frozen = f"{_text(figures.origin)}, a frozen language model of {short(figures.frozen_parameters)} parameters"
-        model = f"One adapter of {short(figures.parameters)} parameters for {frozen}"
+        frozen = f"{_text(figures.origin)}, a frozen language model of {in_short(figures.frozen_parameters)} parameters"
+        model = f"One adapter of {in_short(figures.parameters)} parameters for {frozen}"
     verb = "trained" if figures.is_over else "train"
     record = f" \N{MIDDLE DOT} record <code>{figures.record[:16]}</code>" if figures.record else ""
     return f"""<!doctype html>
@@ -72,7 +151,7 @@ def _document(figures: Figures, title: str, main: str) -> bytes:
 <h1>{_text(figures.name)}</h1>
 <p class="lead">{model}. Its peers {verb} it together, with no coordinator.</p></header>
 <main>{main}</main>
-<footer><p>Updated {minute(figures.updated)}, at round {figures.round:,}. Peers choose their own names.</p>
+<footer><p>Updated {in_date_and_time(figures.updated)}, at round {figures.round:,}. Peers choose their own names.</p>
 <p>Run <code>{figures.run_id[:16]}</code>{record} \N{MIDDLE DOT} <a href="{FIGURES}">{FIGURES}</a> \N{MIDDLE DOT} \
 <a href="credit.json">credit.json</a></p></footer></body></html>
 """.encode()
@@ -108,16 +187,16 @@ def _tiles(figures: Figures) -> str:
     of_plan, plan_bar = f"in {counted(figures.round, 'round')}", ""
     if figures.planned_tokens:
         share = figures.tokens / figures.planned_tokens
-        of_plan, plan_bar = f"{percent(share)} of {short(figures.planned_tokens)}", _bar(share)
+        of_plan, plan_bar = f"{in_percent(share)} of {in_short(figures.planned_tokens)}", _bar(share)
     planned_s = figures.expires - figures.created
     passed_s = min(max(0, figures.updated - figures.created), planned_s - 1)
-    time = ("Day", f"{passed_s // _DAY_S + 1:,}", f"of {-(-planned_s // _DAY_S):,}, to {day(figures.expires)}")
+    time = ("Day", f"{passed_s // _DAY_S + 1:,}", f"of {-(-planned_s // _DAY_S):,}, to {in_date(figures.expires)}")
     time_bar = _bar(passed_s / planned_s)
     if figures.is_over:
-        time, time_bar = ("Rounds", f"{figures.round:,}", f"since {day(figures.created)}"), ""
+        time, time_bar = ("Rounds", f"{figures.round:,}", f"since {in_date(figures.created)}"), ""
     tiles = (
         ("Held-out loss", loss, since, ""),
-        ("Tokens", short(figures.tokens), of_plan, plan_bar),
+        ("Tokens", in_short(figures.tokens), of_plan, plan_bar),
         (*time, time_bar),
         ("Peers", f"{figures.peers:,}", f"{figures.training:,} training now", ""),
     )
@@ -149,7 +228,7 @@ def _rollback(rollback: Rollback) -> str:
     if not rollback.lost_rounds:
         return f"The founder restarted the run from round {rollback.round:,}."
     lost = counted(rollback.lost_rounds, "round")
-    lost += f" with {short(rollback.lost_tokens)} tokens" if rollback.lost_tokens else ""
+    lost += f" with {in_short(rollback.lost_tokens)} tokens" if rollback.lost_tokens else ""
     return f"The founder rolled the run back to round {rollback.round:,}, and gave up {lost}."
 
 
@@ -180,10 +259,10 @@ def _row(rank: int, peer: Peer, country: str, figures: Figures) -> str:
     name = _text(peer.name) if peer.name else f"<em>{'banned' if peer.is_banned else 'no name'}</em>"
     dot = '<i class="on" role="img" aria-label="training now"></i>' * peer.is_training
     place = "" if peer.country == UNNAMED_JURISDICTION else f" <span>{country}</span>"
-    share = escape(percent(peer.tokens / max(1, figures.tokens)))
+    share = escape(in_percent(peer.tokens / max(1, figures.tokens)))
     return (
         f"<tr><td>{rank}<th scope=row>{name}<small>{dot}<code>{escape(peer.peer[-SHORT_ID:])}</code>{place}</small>"
-        f"<td>{short(peer.tokens)}<td class=share>{share}<td>{peer.rounds:,}"
+        f"<td>{in_short(peer.tokens)}<td class=share>{share}<td>{peer.rounds:,}"
     )
 
 

@@ -1,8 +1,8 @@
 """Makes the page of a state folder, again and again.
 
-    records -> rounds.py -> sums.py -> figures.py -> markup.py -> files, in a folder or at server.py
+    records -> sums.py -> figures.py -> markup.py -> files, in a folder or at server.py
 
-`publishing.py` drives this. For an invite, `mirror.py` fills such a folder first.
+`publishing.py` drives this. For an invite, its `Mirror` fills such a folder first.
 """
 
 import asyncio
@@ -14,8 +14,7 @@ from pathlib import Path
 import msgspec
 
 from peers.tools.page.figures import Figures, State, figures_of
-from peers.tools.page.rounds import Records
-from peers.tools.page.sums import Sums
+from peers.tools.page.sums import Records, Sums
 from swarm.chain.run import Run
 from swarm.charter.epochs import Rules
 from swarm.charter.holdings import newest_of

@@ -1,23 +1,141 @@
-"""Runs `tapestry page`: takes the figures from a source, and hands the files to a folder, a server or both."""
+"""Runs `tapestry page`: takes the figures from a source, and hands the files to a folder, a server or both.
+
+The source is a state folder, or a `Mirror` of a run that is known by an invite. A mirror visits with a throw-away key,
+and fetches only records and names.
+"""
 
 import asyncio
 import hashlib
 import socket
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NoReturn
 
+from peers.cli.bootstrap.state_folder import place_of
+from peers.running.visiting import new_passport
+from peers.tools.lineage.history import read_run
 from peers.tools.page.figures import Figures
 from peers.tools.page.markup import CREDIT, CREDIT_FIGURES, FIGURES, INDEX, files_of
-from peers.tools.page.mirror import Mirror
 from peers.tools.page.page import Heard, Page, rest_s
 from peers.tools.page.server import Server
+from swarm.chain.electorate import few_of
 from swarm.chain.run import Run
-from swarm.clock import unix_s
-from swarm.errors import StateError, UsageError
+from swarm.clock import monotonic_s, unix_s
+from swarm.errors import NetworkError, StateError, UsageError
+from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
+from swarm.net import wire
+from swarm.net.invite import Invite, decode, encode
 from swarm.net.tasks import first_of
-from swarm.storage.disk import disk_errors, replace_file
-from swarm.storage.name_book import kept_names
+from swarm.node.discovery.charters import governed
+from swarm.node.discovery.client_network import fresh_identity, from_outside
+from swarm.node.discovery.naming import keepers_of
+from swarm.node.discovery.network import Network
+from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME, OPENING_KEY_NAME
+from swarm.observer.entrance import Entrance, Visitor, enter
+from swarm.observer.visitor_chain import VisitorChain
+from swarm.storage.disk import disk_errors, read_file, replace_file
+from swarm.storage.name_book import MAX_BOOK_BYTES, MOST_NAMES, kept_names
+from swarm.storage.store import DiskStore
+
+_ASK_LIMIT_S = 30.0
+_OTHER_DONORS = 2
+_VISIT_S = 6 * 3600.0
+"""A visitor's passport lasts a day."""
+_AGAIN_S = 30.0
+_LEAST_LOOK_S = 10.0
+
+
+class Mirror:
+    """Call `fetch`, and then `keep` if the folder is to follow the run."""
+
+    def __init__(self, invite: Invite, folder: Path, member: Identity | None, say: Callable[[str], None]) -> None:
+        """`member` signs the visitor's passport in a members' run. `say` gets the current work."""
+        self._invite = invite
+        self._store = DiskStore(folder)
+        self._member = member
+        self._say = say
+        self._names: dict[PeerId, wire.NamesAre] = {}
+        self._documents: tuple[bytes, ...] = ()
+        self._has_trainers = False
+        self._last_round = 0
+        self._look_at_s = 0.0
+
+    @property
+    def heard(self) -> Heard:
+        names = [sealed for kept in self._names.values() for sealed in kept.names]
+        return Heard(names, self._has_trainers, self._last_round)
+
+    async def fetch(self) -> Run:
+        """Brings the folder up to date, and returns the run. Raises a TapestryError that names the remedy."""
+        self._say("looking for the run")
+        return await self._visit(self._update)
+
+    async def keep(self, warn: Callable[[str], None]) -> NoReturn:
+        """Outlasts peers that go away and a full disk, and warns once each time. Raises other errors as `fetch`."""
+        is_away = False
+
+        async def stay(entrance: Entrance, chain: VisitorChain) -> None:
+            nonlocal is_away
+            until_s = monotonic_s() + _VISIT_S
+            while monotonic_s() < until_s:
+                await self._update(entrance, chain)
+                is_away = False
+                await asyncio.sleep(rest_s(entrance.run))
+
+        while True:
+            try:
+                await self._visit(stay)
+            except (NetworkError, StateError) as error:
+                if not is_away:
+                    warn(f"{error}; the page keeps its last figures, and tries again")
+                is_away, self._has_trainers = True, False
+                await asyncio.sleep(_AGAIN_S)
+
+    async def _visit(self, work: Callable[[Entrance, VisitorChain], Awaitable[None]]) -> Run:
+        with fresh_identity() as key:
+            visitor = Visitor(key, lambda run: new_passport(run, Identity.load(key), self._member))
+
+            async def inside(network: Network) -> Run:
+                entrance = await enter(network, self._invite, visitor)
+                run, self._look_at_s = entrance.run.genesis, 0.0
+                await work(entrance, VisitorChain(run, entrance.caller, self._say, self._store))
+                return run
+
+            return await from_outside(key, inside)
+
+    async def _update(self, entrance: Entrance, chain: VisitorChain) -> None:
+        """Raises NetworkError if nobody answers."""
+        run, known = entrance.run.genesis, entrance.known
+        if monotonic_s() >= self._look_at_s:
+            self._look_at_s = monotonic_s() + max(_LEAST_LOOK_S, run.charter.training.round_seconds)
+            known.clear()
+            with suppress(TimeoutError, OSError):
+                await entrance.look()
+                self._has_trainers = any(entry.phase in ("training", "ready") for entry in known.values())
+        others = few_of([peer for peer, entry in known.items() if entry.dialable], _OTHER_DONORS, f"{self._look_at_s}")
+        await entrance.follow(chain, list(dict.fromkeys([*entrance.seeds, *others])))
+        if not chain.donors:
+            raise NetworkError("no peer of the run answers")
+        self._last_round = chain.end.round
+        for donor in chain.donors.keys() & entrance.seeds:  # a ban counts before a record has it
+            held = await entrance.ask(donor, wire.GetDocuments(), wire.DocumentsAre, _ASK_LIMIT_S)
+            if held is not None and held.documents != self._documents:
+                await governed(run, held.documents, self._store)
+                self._documents = held.documents
+        roster = chain.decided(chain.end.round).roster if chain.end.round else None
+        keepers = list(dict.fromkeys([*entrance.seeds, *keepers_of(run, roster)]))
+        await entrance.dial(keepers)
+        await asyncio.gather(*(self._ask_names(entrance, keeper) for keeper in keepers))
+        self._names = {keeper: kept for keeper, kept in self._names.items() if keeper in keepers}
+
+    async def _ask_names(self, entrance: Entrance, keeper: PeerId) -> None:
+        request = wire.GetNames(self._names[keeper].digest if keeper in self._names else b"")
+        answer = await entrance.caller.try_ask(keeper, request, wire.NamesAre, MAX_BOOK_BYTES, _ASK_LIMIT_S)
+        if answer is not None and len(answer.names) <= MOST_NAMES:
+            self._names[keeper] = answer
 
 
 @dataclass(frozen=True)
@@ -104,3 +222,36 @@ def prepare(out: Path) -> None:
         is_ours = (out / FIGURES).is_file() and (out / FIGURES).read_bytes().startswith(b'{"run_id":')
     if there and not is_ours:
         raise UsageError(f"{there[0]} is no page of a run, and would be overwritten: give --out another folder")
+
+
+def folder_of(path: Path) -> Folder:
+    """A state folder; for the folder of a charter, that of its bootstrap node."""
+    run = read_run(path, None)
+    if (path / "records").is_dir() or (path / "lock").exists():
+        return Folder(run, path)
+    state = place_of(run.charter)
+    if not state.is_dir() and (path / BOOTSTRAP_KEY_NAME).exists() and not (path / OPENING_KEY_NAME).exists():
+        raise StateError(
+            f"this run has begun, and {state} holds nothing of it: give the bootstrap node's folder, or the invite"
+        )
+    return Folder(run, state)
+
+
+def invite_of(source: Folder | Invite, run_id: str, typed: str | None, warn: Callable[[str], None]) -> str | None:
+    """The invite for the line to join."""
+    if typed is not None:
+        if (given := decode(typed)).run_id != run_id:
+            raise UsageError(
+                "--invite leads to another run: give the word that this run's `tapestry bootstrap` printed"
+            )
+        return encode(given)
+    if isinstance(source, Invite):
+        return encode(source)
+    try:
+        kept = decode((read_file(source.path / INVITE_NAME) or b"").decode(errors="replace"))
+    except UsageError:
+        kept = None
+    if kept is None or kept.run_id != run_id:
+        warn("the page has no line to join: start `tapestry bootstrap` first, or give --invite")
+        return None
+    return encode(kept)

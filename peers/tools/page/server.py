@@ -48,11 +48,6 @@ def open_port(text: str) -> socket.socket:
     return listen(*address, "give --serve another address or port")
 
 
-def url_of(listening: socket.socket) -> str:
-    host, port = listening.getsockname()[:2]
-    return f"http://[{host}]:{port}/" if ":" in host else f"http://{host}:{port}/"
-
-
 class Server:
     """Answers with the files that it was given last."""
 

@@ -13,6 +13,7 @@ from textual.binding import Binding
 from textual.containers import Horizontal, VerticalScroll
 from textual.widgets import DataTable, Footer, Sparkline, Static
 
+from peers.terminal.figures import in_bytes, in_time
 from peers.tools.watch.source import Source
 from swarm.charter import countries
 from swarm.errors import TapestryError
@@ -36,24 +37,11 @@ _STYLES = {
     "silent": "bold red",
 }
 
-PEER_COLUMNS = (
-    "peer",
-    "member",
-    "region",
-    "state",
-    "round",
-    "tok/s",
-    "loss",
-    "isolation",
-    "sent",
-    "refused",
-    "ε",
-    "heard",
-)
+_WHO = ("peer", "member", "region", "state")
+PEER_COLUMNS = (*_WHO, "round", "tok/s", "loss", "isolation", "sent", "refused", "ε", "heard")
 REGION_COLUMNS = ("region", "peers", "tok/s", "loss", "inside", "across")
 ROUND_COLUMNS = ("round", "record", "votes", "counted", "form", "average", "all", "inside", "across", "base")
 SHOWN_ROUNDS = 10
-_UNITS = ("B", "kB", "MB", "GB", "TB")
 UNKNOWN = "-"
 
 
@@ -255,14 +243,7 @@ def _table(columns: Sequence[str], rows: Sequence[Sequence[Text]]) -> Iterator[s
 
 
 def bytes_of(count: int | None) -> str:
-    """Bytes with a decimal unit, three significant digits."""
-    if count is None:
-        return UNKNOWN
-    size, unit = float(count), 0
-    while size >= 999.5 and unit < len(_UNITS) - 1:
-        size, unit = size / 1000, unit + 1
-    digits = 0 if unit == 0 or size >= 99.95 else 1 if size >= 9.995 else 2
-    return f"{size:.{digits}f} {_UNITS[unit]}"
+    return UNKNOWN if count is None else in_bytes(count)
 
 
 def figure(value: float | None, digits: int = 3) -> str:
@@ -275,10 +256,4 @@ def seconds(value: float | None) -> str:
 
 def ago(value: float | None) -> str:
     """Rough time since an event."""
-    if value is None:
-        return UNKNOWN
-    if value < 8:
-        return "now"
-    if value < 90:
-        return f"{value:.0f} s"
-    return f"{value / 60:.0f} min" if value < 5400 else f"{value / 3600:.0f} h"
+    return UNKNOWN if value is None else "now" if value < 8 else in_time(value)

@@ -1,18 +1,32 @@
-"""The source of a scene's facts, from the command line: a swarm behind an address, or event logs on disk."""
+"""The scene that `watch` and the dashboard draw, and its source: a swarm behind an address, or event logs on disk.
+
+Logs are read as they grow. If one lies in a state folder with commit records, these are verified from the charter on.
+All records are of one run: that of the first folder with a charter that its founders signed. A folder with invalid
+records is reported, and skipped from then on.
+"""
 
 import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
+from typing import TYPE_CHECKING, NoReturn
 
-from peers.tools.watch.logs import Logs
-from peers.tools.watch.scene import Scene
-from swarm.clock import unix_s
-from swarm.errors import UsageError
+import msgspec
+
+from swarm import events
+from swarm.charter import files, signing
+from swarm.clock import WallClock, unix_s
+from swarm.errors import CharterError, LineageError, StateError, UsageError
+from swarm.events.tail import LOG_NAME, Tail
 from swarm.identity.key import Identity
 from swarm.net.addresses import parse_join_address
 from swarm.net.invite import ways_in
-from swarm.observer.reporting import remarker
-from swarm.telemetry.seen import Announced, RunSeen, Seen
+from swarm.net.tasks import Signal
+from swarm.observer.reporting import PeerEvents, remarker, run_seen
+from swarm.telemetry.facts import Facts, apply
+from swarm.telemetry.seen import Announced, Logged, RunSeen, Seen
+from swarm.telemetry.view import SILENT_AFTER_S, View, view
 
 OWN_KEY = (
     "this is the key of a peer that takes part, which cannot answer itself: watch with a key of its own and "
@@ -20,6 +34,134 @@ OWN_KEY = (
 )
 _LOOKS = 3
 """Looks at a swarm that show its present state: the first finds the peers, the next ones their figures and records."""
+
+
+if TYPE_CHECKING:
+    from swarm.sync.client import ChainClient
+
+LOOK_EVERY_S = 0.5
+_RECORDS_AT_ONCE = 64
+"""Of one folder, before the logs are read again."""
+_MOST_LOGS = 256
+_DEPTHS = ("", "*/", "*/*/", "*/*/*/")
+"""Depths of the search for logs: a state folder, a folder of them, a pilot's output, and a folder of those."""
+
+
+class Logs:
+    """The logs at a path. Each `read` hands on the events written since the last one."""
+
+    def __init__(self, path: Path, take: Callable[[Seen], None]) -> None:
+        """Raises UsageError if the path does not exist."""
+        if not path.exists():
+            raise UsageError(f"{path} does not exist")
+        self._path = path
+        self._take = take
+        self._logs: dict[Path, tuple[Tail, PeerEvents]] = {}
+        self._client: ChainClient | None = None
+        self._with_records: list[Path] = []
+        self._bad_lines = 0
+        self._remark = remarker(take, unix_s)
+
+    async def keep_reading(self) -> NoReturn:
+        """Reads until cancelled. Raises StateError if the disk refuses."""
+        while True:
+            has_more = await self.read()
+            await asyncio.sleep(0.0 if has_more else LOOK_EVERY_S)
+
+    async def read(self) -> bool:
+        """Hands on new events. Returns whether there are more. Raises StateError if the disk refuses."""
+        found = sorted(self._find())[:_MOST_LOGS]
+        for path in found:
+            if path not in self._logs:
+                self._logs[path] = Tail(path), PeerEvents(self._take)
+                self._tell_run(path.with_name("charter.toml"))
+                self._look_for_records(path.parent)
+        if not found:
+            self._remark("logs", f"no {LOG_NAME} lies in {self._path} yet")
+        elif len(self._logs) == len(found):
+            self._remark("logs", "")
+        has_more = await self._read_records()
+        for path, (tail, peer) in self._logs.items():
+            try:
+                lines = tail.lines()
+            except OSError as error:
+                raise StateError(f"cannot read {path}: {error.strerror}") from None
+            for line in lines:
+                try:
+                    peer.see(events.decode_line(line))
+                except msgspec.DecodeError:
+                    self._bad_lines += 1
+                    self._remark("lines", f"{self._bad_lines} lines are no events and are passed over")
+            has_more |= tail.has_more
+        return has_more
+
+    def _look_for_records(self, folder: Path) -> None:
+        if not (folder / "records").is_dir():
+            return
+        # Verifying takes two seconds of imports.
+        from peers.tools.lineage.history import read_run
+        from swarm.observer.observed_chain import ObservedChain
+        from swarm.sync.client import ChainClient
+
+        with suppress(LineageError, UsageError):  # its logs are shown without verified records
+            run = read_run(folder, None if self._client is None else self._client.stored.run.id)
+            self._client = self._client or ChainClient(ObservedChain(run, self._take))
+            self._with_records.append(folder)
+
+    async def _read_records(self) -> bool:
+        """Hands on new records. Returns whether there were any."""
+        if (client := self._client) is None:
+            return False
+        from swarm.sync.folder import folder_source
+
+        before = client.end
+        for folder in tuple(self._with_records):
+            if fault := await client.follow(folder_source(folder, client.end.round + _RECORDS_AT_ONCE)):
+                self._remark("records", f"records in {folder} do not hold: {fault}")
+                self._with_records.remove(folder)
+        return client.end is not before
+
+    def _find(self) -> Iterator[Path]:
+        if self._path.is_file():
+            yield self._path
+        else:
+            for depth in _DEPTHS:
+                yield from self._path.glob(f"{depth}{LOG_NAME}")
+
+    def _tell_run(self, path: Path) -> None:
+        """Reports the run from a state folder's charter, if it can be read. The peer verified it before keeping it."""
+        try:
+            charter = files.read(path).charter
+        except (CharterError, UsageError):
+            return
+        self._take(run_seen(signing.run_id(charter), charter, float(charter.run.created)))
+
+
+class Scene:
+    """One watched swarm. `take` receives everything that a source sees."""
+
+    def __init__(self, wall_clock: WallClock, *, is_replay: bool = False) -> None:
+        """`is_replay`: the facts come from logs. If their run is over, the time of the last line counts as now."""
+        self._wall_clock = wall_clock
+        self._is_replay = is_replay
+        self._last_at = 0.0
+        self._facts = Facts()
+        self.changed = Signal()
+        self.version = 0
+        """Grows by one with every new fact."""
+
+    def take(self, seen: Seen) -> None:
+        if isinstance(seen, Logged):
+            self._last_at = max(self._last_at, seen.at)
+        self._facts = apply(self._facts, seen)
+        self.version += 1
+        self.changed.fire()
+
+    @property
+    def view(self) -> View:
+        now_s = self._wall_clock()
+        is_over = self._is_replay and now_s - self._last_at > SILENT_AFTER_S
+        return view(self._facts, self._last_at if is_over and self._last_at else now_s)
 
 
 class Source:
@@ -71,12 +213,7 @@ class Source:
 
         self._remark("doing", f"looking for {self.name}: this takes some seconds, on a busy machine a minute")
         await observe(
-            self._joins,
-            self._take,
-            run_id=self._run_id,
-            passport=self._passport,
-            identity=self._identity,
-            looks=looks,
+            self._joins, self._take, run_id=self._run_id, passport=self._passport, identity=self._identity, looks=looks
         )
 
     def _take(self, seen: Seen) -> None:

@@ -13,9 +13,8 @@ from pathlib import Path
 from benchmarks.harness import fingerprint, to_json
 from peers.tools.page.markup import files_of
 from peers.tools.page.page import Heard, Page
-from peers.tools.page.rounds import Records
 from peers.tools.page.server import Server
-from peers.tools.page.sums import Credit, Point, Sums
+from peers.tools.page.sums import Credit, Point, Records, Sums
 from swarm.chain.position import ChainPosition
 from swarm.net import wire
 from swarm.storage.store import DiskStore

@@ -10,7 +10,7 @@ from peers.machine.fit import Fit, described
 from peers.machine.largest import largest
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices
-from peers.tools.doctor.days import USUAL_OTHERS, written_bytes_a_day
+from peers.tools.doctor.needs import USUAL_OTHERS, written_bytes_a_day
 from swarm.storage.placement import IN_MEMORY
 from tests.lab.sizes.cases import CASES, Case
 

@@ -15,8 +15,8 @@ from swarm.charter.restart import Restart
 from swarm.charter.revocation import Revocation, SignedRevocation
 from swarm.errors import NetworkError, StateError
 from swarm.node.training.update_states import TAKEN_BACK
-from swarm.observer.model_download import ModelDownload
 from swarm.observer.rollback import GoneError
+from swarm.observer.visit import ModelDownload
 from swarm.round.asking import told_documents
 from swarm.storage.history import History, room_for_rounds, state_bytes
 from tests.long import LAB, LONG

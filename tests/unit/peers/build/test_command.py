@@ -13,9 +13,9 @@ from peers.cli.app import app
 from peers.machine.accelerator import Device, cpu
 from peers.machine.drivers import AcceleratorError
 from peers.machine.sandbox_level import SandboxChoice
+from peers.tools.build.folder import BuildError
 from peers.tools.build.jobs import TrainStage
 from peers.tools.build.record import read_record, write_record
-from peers.tools.build.sandboxed import BuildError
 from peers.tools.build.sources import policies_named
 from swarm.errors import StateError
 from swarm.storage.policies import kept_policies, policy_path
@@ -198,9 +198,9 @@ def test_a_stage_gets_the_machines_accelerator_and_its_precision(
         given.append((job.device, job.precision, ranks))
         raise BuildError("no such card")
 
-    monkeypatch.setattr("peers.machine.discovery.find", lambda *_: Device(kind, "a card", 2**33, precisions, count=2))
+    monkeypatch.setattr("peers.tools.build.console.find", lambda *_: Device(kind, "a card", 2**33, precisions, count=2))
     monkeypatch.setattr(
-        "peers.machine.sandbox_level.choose_level", lambda _, ranks, *__, **___: SandboxChoice(ranks=ranks)
+        "peers.tools.build.console.choose_level", lambda _, ranks, *__, **___: SandboxChoice(ranks=ranks)
     )
     monkeypatch.setattr("peers.tools.build.stages.run_sandboxed", worker)
     assert "no such card" in tapestry("cpt", begun, "--data", OWN, "--sequence-length", "64", code=1)
@@ -215,7 +215,7 @@ def test_a_gpu_that_does_not_start_ends_the_start_and_cpu_is_for_those_who_mean_
             return cpu()
         raise AcceleratorError("this machine has an NVIDIA GPU, and it does not start", "mend its driver")
 
-    monkeypatch.setattr("peers.machine.discovery.find", broken)
+    monkeypatch.setattr("peers.tools.build.console.find", broken)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "0")
     assert "does not start: mend its driver" in tapestry("cpt", begun, "--data", OWN, code=1)
     assert "no data set" in tapestry("cpt", begun, "--data", "nothing", "--device", "cpu", code=1)

@@ -7,11 +7,10 @@ from pathlib import Path
 import pytest
 
 from peers.data.digests import weights_digest
-from peers.tools.build.folder import alone, make_folder
-from peers.tools.build.place import CARD, mended_record, place_model, place_stage, with_stage
-from peers.tools.build.plan import begin_or_resume, plan_behind, plan_of
+from peers.tools.build.folder import CARD, alone, make_folder, mended_record, place_model, place_stage, with_stage
 from peers.tools.build.recipe import Asked
 from peers.tools.build.record import BuildRecord, Canaries, Limits, Settings, read_record, write_record
+from peers.tools.build.stages import begin_or_resume, plan_of
 from swarm.errors import StateError, UsageError
 from tests.unit.peers.build.disk import Disk
 from tests.unit.peers.build.records import record, stage, used, weights
@@ -173,5 +172,5 @@ def test_an_interrupted_stage_goes_on_only_if_it_is_the_one_asked_for(tmp_path: 
 def test_a_stage_on_record_is_known_by_what_decides_its_weights() -> None:
     done = stage()
     asked = Asked("cpt", ("notes",), "lora", Settings(), Canaries(), Limits(retention_factor=9.0))
-    assert plan_behind(done) == plan_of(asked, [used("notes")], "base")
-    assert plan_behind(done) != plan_of(asked, [used("notes", digest="another")], "base")
+    assert plan_of(done, done.data, done.parent) == plan_of(asked, [used("notes")], "base")
+    assert plan_of(done, done.data, done.parent) != plan_of(asked, [used("notes", digest="another")], "base")

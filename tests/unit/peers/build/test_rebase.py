@@ -8,11 +8,12 @@ import pytest
 
 from peers.data.digests import weights_digest
 from peers.privacy.extraction import new_canaries, write_canaries
+from peers.tools.build.folder import BuildError
 from peers.tools.build.jobs import WEIGHTS_FOLDER, Done, Rebase
 from peers.tools.build.rebase import rebase
 from peers.tools.build.recipe import Asked
 from peers.tools.build.record import Canaries, Evaluation, Limits, Result, Settings, Stage, read_record, write_record
-from peers.tools.build.sandboxed import BuildError, Ended
+from peers.tools.build.sandboxed import Ended
 from peers.tools.build.stages import run_stage
 from swarm.errors import PolicyError, UsageError
 from tests.unit.peers.build.ground import OWN, ROUNDS, Member, text

@@ -9,8 +9,9 @@ import pytest
 
 from peers.machine.sandbox_level import SandboxChoice
 from peers.tools.build import sandboxed
+from peers.tools.build.folder import BuildError, work_folder
 from peers.tools.build.jobs import STOP, Confined, Doing, Done, FromWorker, Score, Scoring, Step, Stopped
-from peers.tools.build.sandboxed import BuildError, follow, run_sandboxed, work_folder
+from peers.tools.build.sandboxed import follow, run_sandboxed
 from swarm.errors import StateError
 from tests.unit.peers.build.records import GOOD
 

@@ -22,7 +22,7 @@ from tests.unit.peers.build.records import record, stage, weights
 
 @pytest.fixture
 def build(tmp_path: Path) -> Path:
-    """An unsigned build on private data, as its worker and `place.py` leave it."""
+    """An unsigned build on private data, as its worker and `folder.py` leave it."""
     folder = tmp_path / "acme-1"
     for name in ("base", "model"):
         weights(folder / name, 1.0)

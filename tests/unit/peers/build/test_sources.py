@@ -125,7 +125,7 @@ def test_held_out_text_is_what_no_stage_has_trained_on(member: Member) -> None:
     assert languages([OWN]) == ["de"]
     member.add("more French", "held/more.txt", text("fr", 9), uses=["evaluation"], language="fr")
     (file,) = held_out_files(ground(member), [OWN], FRESH)["fr"]
-    assert file.path.endswith("more.txt") and file.field == "text"
+    assert file.name.endswith("more.txt") and file.field == "text"
 
 
 def test_languages_stay_the_members_own_whatever_the_policy_says_later(member: Member) -> None:

@@ -14,13 +14,14 @@ from safetensors.torch import load_file
 from transformers import AutoTokenizer, TrainingArguments
 
 from peers.data.digests import refuse_pickles, weights_digest
+from peers.data.gather import DataFile
 from peers.privacy.extraction import Canary
 from peers.provenance.mark import is_sovereign
 from peers.tools.build import checkpoints
+from peers.tools.build.folder import work_folder
 from peers.tools.build.jobs import (
     ADAPTER_FOLDER,
     CHECKPOINTS_FOLDER,
-    DataFile,
     Doing,
     Done,
     FromWorker,
@@ -31,7 +32,7 @@ from peers.tools.build.jobs import (
     TrainStage,
 )
 from peers.tools.build.record import Settings
-from peers.tools.build.sandboxed import run_sandboxed, work_folder
+from peers.tools.build.sandboxed import run_sandboxed
 from peers.tools.build.training import on_one_device
 from peers.tools.build.worker import load, run
 from peers.tools.lineage.base import verify_base, write_base
@@ -68,7 +69,7 @@ def test_a_step_takes_the_recorded_batch_on_any_number_of_gpus(
 
 
 def file(path: Path) -> DataFile:
-    return DataFile(path=str(path), field="text")
+    return DataFile(path=bytes(path), field="text")
 
 
 def scoring(member: Member) -> Scoring:
@@ -242,7 +243,7 @@ def test_a_result_that_is_no_number_is_missing(base: Path, member: Member, tmp_p
 def test_data_and_models_that_cannot_be_used_are_named(base: Path, member: Member, tmp_path: Path) -> None:
     rows = member.add_rows("rows", "rows.jsonl", [{"text": "a text", "body": 7}])
     with pytest.raises(DataError, match=r"rows\.jsonl, line 1: 'body' is a number, not text"):
-        told(job(base, member, tmp_path / "out", files=(DataFile(path=str(rows), field="body"),)))
+        told(job(base, member, tmp_path / "out", files=(DataFile(path=bytes(rows), field="body"),)))
     with pytest.raises(DataError, match="bytes; a training sequence needs 64"):
         told(job(base, member, tmp_path / "out", files=(file(rows),)))
     with pytest.raises(ModelError, match="transformers refuses the model in"):

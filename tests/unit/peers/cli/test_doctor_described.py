@@ -16,7 +16,7 @@ PC = ("--gpu-gb", "12", "--memory-gb", "32")
 
 @pytest.fixture(autouse=True)
 def no_probes(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("needs.planned_here", "machine.all_findings", "sandbox.trainer", "ports.ports", "network.run"):
+    for name in ("needs.planned_here", "machine.all_findings", "sandbox.trainer", "machine.ports", "network.run"):
         monkeypatch.setattr(f"peers.tools.doctor.{name}", lambda *_: pytest.fail("this machine was probed"))
 
 

@@ -14,7 +14,7 @@ from swarm.errors import NetworkError
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.node.discovery.client_network import strangers_door
-from swarm.observer.model_download import ModelDownload, Taken
+from swarm.observer.visit import ModelDownload, Taken
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.resume import resume
 from swarm.storage.stored_chain import encode_restarts

@@ -18,9 +18,8 @@ from peers.privacy.account import ACCOUNT, Account
 from peers.privacy.accounting import accountant_name, epsilon_of
 from peers.provenance import dsse
 from peers.provenance import statement as statements
-from peers.provenance.statement import Parent, Stage, Statement
-from peers.tools.lineage.code import DISTRIBUTION
-from peers.tools.lineage.code import code as code_of_this_program
+from peers.provenance.statement import DISTRIBUTION, Parent, Stage, Statement
+from peers.provenance.statement import code as code_of_this_program
 from peers.tools.lineage.sign import MARK_ONLY
 from swarm.errors import LineageError
 from swarm.identity.key import Identity

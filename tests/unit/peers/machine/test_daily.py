@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from benchmarks.home import charters
 from peers.machine.daily import Company, PeerInRun
 from peers.machine.trainer_memory import Choices
-from peers.tools.doctor.days import USUAL_OTHERS, days
+from peers.tools.doctor.needs import USUAL_OTHERS, days
 from tests.lab.disk.steady import TOLERANCE, ratios, usual
 from tests.long import LAB, LONG
 

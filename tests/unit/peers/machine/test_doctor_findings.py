@@ -10,8 +10,8 @@ from benchmarks.harness import available_memory_bytes
 from benchmarks.memory_network import MemoryNetwork, run_virtual
 from peers.tools.doctor import machine, network, sandbox
 from peers.tools.doctor.finding import Finding, Verdict
+from peers.tools.doctor.machine import ports
 from peers.tools.doctor.network import charter_of
-from peers.tools.doctor.ports import ports
 from swarm import events
 from swarm.chain.run import Run
 from swarm.errors import UsageError

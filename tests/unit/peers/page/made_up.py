@@ -9,8 +9,7 @@ from typing import cast
 from msgspec.structs import replace
 
 from peers.tools.page.figures import Figures, State, figures_of
-from peers.tools.page.rounds import Records, Round, Share
-from peers.tools.page.sums import Credit, Point, Rollback, Sums
+from peers.tools.page.sums import Credit, Point, Records, Rollback, Round, Share, Sums
 from swarm.chain.run import Run
 from swarm.charter.countries import all_codes
 from swarm.charter.manifest import RateDecay, RunTable

@@ -5,8 +5,7 @@ from collections import Counter
 from pathlib import Path
 
 from peers.tools.page.figures import thinned
-from peers.tools.page.rounds import Share
-from peers.tools.page.sums import Point, Sums
+from peers.tools.page.sums import Point, Share, Sums
 from tests.unit.peers.page.made_up import Chain, peer_id
 
 PEERS = [peer_id(number) for number in range(6)]

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from peers.tools.dashboard.server import HEADERS, dashboard, hosts_of, open_port, refusal
-from peers.tools.watch.scene import Scene
+from peers.tools.watch.source import Scene
 from swarm.errors import NetworkError
 from swarm.telemetry.view import View
 from tests.unit.telemetry.story import BEGAN_AT, ROUNDS, story

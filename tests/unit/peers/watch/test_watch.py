@@ -10,8 +10,7 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.tools.watch.app import WatchApp, ago, bytes_of
-from peers.tools.watch.logs import Logs
-from peers.tools.watch.source import OWN_KEY, Source
+from peers.tools.watch.source import OWN_KEY, Logs, Source
 from swarm import events
 from swarm.errors import NetworkError, UsageError
 from swarm.events.tail import LOG_NAME
@@ -196,7 +195,7 @@ def test_records_that_do_not_hold_are_said_and_not_shown(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(
-    ("count", "text"), [(0, "0 B"), (999, "999 B"), (1500, "1.50 kB"), (26_200_000, "26.2 MB"), (None, "-")]
+    ("count", "text"), [(0, "0 bytes"), (999, "999 bytes"), (1500, "1.5 kB"), (26_200_000, "26.2 MB"), (None, "-")]
 )
 def test_bytes_in_words(count: int | None, text: str) -> None:
     assert bytes_of(count) == text

@@ -1,15 +1,34 @@
-"""Formats the output of the build commands: tables of scores, stages and progress. Makes no decisions."""
+"""Runs the build commands at a terminal: the choice of a machine, progress, and tables of scores and stages."""
 
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import cache, partial
+from pathlib import Path
+from typing import Any, Literal
 
+import msgspec
+import typer
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
+from peers.cli.long_work import ended_by_signals
+from peers.cli.output import show
+from peers.machine.accelerator import Device, devices_to_use
+from peers.machine.discovery import find
+from peers.machine.sandbox_level import Allowed, SandboxChoice, choose_level
+from peers.running.options import sandbox_level
+from peers.tools.build.folder import BuildError
 from peers.tools.build.jobs import Answered, Confined, Doing, FromWorker, Step
 from peers.tools.build.limits import retention
-from peers.tools.build.record import BuildRecord, Evaluation, LanguageScore, Stage, TaskScore, trained
+from peers.tools.build.rebase import Judged
+from peers.tools.build.recipe import Asked
+from peers.tools.build.record import BuildRecord, Evaluation, LanguageScore, Stage, TaskScore, read_record, trained
+from peers.tools.build.sources import accounting_for
+from peers.tools.build.stages import run_stage
 from swarm.printable import printable
+from swarm.sovereignty.policy import read_policy
 
 
 def score_table(scores: Sequence[LanguageScore], columns: Mapping[str, str]) -> Table:
@@ -125,3 +144,92 @@ class Progress:
 
     def _say(self, text: str) -> None:
         self._console.print(f"{self._title}: {text}", markup=False, highlight=False, soft_wrap=True)
+
+
+def choose(
+    build: Path, device: Literal["auto", "cpu"], devices: int | None, sandbox: str | None
+) -> tuple[SandboxChoice, Device]:
+    """The sandbox of the processes that compute, and their number. A build stays without network, even on open text.
+
+    Raises DeviceError if an accelerator does not start: training on the CPU instead could take hours.
+    """
+    if device == "cpu":
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""  # or the worker's checkpoints would start the driver of CUDA or ROCm
+    required = read_policy(Path(read_record(build).policy)).isolation
+    allowed = Allowed(is_open=False, required=required, typed=sandbox_level(sandbox))
+    found = find(device, [build])
+    chosen = choose_level(found, devices_to_use(found, devices), allowed, [build], needs_all=bool(devices))
+    if chosen.fewer:
+        typer.echo(chosen.fewer, err=True)
+    return chosen, found
+
+
+def run_stages(
+    build: Path,
+    asked: Sequence[Asked],
+    *,
+    as_json: bool,
+    in_order: bool,
+    chosen: tuple[SandboxChoice, Device],
+) -> tuple[dict[str, Any], str]:
+    """Runs the stages. Returns the build's record, as a document and as text."""
+    console = Console(stderr=True)
+    record = read_record(build)
+    account_once = cache(partial(accounted, record))
+
+    def tell(progress: Callable[[FromWorker], None], message: FromWorker) -> None:
+        account_once()  # once the policy has allowed the stage, and before hours of training
+        progress(message)
+
+    for position, each in enumerate(asked):
+        with ending(build, "the same command goes on from the last checkpoint"):
+            end = run_stage(build, each, partial(tell, progress_of(each.name)), position if in_order else None, *chosen)
+        record = end.record
+        if end.was_done:
+            console.print(f"{each.name}: done before", highlight=False)
+            continue
+        console.print(stage_line(end.stage), highlight=False, soft_wrap=True)
+        columns = {"base": "Shared Base", "before": "before", "after": "after"}
+        print_scores(console, end.stage.evaluation, columns)
+        if end.stage.reasons:
+            if as_json:
+                show(msgspec.to_builtins(record) | account_once(), "", as_json=True)
+            raise BuildError(f"stage {end.stage.n}-{end.stage.name} is refused: {'; '.join(end.stage.reasons)}")
+    return msgspec.to_builtins(record) | account_once(), "\n".join(record_lines(record))
+
+
+def show_judged(judged: Judged, title: str, columns: dict[str, str], *, as_json: bool) -> None:
+    console = Console(stderr=as_json)
+    console.print(f"{title}: held-out bits per byte, lower is better", highlight=False)
+    print_scores(console, judged.evaluation, columns)
+    document = {
+        **msgspec.to_builtins(judged.record),
+        **accounted(judged.record),
+        "evaluation": msgspec.to_builtins(judged.evaluation),
+        "refused": list(judged.reasons),
+        "isolation": judged.isolation,
+    }
+    show(document, gauges(judged.evaluation), as_json=as_json)
+    if judged.reasons:
+        raise BuildError(f"the gate refuses it: {'; '.join(judged.reasons)}")
+
+
+def accounted(record: BuildRecord) -> dict[str, Any]:
+    """Names the files that the build leaves out, and returns them for `--json`."""
+    accounting = accounting_for(record)
+    accounting.say()
+    return accounting.about_files
+
+
+def progress_of(title: str) -> Callable[[FromWorker], None]:
+    return Progress(Console(stderr=True), title).show
+
+
+@contextmanager
+def ending(build: Path, what_next: str) -> Generator[None]:
+    """Treats SIGTERM like Ctrl+C, and ends either with one line that says what to do next."""
+    try:
+        with ended_by_signals():
+            yield
+    except KeyboardInterrupt:
+        raise BuildError(f"interrupted; {build} is kept: {what_next}") from None

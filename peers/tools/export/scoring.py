@@ -1,16 +1,17 @@
-"""Cuts text into windows, and measures a model's loss on them as `model(ids, labels=ids)` of transformers does.
+"""Scores a model and its round 0 for `tapestry eval`: on tasks, and on windows of text.
 
-No window spans two documents. Each begins with BOS if the tokenizer adds one, and its first token is not scored. The
-router's term of a mixture of experts is no part of this loss. A conversation is one window, in the model's chat
-template, and only its answers are scored.
+The loss is that of `model(ids, labels=ids)` in transformers, without the router's term of a mixture of experts. No
+window spans two documents. Each begins with BOS if the tokenizer adds one, and its first token is not scored. A
+conversation is one window, in the model's chat template, and only its answers are scored.
 
 Shapes: L tokens of a window, V tokens of the vocabulary.
 """
 
 import math
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from functools import cache
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -24,7 +25,14 @@ from peers.models.chat_scoring import answer_bytes
 from peers.models.loss import IGNORED
 from peers.models.reading import Reading
 from peers.tools.export.eval_inputs import TextFile
-from swarm.errors import DataError, ModelError
+from peers.tools.export.loading import LoadedModel, way_to_round_zero
+from peers.tools.export.sampling import tokenizer_of
+from peers.tools.export.source import BaseFetcher
+from swarm.errors import DataError, ModelError, UsageError
+
+if TYPE_CHECKING:
+    from peers.tools.eval_tasks.loading import Loaded
+    from peers.tools.eval_tasks.scoring import Asking, Result
 
 _CHARACTERS_PER_TOKEN = 64
 """More than real text has on average. Bounds the part of a huge document that is tokenized."""
@@ -151,3 +159,97 @@ def _windows(text: str, words: TextTokenizer | None, context: int) -> Iterator[t
     step = context - len(bos)
     for start in range(0, len(ids), step):
         yield [*bos, *ids[start : start + step]], ends[start + 1 - len(bos) : start + step + 1]
+
+
+@dataclass(frozen=True)
+class Scores:
+    """One model's scores."""
+
+    text: Score | None
+    tasks: "list[Result]"
+
+
+def loss_table(opened: LoadedModel, now: Scores, first: Scores | None) -> tuple[dict[str, Any], list[str]]:
+    """The losses for `--json`, and as a table."""
+    loss, zero = now.text, None if first is None else first.text
+    assert loss is not None, "the text was scored"
+    change = None if zero is None or not zero.loss else 100 * (loss.loss / zero.loss - 1)
+    return {**asdict(loss), "round0": None if zero is None else asdict(zero), "change_percent": change}, [
+        f"{'':<12} {'nats a token':>12} {'bits per byte':>14}",
+        *([] if zero is None or first is now else [_row("round 0", zero)]),
+        _row(name_of(opened), loss) + ("" if change is None or first is now else f"   {change:+.2f} %"),
+    ]
+
+
+def window_of(opened: LoadedModel, typed: int | None, most: int) -> int:
+    longest = opened.longest
+    if typed is not None:
+        if longest is not None and typed > longest:
+            raise UsageError(f"--sequence-length: give at most {longest}, the model's context")
+        return typed
+    usual = min(most, longest or most)
+    if opened.run is None or opened.run.charter.model.checkpoint_digest:
+        return usual
+    return max(2, min(usual, opened.run.charter.training.sequence_length))  # a new model has seen no longer text
+
+
+def scorer(
+    opened: LoadedModel,
+    held: HeldOut | None,
+    loaded: "Sequence[Loaded]",
+    asking: "Asking | None",
+    fetcher: BaseFetcher,
+) -> Callable[[str], Scores]:
+    """A function that scores the weights in the model, under a name for its progress."""
+    tokenizer, remarked = tokenizer_of(opened) if loaded else None, set[str]()
+    if asking is not None and asking.chat and not getattr(tokenizer, "chat_template", None):
+        raise UsageError("the model has no chat template: leave --chat out")
+
+    def scored(name: str) -> Scores:
+        def say(text: str) -> None:
+            fetcher.say(f"{name}: {text}")
+
+        results: list[Result] = []
+        if asking is not None:
+            from peers.tools.eval_tasks.scoring import score_tasks
+
+            results, remarks = score_tasks(opened.model, tokenizer, loaded, asking, say)
+            for remark in (each for each in remarks if each not in remarked):
+                remarked.add(remark)
+                fetcher.warn(remark)
+        if held is None:
+            return Scores(None, results)
+        tokens = held.tokens
+        return Scores(score(opened.model, held, lambda done: say(f"{done:,} of {tokens:,} tokens scored")), results)
+
+    return scored
+
+
+def beside_round_zero(
+    opened: LoadedModel, scored: Callable[[str], Scores], round0: str | None, fetcher: BaseFetcher
+) -> tuple[Scores, Scores | None]:
+    """The scores of the model and of round 0. The model holds the weights of round 0 afterwards."""
+    if opened.round == 0 and opened.source is not None:
+        only = scored("round 0")
+        return only, only
+    if opened.run is None:
+        if round0 is not None:
+            raise UsageError("this model is no export of a run, so it has no round 0: leave --round0 out")
+        go_back = "round 0 is not scored, since this model is no export of a run: score other models one by one"
+    else:
+        go_back = way_to_round_zero(opened, opened.run, round0, fetcher)
+    if isinstance(go_back, str):
+        fetcher.warn(go_back)
+        return scored(name_of(opened)), None
+    now = scored(name_of(opened))
+    go_back()
+    return now, scored("round 0")
+
+
+def name_of(opened: LoadedModel) -> str:
+    is_named = opened.round or (opened.round == 0 and opened.source is not None)
+    return f"round {opened.round}" if is_named else "the model"
+
+
+def _row(name: str, found: Score) -> str:
+    return f"{name:<12} {found.loss:>12.4f} {found.bits_per_byte:>14.4f}"
