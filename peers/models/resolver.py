@@ -47,7 +47,7 @@ Source = Callable[[CorpusFolder], list[str]]
 
 
 def find(places: Iterable[Place], check: Callable[[Place], Found], report: Callable[[str], None]) -> Found | None:
-    """What `check` gives for the first place that has the digest. It raises a TapestryError for each other one."""
+    """The weights of the first place that has the digest. `check` gives them, or raises a TapestryError."""
     for place in places:
         try:
             return check(place)

@@ -214,7 +214,8 @@ async def fetch_base(
         taken = await _take(entrance, download, round_number)
         if charter.model.files_digest or charter.model.tokenizer_digest:
             say("downloading the tokenizer and the model's other files")
-            if not await model_files.fetch(caller, list(download.chain.donors), charter, folder, lambda *_: None):
+            donors = list(download.chain.donors)
+            if not await model_files.fetch(caller, donors, charter, folder, lambda donor, fault: None):
                 remedy = "try again while the bootstrap node is online"
                 raise NetworkError(f"no node that answers gave the tokenizer: {remedy}")
         return run, taken

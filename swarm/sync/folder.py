@@ -4,7 +4,6 @@ Reads only, also while the folder's peer runs. A starting peer trusts its own re
 This reader is stricter: it verifies each record from the charter on.
 """
 
-import asyncio
 from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -57,7 +56,6 @@ def folder_source(state: Path, until: int, say: Callable[[str], None] = lambda t
                 return
             yield record
             say(f"verifying the records of all rounds: {number:,} of {until:,}")
-            await asyncio.sleep(0)  # Ctrl+C and other tasks get a turn
 
     return records
 
@@ -88,7 +86,11 @@ def _read(run: Run, state: Path, until: int, say: Callable[[str], None]) -> tupl
         if held.before != end_of(run, steps):
             break
         steps.append(held)
-    return steps, asyncio.run(ChainClient(_Steps(run, steps)).take(folder_source(state, until, say)))
+    try:  # neither this source nor this chain ever waits, so callers need no event loop, and may be inside one
+        ChainClient(_Steps(run, steps)).take(folder_source(state, until, say)).send(None)
+    except StopIteration as end:
+        return steps, end.value
+    raise AssertionError("reading a folder has waited")
 
 
 def end_of(run: Run, steps: Sequence[Step]) -> ChainPosition:

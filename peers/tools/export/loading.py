@@ -18,7 +18,7 @@ from transformers import PreTrainedModel
 from transformers.utils import logging as transformers_logging
 
 from peers.data.tokenizer import tokenizer_files
-from peers.models import hub, resolver
+from peers.models import hub, locate, resolver
 from peers.models.card import CHARTER_COPY, hub_repository, read_place
 from peers.models.files import ADAPTER_CONFIG_NAME, files_of
 from peers.models.locate import resolve
@@ -187,7 +187,7 @@ def _way_to_frozen(opened: LoadedModel, run: Run, given: str | None, fetcher: Ba
         except TapestryError as error:
             return f"round 0 is not scored ({error}): give --round0 with the frozen model, a state folder or an invite"
     elif (source := read_source(given)) is None:
-        frozen = require_frozen(resolve(given).folder, model)
+        frozen = require_frozen(locate.resolve(given).folder, model)
     else:
         verified = fetcher.base(source, None)
         fetcher.frozen(source, verified)
@@ -223,7 +223,7 @@ def _given(run: Run, text: str, fetcher: BaseFetcher) -> Readable:
     elif source is not None:
         base_N = fetcher.base(source, 0).base_N
     else:
-        base_N = _adopted(resolve(text).folder, fetcher)
+        base_N = _adopted(locate.resolve(text).folder, fetcher)
     return _verified(run, base_N, f"--round0 {text}")
 
 
@@ -243,7 +243,7 @@ def _places(
     if isinstance(source, Invite):
         yield "the run's nodes", lambda: fetcher.base(source, 0).base_N
     if is_on_hub and cached is None:
-        yield model.origin, lambda: _adopted(resolve(model.origin).folder, fetcher)
+        yield model.origin, lambda: _adopted(locate.resolve(model.origin).folder, fetcher)
     if isinstance(source, Path) and (met := _peers_met(run, source)).addresses:
         yield "the run's peers", lambda: fetcher.visit(met, 0).base_N
 

@@ -28,17 +28,15 @@ from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Announced, Logged, RunSeen, Seen
 from swarm.telemetry.view import SILENT_AFTER_S, View, view
 
+if TYPE_CHECKING:
+    from swarm.sync.client import ChainClient
+
 OWN_KEY = (
     "this is the key of a peer that takes part, which cannot answer itself: watch with a key of its own and "
     "`tapestry passport issue FILE --observer`"
 )
 _LOOKS = 3
 """Looks at a swarm that show its present state: the first finds the peers, the next ones their figures and records."""
-
-
-if TYPE_CHECKING:
-    from swarm.sync.client import ChainClient
-
 LOOK_EVERY_S = 0.5
 _RECORDS_AT_ONCE = 64
 """Of one folder, before the logs are read again."""
