@@ -15,7 +15,7 @@ KEEP_FREED = {"MALLOC_MMAP_MAX_": "0", "MALLOC_TRIM_THRESHOLD_": str(2**30)}
 @pytest.mark.timeout(1800)
 def test_two_volunteers_teach_an_open_model_german_and_anybody_takes_it_home() -> None:
     command = [sys.executable, "-m", "tests.lab.continued", "--model", "EleutherAI/pythia-14m"]
-    command += ["--tokens", "18000", "--scored", "german", "english"]
+    command += ["--tokens", "18000", "--scored", "german", "english", "--scored-tokens", "4000"]
     done = subprocess.run(command, capture_output=True, text=True, env=ENVIRONMENT | KEEP_FREED, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     result = json.loads(done.stdout)

@@ -18,6 +18,7 @@ from tests.unit.peers.leaving.test_bundle import tapestry
 from tests.unit.peers.models.architectures import BOS, make_model
 
 Train = Callable[..., Peer]
+SMALL = ("--sequence-length", 32, "--batch-size", 2, "--round-seconds", 1)
 
 
 @pytest.fixture
@@ -26,7 +27,7 @@ def train(tmp_path: Path) -> Iterator[Train]:
     text = write_data(tmp_path / "text", "ada")
 
     def train(of_found: tuple[object, ...], of_peer: tuple[object, ...] = ()) -> Peer:
-        tapestry("found", tmp_path / "run", "--name", "x", "--open", "--sequence-length", 32, *of_found)
+        tapestry("found", tmp_path / "run", "--name", "x", "--open", *SMALL, *of_found)
         charter = tmp_path / "run" / "charter.toml"
         node = Running("bootstrap", "--charter", charter, "--state", tmp_path / "b", "--listen", LOOPBACK, "--json")
         stack.callback(node.kill)
@@ -71,7 +72,8 @@ def test_a_trainer_waits_for_the_tokenizer_of_the_corpus_that_found_was_given(tm
     text, packed, charter = write_data(tmp_path / "text", "ada"), tmp_path / "packed", tmp_path / "run/charter.toml"
     tapestry("corpus", "pack", text, "--out", packed, "--vocabulary", 300)
     (tmp_path / "model.json").write_text(json.dumps(MODEL))
-    tapestry("found", charter.parent, "--name", "x", "--open", "--config", tmp_path / "model.json", "--corpus", packed)
+    model = ("--config", tmp_path / "model.json", "--corpus", packed)
+    tapestry("found", charter.parent, "--name", "x", "--open", *model, *SMALL)
     with ExitStack() as stack:
         node = Running("bootstrap", "--charter", charter, "--state", tmp_path / "b", "--listen", LOOPBACK, "--json")
         stack.callback(node.kill)

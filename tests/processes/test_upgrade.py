@@ -8,6 +8,7 @@ import compileall
 import io
 import os
 import shlex
+import shutil
 import signal
 import subprocess
 import tarfile
@@ -34,7 +35,11 @@ from tests.processes.processes import COMMAND, STAND_IN, Peer, descendants, done
 ROOT = Path(growing.__file__).parents[1]
 KERNELS = Path("swarm/vector/_kernels.c")
 RELEASE_0_8, RELEASE_0_9 = "7b796c8", "4de837a"
+FIRST_STAND_IN = Path(__file__).with_name("first_stand_in.txt")
+"""The script has no `.py`, so that refactoring tools leave its imports of the first release's modules alone."""
 NAMES = ("ada", "bo", "cy")
+MEMFD_CREATE = "import ctypes, os\nos.memfd_create = lambda name: ctypes.CDLL(None).memfd_create(name.encode(), 1)\n"
+"""Releases before 0.9 need this function, which conda-forge's Python lacks. The flag is MFD_CLOEXEC."""
 
 
 def install(commit: str, folder: Path, *more: str) -> Sequence[str]:
@@ -48,6 +53,8 @@ def install(commit: str, folder: Path, *more: str) -> Sequence[str]:
         pytest.skip(f"the history of commit {commit} is not here: {archived.stderr.decode().strip()}")
     with tarfile.open(fileobj=io.BytesIO(archived.stdout)) as sources:
         sources.extractall(folder, filter="data")
+    if commit in (FIRST, RELEASE_0_8) and not hasattr(os, "memfd_create"):
+        (folder / "sitecustomize.py").write_text(MEMFD_CREATE)
     if CAN_COMPILE:  # or every process would import torch
         compile_into(folder / KERNELS.parent, folder / KERNELS, "-ffp-contract=off")
     compileall.compile_dir(folder, quiet=1)  # once, instead of in every process
@@ -66,12 +73,14 @@ def test_a_run_without_round_seconds_keeps_one_chain_while_it_is_upgraded(
     papers: Papers, older: Path, tmp_path: Path
 ) -> None:
     first_release = install(FIRST, older)
+    old_stand_in = shlex.join(["python", str(shutil.copy(FIRST_STAND_IN, older / "stand_in.py"))])
     ids = {name: papers.peers[name].peer_id for name in NAMES}
     bootstrap, peers = Bootstrap(papers, tmp_path / "bootstrap"), dict[str, Peer]()
 
     def start(name: str, command: Sequence[str] = COMMAND) -> Peer:
         words = [*papers.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK]
-        peers[name] = Peer(tmp_path / name, *words, *(STAND_IN if command is COMMAND else ()), command=command)
+        words += STAND_IN if command is COMMAND else ("--trainer", old_stand_in)
+        peers[name] = Peer(tmp_path / name, *words, command=command)
         stack.callback(peers[name].kill)
         return peers[name]
 

@@ -20,7 +20,7 @@ from transformers import AutoTokenizer
 from benchmarks.harness import fingerprint, to_json
 from tests import llama_cpp
 from tests.lab.continued.peers import typed
-from tests.lab.continued.scores import QUESTIONS, judged
+from tests.lab.continued.scores import QUESTIONS, TOKENS, judged
 from tests.lab.continued.texts import LICENCES, write_texts
 
 ROOT = Path(__file__).parents[3]
@@ -28,7 +28,7 @@ SMALL = ("--batch-size", 2, "--sequence-length", 128)
 PROMPT = "Über 12.000 Menschen wissen: Das Leben ist"
 
 
-def play(model: str, tokens: int, scored: list[str] | None, *, replays: bool) -> dict[str, Any]:
+def play(model: str, tokens: int, scored: list[str] | None, scored_tokens: int, *, replays: bool) -> dict[str, Any]:
     """Does the whole job in the current folder."""
     unseen = {kind: texts for kind, texts in write_texts(Path.cwd()).items() if not scored or kind in scored}
     for name, licence in LICENCES.items():
@@ -42,7 +42,7 @@ def play(model: str, tokens: int, scored: list[str] | None, *, replays: bool) ->
     run = json.loads(subprocess.check_output(command, env=environment)) | {"seconds": round(time.monotonic() - began_s)}
     typed("export", "has-nothing", "--out", "gguf", "--format", "gguf")
     print("scoring the original and the export with transformers", file=sys.stderr)
-    before, after = judged(model, unseen), judged("model", unseen)
+    before, after = judged(model, unseen, scored_tokens), judged("model", unseen, scored_tokens)
     (gguf,) = Path("gguf").absolute().glob("*.gguf")
     return {key: found[key] for key in ("origin", "recipe", "warnings")} | {
         "run": run,
@@ -82,18 +82,22 @@ def main() -> int:
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--tokens", type=int, default=65_536)
     parser.add_argument("--scored", nargs="+", help="kinds of unseen text; all if left out")
+    parser.add_argument("--scored-tokens", type=int, default=TOKENS, help="of each kind")
     parser.add_argument("--no-replay", action="store_true", help="train on German alone")
     parser.add_argument("--folder", type=Path, help="an empty folder that keeps the run")
     parser.add_argument("--out", type=Path, help="a file for the result")
     options = parser.parse_args()
     words = f"--model {options.model} --tokens {options.tokens}{' --no-replay' * options.no_replay}"
     words += f" --scored {' '.join(options.scored)}" if options.scored else ""
+    words += f" --scored-tokens {options.scored_tokens}" if options.scored_tokens != TOKENS else ""
     result = {
         "command": f"python -m tests.lab.continued {words}",
         "machine": fingerprint(),
     }
     with tempfile.TemporaryDirectory() as scratch, chdir(options.folder or scratch):
-        result |= play(options.model, options.tokens, options.scored, replays=not options.no_replay)
+        result |= play(
+            options.model, options.tokens, options.scored, options.scored_tokens, replays=not options.no_replay
+        )
     met = bars(result)
     text = to_json(result | {"bars": met})
     print(text)

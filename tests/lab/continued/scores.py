@@ -20,15 +20,15 @@ QUESTIONS = {
 
 
 @torch.no_grad()
-def judged(name: str, unseen: Mapping[str, Sequence[str]]) -> dict[str, Any]:
-    """The loss on each kind of documents, and a chat model's answers."""
+def judged(name: str, unseen: Mapping[str, Sequence[str]], tokens: int = TOKENS) -> dict[str, Any]:
+    """The loss on so many tokens of each kind of documents, and a chat model's answers."""
     logging.disable_progress_bar()
     model, tokenizer = (
         AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32),
         AutoTokenizer.from_pretrained(name),
     )
     return {
-        "loss": {kind: _loss(model, tokenizer, documents, TOKENS) for kind, documents in unseen.items()},
+        "loss": {kind: _loss(model, tokenizer, documents, tokens) for kind, documents in unseen.items()},
         "answers": {text: _answer(model, tokenizer, text) for text in QUESTIONS if tokenizer.chat_template},
     }
 

@@ -10,11 +10,15 @@ from tests.lab.sizes import rung_tracker
 from tests.lab.sizes.cases import Case
 from tests.lab.sizes.rows import MODELS, ROWS, TOLERANCE, Row
 from tests.lab.sizes.tracker import peak_bytes
-from tests.long import LONG
+from tests.long import LAB, LONG
+
+IN_CI = ("Llama-3.2-1B", "Llama-3.1-8B")
+"""One whole model with a tied head, and one sharded model with a head of its own."""
+SIZES = [pytest.param(row, marks=() if row.like in IN_CI else LAB) for row in ROWS]
 
 
 @LONG
-@pytest.mark.parametrize("row", ROWS, ids=lambda row: f"{row.like} on {row.devices}")
+@pytest.mark.parametrize("row", SIZES, ids=lambda row: f"{row.like} on {row.devices}")
 def test_the_trainers_step_takes_the_predicted_memory(row: Row) -> None:
     tracked = peak_bytes(row)
     assert row.tensor_bytes == pytest.approx(tracked, rel=TOLERANCE)
