@@ -24,6 +24,7 @@ from benchmarks.wan.probe import Transfer
 from benchmarks.wan.scenarios import Scenario
 from benchmarks.wan.topology import SUPER_PACKET_BYTES, Border, Host, Topology
 from swarm.errors import NetworkError
+from swarm.sandbox.kernel import system_call
 from tests.processes.processes import LIMIT_S
 
 _MBIT = 1_000_000
@@ -134,7 +135,7 @@ def test_a_killed_parent_leaves_nothing_behind() -> None:
             assert b"no network can be built here" in parent.stderr.read()
             return
         namespace = Path(line)  # /proc/<link process>/fd/<namespace>
-        link = os.pidfd_open(int(namespace.parts[2]))
+        link = system_call("pidfd_open", int(namespace.parts[2]), 0)  # conda-forge's Python has no `os.pidfd_open`
         parent.send_signal(signal.SIGKILL)
     ended, _, _ = select.select([link], [], [], LIMIT_S)
     os.close(link)
