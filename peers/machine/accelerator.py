@@ -22,6 +22,9 @@ Frozen = Literal["auto", "bf16", "nf4"]
 """A form, or the one that fits."""
 Rung = Literal["float32", "lean", "streamed"]
 """How a trainer holds all weights. Each rung needs less of a device than the one before it, and is slower."""
+RungChoice = Literal["auto", "float32", "lean", "streamed"]
+States = Literal["full", "8bit"]
+"""The precision of AdamW's states on the float32 rung."""
 PREFERRED: tuple[Precision, ...] = ("bf16", "fp16", "fp32")
 """bf16 has float32's range and needs no loss scaling, fp16 does; float32 works everywhere."""
 

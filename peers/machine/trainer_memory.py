@@ -1,10 +1,10 @@
 """Predicts a trainer's memory for each way to hold a model. Pure; `needs.py` chooses among the ways."""
 
 from dataclasses import dataclass
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from peers.machine import adapter_memory, step_memory
-from peers.machine.accelerator import Form, Frozen, Precision, Rung, Split, devices_for
+from peers.machine.accelerator import Form, Frozen, Precision, Rung, RungChoice, Split, States, devices_for
 from peers.machine.step_memory import FLOAT_BYTES, HALF_BYTES, shape_of
 from swarm.charter.manifest import Charter, QualityVotes, Recipe, Training
 
@@ -44,15 +44,14 @@ class Choices:
     """The memory of the smallest accelerator, which decides the rung and the split `auto`; 0 if unknown."""
     device_free_bytes: int = 0
     """Its free part; 0 if unknown. Ranks shard a model that fits only an empty device."""
-    rung: Rung | Literal["auto"] = "auto"
+    rung: RungChoice = "auto"
     is_private: bool = False
     """Whether the trainer uses differential privacy."""
     has_trainer: bool = True
     """False for an auxiliary peer."""
     own_trainer: bool = False
     """Whether the peer's own script trains: only the size of its weights is known."""
-    inner_state: Literal["full", "8bit"] = "full"
-    """The precision of AdamW's states in the built-in trainer."""
+    inner_state: States = "full"
     checkpoints: int = 2
     """States kept on the disk."""
     frozen: Frozen = "auto"
@@ -118,11 +117,8 @@ def in_float32(charter: Charter, choices: Choices, *, is_sharded: bool) -> Taken
         passing = step_memory.least_sharded_bytes(shape, training.sequence_length, ranks)
     else:
         passing = step_memory.least_whole_bytes(shape, training.sequence_length)
-    if not choices.own_trainer and (training.mode, training.recipe, choices.inner_state) == (
-        "diloco",
-        Recipe(),
-        "full",
-    ):
+    has_plain_adamw = (training.mode, training.recipe, choices.inner_state) == ("diloco", Recipe(), "full")
+    if not choices.own_trainer and has_plain_adamw:
         passing = max(passing, round(share * FLOAT_BYTES * parameters))  # AdamW is not fused then, and copies a state
     if not choices.own_trainer and training.recipe.optimizer == "muon":
         passing = max(passing, step_memory.muon_bytes(shape.width * shape.inner_width, shape.layers * shape.of_layer))

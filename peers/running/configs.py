@@ -28,7 +28,8 @@ from peers.models.lora.frozen_sources import here_bytes
 from peers.running.checks import script_words
 from peers.running.options import Options, checkpoint_bytes, memory_limit_bytes, sandbox_level
 from peers.running.screen import Screen
-from peers.running.supervisor import Training
+from peers.running.supervisor import TrainerLaunch
+from peers.training.config import TrainerOptions
 from swarm.charter.manifest import Charter
 from swarm.clock import process_began_s, unix_s
 from swarm.errors import PolicyError, UsageError
@@ -116,7 +117,7 @@ def for_node(options: Options, lock_fd: int) -> NodeConfig:
     )
 
 
-def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[Training, Device, Planned]:
+def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[TrainerLaunch, Device, Planned]:
     """The trainer's settings, its device, and the machine's room.
 
     Raises:
@@ -135,38 +136,29 @@ def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[T
         sandbox = choose_level(device, 1 if is_private else ranks, allowed, shown, needs_all=bool(options.devices))
     if is_private and ranks > 1:
         sandbox = replace(sandbox, fewer=f"differential privacy trains on one device, not on {ranks}")
-    ranks = sandbox.ranks
     room = room_here(options.folder, device, memory_limit_bytes(options.memory_gb))
-    training = Training(
-        given=Given(trained=()),
-        data=options.data and options.data.absolute(),
-        seed=own_seed(options.seed, me),
-        threads=options.threads,
+    choices = TrainerOptions(
         device=device.kind,
-        devices=ranks,
+        devices=sandbox.ranks,
+        on_accelerator=device.kind != "cpu",
+        device_bytes=device.memory_bytes,
+        has_bf16="bf16" in device.precisions,
+        memory_bytes=room.planned_bytes or cpu().memory_bytes,
+        threads=options.threads,
+        seed=own_seed(options.seed, me),
         rung=options.rung,
         split=options.split,
         inner_state=options.inner_state,
         frozen=options.frozen,
-        memory_bytes=room.planned_bytes or cpu().memory_bytes,
-        adopted=adopted,
-        command=command,
-        sandbox=sandbox,
-    )
-    choices = Choices(
-        devices=ranks,
-        on_accelerator=device.kind != "cpu",
-        split=options.split,
-        device_bytes=device.memory_bytes,
-        rung=options.rung,
-        is_private=is_private,
+        checkpoints=options.checkpoints,
         has_trainer=not options.no_trainer,
         own_trainer=bool(command),
-        inner_state=options.inner_state,
-        checkpoints=options.checkpoints,
-        frozen=options.frozen,
-        has_bf16="bf16" in device.precisions,
-        memory_bytes=training.memory_bytes,
+        is_private=is_private,
+        dp=None if text is None else text.dp,
+    )
+    data = options.data and options.data.absolute()
+    training = TrainerLaunch(
+        Given(trained=()), data, options=choices, adopted=adopted, command=command, sandbox=sandbox
     )
     here = partial(here_bytes, options.folder, adopted)
     planned = Planned(
@@ -175,11 +167,13 @@ def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[T
     return training, device, planned
 
 
-def placed(node: NodeConfig, training: Training, planned: Planned, charter: Charter) -> tuple[NodeConfig, Training]:
+def placed(
+    node: NodeConfig, training: TrainerLaunch, planned: Planned, charter: Charter
+) -> tuple[NodeConfig, TrainerLaunch]:
     """Both settings with the placement and the ranks that suit this charter."""
     needs = planned.needs(charter)
-    if needs.rung == "streamed" and training.devices > 1:
-        training = replace(training, devices=1, rung="streamed")
+    if needs.rung == "streamed" and training.options.devices > 1:
+        training = replace(training, options=replace(training.options, devices=1, rung="streamed"))
     return msgspec.structs.replace(node, placement=needs.placement), training
 
 
@@ -203,7 +197,7 @@ class OwnText:
         is_open = all(dataset.label is Label.OPEN for dataset in rules.datasets) and not self._bound.privacy
         self.allowed = Allowed(is_open=is_open, required=rules.isolation)
 
-    def add_to(self, node: NodeConfig, training: Training, screen: Screen) -> tuple[NodeConfig, Training]:
+    def add_to(self, node: NodeConfig, training: TrainerLaunch, screen: Screen) -> tuple[NodeConfig, TrainerLaunch]:
         """Reads all of the text. The node gets its restrictions, and the trainer its files."""
         choice, rules, dp = self._choice, self._choice.rules, self.dp
         keep_policy(self._state, rules)
@@ -226,4 +220,4 @@ class OwnText:
         trained, scored = (tuple(map(DataFile.of, files)) for files in (choice.trained, choice.held_out))
         given = Given(trained=trained, held_out=scored, rules=rules, digest=digest_of(used))
         packed = place_for(self._state, self._data) if dp is None and not training.command else None
-        return node, replace(training, given=given, packed=packed, required=rules.isolation, dp=dp)
+        return node, replace(training, given=given, packed=packed, required=rules.isolation)

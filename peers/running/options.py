@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
+from peers.machine.accelerator import Frozen, RungChoice, Split, States
 from peers.running.state_folders import place_of
 from swarm.charter.countries import code_of
 from swarm.errors import UsageError
@@ -78,20 +79,14 @@ class Options:
     ] = "auto"
     devices: Annotated[int | None, _trainer("Ranks, one a device; all accelerators if left out.", min=1, max=64)] = None
     rung: Annotated[
-        Literal["auto", "float32", "lean", "streamed"],
+        RungChoice,
         _trainer(
             "lean: bf16 weights, 8-bit states; streamed: layers pass through the GPU; auto: the fastest that fits."
         ),
     ] = "auto"
-    split: Annotated[
-        Literal["auto", "whole", "parts"], _trainer("whole: a replica on each rank; parts: FSDP; auto: FSDP if needed.")
-    ] = "auto"
-    inner_state: Annotated[Literal["full", "8bit"], _trainer("Precision of AdamW's state on the float32 rung.")] = (
-        "full"
-    )
-    frozen: Annotated[
-        Literal["auto", "bf16", "nf4"], _trainer("The frozen weights of an adapter run; auto: bf16 if that fits.")
-    ] = "auto"
+    split: Annotated[Split, _trainer("whole: a replica on each rank; parts: FSDP; auto: FSDP if needed.")] = "auto"
+    inner_state: Annotated[States, _trainer("Precision of AdamW's state on the float32 rung.")] = "full"
+    frozen: Annotated[Frozen, _trainer("The frozen weights of an adapter run; auto: bf16 if that fits.")] = "auto"
     threads: Annotated[int, _trainer("CPU threads of the trainer.", min=1)] = 1
     trainer: Annotated[str | None, _trainer("Command of your own script that calls swarm.join(); sandboxed.")] = None
     sandbox: Annotated[str | None, _trainer(SANDBOX_HELP, metavar="LEVEL")] = None

@@ -88,10 +88,10 @@ def run(options: Options, screen: Screen, listeners: Sequence[Callable[[events.S
             node, training = text.add_to(node, training, screen)
         if training.adopted and has_weights(training.adopted) and _trains_all_weights(node, training.hidden):
             state0_from_weights(training.adopted, state, screen.say)
-        ranks = training.devices
+        ranks = training.options.devices
         if rules := _rules(charter):
             node, training = configs.placed(node, training, planned, rules)
-        if first is not None and training.devices != ranks:  # its trainer has begun on all devices
+        if first is not None and training.options.devices != ranks:  # its trainer has begun on all devices
             early.close()
             first = scout = None
         first = first or supervisor.Peer(node, training, see, scout)

@@ -11,22 +11,20 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Literal
 
 import msgspec
 
 from peers.data.handover import Given, ReadSoFar, clear, hand_over, remarks_for_owner
 from peers.data.tokenizer import keep_tokenizer
-from peers.machine.accelerator import Choice, Frozen, Rung, Split
 from peers.machine.sandbox_level import HIGHEST, SandboxChoice
 from peers.models.lora.frozen_sources import FrozenSearch
 from peers.provenance.subjects import STATEMENT_NAME
 from peers.terminal.figures import in_bytes
+from peers.training.config import TrainerConfig, TrainerOptions
 from peers.training.launcher import NODE_GONE, Launch
 from peers.training.state.files import forget
-from peers.training.trainer import TrainerConfig
 from peers.training.watchdog import LastWords, Movement
 from swarm import events
 from swarm.charter import files
@@ -44,7 +42,6 @@ from swarm.output_log import trim
 from swarm.sandbox.levels import LADDER, NONE
 from swarm.sandbox.places import program
 from swarm.sandbox.start import Scratch, start_sandboxed
-from swarm.sovereignty.policy import DpRules
 from swarm.storage.disk import disk_errors
 from swarm.storage.shared_base import EXPORT, set_aside
 
@@ -69,35 +66,20 @@ class PeerError(TapestryError):
 
 
 @dataclass(frozen=True)
-class Training:
-    """The trainer's settings."""
+class TrainerLaunch:
+    """All that the supervisor needs to start a trainer in its sandbox."""
 
     given: Given
     data: Path | None
     """The folder that the trainer may read and the node may not; None for the run's own corpora."""
     packed: Path | None = None
     """The folder in which the built-in trainer keeps the text as tokens. The node may not open it either."""
-    seed: int = 0
-    threads: int = 1
-    device: Choice = "auto"
-    devices: int = 1
-    """Devices of that kind; each gets a rank of the trainer."""
-    rung: Rung | Literal["auto"] = "auto"
-    split: Split = "auto"
-    """Whether each device has the whole model or a part."""
-    inner_state: Literal["full", "8bit"] = "full"
-    """The precision of AdamW's states in the built-in trainer."""
-    frozen: Frozen = "auto"
-    """The form of an adapter run's frozen weights."""
-    memory_bytes: int = 0
-    """The machine's memory that the peer may take."""
+    options: TrainerOptions = field(default_factory=TrainerOptions)
     adopted: Path | None = None
     """The checkpoint folder that the run began from. The trainer and the state folder need its tokenizer."""
     required: str = NONE
     """The policy forbids training below this isolation level."""
     sandbox: SandboxChoice = HIGHEST
-    dp: DpRules | None = None
-    """The rules of differential privacy for the built-in trainer, if the policy demands it."""
     command: Sequence[str] = ()
     """A user's own training script, which calls `swarm.join`; empty for the built-in trainer."""
 
@@ -122,7 +104,7 @@ class Peer:
     def __init__(
         self,
         settings: NodeConfig,
-        training: Training,
+        training: TrainerLaunch,
         on_event: Callable[[events.Stamped], None],
         scout: PreflightProcess | None = None,
     ) -> None:
@@ -227,7 +209,7 @@ class Peer:
             if read is not None and (count := read.hear()) is not None:
                 note = events.Note(text=f"the trainer has packed {in_bytes(count)} of text so far", holds_up="trainer")
                 self._on_event(events.Stamped(at=unix_s(), event=note))
-            if self._scratch is not None and self._training.dp is not None:
+            if self._scratch is not None and self._training.options.dp is not None:
                 for line in remarks_for_owner(self._scratch.path):
                     self._on_event(events.Stamped(at=unix_s(), event=events.Note(text=line)))
             for note in () if self._search is None else self._search.news():
@@ -272,63 +254,48 @@ class Peer:
 
     def _start_trainer(self, node: NodeProcess | PreflightProcess) -> subprocess.Popen[bytes]:
         """Starts the trainer at once: its imports take seconds. Then it waits until the node has the charter."""
-        control_fd, shared_fd, file_fd = node.control.fileno(), node.shared_fd, node.file_fd
+        training, state = self._training, Path(self.settings.state)
+        fds = {"control_fd": node.control.fileno(), "shared_fd": node.shared_fd, "file_fd": node.file_fd}
         try:
-            scratch = Scratch(Path(self.settings.state))
+            scratch = Scratch(state)
             # A folder that is missing at the start stays hidden from the trainer.
-            (Path(self.settings.state) / MODEL_FILES).mkdir(exist_ok=True)
-            (Path(self.settings.state) / FROZEN).mkdir(exist_ok=True)
-            if self._training.data is None:
-                (Path(self.settings.state) / CORPORA_NAME).mkdir(exist_ok=True)
+            for name in (MODEL_FILES, FROZEN, *([CORPORA_NAME] if training.data is None else [])):
+                (state / name).mkdir(exist_ok=True)
         except OSError as error:
             raise StateError(f"cannot use the state folder {self.settings.state}: {error.strerror}") from None
         shutil.rmtree(scratch.path / EXPORT, ignore_errors=True)
-        ranks = self._training.devices
-        threads = max(1, self._training.threads // ranks)
         config = TrainerConfig(
-            control_fd=control_fd,
-            shared_fd=shared_fd,
-            file_fd=file_fd,
-            data="" if self._training.command else str(hand_over(self._training.given, scratch.path.absolute())),
-            packed=str(self._training.packed or ""),
-            provided=self._training.data is None,
-            adopted="" if self._training.adopted is None else str(self._training.adopted),
+            **fds,
+            data="" if training.command else str(hand_over(training.given, scratch.path.absolute())),
+            packed=str(training.packed or ""),
+            provided=training.data is None,
+            adopted=str(training.adopted or ""),
             state=self.settings.state,
-            seed=self._training.seed,
-            threads=threads,
-            device=self._training.device,
-            inner_state=self._training.inner_state,
-            rung=self._training.rung,
-            split=self._training.split,
-            frozen=self._training.frozen,
-            memory_bytes=self._training.memory_bytes,
-            dp=self._training.dp,
+            options=training.options,
             scratch=str(scratch.path.absolute()),
             export=str(scratch.path.absolute() / EXPORT),
         )
         built_in = [sys.executable, "-P", "-m", "peers.training.trainer", msgspec.json.encode(config).decode()]
-        command = [*self._training.command] or built_in
-        if ranks > 1:
-            launch = Launch(ranks=ranks, threads=threads, control_fd=control_fd, shared_fd=shared_fd, file_fd=file_fd)
+        command = [*training.command] or built_in
+        if training.options.devices > 1:
+            launch = Launch(ranks=training.options.devices, threads=training.options.threads_of_rank, **fds)
             launcher = [sys.executable, "-P", "-m", "peers.training.launcher"]
             command = [*launcher, msgspec.json.encode(launch).decode(), *command]
         with (scratch.path / OUTPUT).open("a+b") as output:
             output.truncate(0)
             trainer = start_sandboxed(
                 command,
-                control_fd=control_fd,
-                shared_fd=shared_fd,
-                file_fd=file_fd,
-                programs=(str(Path(__file__).parents[1]), *program(self._training.command)),
-                data=self._training.readable(Path(self.settings.state)),
+                **fds,
+                programs=(str(Path(__file__).parents[1]), *program(training.command)),
+                data=training.readable(state),
                 scratch=scratch,
-                output=output if self._training.command else subprocess.DEVNULL,
+                output=output if training.command else subprocess.DEVNULL,
                 errors=subprocess.PIPE,
-                required=max(self._training.required, self._training.sandbox.lowest, key=LADDER.index),
-                highest=self._training.sandbox.highest,
-                has_driver=self._training.sandbox.has_driver,
-                own=() if self._training.packed is None else (self._training.packed,),
-                withheld=() if self._training.command else HOLD_KEYS,
+                required=max(training.required, training.sandbox.lowest, key=LADDER.index),
+                highest=training.sandbox.highest,
+                has_driver=training.sandbox.has_driver,
+                own=() if training.packed is None else (training.packed,),
+                withheld=() if training.command else HOLD_KEYS,
             )
             self._output_fd = os.dup(output.fileno())
         assert trainer.stderr is not None

@@ -14,12 +14,12 @@ A lean model gets the same recipe from `peers.training.lean`, whose states alway
 
 import sys
 from collections.abc import Iterable
-from typing import Any, Literal
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from peers.machine.accelerator import PREFERRED
+from peers.machine.accelerator import PREFERRED, States
 from peers.machine.device import DTYPES, Device, probe
 from peers.models.lora.nf4 import import_bitsandbytes
 from peers.training.lean.adamw import LeanAdamW
@@ -34,7 +34,6 @@ from swarm.compat.charters import has_plain_muon
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.errors import DeviceError
 
-States = Literal["full", "8bit"]
 _LEAST_OF_8_BITS = 4096
 """Tensors with fewer elements keep 32-bit states."""
 Groups = list[dict[str, Any]]

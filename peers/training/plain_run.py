@@ -15,13 +15,13 @@ from peers.data.shards.provided import CorpusPosition
 from peers.data.shards.sampler import PackedSampler
 from peers.machine.device import NoMemoryError
 from peers.machine.trainer_memory import Choices, inner_state_bytes
+from peers.machine.needs import inner_state_bytes
 from peers.models.packing import PackedText
+from peers.training.context import TrainerContext
 from peers.training.feed import Feed
 from peers.training.held_out import HeldOutText
 from peers.training.inner_loop import StateKeeper, train_plainly
-from peers.training.inner_optimizer import States
 from peers.training.parallel import RankedFeed, offered
-from peers.training.run import Run
 from peers.training.state.inner_state import InnerState, made_with
 from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.ranks import Ranks
@@ -30,9 +30,9 @@ from swarm.storage import write_budget
 from swarm.vector.grid import Readable
 
 
-def train_on_tokens(run: Run, packed_folder: Path, seed: int, inner_state: States) -> Readable:
+def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
     """Trains until the node stops, and returns the Shared Base."""
-    device, training, ranks = run.device, run.charter.training, run.ranks
+    device, training, ranks, seed = run.device, run.charter.training, run.ranks, run.options.seed
     packed = run.packed or _pack(run, packed_folder)
     if run.provided is None:
         place = CorpusPosition(run.scratch, training, seed, packed.digest)
@@ -40,7 +40,7 @@ def train_on_tokens(run: Run, packed_folder: Path, seed: int, inner_state: State
     else:
         place = sampler = run.provided
     warn_once = cache(run.warn)
-    step = _step(run, packed, inner_state)
+    step = _step(run, packed)
     kept = _kept(run, step)
     shared = ranks.broadcast_bytes(lambda: b"" if run.provided is None else run.provided.shared_held_out().tobytes())
     scored = np.frombuffer(shared or ranks.broadcast_bytes(lambda: sampler.held_out().tobytes()), np.int64).copy()
@@ -78,12 +78,12 @@ def told_path(ranks: Ranks, find: Callable[[], Path]) -> Path:
     return Path(os.fsdecode(ranks.broadcast_bytes(lambda: os.fsencode(find()))))
 
 
-def _compile(run: Run, step: InnerStep) -> str:
+def _compile(run: TrainerContext, step: InnerStep) -> str:
     run.end.send(Busy("the trainer compiles its steps, which may take minutes"))
     return step.compile()
 
 
-def _pack(run: Run, folder: Path) -> PackedText:
+def _pack(run: TrainerContext, folder: Path) -> PackedText:
     run.end.send(Busy("the trainer packs your text into tokens"))
     tokenizer, so_far, read_bytes = run.charter.model.tokenizer_digest, ReadSoFar(run.scratch), 0
 
@@ -98,7 +98,7 @@ def _pack(run: Run, folder: Path) -> PackedText:
     return PackedText(told_path(run.ranks, pack))
 
 
-def _step(run: Run, packed: PackedText, inner_state: States) -> InnerStep:
+def _step(run: TrainerContext, packed: PackedText) -> InnerStep:
     training, count = run.charter.training, run.ranks.count
     shares = "" if count == 1 else f", each of {count} ranks with {'a part' if run.is_sharded else 'all'} of the model"
     if resting := offered()[1] - count:
@@ -108,7 +108,7 @@ def _step(run: Run, packed: PackedText, inner_state: States) -> InnerStep:
     options = StepOptions(
         ranks=run.ranks,
         is_sharded=run.is_sharded,
-        inner_state=inner_state,
+        inner_state=run.options.inner_state,
         boundary=packed.boundary,
         bos=run.reading.bos,
         frozen=run.frozen,
@@ -126,13 +126,13 @@ def _step(run: Run, packed: PackedText, inner_state: States) -> InnerStep:
     return run.when_it_fits(lambda: InnerStep(run.model, training, run.device, options, on_change))
 
 
-def _kept(run: Run, step: InnerStep) -> StateKeeper:
+def _kept(run: TrainerContext, step: InnerStep) -> StateKeeper:
     """Loads the inner optimizer's state of an earlier trainer, into memory that is allocated first."""
     run.when_it_fits(step.make_states)
     files, states = [file.path for file in run.given.trained], step.options.inner_state
     mark = made_with(run.charter, files, states)
     alike = [made_with(run.charter, files, "8bit" if states == "full" else "full")]
-    size_bytes = inner_state_bytes(run.charter, Choices(inner_state=states), step.rung)
+    size_bytes = inner_state_bytes(run.charter, run.options, step.rung)
     pause_s = write_budget.pause_s(run.charter, size_bytes * run.charter.model.parameters)
     if not run.is_sharded:
         return InnerState(run.scratch, run.model, step.inner, mark, run.ranks, pause_s, alike=alike)

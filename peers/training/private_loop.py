@@ -36,9 +36,9 @@ from peers.privacy.reading import RecordReader
 from peers.privacy.records import PoissonSampler, Records, sample_rate
 from peers.training.accumulation import computes_activations_twice
 from peers.training.attempts import attempt, clean_up, require
-from peers.training.inner_optimizer import States, inner_optimizer
+from peers.training.context import TrainerContext
+from peers.training.inner_optimizer import inner_optimizer
 from peers.training.learning_rate import set_rate
-from peers.training.run import Run
 from peers.training.state.files import forget
 from peers.training.updating import Updater
 from peers.training.waiting import Waiting
@@ -233,7 +233,7 @@ def train_privately(
             optimizer.sit_out()
 
 
-def train_on_records(run: Run, rules: DpRules, inner_state: States) -> Readable:
+def train_on_records(run: TrainerContext, rules: DpRules) -> Readable:
     """Trains until the node stops, and returns the Shared Base. Raises PolicyError if the unit does not fit."""
     model, frozen, device, ranks = run.model, run.frozen, run.device, run.ranks
     run.end.send(Busy("the trainer reads your records"))
@@ -263,7 +263,7 @@ def train_on_records(run: Run, rules: DpRules, inner_state: States) -> Readable:
     run.when_it_fits(place)
     if frozen is not None and frozen.computes_twice:
         computes_activations_twice(model)
-    inner = inner_optimizer(model.train(), training, inner_state)
+    inner = inner_optimizer(model.train(), training, run.options.inner_state)
     updater = Updater(model, inner, training, device)
     budget, account = budget_of(rules, run.charter.privacy.delta), Account(run.scratch / ACCOUNT)
     steps = PrivateSteps(model, records, training, budget, account, device, in_bf16=precision == "bf16")
@@ -279,7 +279,7 @@ def train_on_records(run: Run, rules: DpRules, inner_state: States) -> Readable:
     return optimizer.stored_base_N
 
 
-def _reader(run: Run) -> RecordReader:
+def _reader(run: TrainerContext) -> RecordReader:
     encoding = run.reading.encoding
     return RecordReader(
         sequence_length=run.charter.training.sequence_length,

@@ -21,7 +21,7 @@ from typing import Any, NoReturn, TypeVar
 import torch
 from torch import Tensor
 
-from peers.machine.accelerator import Device, Precision, Rung
+from peers.machine.accelerator import Device, Precision, Rung, States
 from peers.machine.device import NoMemoryError
 from peers.machine.device_memory import keep_within_free
 from peers.machine.trainer_memory import cpu_micro_batch
@@ -33,7 +33,7 @@ from peers.training.accumulation import Accumulator, computes_activations_twice
 from peers.training.attempts import attempt, clean_up, require, require_room
 from peers.training.compiling import Compiling
 from peers.training.frozen_weights import FrozenWeights
-from peers.training.inner_optimizer import States, inner_optimizer, trained
+from peers.training.inner_optimizer import inner_optimizer, trained
 from peers.training.lean.convert import step_down
 from peers.training.lean.weights import make_lean
 from peers.training.rungs import Rungs

@@ -8,63 +8,26 @@ import gc
 import os
 import shutil
 import sys
+from dataclasses import replace
 from pathlib import Path
 from tempfile import gettempdir, mkdtemp
-from typing import TYPE_CHECKING, Literal, cast
+from typing import TYPE_CHECKING, cast
 
 import msgspec
 
-from peers.machine.accelerator import Choice, Frozen, Rung, Split
+from peers.machine.accelerator import Choice
+from peers.training.config import TrainerConfig
 from peers.training.launcher import NODE_GONE
 from swarm.clock import process_began_s, process_s
 from swarm.errors import DeviceError, NetworkError, TapestryError
 from swarm.net.lifeline import die_with_parent, ignore_stop_signals
 from swarm.node.lifecycle.spawn import write_cause
-from swarm.sovereignty.policy import DpRules
 
 if TYPE_CHECKING:
     from peers.machine.accelerator import Device
     from peers.training.parallel import Begun
     from swarm.diloco.ranks import Ranks
     from swarm.node.training.link import TrainerEnd
-
-
-class TrainerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The trainer's settings, passed as one JSON argument."""
-
-    parent_pid: int = 0
-    """The trainer ends with this process; 0 if the launcher sees to that."""
-    control_fd: int
-    shared_fd: int
-    file_fd: int = -1
-    data: str
-    """A file that lists the files to train on and to score on (peers.data.handover)."""
-    packed: str
-    """The folder in which the text is kept as tokens."""
-    provided: bool = False
-    """Whether the run provides the text, as shards that the node puts into the scratch folder."""
-    adopted: str = ""
-    """Folder with the tokenizer of the checkpoint that the run began from."""
-    state: str = ""
-    """The state folder, of which the trainer may read the model's files."""
-    seed: int
-    threads: int
-    device: Choice = "auto"
-    inner_state: Literal["full", "8bit"] = "full"
-    """The precision of AdamW's states."""
-    rung: Rung | Literal["auto"] = "auto"
-    split: Split = "auto"
-    """With several ranks: each has the whole model, or a part of it."""
-    frozen: Frozen = "auto"
-    """The form of an adapter run's frozen weights."""
-    memory_bytes: int = 0
-    """The machine's memory that the peer may take, which the sandbox hides; 0 for all of it."""
-    dp: DpRules | None = None
-    """The rules of differential privacy, if the policy demands it."""
-    scratch: str = ""
-    """The only other folder that the trainer may write to. It keeps the trainer's state for a restart."""
-    export: str
-    """The folder to make at the end, for the Shared Base in the format of `transformers`."""
 
 
 def main() -> None:
@@ -99,10 +62,10 @@ def train(config: TrainerConfig) -> None:
     from peers.models.reading import read_as
     from peers.models.scoring import MAX_SCORED_BYTES
     from peers.models.weights import adopted_buffers, save_model
+    from peers.training.context import TrainerContext
     from peers.training.frozen_weights import FrozenWeights
     from peers.training.held_out import for_votes
     from peers.training.plain_run import told_path, train_on_tokens
-    from peers.training.run import Run
     from peers.training.rungs import Rungs
     from peers.training.step import model_for
     from swarm.charter import files
@@ -111,31 +74,29 @@ def train(config: TrainerConfig) -> None:
     from swarm.node.training.shared_vectors import SharedVectors
     from swarm.storage.disk import disk_errors
 
-    torch.set_num_threads(config.threads)
+    options = config.options
+    torch.set_num_threads(options.threads_of_rank)
     node, begun, ranks = _begin(config)
     end = node if node is not None and ranks.count == 1 else RankedEnd(node, ranks)
     given = begun.given
     held_chats = dict.fromkeys(filter(has_conversations, given.held_out))
     held_out = beginnings([file for file in given.held_out if file not in held_chats], MAX_SCORED_BYTES)
     charter = files.decode_toml(begun.charter).charter
-    device = _start(config.device, ranks, end)
+    device = _start(options.device, ranks, end)
     # 8-bit states exist only for whole models, so such a trainer rather waits for other programs than shards.
-    free_bytes = device.free_bytes if config.inner_state == "full" else None
-    choices = needs.Choices(
+    free_bytes = device.free_bytes if options.inner_state == "full" else None
+    choices = replace(
+        options,
         devices=ranks.count,
         on_accelerator=device.kind != "cpu",
-        split=config.split,
         device_bytes=device.memory_bytes,
         device_free_bytes=free_bytes or 0,
-        rung=config.rung,
-        is_private=config.dp is not None,
-        inner_state=config.inner_state,
-        frozen=config.frozen,
+        is_private=options.dp is not None,
         has_bf16="bf16" in device.precisions,
-        memory_bytes=config.memory_bytes or device.memory_bytes,
+        memory_bytes=options.memory_bytes or device.memory_bytes,
     )
     is_sharded = needs.is_sharded(charter, choices)
-    if is_sharded and config.inner_state == "8bit":
+    if is_sharded and options.inner_state == "8bit":
         raise DeviceError("--inner-state 8bit is for devices that have the whole model: leave it out, or --split whole")
     rungs = None if charter.model.is_adapter else Rungs(charter, choices, device, ranks)
     if rungs is None:
@@ -144,7 +105,7 @@ def train(config: TrainerConfig) -> None:
         end.send(Busy("the trainer loads the frozen weights"))
         model = mapped(frozen, charter.model.adapter)
         weights = FrozenWeights(
-            model, needs.holding_of(charter, choices), device, ranks, is_auto=config.frozen == "auto"
+            model, needs.holding_of(charter, choices), device, ranks, is_auto=options.frozen == "auto"
         )
     else:
         end.send(Busy("the trainer builds the model"))
@@ -157,7 +118,7 @@ def train(config: TrainerConfig) -> None:
     scratch = Path(config.scratch) if config.scratch else Path(gettempdir())
     provided = None
     if config.provided:
-        provided = text = Mixture(scratch, charter.training, config.seed)
+        provided = text = Mixture(scratch, charter.training, options.seed)
 
         def await_first() -> Path:
             assert node is not None, "only rank 0 has a link to the node"
@@ -184,8 +145,9 @@ def train(config: TrainerConfig) -> None:
         end.send(Warned(f"no held-out conversation counts in quality votes: none has an answer in {length:,} tokens"))
     score = for_votes(reading, held_out, length, ranks, lambda text: end.send(Warned(text)), answers)
     shared = SharedVectors(config.shared_fd, config.file_fd)
-    run = Run(
+    run = TrainerContext(
         charter=charter,
+        options=options,
         given=given,
         packed=packed,
         provided=provided,
@@ -201,12 +163,12 @@ def train(config: TrainerConfig) -> None:
         ranks=ranks,
         is_sharded=is_sharded,
     )
-    if config.dp is None:
-        base_N = train_on_tokens(run, Path(config.packed), config.seed, config.inner_state)
+    if options.dp is None:
+        base_N = train_on_tokens(run, Path(config.packed))
     else:
         from peers.training.private_loop import train_on_records
 
-        base_N = train_on_records(run, config.dp, config.inner_state)
+        base_N = train_on_records(run, options.dp)
     if ranks.is_first:
         del model, weights, run  # the export needs their memory
         gc.unfreeze()
@@ -240,14 +202,14 @@ def _begin(config: TrainerConfig) -> "tuple[TrainerEnd | None, Begun, Ranks]":
     def batch_size(begun: Begun) -> int:
         return shared_sequences(files.decode_toml(begun.charter).charter.training)
 
-    begun, ranks = meet(config.device, hear, batch_size)
+    begun, ranks = meet(config.options.device, hear, batch_size)
     return node, begun, ranks
 
 
 def _start(choice: Choice, ranks: "Ranks", end: "TrainerEnd") -> "Device":
     """Starts each rank's device. Waits while one is so full that its driver cannot start."""
+    from peers.training.context import idle_in_set_up
     from peers.training.parallel import start_devices
-    from peers.training.run import idle_in_set_up
     from peers.training.waiting import LOOK_EVERY_S
     from swarm.node.training.messages import Warned
 

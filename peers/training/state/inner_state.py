@@ -16,7 +16,8 @@ from pathlib import Path
 import torch
 from torch import Tensor, nn
 
-from peers.training.inner_optimizer import States, make_states
+from peers.machine.accelerator import States
+from peers.training.inner_optimizer import make_states
 from peers.training.state.files import LEAN_MARK, LEAST_FREE, NAME, PARTS, About, Saves, UnusableError, age_s, forget
 from peers.training.state.forms import is_lean_state
 from peers.training.state.whole import encoded, load_whole

@@ -16,7 +16,7 @@ from typing import NoReturn
 import msgspec
 
 from peers.training import trainer
-from peers.training.trainer import TrainerConfig
+from peers.training.config import TrainerConfig
 from swarm.net.lifeline import die_with_parent
 from swarm.node import __main__ as node
 from swarm.node.lifecycle.child import Become

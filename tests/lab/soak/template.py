@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from peers.training.trainer import TrainerConfig
+from peers.training.config import TrainerConfig
 from swarm.net.lifeline import die_with_parent
 from swarm.node.lifecycle.config import NodeConfig
 

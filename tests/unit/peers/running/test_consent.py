@@ -60,7 +60,7 @@ def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
         peer._on_event(
             events.Stamped(at=0, event=events.CharterReady(path=path, run_id="", parameters=1, trust="pinned"))
         )
-        seen.started.append((peer.settings.placement, peer._training.rung, peer._training.devices))
+        seen.started.append((peer.settings.placement, peer._training.options.rung, peer._training.options.devices))
 
     def screen(*given: Any, may_ask: bool, **named: Any) -> Screen:
         made = Screen(*given, **named)

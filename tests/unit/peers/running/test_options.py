@@ -61,7 +61,7 @@ def test_options_reach_node_and_trainer(machine: Any, way_in: str) -> None:
         "--inner-state 8bit --threads 2 --devices 2 --split whole --json"
     )
     assert result.exit_code == 0, result.output
-    node, training = machine.node, machine.training
+    node, training = machine.node, machine.training.options
     assert (node.checkpoints, node.archive, node.upload_bps, node.max_rounds) == (3, True, 50_000_000, 7)
     assert node.listen == ("/ip4/127.0.0.1/tcp/0",) and node.passport == str(Path("pass").absolute())
     assert (training.inner_state, training.threads, training.devices, training.split) == ("8bit", 2, 2, "whole")

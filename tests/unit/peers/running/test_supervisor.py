@@ -15,7 +15,7 @@ from peers.provenance.subjects import STATEMENT_NAME
 from peers.running.options import Options
 from peers.running.run import run
 from peers.running.screen import Screen
-from peers.running.supervisor import Peer, Training, take_export
+from peers.running.supervisor import Peer, TrainerLaunch, take_export
 from peers.running.totals import Totals
 from swarm import events
 from swarm.charter import files
@@ -113,7 +113,7 @@ def test_an_adopted_tokenizer_is_kept_as_soon_as_the_charter_is_known(is_the_run
     seen: list[events.Stamped] = []
     peer = Peer(
         NodeConfig(join=(), state=str(state)),
-        Training(given=Given(trained=()), data=tmp_path, adopted=adopted),
+        TrainerLaunch(given=Given(trained=()), data=tmp_path, adopted=adopted),
         seen.append,
     )
     peer._follow(cast(NodeProcess, Node(ready)), cast("subprocess.Popen[bytes]", Trainer()))
@@ -123,7 +123,7 @@ def test_an_adopted_tokenizer_is_kept_as_soon_as_the_charter_is_known(is_the_run
 
 def test_the_output_of_a_script_keeps_its_newest_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peers.running.supervisor.MOST_OUTPUT_BYTES", 1000)
-    training = Training(given=Given(trained=()), data=tmp_path)
+    training = TrainerLaunch(given=Given(trained=()), data=tmp_path)
     peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, lambda _: None)
     with (tmp_path / "output.log").open("a+b", buffering=0) as output:
         output.write(b"".join(b"%d\n" % number for number in range(1000)))
@@ -150,7 +150,7 @@ def test_a_node_that_saves_is_not_ended_unless_the_user_hurries(
         def kill(self) -> None:
             self.ended = True
 
-    training = Training(given=Given(trained=()), data=tmp_path)
+    training = TrainerLaunch(given=Given(trained=()), data=tmp_path)
     peer, node = Peer(NodeConfig(join=(), state=str(tmp_path)), training, lambda _: None), Saving()
     peer._asked_s, peer._is_hurried = process_s() - 60, is_hurried
     peer._follow(cast(NodeProcess, node), None)

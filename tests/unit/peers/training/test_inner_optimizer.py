@@ -9,9 +9,9 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from peers.machine.accelerator import Device
+from peers.machine.accelerator import Device, States
 from peers.models.model import build
-from peers.training.inner_optimizer import States, inner_optimizer
+from peers.training.inner_optimizer import inner_optimizer
 from peers.training.state import inner_state
 from peers.training.state.files import NAME, forget
 from peers.training.state.inner_state import InnerState, made_with

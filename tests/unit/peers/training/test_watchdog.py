@@ -11,7 +11,7 @@ import pytest
 
 from peers.data.handover import Given
 from peers.running import supervisor
-from peers.running.supervisor import EXPORT_LIMIT_S, EXPORT_QUIET_S, OUTPUT, Peer, Training
+from peers.running.supervisor import EXPORT_LIMIT_S, EXPORT_QUIET_S, OUTPUT, Peer, TrainerLaunch
 from peers.training import watchdog
 from peers.training.watchdog import MOST_WORDS_BYTES, LastWords, Movement
 from swarm.node.lifecycle.config import NodeConfig
@@ -28,7 +28,7 @@ def test_a_process_that_says_much_ends_and_its_last_words_are_kept() -> None:
 
 
 def peer_in(folder: Path, *command: str) -> Peer:
-    training = Training(given=Given(trained=()), data=folder, command=command)
+    training = TrainerLaunch(given=Given(trained=()), data=folder, command=command)
     return Peer(NodeConfig(join=(), state=str(folder)), training, lambda _: None)
 
 
@@ -74,7 +74,7 @@ def test_an_export_is_ended_when_it_does_not_get_on(
     (tmp_path / name).parent.mkdir(exist_ok=True)
     peer = Peer(
         NodeConfig(join=(), state=str(tmp_path)),
-        Training(given=Given(trained=()), data=tmp_path, command=["script"]),
+        TrainerLaunch(given=Given(trained=()), data=tmp_path, command=["script"]),
         lambda _: None,
     )
     peer._movement = Movement(0, tmp_path, OUTPUT)
@@ -88,7 +88,7 @@ def test_a_second_ctrl_c_ends_at_once_and_the_same_one_twice_does_not(
 ) -> None:
     clock = Clock(monkeypatch)
     peer = Peer(
-        NodeConfig(join=(), state=str(tmp_path)), Training(given=Given(trained=()), data=tmp_path), lambda _: None
+        NodeConfig(join=(), state=str(tmp_path)), TrainerLaunch(given=Given(trained=()), data=tmp_path), lambda _: None
     )
     peer.stop()
     peer.stop()  # as `timeout` signals a process and then its group

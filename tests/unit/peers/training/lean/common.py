@@ -6,9 +6,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from peers.machine.accelerator import cpu
+from peers.machine.accelerator import States, cpu
 from peers.models.model import build
-from peers.training.inner_optimizer import States, inner_optimizer, make_states
+from peers.training.inner_optimizer import inner_optimizer, make_states
 from peers.training.lean.rounding import Noise
 from peers.training.lean.weights import is_corrected, make_lean
 from peers.training.state.forms import fill, moments_of, sources_of

@@ -10,6 +10,7 @@ from peers.data.shards.mixture import Mixture
 from peers.machine.accelerator import Device
 from peers.models.packing import PackedText
 from peers.models.reading import Reading
+from peers.training.config import TrainerOptions
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.rungs import Rungs
 from peers.training.waiting import Waiting
@@ -27,8 +28,9 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Run:
+class TrainerContext:
     charter: Charter
+    options: TrainerOptions
     given: Given
     packed: PackedText | None
     """The peer's text, if it is already packed with the run's tokenizer."""
