@@ -13,7 +13,7 @@ from peers.cli.output import JsonFlag, show
 from swarm.charter import countries, epochs, proposal
 from swarm.charter import passport as passports
 from swarm.charter.admission import Reason, Refused
-from swarm.charter.documents import read_document, write_document
+from swarm.charter.documents import write_document
 from swarm.charter.epochs import revocation_signers
 from swarm.charter.passport import SignedPassport
 from swarm.charter.revocation import (
@@ -83,7 +83,7 @@ def _made(
     run: str, signer: Identity, peer: str | None, passport: Path | None, member: str | None, reason: str
 ) -> Revocation:
     if passport is not None:
-        signed = passports.decode(read_document(passport, passports.MAX_PASSPORT_BYTES, PassportError))
+        signed = passports.read(passport)
         if signed.signer == signed.payload.peer_id:  # a volunteer would sign itself another one
             return Revocation(run_id=run, key=signed.signer, peer=signed.signer, reason=reason)
         return Revocation(run_id=run, key=signed.signer, passport=passports.digest(signed), reason=reason)
@@ -162,7 +162,7 @@ def verify(
     """Check a passport against a charter; exit 1 with the cause when the run would refuse it."""
     now_s = unix_s()
     rules = governed(charter, documents, now_s).rules
-    signed = passports.decode(read_document(file, passports.MAX_PASSPORT_BYTES, PassportError))
+    signed = passports.read(file)
     verdict = rules.admit(signed, signed.payload.peer_id, now_s)
     if isinstance(verdict, Refused):
         raise PassportError(f"passport refused ({verdict.reason}): {_CAUSES[verdict.reason]}")

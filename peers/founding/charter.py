@@ -19,7 +19,7 @@ from peers.founding.recipe import usual_decay, usual_recipe
 from peers.models.lora.options import wished
 from peers.terminal.option_names import said_with_options
 from swarm.charter import files, manifest
-from swarm.charter.model_config import with_tokens
+from swarm.charter.model import with_tokens
 from swarm.charter.needs import stated
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import SignedCharter

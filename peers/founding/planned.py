@@ -9,8 +9,7 @@ from peers.founding.options import RunOptions
 from peers.founding.presets import with_settings
 from peers.founding.recipe import PEERS
 from swarm.charter.manifest import Charter, Founders, Genesis, RunTable
-from swarm.charter.model import Model
-from swarm.charter.model_config import text_config
+from swarm.charter.model import Model, text_config
 from swarm.charter.rules import MAX_PARAMETERS
 from swarm.errors import ModelError
 from swarm.identity.peer_id import PeerId

@@ -12,8 +12,7 @@ from msgspec.structs import replace
 
 from peers.founding.options import RunOptions
 from swarm.charter.manifest import WARM_UP_SHARE, AdamW, Charter, Corpus, RateDecay, Recipe, Training
-from swarm.charter.model import Model
-from swarm.charter.model_config import context_of
+from swarm.charter.model import Model, context_of
 from swarm.charter.rules import MAX_BATCH_SEQUENCES, MAX_INNER_STEPS, MAX_RUN_TOKENS
 
 PEERS = 8

@@ -20,7 +20,7 @@ from peers.models.files import GENERATION_NAME
 from peers.models.lora.options import Lora
 from peers.provenance.mark import require_shareable
 from swarm.charter.manifest import Charter
-from swarm.charter.model_config import text_config
+from swarm.charter.model import text_config
 from swarm.corpora.model_files import digest_over
 from swarm.errors import ModelError, UsageError
 from swarm.printable import printable

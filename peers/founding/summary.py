@@ -13,8 +13,7 @@ from peers.founding.presets import link_round_seconds, transfer_seconds
 from peers.founding.recipe import MOST_EPOCHS, TOKENS_A_PARAMETER, epochs, rate_of, step_seconds
 from peers.terminal.figures import counted
 from swarm.charter.manifest import DECAY_SHARE, Charter, Nesterov, Outer
-from swarm.charter.model import Adapter
-from swarm.charter.model_config import text_config
+from swarm.charter.model import Adapter, text_config
 
 _DAY_S = 86_400
 _OPTIMIZERS = {"adamw": "AdamW", "muon": "Muon; AdamW for embeddings and vectors"}

@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from typing import Any, cast
 
 from peers.machine.accelerator import Precision
-from swarm.charter.model import Model
-from swarm.charter.model_config import text_config
+from swarm.charter.model import Model, text_config
 
 FLOAT_BYTES = 4
 HALF_BYTES = 2

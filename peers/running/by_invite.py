@@ -17,13 +17,13 @@ from peers.models.hub import cached
 from peers.models.resolver import Hub
 from peers.models.state0_file import state0_from_weights
 from peers.running import consent, jurisdiction, messages, public_name
-from peers.running.checks import read_passport
 from peers.running.messages import how_to_stop, sentences
 from peers.running.options import Options
 from peers.running.screen import Screen
 from peers.terminal.figures import in_bytes, in_mbit_s, in_words
 from swarm.chain.run import Run
 from swarm.charter import files
+from swarm.charter import passport as passports
 from swarm.charter.countries import code_of, listed, named
 from swarm.charter.manifest import Charter, Training
 from swarm.charter.model import Model
@@ -252,7 +252,7 @@ def _choice(charter: Charter) -> str:
 def _passport(options: Options, charter: Charter, me: str, scout: PreflightProcess, screen: Screen) -> Path:
     """The passport that a member has signed for this peer. Waits until there is one."""
     path, codes = options.folder / PASSPORT_NAME, charter.jurisdictions
-    if not path.exists() or (kept := read_passport(path)).peer_id != me or unix_s() >= kept.expires:
+    if not path.exists() or (kept := passports.read(path).payload).peer_id != me or unix_s() >= kept.expires:
         invite = _invite(options)
         code = codes[0] if len(codes) == 1 and options.jurisdiction is None else _stated(options, charter, screen)
         rest = " and your country for COUNTRY" if code is None else f"; it puts this machine in {named(code)}"
@@ -260,7 +260,7 @@ def _passport(options: Options, charter: Charter, me: str, scout: PreflightProce
         screen.say(f"tapestry admit {me} --invite {invite} --identity KEY --jurisdiction {code or 'COUNTRY'}")
         screen.say("waiting until a member has typed it; Ctrl+C stops, and the same line waits on")
         scout.wait_for_passport()
-    signed = read_passport(path).jurisdiction
+    signed = passports.read(path).payload.jurisdiction
     screen.say(f"the law of {named(signed)} applies here, as the member's passport says")
     if (typed := options.country(codes)) not in (None, signed):
         screen.warn([f"--jurisdiction {typed} has no effect: the member's passport says {signed}"])

@@ -149,7 +149,7 @@ def _papers(typed: Options) -> Iterator[TapestryError]:
         yield UsageError(f"{typed.passport} does not exist")
         return
     try:
-        passport = read_passport(typed.passport)
+        passport = passports.read(typed.passport).payload
     except PassportError as error:
         yield PassportError(f"{typed.passport}: {error}")
         return
@@ -170,10 +170,6 @@ def _papers(typed: Options) -> Iterator[TapestryError]:
         yield PassportError(
             f"{typed.passport} is for the wrong peer: it was issued to {passport.peer_id}, and this peer's key is {key}"
         )
-
-
-def read_passport(path: Path) -> passports.Passport:
-    return passports.decode(read_document(path, passports.MAX_PASSPORT_BYTES, PassportError)).payload
 
 
 def _data(typed: Options) -> Iterator[TapestryError]:
@@ -197,7 +193,7 @@ def _jurisdiction(typed: Options) -> str | None:
     try:
         if typed.jurisdiction is not None or typed.passport is None:
             return typed.country()
-        return read_passport(typed.passport).jurisdiction
+        return passports.read(typed.passport).payload.jurisdiction
     except (PassportError, UsageError):
         return None
 

@@ -15,14 +15,16 @@ The gate judges by a member's own policy file, which no amendment changes. A mem
 """
 
 import hashlib
-from typing import Any
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from typing import Any, cast
 
 import msgspec
-import rfc8785
 
 from swarm import growing
 from swarm.charter.cosigning import Signature
-from swarm.charter.manifest import Charter
+from swarm.charter.documents import canonical
+from swarm.charter.manifest import Charter, Corpus
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import content_of
 from swarm.compat.charters import least_release
@@ -78,10 +80,7 @@ class SignedAmendment(
 
 def amendment_bytes(amendment: Amendment) -> bytes:
     """The signed bytes: canonical JSON (RFC 8785). Raises CharterError for a number that JSON cannot hold exactly."""
-    try:
-        return rfc8785.dumps(content_of_amendment(amendment))
-    except rfc8785.CanonicalizationError as error:
-        raise CharterError(f"the amendment has no canonical form: {error}") from None
+    return canonical(content_of_amendment(amendment), "amendment")
 
 
 def content_of_amendment(amendment: Amendment) -> dict[str, Any]:
@@ -160,3 +159,54 @@ def fixed_changes(before: Charter, after: Charter) -> list[str]:
 
 def _differing(old: Any, new: Any) -> list[str]:
     return [key for key in old.__struct_fields__ if getattr(old, key) != getattr(new, key)]
+
+
+@dataclass(frozen=True)
+class Change:
+    """One key of a charter, such as `training.inner_lr`, with its two values."""
+
+    key: str
+    old: Any
+    new: Any
+
+    @property
+    def text(self) -> str:
+        return f"{self.key}: {_shown(self.key, self.old)} -> {_shown(self.key, self.new)}"
+
+
+def changes(before: Charter, after: Charter) -> list[Change]:
+    """Every key that differs, so that a signer sees all that an amendment does."""
+    return _changes("", before, after)
+
+
+def as_reason(found: list[Change]) -> str:
+    """The changes as an amendment's reason, which every peer shows."""
+    return "; ".join(change.text for change in found)[:MAX_REASON_CHARACTERS]
+
+
+def _changes(key: str, old: object, new: object) -> list[Change]:
+    if old == new:
+        return []
+    if not isinstance(old, msgspec.Struct) or type(old) is not type(new):
+        return [Change(key, old, new)]
+    below = ((f"{key}.{name}".lstrip("."), getattr(old, name), getattr(new, name)) for name in old.__struct_fields__)
+    return [change for each in below for change in _changes(*each)]
+
+
+def _shown(key: str, value: object) -> str:
+    if key == "run.expires" and isinstance(value, int):
+        return f"{datetime.fromtimestamp(value, UTC):%Y-%m-%d %H:%M} UTC"
+    match value:
+        case Corpus():
+            share = f", {value.share:.1%}" if value.share else ""
+            return f"{value.name} ({value.tokens:,} tokens, {' AND '.join(value.licences)}{share})"
+        case tuple():
+            return ", ".join(_shown(key, each) for each in cast(tuple[object, ...], value)) or "none"
+        case bool() | str():
+            return str(value)
+        case int():
+            return f"{value:,}"
+        case float():
+            return f"{value:g}"
+        case _:
+            return msgspec.json.encode(value).decode()

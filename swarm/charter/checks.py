@@ -28,6 +28,11 @@ def check_peer_id(key: str, text: str) -> None:
         raise CharterError(f"{key}: {error}") from None
 
 
+def check_digest(key: str, text: str) -> None:
+    if HEX_DIGEST.fullmatch(text) is None:
+        raise CharterError(f"{key} must be 64 lowercase hexadecimal digits")
+
+
 def check_once(what: str, values: Iterable[str]) -> None:
     for value, count in Counter(values).items():
         if count > 1:

@@ -2,17 +2,8 @@
 
 from collections.abc import Sequence
 
-from swarm.charter.checks import (
-    HEX_DIGEST,
-    check_count,
-    check_name,
-    check_number,
-    check_once,
-    folded,
-)
-from swarm.charter.manifest import (
-    Charter,
-)
+from swarm.charter.checks import check_count, check_digest, check_name, check_number, check_once, folded
+from swarm.charter.manifest import Charter
 from swarm.errors import CharterError
 
 MAX_LICENCES = 256
@@ -34,8 +25,7 @@ def check_corpora(charter: Charter) -> None:
     check_count("data.corpora", len(corpora), 0, MAX_CORPORA)
     for corpus in corpora:
         check_name("data.corpora.name", corpus.name)
-        if HEX_DIGEST.fullmatch(corpus.digest) is None:
-            raise CharterError("data.corpora.digest must be 64 lowercase hexadecimal digits")
+        check_digest("data.corpora.digest", corpus.digest)
         check_number("data.corpora.bytes", corpus.bytes, 1, MAX_CORPUS_BYTES)
         check_number("data.corpora.tokens", corpus.tokens, 1, MAX_CORPUS_BYTES)
         check_number("data.corpora.share", corpus.share, 0.0, 1.0)

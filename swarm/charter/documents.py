@@ -7,9 +7,10 @@ import os
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar, cast
 
 import msgspec
+import rfc8785
 
 from swarm.errors import CharterError, PassportError, UsageError
 from swarm.written import NotTextError, as_text
@@ -39,6 +40,14 @@ def read_document(path: Path, max_bytes: int, error_type: DocumentError) -> byte
         return as_text(data).encode()
     except NotTextError as error:
         raise error_type(f"{path}, {error}: save it as UTF-8") from None
+
+
+def canonical(content: object, what: str, error_type: DocumentError = CharterError) -> bytes:
+    """Canonical JSON (RFC 8785) of dicts and lists. Raises `error_type` for a value that JSON cannot hold exactly."""
+    try:
+        return rfc8785.dumps(cast(Any, content))
+    except rfc8785.CanonicalizationError as error:
+        raise error_type(f"the {what} has no canonical form: {error}") from None
 
 
 def decode_as_written(

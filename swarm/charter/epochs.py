@@ -18,7 +18,6 @@ from functools import lru_cache
 from typing import Any
 
 import msgspec
-import rfc8785
 
 from swarm import growing
 from swarm.charter.admission import Admitted, Refused, admit
@@ -31,6 +30,7 @@ from swarm.charter.amendment import (
     content_of_amendment,
 )
 from swarm.charter.cosigning import Signature, check_quorum, is_plain, signers
+from swarm.charter.documents import canonical
 from swarm.charter.manifest import Charter, RateDecay
 from swarm.charter.needs import check_readable_amendment
 from swarm.charter.passport import SignedPassport
@@ -151,13 +151,10 @@ class Rules:
 
 def encode(document: SignedDocument) -> bytes:
     """One line of canonical JSON (RFC 8785). Raises CharterError for a number that JSON cannot hold exactly."""
-    try:
-        content: dict[str, Any] = growing.to_builtins(document)
-        if isinstance(document, SignedAmendment):
-            content["amendment"] = content_of_amendment(document.amendment)
-        return rfc8785.dumps(content) + b"\n"
-    except rfc8785.CanonicalizationError as error:
-        raise CharterError(f"the document has no canonical form: {error}") from None
+    content: dict[str, Any] = growing.to_builtins(document)
+    if isinstance(document, SignedAmendment):
+        content["amendment"] = content_of_amendment(document.amendment)
+    return canonical(content, "document") + b"\n"
 
 
 @lru_cache(_REMEMBERED)

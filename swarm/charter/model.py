@@ -1,10 +1,25 @@
-"""The charter's fields that name the model: its shape, its first weights, its tokenizer and its adapters."""
+"""The charter's fields that name the model: its shape, its first weights, its tokenizer and its adapters.
 
-from typing import Literal
+It also checks an adapter, and reads and changes the fields of a `transformers` config without importing that library.
+"""
+
+import re
+from typing import Any, Literal
 
 import msgspec
 
+from swarm.charter.checks import check_count, check_digest, check_number, check_once
+from swarm.errors import CharterError
+
 Dtype = Literal["float32", "bfloat16", "float16"]
+Config = dict[str, Any]
+
+_CONTEXT = ("max_position_embeddings", "n_positions", "max_seq_len")
+MAX_RANK = 1024
+MAX_ALPHA = 2**16
+MAX_TARGETS = 64
+MAX_FROZEN_PARAMETERS = 2 * 10**12
+_TARGET = re.compile(r"\w{1,64}", re.ASCII)
 
 
 class Adapter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -62,3 +77,41 @@ class Model(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     def is_from_folder(self) -> bool:
         """Whether no seed and no hub gives state 0 again. Peers then keep it, for `tapestry eval`."""
         return bool(self.origin) and "/" not in self.origin
+
+
+def text_config(config: Config) -> Config:
+    """The fields of the language model, which a model for text and images holds one level down."""
+    inner = config.get("text_config")
+    return config | inner if isinstance(inner, dict) else config
+
+
+def context_of(config: Config) -> int | None:
+    """The longest sequence that a model is made for, in tokens; None if its config names none."""
+    lengths = map(text_config(config).get, _CONTEXT)
+    return next((length for length in lengths if isinstance(length, int) and length > 0), None)
+
+
+def with_tokens(config: Config, tokens: Config) -> Config:
+    """A new model's config for another tokenizer, without a pad token that lies beyond its vocabulary."""
+    pad = text_config(config).get("pad_token_id")
+    tokens = tokens | {"pad_token_id": pad if isinstance(pad, int) and pad < tokens["vocab_size"] else None}
+    inner = config.get("text_config")
+    return config | ({"text_config": inner | tokens} if isinstance(inner, dict) else {}) | tokens
+
+
+def check_adapter(model: Model) -> None:
+    """Raises CharterError, which names the key."""
+    adapter = model.adapter
+    if adapter == Adapter():
+        return
+    check_number("model.adapter.rank", adapter.rank, 1, MAX_RANK)
+    check_number("model.adapter.alpha", adapter.alpha, 1, MAX_ALPHA)
+    check_count("model.adapter.targets", len(adapter.targets), 1, MAX_TARGETS)
+    if not all(map(_TARGET.fullmatch, adapter.targets)):
+        raise CharterError("model.adapter.targets must be names of layers: at most 64 letters, digits and underscores")
+    check_once("model.adapter.targets: the name", adapter.targets)
+    check_digest("model.adapter.frozen_digest", adapter.frozen_digest)
+    check_number("model.adapter.frozen_parameters", adapter.frozen_parameters, 1, MAX_FROZEN_PARAMETERS)
+    check_number("model.adapter.frozen_bytes", adapter.frozen_bytes, 1, 8 * MAX_FROZEN_PARAMETERS)
+    if not (model.config_json and model.checkpoint_digest):
+        raise CharterError("model.adapter needs an adopted model: model.config_json and model.checkpoint_digest")

@@ -6,15 +6,15 @@ own passport, as member "open".
 
 import hashlib
 from functools import lru_cache
+from pathlib import Path
 from typing import Literal
 
 import msgspec
-import rfc8785
 
 from swarm import growing
 from swarm.charter import countries
 from swarm.charter.cosigning import holds, is_plain
-from swarm.charter.documents import decode_as_written
+from swarm.charter.documents import canonical, decode_as_written, read_document
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import MAX_UNIX_S, OPEN_MEMBER
 from swarm.charter.signing import run_id
@@ -144,6 +144,11 @@ def decode(data: bytes) -> SignedPassport:
     )
 
 
+def read(path: Path) -> SignedPassport:
+    """The envelope in a file. Raises UsageError if there is none, and else as `decode`."""
+    return decode(read_document(path, MAX_PASSPORT_BYTES, PassportError))
+
+
 def digest(signed: SignedPassport) -> str:
     """Hex SHA-256 of the encoded passport, payload and signature."""
     return hashlib.sha256(encode(signed)).hexdigest()
@@ -184,7 +189,4 @@ def _signed(
 
 
 def _canonical(document: Passport | SignedPassport) -> bytes:
-    try:
-        return growing.to_canonical(document)
-    except rfc8785.CanonicalizationError as error:
-        raise PassportError(f"the passport has no canonical form: {error}") from None
+    return canonical(growing.to_builtins(document), "passport", PassportError)

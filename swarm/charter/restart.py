@@ -9,13 +9,12 @@ from collections.abc import Sequence
 from functools import lru_cache
 
 import msgspec
-import rfc8785
 
 from swarm import growing
 from swarm.charter.amendment import MAX_EPOCH
 from swarm.charter.checks import HEX_DIGEST, check_peer_id
 from swarm.charter.cosigning import Signature, check_quorum, signers, with_signature
-from swarm.charter.documents import decode_as_written
+from swarm.charter.documents import canonical, decode_as_written
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import MAX_FOUNDERS, MAX_GENESIS_PEERS, check_electors_names
 from swarm.charter.signing import run_id
@@ -170,7 +169,4 @@ def restart_digest(restart: Restart) -> bytes:
 
 
 def _canonical(document: Restart | SignedRestart) -> bytes:
-    try:
-        return growing.to_canonical(document)
-    except rfc8785.CanonicalizationError as error:
-        raise CharterError(f"the restart has no canonical form: {error}") from None
+    return canonical(growing.to_builtins(document), "restart")

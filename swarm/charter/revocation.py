@@ -13,20 +13,20 @@ from dataclasses import dataclass
 from functools import cached_property
 
 import msgspec
-import rfc8785
 
 from swarm import growing
 from swarm.charter.amendment import check_reason
+from swarm.charter.checks import check_digest, check_peer_id
 from swarm.charter.cosigning import Signature
+from swarm.charter.documents import canonical
 from swarm.charter.passport import SignedPassport
 from swarm.charter.passport import digest as passport_digest
 from swarm.errors import CharterError
-from swarm.identity.peer_id import PeerId, parse_peer_id
+from swarm.identity.peer_id import PeerId
 
 REVOCATION_DOMAIN = "revocation"
 MAX_REVOCATIONS = 4_096
 """Entries in a list, at most. A member that issues passports and revokes them must not fill every peer's memory."""
-_DIGEST_HEX = 64
 _SHOWN_HEX = 16
 
 
@@ -54,10 +54,7 @@ class SignedRevocation(
 
 def revocation_bytes(revocation: Revocation) -> bytes:
     """The bytes that are signed: canonical JSON (RFC 8785). Raises CharterError for text that has none."""
-    try:
-        return growing.to_canonical(revocation)
-    except rfc8785.CanonicalizationError as error:
-        raise CharterError(f"the revocation has no canonical form: {error}") from None
+    return canonical(growing.to_builtins(revocation), "revocation")
 
 
 def revocation_digest(revocation: Revocation) -> str:
@@ -67,20 +64,13 @@ def revocation_digest(revocation: Revocation) -> str:
 
 def check_revocation(revocation: Revocation) -> None:
     """Judges the payload alone. Raises CharterError with the first rule that is broken."""
-    for name, text in (("key", revocation.key), ("peer", revocation.peer or revocation.key)):
-        try:
-            parse_peer_id(text)
-        except ValueError as error:
-            raise CharterError(f"the revocation's {name}: {error}") from None
+    check_peer_id("the revocation's key", revocation.key)
+    check_peer_id("the revocation's peer", revocation.peer or revocation.key)
     if revocation.peer and revocation.passport:
         raise CharterError("the revocation names a peer and a passport: it withdraws one or the other")
-    if revocation.passport and not _is_digest(revocation.passport):
-        raise CharterError("the revocation's passport must be 64 lowercase hexadecimal digits")
+    if revocation.passport:
+        check_digest("the revocation's passport", revocation.passport)
     check_reason(revocation.reason)
-
-
-def _is_digest(text: str) -> bool:
-    return len(text) == _DIGEST_HEX and not set(text) - set("0123456789abcdef")
 
 
 def scope(revocation: Revocation) -> str:

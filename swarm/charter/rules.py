@@ -26,11 +26,11 @@ from collections.abc import Sequence
 
 import msgspec
 
-from swarm.charter.adapter import check_adapter
 from swarm.charter.checks import (
     HEX_DIGEST,
     MAX_NAME_CHARACTERS,
     check_count,
+    check_digest,
     check_fraction,
     check_name,
     check_number,
@@ -51,6 +51,7 @@ from swarm.charter.manifest import (
     Recipe,
     SecureSum,
 )
+from swarm.charter.model import check_adapter
 from swarm.charter.needs import check_needs
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
@@ -142,12 +143,8 @@ def _check_run_and_model(charter: Charter) -> None:
         raise CharterError("run.expires is not after run.created")
     check_number("run.final_rounds", charter.run.final_rounds, 0, MAX_DECAY_ROUND)
     check_number("model.parameters", charter.model.parameters, 1, MAX_PARAMETERS)
-    for key, digest in (
-        ("model.schema_digest", charter.model.schema_digest),
-        ("model.state_digest", charter.model.state_digest),
-    ):
-        if HEX_DIGEST.fullmatch(digest) is None:
-            raise CharterError(f"{key} must be 64 lowercase hexadecimal digits")
+    check_digest("model.schema_digest", charter.model.schema_digest)
+    check_digest("model.state_digest", charter.model.state_digest)
     for key, digest in (
         ("model.checkpoint_digest", charter.model.checkpoint_digest),
         ("model.tokenizer_digest", charter.model.tokenizer_digest),

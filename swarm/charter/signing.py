@@ -9,26 +9,15 @@ import hashlib
 from typing import Any
 
 import msgspec
-import rfc8785
 
 from swarm import growing
 from swarm.charter.cosigning import Signature, check_quorum, signers, with_signature
+from swarm.charter.documents import canonical
 from swarm.charter.manifest import Charter, Data
 from swarm.charter.rules import MAX_FOUNDERS, check_charter
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
-
-__all__ = [
-    "Signature",
-    "SignedCharter",
-    "canonical_bytes",
-    "check_charter",
-    "check_not_expired",
-    "run_id",
-    "sign_charter",
-    "verify_charter",
-]
 
 CHARTER_DOMAIN = "charter"
 MAX_SIGNATURES = MAX_FOUNDERS
@@ -43,15 +32,8 @@ class SignedCharter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
 
 
 def canonical_bytes(charter: Charter) -> bytes:
-    """RFC 8785 JSON of the payload.
-
-    Raises:
-        CharterError: a number that JSON cannot hold exactly.
-    """
-    try:
-        return rfc8785.dumps(content_of(charter))
-    except rfc8785.CanonicalizationError as error:
-        raise CharterError(f"the charter has no canonical form: {error}") from None
+    """RFC 8785 JSON of the payload. Raises CharterError for a number that JSON cannot hold exactly."""
+    return canonical(content_of(charter), "charter")
 
 
 def content_of(charter: Charter) -> dict[str, Any]:

@@ -10,8 +10,7 @@ from peers.cli.output import show
 from peers.cli.run.signatures import Unsigned, sign_here
 from peers.cli.run.visit import Visit
 from swarm.charter import proposal
-from swarm.charter.amendment import SignedAmendment
-from swarm.charter.changes import changes
+from swarm.charter.amendment import SignedAmendment, changes
 from swarm.charter.epochs import Rules
 from swarm.charter.restart import SignedRestart
 from swarm.charter.revocation import SignedRevocation, scope

@@ -16,7 +16,7 @@ from peers.cli.run.enacting import Outcome, described, enact, steering_of
 from peers.cli.run.visit import InviteArgument, KeyOption, Visit, check_member, visit
 from swarm import growing
 from swarm.charter import proposal, rules
-from swarm.charter.changes import as_reason, changes
+from swarm.charter.amendment import as_reason, changes
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Admission, Charter
 from swarm.charter.needs import stated

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from swarm.charter.adapter import MAX_RANK
+from swarm.charter.model import MAX_RANK
 from swarm.errors import UsageError
 
 _SCALE = 2

@@ -13,8 +13,8 @@ from peers.founding.recipe import rate_of, with_adapter_batch
 from peers.models.lora.frozen import adapted
 from peers.models.model import load_vector, vector_parameters
 from swarm.charter import files
-from swarm.charter.adapter import check_adapter
 from swarm.charter.manifest import Charter
+from swarm.charter.model import check_adapter
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
 from swarm.vector.flatten import schema, schema_digest
