@@ -14,7 +14,7 @@ from typing import Any, cast
 import typer
 
 from benchmarks import cli as bench
-from peers.cli import admit, data, found, invite, keys, passport, pause, peer, run
+from peers.cli import data, found, invite, keys, passport, pause, peer, run
 from peers.cli.bootstrap import commands as bootstrap
 from peers.cli.charter import commands as charter
 from peers.cli.corpus import commands as corpus
@@ -50,7 +50,7 @@ _GROUPS: dict[str, dict[str, typer.Typer | Callable[..., None]]] = {
         "page": page.page,
         "corpus": corpus.app,
     },
-    "For members": {"admit": admit.admit, "keys": keys.app, "charter": charter.app, "passport": passport.app},
+    "For members": {"admit": passport.admit, "keys": keys.app, "charter": charter.app, "passport": passport.app},
     "For operators": {
         "peer": _exporting(peer.peer),
         "watch": watch.watch,

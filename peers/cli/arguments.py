@@ -5,7 +5,7 @@ import re
 from collections.abc import Sequence
 from decimal import Decimal
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
 import typer
@@ -14,10 +14,8 @@ from swarm.charter.rules import MAX_CONFIG_BYTES
 from swarm.errors import ModelError, UsageError
 from swarm.identity.peer_id import PeerId, parse_peer_id
 from swarm.node.lifecycle.paths import IDENTITY_NAME
+from swarm.sovereignty.entry import Tier
 from swarm.written import NotTextError, as_text
-
-if TYPE_CHECKING:
-    from swarm.sovereignty.entry import Tier
 
 DAY_S = 86_400
 TierOption = Annotated[str, typer.Option(help="Who the data sets are shown to: public or consortium.")]
@@ -129,14 +127,12 @@ def one_of(text: str, words: Sequence[str], option: str) -> str:
     return text
 
 
-def shown_to(text: str) -> "Tier":
+def shown_to(text: str) -> Tier:
     """The tier that may see a statement's data sets.
 
     Raises:
         UsageError: the text is neither "public" nor "consortium".
     """
-    from swarm.sovereignty.entry import Tier
-
     return Tier(one_of(text, [Tier.PUBLIC.value, Tier.CONSORTIUM.value], "--tier"))
 
 

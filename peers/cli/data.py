@@ -10,9 +10,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from peers.cli.output import JsonFlag, show
-from peers.terminal.figures import in_bytes
+from peers.terminal.figures import counted, in_bytes
+from swarm.charter.countries import TAKEN_FOR_CODES, all_codes
 from swarm.errors import DataError, PolicyError, UsageError
 from swarm.printable import printable
+from swarm.sovereignty.lattice import join_all, restrictions_of
+from swarm.sovereignty.reasons import Reason
+from swarm.sovereignty.uses import Privacy
 
 if TYPE_CHECKING:
     from peers.data.chat_census import Census
@@ -118,10 +122,6 @@ def _as_document(choice: "Choice", census: "Census", *, with_text: bool) -> dict
 
 def _require_use_somewhere(choice: "Choice") -> None:
     """Refuses data that no run and no place would allow. A peer applies all rules, with its charter and passport."""
-    from swarm.sovereignty.lattice import join_all, restrictions_of
-    from swarm.sovereignty.reasons import Reason
-    from swarm.sovereignty.uses import Privacy
-
     of_each = [restrictions_of(file.dataset, choice.rules.isolation) for file in choice.trained]
     bound = join_all(of_each)
     if bound.residency == frozenset():
@@ -137,10 +137,6 @@ def _require_use_somewhere(choice: "Choice") -> None:
 
 def _warnings(choice: "Choice") -> list[str]:
     """Sentences on data that a peer would train on in vain, or only in a country that does not exist."""
-    from swarm.charter.countries import TAKEN_FOR_CODES, all_codes
-    from swarm.sovereignty.lattice import restrictions_of
-    from swarm.sovereignty.uses import Privacy
-
     datasets = {file.dataset.name: file.dataset for file in choice.trained}.values()
     said: list[str] = []
     for each in datasets:
@@ -160,15 +156,13 @@ def _read_as_text(files: "Sequence[LabelledFile]") -> list[str]:
     """A sentence on conversations that are learnt as text, with their prompts."""
     from peers.data.chat_census import hides_conversations
     from peers.data.gather import DataFile
-    from swarm.sovereignty.files.data_folder import counted
+    from swarm.sovereignty.files import data_folder
 
     hiding = [file.path for file in files if hides_conversations(DataFile.of(file))]
     remedy = 'to learn only the answers, set field = "messages" in the policy'
-    return (
-        [f"the field 'text' is read, and not the conversation beside it, in {counted(hiding)}: {remedy}"]
-        if hiding
-        else []
-    )
+    if not hiding:
+        return []
+    return [f"the field 'text' is read, and not the conversation beside it, in {data_folder.counted(hiding)}: {remedy}"]
 
 
 def _no_text(files: "Sequence[LabelledFile]", census: "Census") -> DataError:
@@ -217,7 +211,7 @@ def _as_lines(document: dict[str, Any]) -> str:
     if document["left_out"]:
         lines += ["it leaves out", *_left_out_lines(document)]
     total = document["total"]
-    counts = f"{_count(total['files'], 'file')}, {_documents(total)}"
+    counts = f"{counted(total['files'], 'file')}, {_documents(total)}"
     size = f", {in_bytes(total['text_bytes'])} of text" if total["text_bytes"] else ""  # shards have only tokens
     lines += [*document["hints"], counts + size]
     return "\n".join(map(printable, lines))
@@ -241,14 +235,10 @@ def _documents(counts: dict[str, Any]) -> str:
     """The numbers of plain documents and of conversations."""
     conversations = counts.get("conversations", 0)
     plain = counts["documents"] - conversations
-    said = [_count(plain, "document")] if plain or not conversations else []
-    said += [_count(conversations, "conversation")] if conversations else []
+    said = [counted(plain, "document")] if plain or not conversations else []
+    said += [counted(conversations, "conversation")] if conversations else []
     said += [f"{counts['tokens']:,} tokens, {counts['answer_tokens']:,} in answers"] if "tokens" in counts else []
     return ", ".join(said)
-
-
-def _count(number: int, of: str) -> str:
-    return f"{number:,} {of}" if number == 1 else f"{number:,} {of}s"
 
 
 def _print_text(files: "Sequence[LabelledFile]", census: "Census") -> None:

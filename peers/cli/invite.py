@@ -1,11 +1,14 @@
 """`tapestry invite`: one string with which others join a run."""
 
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from peers.cli.output import JsonFlag, show
+from swarm.charter import files
+from swarm.charter.signing import run_id, verify_charter
 
 if TYPE_CHECKING:
     from swarm.net.offered import Offered
@@ -25,10 +28,6 @@ def invite(
 
     It holds the run's id and the addresses, and is no secret. `tapestry bootstrap` prints one as well.
     """
-    import sys
-
-    from swarm.charter import files
-    from swarm.charter.signing import run_id, verify_charter
     from swarm.net.addresses import parse_join_address
     from swarm.net.interfaces import bridged_hosts
     from swarm.net.invite import ways_in

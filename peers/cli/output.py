@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from itertools import groupby
 from typing import Annotated, Any, NoReturn
 
+import msgspec
 import typer
 from typer.core import TyperGroup
 from typer.exceptions import Abort, TyperException
@@ -110,7 +111,8 @@ class TapestryGroup(TyperGroup):
             _fail(f"{cause} (see `{command} --help`)", error.exit_code)
         except TapestryError as error:
             for note in getattr(error, "__notes__", ()):
-                _print_lines(note)
+                for line in note.splitlines():
+                    say(line)
             _fail(str(error), WRONG_USAGE if isinstance(error, UsageError) else FAILED)
         except OSError as error:
             place = f": {error.filename}" if error.filename else ""
@@ -130,20 +132,16 @@ def _with_home(word: str) -> str:
 def show(document: Mapping[str, Any], text: str, *, as_json: bool) -> None:
     """Prints a command's result: the document for programs, or the text for people."""
     if as_json:
-        import msgspec
-
         print(msgspec.json.encode(document).decode(), flush=True)
     else:
         print(text, flush=True)
 
 
-def _print_lines(text: str) -> None:
-    for line in text.splitlines():
-        print(printable(line), file=sys.stderr)
+def say(text: str) -> None:
+    """Prints a line for people on stderr, without control characters: it may quote other peers."""
+    print(printable(text), file=sys.stderr, flush=True)
 
 
 def _fail(cause: str, code: int) -> NoReturn:
-    # Causes quote text of other peers: no control character of theirs may reach the terminal.
-    line = printable(" ".join(cause.split()))
-    print(f"tapestry: {line}", file=sys.stderr, flush=True)
+    say(f"tapestry: {' '.join(cause.split())}")
     sys.exit(code)

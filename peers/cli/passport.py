@@ -1,4 +1,4 @@
-"""`tapestry passport`: issues a peer's passport, revokes it, or checks it."""
+"""`tapestry passport` issues, revokes and checks passports as files. `tapestry admit` sends one to a waiting peer."""
 
 from datetime import UTC, datetime
 from pathlib import Path
@@ -16,18 +16,31 @@ from swarm.charter.admission import Reason, Refused
 from swarm.charter.documents import write_document
 from swarm.charter.epochs import revocation_signers
 from swarm.charter.passport import SignedPassport
-from swarm.charter.revocation import (
-    Revocation,
-    SignedRevocation,
-    revocation_digest,
-    scope,
-)
+from swarm.charter.revocation import Revocation, SignedRevocation, revocation_digest, scope
 from swarm.clock import unix_s
 from swarm.errors import CharterError, PassportError, UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 
+app = typer.Typer(help="Admit a peer to a run as one of a member's own, withdraw it, or check a passport.")
 
+_CAUSES = {
+    Reason.WRONG_RUN: "it is for another run than this charter's",
+    Reason.WRONG_PEER: "it is for another peer",
+    Reason.UNKNOWN_MEMBER: "the charter has no member of its name",
+    Reason.BAD_SIGNATURE: "its member's signature does not hold",
+    Reason.EXPIRED: "it has expired",
+    Reason.NOT_YET_VALID: "it is not valid yet",
+    Reason.WRONG_REGION: "the charter does not place its jurisdiction in its region",
+    Reason.SELF_SIGNED: "the peer signed it itself, and this run does not admit volunteers",
+    Reason.REVOKED: "it is revoked",
+}
+_ValidDays = Annotated[
+    int | None, typer.Option(min=1, max=36_500, help="Days until the passport expires; as long as the run if left out.")
+]
+
+
+@app.command("revoke")
 def revoke(
     file: Annotated[Path, typer.Argument(help="Where to write the revocation; one that exists is signed as well.")],
     charter: CharterOption,
@@ -101,22 +114,6 @@ def _read(file: Path) -> SignedRevocation:
     return document
 
 
-app = typer.Typer(help="Admit a peer to a run as one of a member's own, withdraw it, or check a passport.")
-app.command("revoke")(revoke)
-
-_CAUSES = {
-    Reason.WRONG_RUN: "it is for another run than this charter's",
-    Reason.WRONG_PEER: "it is for another peer",
-    Reason.UNKNOWN_MEMBER: "the charter has no member of its name",
-    Reason.BAD_SIGNATURE: "its member's signature does not hold",
-    Reason.EXPIRED: "it has expired",
-    Reason.NOT_YET_VALID: "it is not valid yet",
-    Reason.WRONG_REGION: "the charter does not place its jurisdiction in its region",
-    Reason.SELF_SIGNED: "the peer signed it itself, and this run does not admit volunteers",
-    Reason.REVOKED: "it is revoked",
-}
-
-
 @app.command("issue")
 def issue(
     out: Annotated[Path, typer.Argument(help="Where to write the passport; must not exist yet.")],
@@ -124,10 +121,7 @@ def issue(
     identity: Annotated[Path, typer.Option(help="Key file of the member that owns the peer.")],
     peer: Annotated[str, typer.Option(help="Peer id of the peer that is admitted.")],
     jurisdiction: arguments.CountryOption,
-    valid_days: Annotated[
-        int | None,
-        typer.Option(min=1, max=36_500, help="Days until it expires; as long as the run if left out."),
-    ] = None,
+    valid_days: _ValidDays = None,
     observer: Annotated[
         bool, typer.Option("--observer", help="For somebody who watches: it may take no part and see no update.")
     ] = False,
@@ -183,3 +177,43 @@ def _line(signed: SignedPassport) -> str:
         f"{payload.peer_id} is {what} of {payload.member} in {countries.named(payload.jurisdiction)}, "
         f"region {payload.region}, until {until}"
     )
+
+
+def admit(
+    peer: Annotated[str, typer.Argument(metavar="PEERID", help="What `tapestry join` shows on the waiting machine.")],
+    identity: Annotated[Path, typer.Option(help="Key file of the member that answers for the peer.")],
+    jurisdiction: arguments.CountryOption,
+    invite: Annotated[str, typer.Option(help="The run's invite; the line that the waiting machine shows has it.")],
+    valid_days: _ValidDays = None,
+    as_json: JsonFlag = False,
+) -> None:
+    """Let a peer into a members' run as one of this member's own. It starts by itself; no file is sent.
+
+    Signs the same passport as `tapestry passport issue`, and leaves it where the waiting peer asks for it.
+    """
+    from swarm.net.invite import decode
+
+    found, peer_id = decode(invite), arguments.peer_id(peer, "PEERID")
+    countries.code_of(jurisdiction, "--jurisdiction")  # refused before the network starts
+
+    import asyncio
+
+    import uvloop
+
+    from peers.running.visiting import hand_over
+    from swarm.chain.run import Run
+
+    member = Identity.load(identity)
+
+    def sign(run: Run) -> SignedPassport:
+        now_s = unix_s()
+        until_s = passports.RUN_END if valid_days is None else now_s + valid_days * arguments.DAY_S
+        code = countries.code_of(jurisdiction, "--jurisdiction", run.charter.jurisdictions)
+        return passports.issue(member, run.charter, peer_id, code, until_s, now_s, run=run.id)
+
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        payload = runner.run(hand_over(found, sign)).payload
+    document = {"peer_id": payload.peer_id, "member": payload.member, "region": payload.region}
+    where = countries.named(payload.jurisdiction)
+    text = f"{payload.peer_id} takes part as a peer of {payload.member} from now on, under the law of {where}"
+    show(document | {"jurisdiction": payload.jurisdiction}, text, as_json=as_json)

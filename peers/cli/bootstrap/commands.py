@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from peers.cli.invite import invite_to
 from peers.cli.long_work import FinalModel
 from peers.cli.output import JsonFlag, show
 from peers.running.options import (
@@ -19,11 +20,15 @@ from peers.running.options import (
     checkpoint_bytes,
     memory_limit_bytes,
 )
+from swarm import events
+from swarm.charter import files
+from swarm.charter.manifest import Corpus
+from swarm.charter.signing import verify_charter
+from swarm.errors import StateError, UsageError
+from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, IDENTITY_NAME, INVITE_NAME
 
 if TYPE_CHECKING:
-    from swarm import events
-    from swarm.charter.manifest import Corpus
     from swarm.corpora.folder import CorpusFolder
     from swarm.net.offered import Offered
 
@@ -85,17 +90,11 @@ def bootstrap(
     import uvloop
 
     from bootstrap.node import BootstrapNode, Entrance
-    from peers.cli.bootstrap.role import Start, has_lost_state, is_auxiliary
-    from peers.cli.bootstrap.state_folder import place_of
-    from peers.cli.invite import invite_to
+    from peers.cli.bootstrap.role import StartingNode, has_lost_state, is_auxiliary
     from peers.models.lora.frozen_sources import point_to_frozen
-    from swarm import events
+    from peers.running.state_folders import bootstrap_folder
     from swarm.chain.run import Run
-    from swarm.charter import files
-    from swarm.charter.signing import verify_charter
     from swarm.corpora.uploading import HOSTED_NAME
-    from swarm.errors import StateError, UsageError
-    from swarm.identity.key import Identity
     from swarm.net.addresses import parse_listen_address
     from swarm.net.invite import ways_in
     from swarm.net.offered import parse_announced
@@ -113,7 +112,7 @@ def bootstrap(
     chosen = parse_announced(announce or ())
     budget_bytes, granted_bytes = checkpoint_bytes(checkpoint_disk), memory_limit_bytes(memory_gb)
     signed = files.read(charter)
-    folder = state or place_of(signed.charter)
+    folder = state or bootstrap_folder(signed.charter)
     folder.mkdir(parents=True, exist_ok=True)
     founded = charter.with_name(BOOTSTRAP_KEY_NAME)
     key = identity or (founded if founded.exists() else folder / IDENTITY_NAME)
@@ -126,7 +125,7 @@ def bootstrap(
         _log(me, event)
 
     joins = ways_in(join or (), run.id).addresses
-    start = Start(
+    start = StartingNode(
         path=charter,
         charter=run.charter,
         me=me,
@@ -164,7 +163,7 @@ def bootstrap(
         if entrance.is_witness:
             notes.append("votes as a witness")
         if offered.limits:
-            print(f"{offered.limits}: {_remedy(offered)}", file=sys.stderr, flush=True)
+            _say(f"{offered.limits}: {_remedy(offered)}")
         shown = folder if is_peer else invite  # a plain node may have no records
         show(
             document | {"witness": entrance.is_witness, "invite": invite, "corpora": [str(each) for each in served]},
@@ -221,9 +220,8 @@ def _say(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-def _log(me: str, event: "events.AnyEvent") -> None:
+def _log(me: str, event: events.AnyEvent) -> None:
     from peers.running.messages import as_seen_by, sentences
-    from swarm import events
 
     match event:
         case events.NodeStarted() | events.CharterReady():
@@ -238,7 +236,7 @@ def _log(me: str, event: "events.AnyEvent") -> None:
 
 
 def _read_corpora(
-    named: "Sequence[Corpus]", charter: Path, typed: list[Path], hosted: Path
+    named: Sequence[Corpus], charter: Path, typed: list[Path], hosted: Path
 ) -> "dict[Path, CorpusFolder]":
     """The typed corpora, and the others that `found` has noted, by their folders. The node gives `hosted` itself."""
     from peers.data.places import noted_place

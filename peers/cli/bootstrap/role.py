@@ -28,7 +28,7 @@ _VOTER = "the run may hang on this node's vote"
 
 
 @dataclass(frozen=True, kw_only=True)
-class Start:
+class StartingNode:
     """A bootstrap node that is about to start."""
 
     path: Path
@@ -52,14 +52,14 @@ class Start:
         return needs_of(self.charter, Choices(has_trainer=False, memory_bytes=self.room.planned_bytes))
 
 
-def has_lost_state(start: Start) -> bool:
+def has_lost_state(start: StartingNode) -> bool:
     """Whether a run of `found` has begun, and the state folder holds nothing of it."""
     store, beside = DiskStore(start.state, read_only=True), start.path.with_name
     has_begun = beside(BOOTSTRAP_KEY_NAME).exists() and not beside(OPENING_KEY_NAME).exists()
     return has_begun and not (store.snapshots() or load_restarts(store))
 
 
-def is_auxiliary(start: Start, warn: Callable[[str], None]) -> bool:
+def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
     """Raises a TapestryError, with the remedy, if the node can have neither role."""
     genesis, beside = start.charter.genesis, start.path.with_name
     if has_plain_bootstrap(start.charter) or start.me not in genesis.peers:

@@ -9,10 +9,7 @@ from peers.cli import arguments
 from peers.cli.governing import CharterOption, DocumentsOption, document_in, governed
 from peers.cli.output import JsonFlag, show
 from swarm.charter import epochs, files, proposal
-from swarm.charter.amendment import (
-    SignedAmendment,
-    amendment_digest,
-)
+from swarm.charter.amendment import SignedAmendment, amendment_digest
 from swarm.charter.documents import write_document
 from swarm.charter.epochs import Rules, amendment_signers
 from swarm.clock import unix_s

@@ -8,11 +8,14 @@ import typer
 from msgspec.structs import replace
 
 from peers.cli import arguments
+from peers.cli.governing import CharterOption
 from peers.cli.output import JsonFlag, show
 from swarm.charter import files
 from swarm.charter import restart as restarts
 from swarm.charter.documents import read_document, write_document
-from swarm.charter.manifest import Charter as CharterPayload
+from swarm.charter.epochs import Rules
+from swarm.charter.holdings import newest_of
+from swarm.charter.manifest import Charter
 from swarm.charter.restart import SignedRestart
 from swarm.charter.rules import check_electors_members
 from swarm.charter.signing import check_not_expired, verify_charter
@@ -24,18 +27,16 @@ from swarm.identity.peer_id import PeerId
 
 if TYPE_CHECKING:
     from swarm.chain.position import ChainPosition
-    from swarm.charter.epochs import Rules
 
 app = typer.Typer(help="Give a run a new electorate when the majority of its old one is lost for good.")
 
-Charter = Annotated[Path, typer.Option("--charter", help="The run's charter file.")]
 File = Annotated[Path, typer.Argument(help="A restart document.")]
 
 
 @app.command("new")
 def new(
     out: Annotated[Path, typer.Argument(help="Where to write the document; must not exist yet.")],
-    charter: Charter,
+    charter: CharterOption,
     peer: Annotated[
         list[str],
         typer.Option(
@@ -105,7 +106,7 @@ def new(
 @app.command("sign")
 def sign(
     file: File,
-    charter: Charter,
+    charter: CharterOption,
     identity: Annotated[Path, typer.Option(help="Key file of a founder.")],
     json: JsonFlag = False,
 ) -> None:
@@ -122,7 +123,7 @@ def sign(
 
 
 @app.command("verify")
-def verify(file: File, charter: Charter, json: JsonFlag = False) -> None:
+def verify(file: File, charter: CharterOption, json: JsonFlag = False) -> None:
     """Print what a valid restart does; exit 1 with the cause of an invalid one."""
     restart = restarts.verify_restart(_read(file), verify_charter(files.read(charter)))
     show(
@@ -159,9 +160,7 @@ def _doubt(state: Path | None, round_number: int) -> str:
     return f"{state} cannot restore round {round_number}; the nearest earlier one is --round {reached}"
 
 
-def _marks(
-    rules: CharterPayload, state: Path, round_number: int | None
-) -> "tuple[ChainPosition, ChainPosition, Rules, int]":
+def _marks(rules: Charter, state: Path, round_number: int | None) -> "tuple[ChainPosition, ChainPosition, Rules, int]":
     """Verifies the chain in a state folder from the charter on. Returns the point after a round (None: the last one).
 
     Also returns the chain's end, the newest rules, and the next term, which is later than that of any round. Raises
@@ -169,7 +168,6 @@ def _marks(
     """
     from swarm.chain.restarts import next_term
     from swarm.chain.run import Run
-    from swarm.charter.holdings import newest_of
     from swarm.storage.documents import DocumentStore
     from swarm.storage.store import DiskStore
     from swarm.sync.folder import end_of, valid_steps

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from peers.cli import arguments
-from peers.cli.output import JsonFlag, show
+from peers.cli.output import JsonFlag, say, show
 from peers.terminal.figures import counted
 from swarm.charter.rules import MAX_RUN_TOKENS
 from swarm.errors import UsageError
@@ -89,12 +89,12 @@ def pack_corpus(
     require_size(vocabulary, tokenizer)  # options fail before any question is asked
     most_tokens = None if tokens is None else arguments.count(tokens, "--tokens", MAX_RUN_TOKENS)
     given = None if tokenizer is None else resolve(tokenizer, weights=False).folder
-    source = source_of(folder, policy, licence, field, _say)
+    source = source_of(folder, policy, licence, field, say)
     order = Order(name=name or source.name, tokenizer=given, vocabulary=vocabulary, most_tokens=most_tokens)
     with ended_by_signals(), shown() as watcher:
         packed = pack(source.files, source.rules, out, order, watcher)
     for line in (*packed.remarks.lines, *packed.notes):
-        _say(line)
+        say(line)
     more = replace(source.accounting, remarks=packed.remarks).document
     more["warnings"] += packed.notes
     more |= {
@@ -122,10 +122,6 @@ def show_corpus(folder: _Folder, json: JsonFlag = False) -> None:
     from peers.data.shards.manifest import read_manifest
 
     _show(folder, read_manifest(folder), as_json=json)
-
-
-def _say(text: str) -> None:
-    typer.echo(printable(text), err=True)
 
 
 def _show(folder: Path, corpus: "Corpus", *, as_json: bool, more: dict[str, Any] | None = None) -> None:

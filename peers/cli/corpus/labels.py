@@ -14,6 +14,7 @@ import tomli_w
 import typer
 
 from peers.cli import arguments
+from peers.cli.output import say
 from peers.data.choice import Choice, choose, choose_by
 from peers.data.policy_help import data_patterns, suggested_policy
 from peers.data.shards.sharing import is_licence
@@ -21,7 +22,7 @@ from swarm.charter.checks import MAX_NAME_CHARACTERS
 from swarm.charter.countries import all_codes, code_of
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.errors import StateError, UnlabelledDataError, UsageError
-from swarm.printable import is_printable, printable
+from swarm.printable import is_printable
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, Dataset, Policy
 from swarm.sovereignty.uses import Use
@@ -72,7 +73,7 @@ def _new_dataset(folder: Path, licence: str | None) -> Dataset:
     label, residency, language = Label.OPEN, UNNAMED_JURISDICTION, UNNAMED_LANGUAGE  # no country binds open text
     if licence is None:
         _require_terminal(folder)
-        _say(f"{folder} has no {POLICY_NAME} yet. Your answers label all text in it.")
+        say(f"{folder} has no {POLICY_NAME} yet. Your answers label all text in it.")
         licence = _ask("Licence of the text, such as CC0-1.0 or CC-BY-4.0", "unknown", spelt_licence)
         typer.echo(_LABELS, err=True)
         label = _ask("Label", Label.OPEN if licence in OPEN_LICENCES else Label.SOVEREIGN, _label)
@@ -108,9 +109,9 @@ def _save(dataset: Dataset, folder: Path) -> None:
     try:
         replace_file(folder / POLICY_NAME, [f"version = {POLICY_VERSION}\n\n[[dataset]]\n{table}".encode()])
     except StateError as error:
-        _say(f"{labelled}, in the corpus only ({error}); --policy FILE takes a policy from another place")
+        say(f"{labelled}, in the corpus only ({error}); --policy FILE takes a policy from another place")
     else:
-        _say(f"{labelled}, in {folder / POLICY_NAME}")
+        say(f"{labelled}, in {folder / POLICY_NAME}")
 
 
 def _ask(question: str, usual: str | None, read: Callable[[str], _Answer]) -> _Answer:
@@ -119,11 +120,7 @@ def _ask(question: str, usual: str | None, read: Callable[[str], _Answer]) -> _A
             with redirect_stdout(sys.stderr):  # `input` writes to standard output, which is for the result alone
                 return read(typer.prompt(question, default=usual and str(usual)))
         except UsageError as error:
-            _say(str(error))
-
-
-def _say(text: str) -> None:
-    typer.echo(printable(text), err=True)
+            say(str(error))
 
 
 def _line(text: str, meaning: str) -> str:

@@ -1,14 +1,12 @@
 """Takes the amendments and revocations of a command from their first signature to the record that carries them."""
 
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from peers.cli.output import show
-from peers.cli.run.signatures import Unsigned, sign_here
-from peers.cli.run.visit import Visit
+from peers.cli.run.visit import Unsigned, Visit, sign_here
 from swarm.charter import proposal
 from swarm.charter.amendment import SignedAmendment, changes
 from swarm.charter.epochs import Rules
@@ -100,10 +98,6 @@ async def enact(
     )
     if last := end.rules.last_round:
         outcome.add(f"the run finishes with round {max(first, last)}", last_round=max(first, last))
-
-
-def warn(text: str) -> None:
-    print(printable(text), file=sys.stderr, flush=True)
 
 
 async def _restart(at: Visit, steering: "Steering", voters: int, outcome: Outcome) -> bool:

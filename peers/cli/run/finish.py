@@ -1,7 +1,7 @@
 """`tapestry run finish`: the learning rate decays, a final round follows, and every peer exports the model and ends."""
 
 from functools import partial
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 from msgspec.structs import replace
@@ -11,11 +11,9 @@ from peers.cli.run.enacting import Outcome, described, enact, steering_of
 from peers.cli.run.visit import InviteArgument, KeyOption, Visit, check_member, visit
 from peers.terminal.figures import counted, in_time
 from swarm.charter import proposal
+from swarm.charter.manifest import Charter
 from swarm.clock import unix_s
 from swarm.errors import UsageError
-
-if TYPE_CHECKING:
-    from swarm.charter.manifest import Charter
 
 USUAL_SHARE = 0.1
 """Of the rounds so far."""
@@ -77,7 +75,7 @@ async def finish_run(span: int | None, at: Visit) -> Outcome:
     return outcome
 
 
-def _usual_span(charter: "Charter", rounds_so_far: int) -> int:
+def _usual_span(charter: Charter, rounds_so_far: int) -> int:
     """Half of the time that the run has left is the most, since rounds may take longer than `round_seconds`."""
     training = charter.training
     round_s = training.round_seconds or max(1.0, unix_s() - charter.run.created) / max(1, rounds_so_far)

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class Text:
+class NewCorpus:
     """A corpus on this machine that may be passed on."""
 
     folder: "CorpusFolder"
@@ -30,7 +30,7 @@ class Text:
     """Of the mixture; None to go by its tokens."""
 
 
-def read(typed: Path) -> Text:
+def read(typed: Path) -> NewCorpus:
     """Raises UsageError for a folder that is no corpus, and PolicyError for text that is not open."""
     from peers.data.progress import shown_reading
     from peers.data.shards.sharing import as_served, as_shared
@@ -39,10 +39,10 @@ def read(typed: Path) -> Text:
     corpus = named(typed, "--corpus")
     with shown_reading(corpus.folder) as progress:
         entry = as_shared(corpus.folder, (), progress)
-    return Text(as_served(corpus.folder, [entry]), entry, corpus.share)
+    return NewCorpus(as_served(corpus.folder, [entry]), entry, corpus.share)
 
 
-def added(charter: Charter, text: Text) -> Charter:
+def added(charter: Charter, text: NewCorpus) -> Charter:
     """The charter with the corpus. The others keep their proportions.
 
     Raises:
@@ -82,7 +82,9 @@ def added(charter: Charter, text: Text) -> Charter:
     )
 
 
-async def hand_over(at: Visit, text: Text, rules: Rules, amendment: SignedAmendment | None, outcome: Outcome) -> None:
+async def hand_over(
+    at: Visit, text: NewCorpus, rules: Rules, amendment: SignedAmendment | None, outcome: Outcome
+) -> None:
     """Sends the corpus to the members' auxiliary peers. Without an amendment, the charter in force names it.
 
     Raises:

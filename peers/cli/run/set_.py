@@ -33,7 +33,7 @@ _STEEPEST = 10
 
 
 @dataclass(frozen=True, kw_only=True)
-class Wanted:
+class SetOptions:
     """The typed values; None leaves one as it is."""
 
     inner_lr: float | None = None
@@ -41,7 +41,7 @@ class Wanted:
     tokens: int | None = None
     days: int | None = None
     closed: bool | None = None
-    text: more_text.Text | None = None
+    text: more_text.NewCorpus | None = None
 
 
 def set_(
@@ -73,7 +73,7 @@ def set_(
             raise UsageError(f"{option} takes a number above 0")
     if corpus and len(corpus) > 1:
         raise UsageError("give one --corpus, and the next one in a second command")
-    wanted = Wanted(
+    wanted = SetOptions(
         inner_lr=inner_lr,
         round_seconds=round_seconds,
         tokens=None if tokens is None else arguments.count(tokens, "--tokens", rules.MAX_RUN_TOKENS),
@@ -81,12 +81,12 @@ def set_(
         closed=closed,
         text=more_text.read(corpus[0]) if corpus else None,
     )
-    if wanted == Wanted():
+    if wanted == SetOptions():
         raise UsageError("say what to change: --inner-lr, --round-seconds, --corpus, --tokens, --days or --closed")
     visit(invite, identity, check_member, partial(set_values, wanted)).show(as_json=as_json)
 
 
-async def set_values(wanted: Wanted, at: Visit) -> Outcome:
+async def set_values(wanted: SetOptions, at: Visit) -> Outcome:
     """Raises CharterError for a change that the run's peers would refuse, and UsageError for a harmful one."""
     steering = await steering_of(at)
     before = steering.rules
@@ -114,7 +114,7 @@ async def set_values(wanted: Wanted, at: Visit) -> Outcome:
     return outcome
 
 
-def amended(charter: Charter, wanted: Wanted) -> Charter:
+def amended(charter: Charter, wanted: SetOptions) -> Charter:
     """The charter with the wanted values. Raises CharterError if its release cannot take them."""
     if wanted.round_seconds is not None and charter.training.due != "seconds":
         raise CharterError(

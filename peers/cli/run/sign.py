@@ -7,11 +7,19 @@ from typing import Annotated
 
 import typer
 
-from peers.cli.output import JsonFlag
-from peers.cli.run.enacting import Outcome, described, enact, steering_of, warn
-from peers.cli.run.rollback import deliver_signed
-from peers.cli.run.signatures import Unsigned, sign_here
-from peers.cli.run.visit import InviteArgument, KeyOption, Visit, check_founder, check_member, visit
+from peers.cli.output import JsonFlag, say
+from peers.cli.run.enacting import Outcome, described, enact, steering_of
+from peers.cli.run.restart import deliver_signed
+from peers.cli.run.visit import (
+    InviteArgument,
+    KeyOption,
+    Unsigned,
+    Visit,
+    check_founder,
+    check_member,
+    sign_here,
+    visit,
+)
 from swarm.charter import proposal
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.documents import read_document
@@ -41,7 +49,7 @@ def sign(
     check, work = (check_founder, sign_restart) if is_restart else (check_member, sign_documents)
     if not yes and sys.stdin is not None and sys.stdin.isatty():
         for line in visit(invite, identity, check, partial(_read, documents)).lines:
-            warn(line)
+            say(line)
         typer.confirm("sign this?", abort=True, err=True)
     visit(invite, identity, check, partial(work, documents, file)).show(as_json=as_json)
 

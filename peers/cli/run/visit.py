@@ -1,17 +1,33 @@
-"""Visits a run with a founder's or member's key. The key signs a passport for a throw-away key, which dials."""
+"""Visits a run with a founder's or member's key, and signs a command's documents with it.
 
-from collections.abc import Awaitable, Callable
+The key signs a passport for a throw-away key, which dials. Documents that need more signatures go into a file for the
+next signer.
+"""
+
+import hashlib
+import shlex
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
+from peers.cli.long_work import Doing, ended_by_signals
+from peers.terminal.figures import counted
 from swarm.charter import passport as passports
+from swarm.charter import proposal
+from swarm.charter.documents import write_document
+from swarm.charter.epochs import Rules
+from swarm.charter.passport import SignedPassport
+from swarm.charter.restart import SignedRestart
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import CharterError, UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
+
+_NAME_HEX = 8
+
 
 if TYPE_CHECKING:
     from swarm.chain.run import Run
@@ -48,9 +64,7 @@ def visit(
     invite: str, identity: Path, check: Callable[["Run", PeerId], None], work: Callable[[Visit], Awaitable[T]]
 ) -> T:
     """Runs `work` in the run of the invite. Before that, `check` raises if the key may not do this work."""
-    from peers.cli.long_work import Doing, ended_by_signals
     from peers.running.visiting import new_passport, run_until_signal
-    from swarm.charter.passport import SignedPassport
     from swarm.net.invite import decode, encode
     from swarm.node.discovery.client_network import fresh_identity, from_outside
     from swarm.node.discovery.network import Network
@@ -93,3 +107,48 @@ def check_founder(run: "Run", key: PeerId) -> None:
         raise CharterError(f"{key} is no founder of run {charter.run.name}: give --identity with the founder's key")
     if not charter.admits_volunteers and all(member.key != key for member in charter.members):
         raise CharterError("peers answer only members, and this founder is none: use `tapestry charter restart new`")
+
+
+@dataclass(frozen=True)
+class Unsigned:
+    """A proposal that waits for signatures."""
+
+    file: Path
+    missing: int
+    signer: str
+    """`member` or `founder`."""
+    invite: str
+
+    @property
+    def line(self) -> str:
+        return f"tapestry run sign {self.invite} --identity KEY {shlex.quote(self.file.name)}"
+
+    @property
+    def fields(self) -> dict[str, object]:
+        """For `--json`."""
+        return {"file": str(self.file), "missing_signatures": self.missing, "next": self.line}
+
+    @property
+    def text(self) -> str:
+        return (
+            f"signed, and not in force yet: it needs {counted(self.missing, 'more signature')}\n"
+            f"send {self.file} to another {self.signer}, who types this line with their key file for KEY:\n{self.line}"
+        )
+
+
+def sign_here(
+    at: Visit, documents: Sequence[proposal.Document], rules: Rules, file: Path | None = None
+) -> list[bytes] | Unsigned:
+    """The encoded documents, if this key's signature completes them. Raises CharterError if the key may not sign.
+
+    Otherwise the proposal goes into `file`, by default a new one in the current folder.
+    """
+    signed = [proposal.signed(document, rules, at.key) for document in documents]
+    encoded = [proposal.encode(document) for document in signed]
+    missing = proposal.missing(signed, rules)
+    if not missing:
+        return encoded
+    data = b"".join(encoded)
+    file = file or Path(f"proposal-{hashlib.sha256(data).hexdigest()[:_NAME_HEX]}.jsonl")
+    write_document(file, data, CharterError)
+    return Unsigned(file, missing, "founder" if isinstance(signed[0], SignedRestart) else "member", at.invite)

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from benchmarks.memory_network import run_virtual
 from peers.cli.run import sign
 from peers.cli.run.finish import finish_run
-from peers.cli.run.set_ import Wanted, set_values
+from peers.cli.run.set_ import SetOptions, set_values
 from swarm import events
 from swarm.charter import proposal
 from swarm.charter.manifest import Charter, Governance, SecureSum
@@ -84,7 +84,7 @@ def test_members_under_secure_sums_raise_the_rate_roll_back_and_finish(
     async def main() -> None:
         sim = await started(secure() if is_upgraded else without_older_peers(secure()))
         await sim.until_round(3)
-        await agreed(sim, partial(set_values, Wanted(inner_lr=0.004)))
+        await agreed(sim, partial(set_values, SetOptions(inner_lr=0.004)))
         assert context(sim, 0).run.charter.training.inner_lr == 0.004
         await rounds_of_updates(sim, 2)
         restart = await roll_back(sim, sim.committed(0) - 2, or_earlier=True)

@@ -9,11 +9,11 @@ from unittest.mock import patch
 import pytest
 
 from benchmarks.memory_network import run_virtual
-from peers.cli.run import rollback, sign
+from peers.cli.run import restart, sign
 from peers.cli.run.ban import ban_peers
 from peers.cli.run.enacting import Outcome
 from peers.cli.run.finish import finish_run
-from peers.cli.run.set_ import Wanted, set_values
+from peers.cli.run.set_ import SetOptions, set_values
 from swarm import events
 from swarm.charter import epochs, proposal
 from swarm.charter.documents import read_document
@@ -50,7 +50,7 @@ def refusal_of(sim: Simulation, number: int) -> str:
 def test_new_values_count_from_the_round_that_the_command_names() -> None:
     async def main() -> None:
         sim = await home_run(2, behind_nat=[2], rounds=2)
-        wanted = Wanted(inner_lr=0.001, round_seconds=2 * ROUND_S, tokens=10**9, days=10)
+        wanted = SetOptions(inner_lr=0.001, round_seconds=2 * ROUND_S, tokens=10**9, days=10)
         said = (await command(sim, partial(set_values, wanted))).fields
         assert said["changes"]["training.inner_lr"] == {"old": 0.002, "new": 0.001}
         assert said["changes"]["run.expires"]["new"] == sim.charter.run.expires + 10 * 86_400
@@ -60,7 +60,7 @@ def test_new_values_count_from_the_round_that_the_command_names() -> None:
         await sim.until_round(said["from_round"] + 3)
         assert asyncio.get_running_loop().time() - began_s == pytest.approx(4 * ROUND_S, abs=2)
         assert {context(sim, number).head.rules.charter.training.inner_lr for number in sim.peers} == {0.001}
-        assert not (await command(sim, partial(set_values, Wanted(inner_lr=0.001)))).fields["changes"]
+        assert not (await command(sim, partial(set_values, SetOptions(inner_lr=0.001)))).fields["changes"]
         await end(sim)
 
     run_virtual(main())
@@ -69,16 +69,16 @@ def test_new_values_count_from_the_round_that_the_command_names() -> None:
 def test_slips_that_would_harm_the_run_are_refused() -> None:
     async def main() -> None:
         sim = await home_run(2, rounds=2)
-        await command(sim, partial(set_values, Wanted(inner_lr=1e-9)))
+        await command(sim, partial(set_values, SetOptions(inner_lr=1e-9)))
         server = partial(ban_peers, [sim.peers[1].id, sim.peers[0].id], "why")
         for cause, work in {
-            "at most 0.02,": partial(set_values, Wanted(inner_lr=5.0)),
-            "on record already": partial(set_values, Wanted(tokens=1)),
+            "at most 0.02,": partial(set_values, SetOptions(inner_lr=5.0)),
+            "on record already": partial(set_values, SetOptions(tokens=1)),
             "--anyway": server,
         }.items():
             with pytest.raises(UsageError, match=cause):
                 await command(sim, work)
-        assert (await command(sim, partial(set_values, Wanted(inner_lr=0.02)))).fields["epoch"] == 2
+        assert (await command(sim, partial(set_values, SetOptions(inner_lr=0.02)))).fields["epoch"] == 2
         assert not context(sim, 0).head.rules.revoked.entries
         await end(sim)
 
@@ -88,7 +88,7 @@ def test_slips_that_would_harm_the_run_are_refused() -> None:
 def test_of_two_commands_at_once_one_wins_and_the_other_says_so() -> None:
     async def main() -> None:
         sim = await home_run(2, rounds=2)
-        typed = [partial(set_values, Wanted(inner_lr=rate)) for rate in (0.001, 0.003)]
+        typed = [partial(set_values, SetOptions(inner_lr=rate)) for rate in (0.001, 0.003)]
         both = (command(sim, work, through=n, visitor=n) for n, work in enumerate(typed))
         ends = await asyncio.gather(*both, return_exceptions=True)
         (lost,) = (n for n, outcome in enumerate(ends) if isinstance(outcome, ConflictError))
@@ -171,7 +171,7 @@ def test_a_ban_finds_peers_that_are_off_and_reaches_those_that_missed_it() -> No
 def test_closing_a_run_ends_its_volunteers_and_leaves_a_quorum() -> None:
     async def main() -> None:
         sim = await home_run(2, rounds=2)
-        assert "restart" in (await command(sim, partial(set_values, Wanted(closed=True)))).fields
+        assert "restart" in (await command(sim, partial(set_values, SetOptions(closed=True)))).fields
         await until(lambda: all("closed the run" in refusal_of(sim, number) for number in (1, 2)))
         assert voters(sim, 0) == {0} and not context(sim, 0).head.rules.charter.admits_volunteers
         await sim.finish()
@@ -190,7 +190,7 @@ def test_a_finish_ends_every_peer_on_one_round_and_a_late_one_gets_that_model() 
         assert (decay.from_round, decay.from_round + decay.rounds) == (said["from_round"], last)
         await until(lambda: all(has_ended(sim, number) for number in (0, 1, 2)))
         with pytest.raises(StateError, match=f"finished with round {last}"):
-            await command(sim, partial(set_values, Wanted(days=1)))
+            await command(sim, partial(set_values, SetOptions(days=1)))
         await sim.start(3, dialable=False)
         await until(lambda: has_ended(sim, 3))
         assert {(context(sim, n).head.round, context(sim, n).head.state_digest) for n in sim.peers} == {
@@ -250,9 +250,10 @@ def test_members_sign_one_after_the_other(round_s: float, tmp_path: Path, monkey
         for number in range(3):
             await sim.start(number)
         await sim.until_round(1)
-        first = await command(sim, partial(set_values, Wanted(days=5)))
+        first = await command(sim, partial(set_values, SetOptions(days=5)))
         file, rival = (
-            Path(str(said.fields["file"])) for said in (first, await command(sim, partial(set_values, Wanted(days=9))))
+            Path(str(said.fields["file"]))
+            for said in (first, await command(sim, partial(set_values, SetOptions(days=9))))
         )
         assert first.fields["next"] == f"tapestry run sign INVITE --identity KEY {file}"
         assert [(await signs(sim, member, file))["missing_signatures"] for member in (0, 1)] == [2, 1]
@@ -263,7 +264,7 @@ def test_members_sign_one_after_the_other(round_s: float, tmp_path: Path, monkey
             await signs(sim, 1, rival)
         if not round_s:
             with pytest.raises(CharterError, match="due after steps"):
-                await command(sim, partial(set_values, Wanted(round_seconds=5.0)))
+                await command(sim, partial(set_values, SetOptions(round_seconds=5.0)))
         await end(sim)
 
     monkeypatch.chdir(tmp_path)
@@ -320,7 +321,7 @@ def test_two_founders_roll_a_finishing_run_back_and_it_ends_again(
         waiting = [asyncio.create_task(goes_on(sim))] if is_over else []
         await asyncio.sleep(ROUND_S * is_over)
         back_to = first if is_over else first - 1
-        fields, _ = await command(sim, partial(rollback._go_back, back_to, or_earlier=False))
+        fields, _ = await command(sim, partial(restart._go_back, back_to, or_earlier=False))
         file = Path(fields["file"])
         documents = proposal.decode(read_document(file, 2**20, CharterError))
         assert (await command(sim, partial(sign.sign_restart, documents, file), member=1)).fields["in_force"]

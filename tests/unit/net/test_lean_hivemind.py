@@ -10,7 +10,7 @@ from tests.long import LONG
 
 NETWORK = (
     "swarm.node.lifecycle.process, swarm.node.lifecycle.preflight, swarm.observer.observer, bootstrap.node, "
-    "peers.running.admitting, "
+    "peers.running.visiting, "
     "peers.tools.doctor.network"
 )
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from peers.cli.bootstrap.state_folder import place_of
+from peers.running.state_folders import bootstrap_folder
 from swarm.charter.manifest import Charter
 from tests.unit.charter import samples
 
@@ -23,9 +23,9 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_each_run_has_a_folder_of_its_own(home: Path) -> None:
-    spring, autumn = place_of(_charter("spring", 1000)), place_of(_charter("autumn", 1000))
+    spring, autumn = bootstrap_folder(_charter("spring", 1000)), bootstrap_folder(_charter("autumn", 1000))
     assert spring != autumn and {spring.parent, autumn.parent} == {home}
-    assert spring == place_of(_charter("spring", 1000))
+    assert spring == bootstrap_folder(_charter("spring", 1000))
 
 
 def test_runs_of_the_shared_folder_keep_their_key(home: Path) -> None:
@@ -34,8 +34,8 @@ def test_runs_of_the_shared_folder_keep_their_key(home: Path) -> None:
     for name, written_s in (("identity.key", 1500), ("ledger.jsonl", 2000)):
         (shared / name).write_text("x")
         os.utime(shared / name, (written_s, written_s))
-    assert place_of(_charter("spring", 1000)) == shared
-    assert place_of(_charter("summer", 1800)) == shared
+    assert bootstrap_folder(_charter("spring", 1000)) == shared
+    assert bootstrap_folder(_charter("summer", 1800)) == shared
     os.utime(shared / "ledger.jsonl", (9000, 9000))  # the run of spring goes on
-    assert place_of(_charter("autumn", 3000)) != shared
-    assert place_of(_charter("spring", 1000)) == shared
+    assert bootstrap_folder(_charter("autumn", 3000)) != shared
+    assert bootstrap_folder(_charter("spring", 1000)) == shared

@@ -7,28 +7,32 @@ import pytest
 from msgspec import structs
 
 from peers.cli.bootstrap import role
-from peers.cli.bootstrap.role import Start, is_auxiliary
+from peers.cli.bootstrap.role import StartingNode, is_auxiliary
 from peers.machine.resources import Room
 from swarm.errors import DeviceError, StateError, UsageError
 from tests.simulation import make_charter
 
 
 @pytest.fixture
-def start(tmp_path: Path) -> Start:
+def start(tmp_path: Path) -> StartingNode:
     for name in ("bootstrap.key", "opening.key", "bootstrap.passport", "charter.state0.safetensors"):
         (tmp_path / name).touch()
     charter = make_charter(1)
     charter = structs.replace(charter, training=structs.replace(charter.training, round_seconds=1.0))
-    return Start(path=tmp_path / "charter.toml", charter=charter, me=charter.genesis.peers[0], state=tmp_path / "state")
+    return StartingNode(
+        path=tmp_path / "charter.toml", charter=charter, me=charter.genesis.peers[0], state=tmp_path / "state"
+    )
 
 
-def test_only_the_first_voter_of_a_clocked_run_is_a_peer(start: Start) -> None:
+def test_only_the_first_voter_of_a_clocked_run_is_a_peer(start: StartingNode) -> None:
     assert is_auxiliary(start, print)
     assert not is_auxiliary(replace(start, charter=make_charter(1)), pytest.fail)
     assert not is_auxiliary(replace(start, me="another"), pytest.fail)
 
 
-def test_a_small_server_falls_back_only_before_it_has_voted(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_small_server_falls_back_only_before_it_has_voted(
+    start: StartingNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(role, "room_here", lambda *_: Room(memory_bytes=50 * 10**6))
     said: list[str] = []
     assert not is_auxiliary(start, said.append)
@@ -42,7 +46,7 @@ def test_a_small_server_falls_back_only_before_it_has_voted(start: Start, monkey
         is_auxiliary(replace(start, plain=True), pytest.fail)
 
 
-def test_a_new_state_folder_does_not_begin_the_run_a_second_time(start: Start) -> None:
+def test_a_new_state_folder_does_not_begin_the_run_a_second_time(start: StartingNode) -> None:
     start.path.with_name("opening.key").unlink()
     with pytest.raises(StateError, match="this run has begun"):
         is_auxiliary(start, pytest.fail)
@@ -50,7 +54,7 @@ def test_a_new_state_folder_does_not_begin_the_run_a_second_time(start: Start) -
 
 
 @pytest.mark.parametrize("name", ["bootstrap.passport", "charter.state0.safetensors"])
-def test_a_missing_file_is_named(start: Start, name: str) -> None:
+def test_a_missing_file_is_named(start: StartingNode, name: str) -> None:
     start.path.with_name(name).unlink()
     with pytest.raises(UsageError, match=f"{name} does not exist"):
         is_auxiliary(start, print)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from peers.cli.bootstrap.state_folder import place_of
+from peers.running.state_folders import bootstrap_folder
 from swarm.charter import files
 from swarm.charter.signing import SignedCharter, run_id, sign_charter
 from swarm.net.invite import Invite, encode
@@ -37,8 +37,8 @@ def test_the_page_of_a_charters_folder_gets_the_invite_of_its_bootstrap_node(run
     assert made["round"] == 0 and "--invite" in made["warnings"][0] and shown(out)["invite"] is None
     assert {path.name for path in out.iterdir()} == {"index.html", "credit.html", "page.json", "credit.json"}
     printed, typed = (encode(Invite(run_id(charter), (ADDRESS,) * count)) for count in (1, 2))
-    place_of(charter).mkdir(parents=True)
-    (place_of(charter) / INVITE_NAME).write_text(printed)
+    bootstrap_folder(charter).mkdir(parents=True)
+    (bootstrap_folder(charter) / INVITE_NAME).write_text(printed)
     assert not done("page", run, "--out", out)["warnings"] and shown(out)["invite"] == printed
     done("page", run, "--out", out, "--invite", typed)
     assert shown(out)["invite"] == typed
