@@ -16,7 +16,7 @@ from rich.table import Table
 from benchmarks import report
 from benchmarks.curves.setup import BAR_PERCENT, NUDGED, REFERENCE, Point, Setup, Variant, Way
 from benchmarks.harness import UNKNOWN, Machine
-from peers.machine.needs import part_bytes, result_bytes
+from swarm.charter.sizes import part_bytes, result_bytes
 
 _ALIKE = 1e-5
 """Relative difference between equal trainings on processors of different kinds."""

@@ -22,9 +22,9 @@ from peers.machine.daily import (
     PAGE_BYTES,
     RECEIPT_BYTES,
     UPKEEP_BYTES_PER_S,
-    Company,
     Daily,
     PeerInRun,
+    RunPeers,
 )
 from swarm.chain.roster import Roster
 from swarm.charter.manifest import Charter
@@ -51,7 +51,7 @@ class Pair(msgspec.Struct, frozen=True):
 class Usual(msgspec.Struct, frozen=True, kw_only=True):
     """The rounds of the most frequent company, scaled to a day. None for a kind of PC that it lacks."""
 
-    company: Company
+    company: RunPeers
     rounds: int
     dialable: Pair | None
     behind_nat: Pair | None
@@ -101,15 +101,15 @@ class Usage:
 
     def __init__(self) -> None:
         self.accounts: dict[PeerId, Account] = {}
-        self._stretches = defaultdict[Company, _Stretch](_Stretch)
+        self._stretches = defaultdict[RunPeers, _Stretch](_Stretch)
         self._before: dict[PeerId, np.ndarray] = {}
-        self._company, self._at_s = Company(trainers=0), 0.0
+        self._company, self._at_s = RunPeers(trainers=0), 0.0
 
     def saw(self, roster: Roster) -> None:
         """Notes a new record's roster."""
         seats, now_s = roster.seats, monotonic_s()
         auxiliary, dialable = sum(seat.is_auxiliary for seat in seats), sum(seat.dialable for seat in seats)
-        company = Company(trainers=len(seats) - auxiliary, auxiliary=auxiliary, dialable=dialable)
+        company = RunPeers(trainers=len(seats) - auxiliary, auxiliary=auxiliary, dialable=dialable)
         seated = {seat.peer: self.accounts[seat.peer] for seat in seats if seat.peer in self.accounts}
         for account in seated.values():
             _add_round(account, company, now_s - self._at_s)
@@ -151,7 +151,7 @@ class Usage:
         )
 
 
-def _add_round(account: Account, company: Company, seconds: float) -> None:
+def _add_round(account: Account, company: RunPeers, seconds: float) -> None:
     """Adds what a real node does beside its engine: it shows heads, exchanges receipts, and compares clocks."""
     is_dialable, others = account.link.host.is_dialable, company.seats - 1
     called = min(MOST_SHOWN, company.dialable - is_dialable)

@@ -99,7 +99,7 @@ def found(
     `tapestry charter new` is for runs with several founders, or borders between regions.
     """
     from peers.data.shards.conversations import too_long
-    from peers.founding import machines, summary
+    from peers.founding import summary
     from peers.founding.charter import write_charter
     from peers.founding.first_model import among_peers
     from peers.founding.presets import HOME_LINKS
@@ -178,7 +178,7 @@ def found(
         "origin": charter.model.origin or None,
         "recipe": summary.document(charter),
         "server": {"memory_bytes": server.memory_bytes, "disk_bytes": server.disk_bytes},
-        "rungs": machines.document(charter),
+        "rungs": summary.rungs_document(charter),
         "auxiliary_peers": summary.auxiliary_document(charter),
         "enough": summary.enough_document(charter),
         "warnings": warnings,
@@ -190,7 +190,7 @@ def found(
         f"run {name} is in {folder}: {size_in_words(charter.model)}, {sent}{why}",
         *summary.lines(charter, link_mbit),
         *summary.enough_lines(charter),
-        *machines.lines(charter, gpu_gb),
+        *summary.rungs_lines(charter, gpu_gb),
         *(f"warning: {text}" for text in warnings),
         f"your key is {key}: keep a copy of it, and never put it where a peer or a bootstrap node runs",
         "volunteers can come to vote; three peers that you admit, two of them dialable, keep all votes from strangers"
@@ -198,7 +198,7 @@ def found(
         else "you admit each machine: `tapestry join` shows the line for it there",
         f"the server keeps the model and votes: it needs {in_bytes(server.memory_bytes)} of memory, "
         f"{in_bytes(server.disk_bytes)} of disk beside the run's files, one open port, and no GPU",
-        *machines.small_server_lines(charter),
+        *summary.small_server_lines(charter),
         *_frozen_line(charter, adopt),
         summary.auxiliary_line(charter),
         "next, on the machine that others will reach:",

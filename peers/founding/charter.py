@@ -99,7 +99,7 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, say: "Say") ->
     drafted = draft(options)
     lora = wished(options.lora, options.lora_targets, options.adopt, options.seed)
 
-    from peers.founding.start import first_weights  # imports numpy
+    from peers.founding.first_weights import first_weights  # imports numpy
     from peers.models.state0_file import new_state0
 
     with new_state0(state0_beside(out)) as file:

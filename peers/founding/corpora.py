@@ -17,18 +17,18 @@ _ROUNDING = 0.011
 
 
 @dataclass(frozen=True)
-class Named:
+class CorpusOption:
     """A corpus as it was typed."""
 
     folder: Path
     share: float | None = None
 
 
-def named(typed: Path, option: str, otherwise: float | None = None) -> Named:
+def named(typed: Path, option: str, otherwise: float | None = None) -> CorpusOption:
     """`DIR`, `DIR=25%` or `DIR=0.25`. Raises UsageError."""
     folder, equals, text = str(typed).rpartition("=")
     if not equals or typed.exists():
-        return Named(typed, otherwise)
+        return CorpusOption(typed, otherwise)
     try:
         number = float(text.removesuffix("%").replace(",", "."))
     except ValueError:
@@ -36,7 +36,7 @@ def named(typed: Path, option: str, otherwise: float | None = None) -> Named:
     share = number / 100 if text.endswith("%") or number > 1 else number
     if not 0 < share <= 1:
         raise UsageError(f"{option}: {text!r} is no share: write DIR=25%, above 0 and up to 100")
-    return Named(Path(folder), share)
+    return CorpusOption(Path(folder), share)
 
 
 def with_shares(corpora: Sequence[Corpus], shares: Sequence[float | None]) -> tuple[Corpus, ...]:

@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from peers.founding.options import RunOptions
 from peers.founding.pacing import PRETRAINED, paced, usual_chunk_elements, usual_fragments, with_codec
 from peers.founding.recipe import step_seconds, usual_recipe, with_adapter_batch, with_recipe, with_safe_rate
-from peers.machine.needs import part_bytes, result_bytes
 from swarm.charter.manifest import MEASURED_DEADLINES, Charter, Mean, Nesterov, Quorum, SecureSum, Training, Weights
 from swarm.charter.needs import stated
 from swarm.charter.rules import MAX_ROUND_S
+from swarm.charter.sizes import part_bytes, result_bytes
 
 _TRANSFERS = 4.4
 """A round's length, in `transfer_seconds`. With four of five peers behind NAT, a chunk owner sends for 3.2 of them.

@@ -51,7 +51,7 @@ _INNER_BYTES_PER_S = 10e6
 """A fiftieth of an SSD's rate: the most that the inner optimizer's saves take."""
 
 
-class Company(msgspec.Struct, frozen=True, kw_only=True):
+class RunPeers(msgspec.Struct, frozen=True, kw_only=True):
     """The peers of a run. Auxiliary peers are taken for dialable servers."""
 
     trainers: int
@@ -63,13 +63,13 @@ class Company(msgspec.Struct, frozen=True, kw_only=True):
     def seats(self) -> int:
         return self.trainers + self.auxiliary
 
-    def joined(self, *, trains: bool, is_dialable: bool) -> "Company":
+    def joined(self, *, trains: bool, is_dialable: bool) -> "RunPeers":
         """With one more peer. A lone peer sends nothing, and none but trainers make rounds: then one more is there."""
         auxiliary = self.auxiliary + (not trains)
         trainers = max(1, 2 - auxiliary, self.trainers + trains)
         # The DHT shows only a sample of a large run.
         least = auxiliary + round(_DIALABLE_SHARE * trainers) if self.seats > WHOLE_ENTRIES else 1
-        return Company(trainers=trainers, auxiliary=auxiliary, dialable=max(least, self.dialable + is_dialable))
+        return RunPeers(trainers=trainers, auxiliary=auxiliary, dialable=max(least, self.dialable + is_dialable))
 
 
 class Daily(msgspec.Struct, frozen=True, kw_only=True):
@@ -94,7 +94,7 @@ class PeerInRun:
     """One peer in a run. The other trainers' links are taken to be as fast as its own."""
 
     charter: Charter
-    company: Company
+    company: RunPeers
     """This peer included."""
     is_dialable: bool
     choices: Choices = field(default_factory=Choices)

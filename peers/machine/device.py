@@ -1,4 +1,4 @@
-"""The device that torch computes on: an accelerator or the CPU, and errors when its memory runs out.
+"""The device that torch computes on: an accelerator or the CPU, and the memory that it shares with other programs.
 
 Accelerators go through `torch.accelerator`: CUDA, ROCm, MPS, XPU and out-of-tree backends share one path. A precision
 is that of the forward and backward pass (torch's autocast). The rung decides that of weights and optimizer state.
@@ -9,8 +9,7 @@ is that of the forward and backward pass (torch's autocast). The rung decides th
 import gc
 import platform
 import sys
-from collections.abc import Generator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -25,6 +24,11 @@ DTYPES: dict[Precision, torch.dtype] = {"fp32": torch.float32, "bf16": torch.bfl
 _LONGEST_CAUSE = 240
 _AMD_WITH_BF16 = ("gfx908", "gfx90a", "gfx94", "gfx95", "gfx11", "gfx12")
 """CDNA, and RDNA from its third generation on."""
+_NOTICEABLE = 1 / 32
+"""A share of a card's memory. Smaller changes are a desktop's noise."""
+_FOR_LIBRARIES = 0.01
+"""A share that stays free for cuBLAS and NCCL, which allocate beside torch."""
+_COMPUTE_DEVICE = "compute_device"
 
 
 class NoMemoryError(DeviceError):
@@ -184,27 +188,62 @@ def _unwrapped(error: BaseException) -> BaseException:
     return error
 
 
-@contextmanager
-def memory_for(what: str, device: Device) -> Generator[None]:
-    """Turns running out of memory for `what` into a readable error.
-
-    Raises:
-        NoMemoryError: memory ran out.
-    """
-    try:
-        yield
-    except (RuntimeError, MemoryError) as error:
-        if not is_out_of_memory(error):
-            raise
-        raise NoMemoryError(what, device, cause_of(error)) from None
-
-
 def release_memory() -> None:
     """Frees the memory of a failed attempt, so that a smaller one can use it."""
     gc.collect()
     if torch.accelerator.is_available():
         module: Any = torch.get_device_module(torch.accelerator.current_accelerator())
         getattr(module, "empty_cache", torch.accelerator.empty_cache)()
+
+
+class Shortage:
+    """Remembers how much other programs held when memory last ran out."""
+
+    def __init__(self, device: Device) -> None:
+        self._device = device
+        self._held_bytes = 0
+
+    def note(self) -> int:
+        """Call it when memory has run out. Returns the bytes that other programs and the driver hold; 0 if unknown."""
+        self._held_bytes, _ = _held_and_total(self._device)
+        return self._held_bytes
+
+    def has_eased(self) -> bool:
+        """Whether other programs have given memory back since."""
+        held_bytes, total_bytes = _held_and_total(self._device)
+        return self._held_bytes - held_bytes > _NOTICEABLE * total_bytes
+
+
+def keep_within_free(device: Device) -> None:
+    """Makes allocations fail beyond the memory that is free now.
+
+    Otherwise WSL2 and macOS go on in the machine's own memory, many times slower than with smaller micro-batches.
+    """
+    module: Any = torch.get_device_module(device.kind)
+    if hasattr(module, "set_per_process_memory_fraction"):
+        held_bytes, total_bytes = _held_and_total(device)
+        # Never 0, which MPS takes for no limit.
+        module.set_per_process_memory_fraction(max(1e-9, 1 - held_bytes / total_bytes - _FOR_LIBRARIES))
+
+
+def _held_and_total(device: Device) -> tuple[int, int]:
+    """Bytes of this process's card that are not torch's to use, and all of them."""
+    if device.kind == "cpu":
+        return 0, device.memory_bytes
+    free_bytes, total_bytes = memory_info(device.kind)
+    if free_bytes is None:
+        return 0, total_bytes
+    return max(0, total_bytes - free_bytes - torch.accelerator.memory_reserved()), total_bytes
+
+
+def set_compute_device(model: Any, kind: str) -> None:
+    setattr(model, _COMPUTE_DEVICE, kind)
+
+
+def compute_device(model: Any) -> Any:
+    """Where a model takes its tokens, as a torch device or its kind. A streamed model's parameters lie elsewhere."""
+    parameter = next(model.parameters(), None)
+    return getattr(model, _COMPUTE_DEVICE, "cpu" if parameter is None else parameter.device)
 
 
 if __name__ == "__main__":

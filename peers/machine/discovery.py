@@ -14,7 +14,7 @@ import msgspec
 
 from peers.machine.accelerator import Choice, Device, cpu
 from peers.machine.drivers import builds, present, why_not
-from peers.machine.sandboxed import Came, run_inside
+from peers.machine.sandboxed import SandboxResult, run_inside
 from swarm.sandbox import levels
 
 LIMIT_S = 180.0
@@ -24,16 +24,16 @@ PROBE = (sys.executable, "-P", "-m", "peers.machine.device")
 
 
 @dataclass(frozen=True)
-class Start:
+class StartAttempts:
     """The attempts to start an accelerator."""
 
-    came: Came
+    came: SandboxResult
     """At the highest level that worked; without a sandbox if none did."""
-    refused: Came | None = None
+    refused: SandboxResult | None = None
     """The failure one level higher; None if the host has no higher level."""
 
 
-_started: dict[tuple[Choice, tuple[Path, ...]], Start] = {}
+_started: dict[tuple[Choice, tuple[Path, ...]], StartAttempts] = {}
 
 
 def find(
@@ -42,7 +42,7 @@ def find(
     *,
     root: Path = Path("/"),
     built_for: Set[str] | None = None,
-    attempt: Callable[[Choice], Came] | None = None,
+    attempt: Callable[[Choice], SandboxResult] | None = None,
 ) -> Device:
     """The device that a trainer will use: `auto` is the accelerator where there is one, and else the CPU.
 
@@ -65,7 +65,7 @@ def find(
     raise why_not(choice, here, builds_here, came, root)
 
 
-def start(choice: Choice, shown: tuple[Path, ...]) -> Start:
+def start(choice: Choice, shown: tuple[Path, ...]) -> StartAttempts:
     """Finds the highest level at which the accelerator starts.
 
     Cached, also under the kind that `auto` has found: an attempt takes seconds, and a command asks several times.
@@ -77,30 +77,30 @@ def start(choice: Choice, shown: tuple[Path, ...]) -> Start:
     return _started[choice, shown]
 
 
-def _described(came: Came) -> Device:
+def _described(came: SandboxResult) -> Device:
     return msgspec.json.decode(came.output.splitlines()[-1], type=Device)
 
 
-def _try_levels(choice: Choice, shown: tuple[Path, ...]) -> Start:
+def _try_levels(choice: Choice, shown: tuple[Path, ...]) -> StartAttempts:
     """The attempts read no text, so any level may be tried."""
 
-    def attempt(highest: str) -> Came:
+    def attempt(highest: str) -> SandboxResult:
         programs = (str(Path(__file__).parents[1]),)
         return run_inside((*PROBE, choice), LIMIT_S, programs, shown, highest=highest, has_driver=True)
 
     refused = attempt(levels.CONFINED)
     if refused.code == 0:
-        return Start(refused)
+        return StartAttempts(refused)
     # A broken driver fails at all levels, and its user should not wait for each.
     bare = attempt(levels.NONE)
     if bare.code != 0:
-        return Start(bare)
+        return StartAttempts(bare)
     # The highest level once more: a driver makes its missing device files only outside a sandbox.
     if (came := attempt(levels.CONFINED)).code == 0:
-        return Start(came)
+        return StartAttempts(came)
     for level in reversed(levels.LADDER[1:]):
         if not levels.is_enough(level, refused.isolation or levels.CONFINED):
             if (came := attempt(level)).code == 0:
-                return Start(came, refused)
+                return StartAttempts(came, refused)
             refused = came if came.isolation else refused
-    return Start(bare, refused)
+    return StartAttempts(bare, refused)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from peers.machine import nvidia, torch_builds
 from peers.machine.accelerator import Choice
-from peers.machine.sandboxed import Came
+from peers.machine.sandboxed import SandboxResult
 from swarm.errors import DeviceError
 
 _LEAST_AMD_BYTES = 4 * 2**30
@@ -71,7 +71,9 @@ def builds() -> frozenset[str]:
     return frozenset({*torch_builds.installed(), *_out_of_tree(), *(("MPS",) if sys.platform == "darwin" else ())})
 
 
-def why_not(choice: Choice, here: Present | None, built_for: Set[str], came: Came, root: Path) -> AcceleratorError:
+def why_not(
+    choice: Choice, here: Present | None, built_for: Set[str], came: SandboxResult, root: Path
+) -> AcceleratorError:
     cause = came.cause
     if here is None:
         return AcceleratorError(
@@ -94,7 +96,7 @@ def has_nvidia_card(root: Path) -> bool:
     return bool(_cards_of(_NVIDIA_VENDOR, root))
 
 
-def _mismatch(here: Present, built_for: Set[str], came: Came, root: Path) -> str:
+def _mismatch(here: Present, built_for: Set[str], came: SandboxResult, root: Path) -> str:
     """The remedy if torch's build does not fit the accelerator or its driver; else empty."""
     if here.build == "CUDA":
         installed = torch_builds.installed().get("CUDA", nvidia.USUAL_CUDA) if "CUDA" in built_for else None

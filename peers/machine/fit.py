@@ -1,6 +1,7 @@
 """Compares the needs of a run with the room on this machine, with a remedy where something is too small."""
 
-from collections.abc import Callable
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
@@ -200,3 +201,16 @@ def traffic(needs: Needs, link_bps: float | None) -> str:
     size = f"{needs.round_bytes / 1e6:,.0f} MB" if needs.round_bytes >= 10**7 else in_bytes(needs.round_bytes)
     seconds = f"{round_s:,.0f} s" if (round_s := needs.round_s(rate_bps)) >= 1 else "under 1 s"
     return f"{size} each way a round, {seconds} at {in_mbit_s(rate_bps)}"
+
+
+def largest(runs: Sequence[Charter], planned: Planned) -> dict[Rung, Charter | None]:
+    """For each rung that the machine has, the last of `runs` that fits; they are in the order of their sizes."""
+    return {rung: last_that_fits(runs, planned.on(rung)) for rung in rungs_for(runs[0], planned.choices)}
+
+
+def last_that_fits(runs: Sequence[Charter], planned: Planned) -> Charter | None:
+    def is_too_large(run: Charter) -> bool:
+        return any(each.needed > each.there for each in compare(planned.needs(run), planned.room))
+
+    fitting = bisect_left(runs, True, key=is_too_large)
+    return runs[fitting - 1] if fitting else None

@@ -11,22 +11,16 @@ from peers.machine import trainer_memory
 from peers.machine.accelerator import Form, Rung
 from peers.machine.step_memory import shape_of
 from peers.machine.trainer_memory import (
-    DRIVER_BYTES,
     Choices,
     Holding,
     Taken,
-    cpu_micro_batch,
     inner_state_bytes,
     ranks_of,
-    shared_sequences,
 )
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.sizes import FLOAT_BYTES, part_bytes, result_bytes, state_bytes
 from swarm.storage import write_budget
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement, choose, footprint
-
-__all__ = ["DRIVER_BYTES", "Choices", "Holding", "cpu_micro_batch", "inner_state_bytes", "shared_sequences"]
-"""Names from the files beside this one, which trainers take from here."""
 
 KEPT_RESULTS = 9
 """Rounds whose results are on the disk at once."""

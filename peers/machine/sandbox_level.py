@@ -11,7 +11,7 @@ from pathlib import Path
 
 from peers.machine import discovery
 from peers.machine.accelerator import Device
-from peers.machine.sandboxed import Came, run_inside
+from peers.machine.sandboxed import SandboxResult, run_inside
 from swarm.errors import DeviceError, PolicyError, UsageError
 from swarm.sandbox import levels
 from swarm.sandbox.levels import CONFINED, FILTERED, LADDER, NONE, is_enough
@@ -91,7 +91,7 @@ def choose_level(
     return chosen if ranks == 1 else _for_ranks(chosen, ranks, allowed, shown, needs_all=needs_all)
 
 
-def trial(highest: str = CONFINED, shown: Sequence[Path] = ()) -> Came:
+def trial(highest: str = CONFINED, shown: Sequence[Path] = ()) -> SandboxResult:
     """The level that this host reaches, up to `highest`. Raises DeviceError if the launcher fails."""
     came = run_inside((sys.executable, "-I", "-S", "-c", "pass"), _LIMIT_S, data=shown, highest=highest)
     if came.code != 0:

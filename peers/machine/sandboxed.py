@@ -25,7 +25,7 @@ class _Word(msgspec.Struct, frozen=True):
 
 
 @dataclass(frozen=True)
-class Came:
+class SandboxResult:
     """The outcome of the program."""
 
     code: int
@@ -50,7 +50,7 @@ def run_inside(
     *,
     highest: str = CONFINED,
     has_driver: bool = False,
-) -> Came:
+) -> SandboxResult:
     """Runs a command in a sandbox of its own, and waits for its end.
 
     Args:
@@ -88,7 +88,7 @@ def run_inside(
         except BlockingIOError:
             said = b""
     word = msgspec.json.decode(said.splitlines()[0], type=_Word) if said else _Word("", "")
-    return Came(
+    return SandboxResult(
         code=process.returncode,
         isolation=word.isolation,
         detail=word.detail,

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from peers.machine import adapter_memory, step_memory
+from peers.machine import step_memory
 from peers.machine.accelerator import Form, Frozen, Precision, Rung, RungChoice, Split, States, devices_for
 from peers.machine.step_memory import FLOAT_BYTES, HALF_BYTES, shape_of
 from swarm.charter.manifest import Charter, QualityVotes, Recipe, Training
@@ -171,13 +171,13 @@ def with_adapter(charter: Charter, choices: Choices, holding: Holding) -> Taken:
     """Each rank has the whole model. A peer's own script is taken to be as frugal."""
     parameters, training, shape = charter.model.parameters, charter.training, shape_of(charter.model)
     ranks = ranks_of(charter, choices)
-    held = adapter_memory.frozen_bytes(shape, holding.form)
+    held = step_memory.frozen_bytes(shape, holding.form)
     held += round((2 * FLOAT_BYTES + inner_state_bytes(charter, choices)) * parameters)
     host = _TRAINER_BYTES + _PEFT_BYTES + round(_aside_bytes(charter, FLOAT_BYTES, FLOAT_BYTES) * parameters)
     rows = 1 if holding.computes_twice else cpu_micro_batch(training, is_adapter=True)
     product_bytes = FLOAT_BYTES if holding.precision == "fp32" else HALF_BYTES
     tokens = rows * training.sequence_length
-    passing = adapter_memory.passes_bytes(shape, tokens, product_bytes, computes_twice=holding.computes_twice)
+    passing = step_memory.adapter_passes_bytes(shape, tokens, product_bytes, computes_twice=holding.computes_twice)
     if not choices.on_accelerator:
         return Taken(ranks * (host + held + round(_ON_HEAP * passing)), 0)
     # Experts are stacked in the machine's memory, since checkpoints have them one by one.

@@ -16,8 +16,8 @@ from peers.models.model import PIECE_ELEMENTS
 from peers.models.packing import within_documents
 from peers.models.weights import around
 from swarm.charter.manifest import Charter
-from swarm.errors import ModelError, first_line
 from swarm.charter.model import context_of
+from swarm.errors import ModelError, first_line
 from swarm.node.lifecycle.heap import return_freed
 from swarm.vector.flatten import named_parameters, schema, schema_digest
 

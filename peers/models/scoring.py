@@ -10,8 +10,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from peers.data.tokens import TextTokenizer
-from peers.machine.compute_device import compute_device
-from peers.machine.device import is_out_of_memory, release_memory
+from peers.machine.device import compute_device, is_out_of_memory, release_memory
 
 WINDOWS_AT_ONCE = 16
 MAX_SCORED_BYTES = 65_536

@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from swarm.errors import DataError, UsageError
+from swarm.errors import DataError, ModelError, UsageError
 
 REFERENCES = 1023
 """Alternatives that each canary is ranked among: exposure reaches 10 bits."""
@@ -35,6 +35,7 @@ _VOWELS, _CONSONANTS = "aeiou", "bdfgklmnprstvz"
 
 Score = Callable[[Sequence[str]], Sequence[float]]
 """Turns texts into nats: for each text the sum of -ln p of its tokens, given those before; lower is likelier."""
+_TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json")
 
 
 class Canary(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -259,3 +260,34 @@ def _name(drawn: random.Random) -> str:
 
 def _secret(drawn: random.Random) -> str:
     return "".join(drawn.choices(string.digits, k=_SECRET_CHARS))
+
+
+def score_of(folder: Path, model: Any = None) -> Score:
+    """A scorer from a checkpoint folder. Reads safetensors only, and fetches nothing.
+
+    Loads the model unless it is given. Without a tokenizer in the folder, tokens are bytes.
+
+    Raises:
+        ModelError: `transformers` cannot load the folder from safetensors.
+    """
+    from safetensors import SafetensorError
+    from transformers import AutoModelForCausalLM, AutoTokenizer
+    from transformers.utils import logging as transformers_logging
+
+    transformers_logging.set_verbosity_error()
+    transformers_logging.disable_progress_bar()
+    try:
+        if model is None:
+            model = AutoModelForCausalLM.from_pretrained(folder, local_files_only=True, use_safetensors=True)
+        if not any((folder / name).exists() for name in _TOKENIZER_FILES):
+            return causal_score(model, byte_tokens)
+        tokenizer: Any = AutoTokenizer.from_pretrained(folder, local_files_only=True)
+    except (OSError, ValueError, KeyError, SafetensorError) as error:
+        raise ModelError(
+            f"{folder} cannot be loaded: {next(iter(str(error).splitlines()), 'no cause given')}"
+        ) from None
+
+    def encode(text: str) -> Sequence[int]:
+        return tokenizer(text)["input_ids"]
+
+    return causal_score(model, encode)

@@ -4,10 +4,12 @@ The guarantee hides whether a record was in the data. The policy names the unit:
 
     sequence       consecutive pieces of a file, cut so that every byte is in exactly one
     document       a file of plain text, or one row; each draw gives one piece with a random start
-    conversation   one row with a conversation (`reading.py`)
+    conversation   one row with a conversation
 
 Records are cut by bytes, and a tokenizer sees one piece at a time. Cuts by tokens would let one changed word move all
-later records of its file.
+later records of its file. A conversation is encoded alone, cut to the length of a sequence, and never packed with
+another. Whether it is skipped depends on itself alone. Its tokens lie in a file without a name, like the trainer's copy
+of text (`peers.data.gather`).
 
 In every step each record is in the batch with probability `sample_rate`, independently of the others. So batches differ
 in size, and one may be empty. The rate is the charter's batch over the number of records, rounded down to two
@@ -17,18 +19,28 @@ when one record comes or goes, unless the count crosses a step of the rounding.
 Shapes: R records; a draw of one has T tokens, at most L+1.
 """
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+import os
+import tempfile
+from array import array
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
+from peers.data.chat import Cause, ChatTemplate, Tally
+from peers.data.formats.remarks import Remarks
+from peers.data.gather import DataFile, gather, keeping_copy
+from peers.data.masks import masked
+from peers.data.shards.chat_files import has_conversations, rows_of
 from peers.data.shards.encoding import InWords
 from peers.data.shards.pieces import DocumentPart
-from peers.data.text import Text
+from peers.data.text import OpenFile, Text
 from peers.privacy.keystream import Keystream
+from swarm.errors import DataError, PolicyError
+from swarm.sovereignty.policy import Unit
 
 Tokens = NDArray[np.int64]
 """With the bits of `peers.data.masks`."""
@@ -36,6 +48,7 @@ BYTES_A_TOKEN = 4
 """With a tokenizer, a piece has so many bytes for each token of a sequence. English text then about fills it."""
 _SHORTEST_BYTES = 2
 """One byte to predict, and one to predict it from."""
+_TOKEN = np.dtype(np.uint32)
 
 
 class Records(Protocol):
@@ -161,3 +174,75 @@ def _sequences(ends_F: NDArray[np.int64], row_bytes: int) -> tuple[NDArray[np.in
     place_R = np.arange(counts_F.sum()) - np.repeat(counts_F.cumsum() - counts_F, counts_F)
     start_R = np.repeat(ends_F - sizes_F, counts_F) + place_R * row_bytes
     return start_R, np.minimum(start_R + row_bytes, np.repeat(ends_F, counts_F))
+
+
+@dataclass(frozen=True)
+class _Conversations:
+    copy: OpenFile
+    bounds: Sequence[int]
+    """The first byte of each conversation, and the end of the last."""
+
+    def __len__(self) -> int:
+        return len(self.bounds) - 1
+
+    def tokens(self, number: int, random: int) -> Tokens:
+        start, end = self.bounds[number : number + 2]
+        return np.frombuffer(self.copy.read(start, end - start), _TOKEN).astype(np.int64)
+
+
+@dataclass(frozen=True, kw_only=True)
+class RecordReader:
+    """Makes records in one run's tokens."""
+
+    sequence_length: int
+    tokenizer: Path | None = None
+    words: InWords | None = None
+    """The tokenizer's folder, and its tokens; None where tokens are bytes."""
+    scratch: Path | None = None
+    progress: Callable[[int], None] = lambda _: None
+    """Called with the bytes so far."""
+    tally: Tally = field(default_factory=Tally)
+    remarks: Remarks = field(default_factory=Remarks)
+    """Both count private records: they are for the owner's screen alone."""
+
+    def read(self, files: Sequence[DataFile], unit: Unit) -> Records:
+        """
+        Raises:
+            PolicyError: the unit does not fit the data.
+            DataError: a file cannot be read, or all conversations are skipped.
+            ModelError: conversations need a chat template, and the model has none.
+        """
+        chats: list[DataFile] = []
+        texts: list[DataFile] = []
+        for file in files:
+            (chats if has_conversations(file) else texts).append(file)
+        if unit == "conversation":
+            if texts:
+                raise _misfit(unit, texts[0], "text", "document")
+            return self._conversations(chats)
+        if chats and unit == "sequence":
+            raise _misfit(unit, chats[0], "conversations", "document" if texts else "conversation")
+        text = gather(texts, self.scratch, self.progress, self.remarks)
+        of_text = find_records(text, unit, self.sequence_length, self.words)
+        return Both(of_text, self._conversations(chats)) if chats else of_text
+
+    def _conversations(self, files: Sequence[DataFile]) -> Records:
+        template, bounds = ChatTemplate(self.tokenizer), array("q", [0])
+        with keeping_copy(self.scratch), tempfile.TemporaryFile(dir=self.scratch) as copy:
+            for row in (row for file in files for row in rows_of(file, remarks=self.remarks)):
+                if isinstance(row, Cause):
+                    self.tally.add(row)
+                elif (tokens := template.encode(row, self.sequence_length + 1, self.tally)) is not None:
+                    bounds.append(bounds[-1] + copy.write(masked(tokens.ids, tokens.is_target).tobytes()))
+                    self.progress(bounds[-1])
+            if not bounds[-1]:
+                raise DataError("; ".join(["no conversation to train on", *self.tally.lines]))
+            copy.flush()
+            return _Conversations(OpenFile(os.dup(copy.fileno()), "the trainer's copy of its conversations"), bounds)
+
+
+def _misfit(unit: Unit, file: DataFile, holds: str, remedy: Unit) -> PolicyError:
+    return PolicyError(
+        f'the unit of privacy is a {unit}, and {file.name} holds {holds}: write unit = "{remedy}" in the policy\'s '
+        "[dp] table"
+    )

@@ -10,7 +10,7 @@ import typer
 
 from peers.data.shards.own import places_of
 from peers.machine.accelerator import Device
-from peers.machine.daily import Company, PeerInRun
+from peers.machine.daily import PeerInRun, RunPeers
 from peers.machine.fit import Planned, check_fit, frozen_in_words
 from peers.machine.wear import HOME_BPS
 from peers.models.hub import cached
@@ -113,7 +113,7 @@ def _others(found: Found) -> str:
 def _use(charter: Charter, found: Found, planned: Planned) -> list[str]:
     """The bytes of a round among today's peers; and those of a day, if the pace is known."""
     is_dialable = found.reachable is None or found.reachable.how not in ("behind NAT", "through a proxy")
-    others = Company(trainers=found.peers, auxiliary=found.auxiliary, dialable=found.dialable)
+    others = RunPeers(trainers=found.peers, auxiliary=found.auxiliary, dialable=found.dialable)
     company = others.joined(trains=planned.choices.has_trainer, is_dialable=is_dialable)
     link_bps = max(planned.room.link_bps or HOME_BPS, _LEAST_BPS)
     place = PeerInRun(

@@ -20,8 +20,7 @@ from torch import Tensor, nn
 
 from peers.data.masks import count_targets
 from peers.machine.accelerator import Device, Precision
-from peers.machine.device import DTYPES, NoMemoryError, is_out_of_memory
-from peers.machine.device_memory import Shortage, keep_within_free
+from peers.machine.device import DTYPES, NoMemoryError, Shortage, is_out_of_memory, keep_within_free
 from peers.training.attempts import Failed, attempt, clean_up
 from peers.training.lean.gradients import GradientSums
 from peers.training.sharding import is_sharded

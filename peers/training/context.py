@@ -10,10 +10,10 @@ from peers.data.shards.mixture import Mixture
 from peers.machine.accelerator import Device
 from peers.models.packing import PackedText
 from peers.models.reading import Reading
+from peers.training.attempts import Waiting
 from peers.training.config import TrainerOptions
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.rungs import Rungs
-from peers.training.waiting import Waiting
 from swarm import events
 from swarm.charter.manifest import Charter, Training
 from swarm.diloco.optimizer import SwarmOptimizer

@@ -1,23 +1,44 @@
-"""The built-in trainer's loop: batches, inner steps and progress reports.
+"""The built-in trainer's loop without differential privacy: batches, inner steps and progress reports.
 
-A round begins and ends inside `optimizer.count_step`, which waits for the next Shared Base. Apart from that, only a
-loss that is shown waits for the device.
+`train_on_tokens` sets it up with packed text, the step, the kept state and the held-out loss. A round begins and ends
+inside `optimizer.count_step`, which waits for the next Shared Base. Apart from that, only a loss that is shown waits
+for the device.
 """
 
+import math
+import os
 from collections.abc import Callable
-from functools import partial
+from contextlib import ExitStack, suppress
+from functools import cache, partial
+from pathlib import Path
 from typing import Protocol
 
+import numpy as np
 from torch import Tensor
 
+from peers.data.handover import ReadSoFar
+from peers.data.shards.own import packed_text
+from peers.data.shards.provided import CorpusPosition
+from peers.data.shards.sampler import PackedSampler
+from peers.machine.device import NoMemoryError
+from peers.machine.trainer_memory import inner_state_bytes
+from peers.models.packing import PackedText
+from peers.training.attempts import Waiting
+from peers.training.context import TrainerContext
+from peers.training.feed import Feed
+from peers.training.held_out import HeldOutText
 from peers.training.learning_rate import set_rate
-from peers.training.step import InnerStep
-from peers.training.waiting import Waiting
+from peers.training.parallel import RankedFeed, offered
+from peers.training.state.inner_state import InnerState, made_with
+from peers.training.step import InnerStep, StepOptions
 from swarm.charter.manifest import Training
 from swarm.clock import process_s
 from swarm.diloco.optimizer import SwarmOptimizer
+from swarm.diloco.ranks import Ranks
 from swarm.node.training.link import TrainerEnd
-from swarm.node.training.messages import Skipped, Warned
+from swarm.node.training.messages import Busy, HeldOut, Skipped, Warned
+from swarm.storage import write_budget
+from swarm.vector.grid import Readable
 
 _LOOKED_EVERY_S = 0.5
 """Seconds between checks whether the device skipped steps."""
@@ -115,3 +136,114 @@ def _sequences_left(tokens_left: int | None, training: Training) -> int:
     if tokens_left is None:
         return training.batch_size
     return max(1, min(training.batch_size, tokens_left // training.sequence_length))
+
+
+def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
+    """Trains until the node stops, and returns the Shared Base."""
+    device, training, ranks, seed = run.device, run.charter.training, run.ranks, run.options.seed
+    packed = run.packed or _pack(run, packed_folder)
+    if run.provided is None:
+        place = CorpusPosition(run.scratch, training, seed, packed.digest)
+        sampler = PackedSampler(packed.shards, training.batch_size, training.sequence_length, seed, place.before())
+    else:
+        place = sampler = run.provided
+    warn_once = cache(run.warn)
+    step = _step(run, packed)
+    kept = _kept(run, step)
+    shared = ranks.broadcast_bytes(lambda: b"" if run.provided is None else run.provided.shared_held_out().tobytes())
+    scored = np.frombuffer(shared or ranks.broadcast_bytes(lambda: sampler.held_out().tobytes()), np.int64).copy()
+    held_out = HeldOutText(scored.reshape(-1, training.sequence_length + 1), step, run.warn)
+    if device.kind != "cpu" and step.may_compile:
+        step.tell(run.when_it_fits(lambda: _compile(run, step)))  # while the node fetches the state
+    optimizer = run.join(step.inner, training)
+    with ExitStack() as stack:
+        feed, source = None, "the disk" if run.provided is None else "other peers"
+        if ranks.is_first:
+            starved = partial(run.end.send, Busy(f"the trainer waits for more text from {source}"))
+            feed = stack.enter_context(Feed(sampler.batches(), device, sampler.drawn, starved))
+
+        def at_base() -> None:
+            if feed is not None:
+                place.keep(feed.taken)
+            for sentence in sampler.sentences:  # the run's shards are opened one by one, in the feed's thread
+                warn_once(sentence)
+            if step.may_compile and ranks.broadcast(step.compiling.is_due):
+                with suppress(NoMemoryError):  # the next step waits for memory
+                    step.tell(_compile(run, step))
+            if (nats := optimizer.of_base(held_out.loss_of)) is not None:
+                loss = float(nats) if math.isfinite(nats) else None
+                run.end.send(HeldOut(optimizer.round - 1, loss, is_shared=bool(shared)))
+
+        drawn = feed if feed is not None and ranks.count == 1 else RankedFeed(feed, ranks, training)
+        train_plainly(optimizer, step, drawn, run.end, kept, at_base)
+        if feed is not None:
+            place.keep(feed.taken)
+    return optimizer.stored_base_N
+
+
+def broadcast_path(ranks: Ranks, find: Callable[[], Path]) -> Path:
+    """The path that the first rank finds, for all ranks."""
+    return Path(os.fsdecode(ranks.broadcast_bytes(lambda: os.fsencode(find()))))
+
+
+def _compile(run: TrainerContext, step: InnerStep) -> str:
+    run.end.send(Busy("the trainer compiles its steps, which may take minutes"))
+    return step.compile()
+
+
+def _pack(run: TrainerContext, folder: Path) -> PackedText:
+    run.end.send(Busy("the trainer packs your text into tokens"))
+    tokenizer, so_far, read_bytes = run.charter.model.tokenizer_digest, ReadSoFar(run.scratch), 0
+
+    def tell(count: int) -> None:
+        nonlocal read_bytes
+        read_bytes += count
+        so_far.tell(read_bytes)
+
+    def pack() -> Path:
+        return packed_text(run.given, folder, run.reading.encoding, tokenizer, tell, run.warn, run.reading.folder)
+
+    return PackedText(broadcast_path(run.ranks, pack))
+
+
+def _step(run: TrainerContext, packed: PackedText) -> InnerStep:
+    training, count = run.charter.training, run.ranks.count
+    shares = "" if count == 1 else f", each of {count} ranks with {'a part' if run.is_sharded else 'all'} of the model"
+    if resting := offered()[1] - count:
+        uneven = f"a batch of {training.batch_size} cannot be shared evenly with them"
+        why = "mode `gradient` uses one" if training.mode == "gradient" else uneven
+        shares += f"; {resting} more devices rest: {why}"
+    options = StepOptions(
+        ranks=run.ranks,
+        is_sharded=run.is_sharded,
+        inner_state=run.options.inner_state,
+        boundary=packed.boundary,
+        bos=run.reading.bos,
+        frozen=run.frozen,
+        rungs=run.rungs,
+        host_bytes=0 if run.rungs is None else run.rungs.host_bytes,
+    )
+
+    def on_change(micro_batch: int, reason: str) -> None:
+        run.tell_set_up(
+            run.device.precision if run.frozen is None else run.frozen.precision, micro_batch, reason + shares
+        )
+
+    if run.frozen is not None and run.frozen.form == "nf4":
+        run.end.send(Busy("the trainer quantises the frozen weights, which takes a CPU minutes"))
+    return run.when_it_fits(lambda: InnerStep(run.model, training, run.device, options, on_change))
+
+
+def _kept(run: TrainerContext, step: InnerStep) -> StateKeeper:
+    """Loads the inner optimizer's state of an earlier trainer, into memory that is allocated first."""
+    run.when_it_fits(step.make_states)
+    files, states = [file.path for file in run.given.trained], step.options.inner_state
+    mark = made_with(run.charter, files, states)
+    alike = [made_with(run.charter, files, "8bit" if states == "full" else "full")]
+    size_bytes = inner_state_bytes(run.charter, run.options, step.rung)
+    pause_s = write_budget.pause_s(run.charter, size_bytes * run.charter.model.parameters)
+    if not run.is_sharded:
+        return InnerState(run.scratch, run.model, step.inner, mark, run.ranks, pause_s, alike=alike)
+    from peers.training.state.sharded import InnerParts  # torch's distributed checkpoints take a second to import
+
+    return InnerParts(run.scratch, run.model, step.inner, mark, run.ranks, pause_s, alike=alike)

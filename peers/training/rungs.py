@@ -7,9 +7,9 @@ from dataclasses import replace
 
 from peers.machine import needs
 from peers.machine.accelerator import Device, Rung
-from peers.machine.device import memory_info, release_memory
-from peers.machine.device_memory import Shortage
-from peers.training.waiting import OF_DRIVER_AND_DESKTOP
+from peers.machine.device import Shortage, memory_info, release_memory
+from peers.machine.trainer_memory import DRIVER_BYTES, Choices
+from peers.training.attempts import OF_DRIVER_AND_DESKTOP
 from swarm.charter.manifest import Charter
 from swarm.diloco.ranks import ALONE, Ranks
 
@@ -20,7 +20,7 @@ _FOR_INPUTS = 1 / 2
 class Rungs:
     """All ranks make the same calls."""
 
-    def __init__(self, charter: Charter, choices: needs.Choices, device: Device, ranks: Ranks = ALONE) -> None:
+    def __init__(self, charter: Charter, choices: Choices, device: Device, ranks: Ranks = ALONE) -> None:
         self.rung: Rung = needs.rung_of(charter, choices)
         self.host_bytes = 0
         """The machine's memory for the layers' inputs on the streamed rung."""
@@ -64,4 +64,4 @@ class Rungs:
 
     def _takes_bytes(self, rung: Rung) -> int:
         predicted = needs.needs_of(self._charter, replace(self._choices, rung=rung))
-        return predicted.accelerator_bytes - needs.DRIVER_BYTES
+        return predicted.accelerator_bytes - DRIVER_BYTES

@@ -22,8 +22,7 @@ import torch
 from torch import Tensor
 
 from peers.machine.accelerator import Device, Precision, Rung, States
-from peers.machine.device import NoMemoryError
-from peers.machine.device_memory import keep_within_free
+from peers.machine.device import NoMemoryError, keep_within_free
 from peers.machine.trainer_memory import cpu_micro_batch
 from peers.models.loss import Loss, loss_for
 from peers.models.model import build
@@ -34,13 +33,13 @@ from peers.training.attempts import attempt, clean_up, require, require_room
 from peers.training.compiling import Compiling
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.inner_optimizer import inner_optimizer, trained
-from peers.training.lean.convert import step_down
+from peers.training.lean.optimizer import step_down
 from peers.training.lean.weights import make_lean
 from peers.training.rungs import Rungs
 from peers.training.sharding import shard
 from peers.training.streamed.accumulator import StreamedAccumulator
-from peers.training.streamed.gradients import make_gradients
 from peers.training.streamed.parts import NotStreamableError, parts_of
+from peers.training.streamed.passage import make_gradients
 from peers.training.streamed.trial import try_chain
 from peers.training.updating import Updater
 from swarm.charter.manifest import Training

@@ -65,7 +65,7 @@ def train(config: TrainerConfig) -> None:
     from peers.training.context import TrainerContext
     from peers.training.frozen_weights import FrozenWeights
     from peers.training.held_out import for_votes
-    from peers.training.plain_run import told_path, train_on_tokens
+    from peers.training.inner_loop import broadcast_path, train_on_tokens
     from peers.training.rungs import Rungs
     from peers.training.step import model_for
     from swarm.charter import files
@@ -101,7 +101,9 @@ def train(config: TrainerConfig) -> None:
     rungs = None if charter.model.is_adapter else Rungs(charter, choices, device, ranks)
     if rungs is None:
         end.send(Busy("the trainer waits for the frozen weights"))
-        frozen = told_path(ranks, lambda: await_frozen(cast("TrainerEnd", node), Path(config.state), charter.model))
+        frozen = broadcast_path(
+            ranks, lambda: await_frozen(cast("TrainerEnd", node), Path(config.state), charter.model)
+        )
         end.send(Busy("the trainer loads the frozen weights"))
         model = mapped(frozen, charter.model.adapter)
         weights = FrozenWeights(
@@ -125,11 +127,13 @@ def train(config: TrainerConfig) -> None:
             return text.await_first(node)
 
         end.send(Busy("the trainer waits for the run's text: its first shard comes from other peers"))
-        packed = PackedText(told_path(ranks, await_first))
+        packed = PackedText(broadcast_path(ranks, await_first))
     folder = config.adopted or ("" if packed is None else str(packed.tokenizer))
     if charter.model.files_digest or (charter.data.corpora and not folder):
         end.send(Busy("the trainer waits for the model's files: they come from other peers"))
-        folder = str(told_path(ranks, lambda: await_files(cast("TrainerEnd", node), Path(config.state), charter.model)))
+        folder = str(
+            broadcast_path(ranks, lambda: await_files(cast("TrainerEnd", node), Path(config.state), charter.model))
+        )
     elif provided is not None and not config.adopted:  # the run may withdraw that corpus before the export
         folder = shutil.copytree(folder, mkdtemp(), dirs_exist_ok=True)
     end.send(Busy("the trainer sets the model up"))
@@ -208,9 +212,9 @@ def _begin(config: TrainerConfig) -> "tuple[TrainerEnd | None, Begun, Ranks]":
 
 def _start(choice: Choice, ranks: "Ranks", end: "TrainerEnd") -> "Device":
     """Starts each rank's device. Waits while one is so full that its driver cannot start."""
+    from peers.training.attempts import LOOK_EVERY_S
     from peers.training.context import idle_in_set_up
     from peers.training.parallel import start_devices
-    from peers.training.waiting import LOOK_EVERY_S
     from swarm.node.training.messages import Warned
 
     if (device := start_devices(choice, ranks)) is None:

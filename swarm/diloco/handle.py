@@ -23,6 +23,15 @@ from swarm.node.lifecycle.spawn import NodeProcess
 from swarm.sandbox.start import CONTROL_VARIABLE, FILE_VARIABLE, SCRATCH_NAME, SCRATCH_VARIABLE, SHARED_VARIABLE
 from swarm.storage.disk import read_file
 
+if TYPE_CHECKING:
+    import torch
+
+    from swarm.diloco.optimizer import SwarmOptimizer
+    from swarm.node.training.link import TrainerEnd
+
+_log = logging.getLogger("tapestry")
+_LOOK_EVERY_S = 0.2
+_LEAVING = b"\nleaving the run after this step; Ctrl+C again interrupts at once\n"
 _TORCHRUN = "TORCHELASTIC_RUN_ID"
 """`torchrun` sets this variable for the processes that it starts."""
 
@@ -85,17 +94,6 @@ class FirstRanksNode:
 def is_given() -> bool:
     """Whether this process was started as a peer's trainer and has not taken its place yet."""
     return SHARED_VARIABLE in os.environ
-
-
-if TYPE_CHECKING:
-    import torch
-
-    from swarm.diloco.optimizer import SwarmOptimizer
-    from swarm.node.training.link import TrainerEnd
-
-_log = logging.getLogger("tapestry")
-_LOOK_EVERY_S = 0.2
-_LEAVING = b"\nleaving the run after this step; Ctrl+C again interrupts at once\n"
 
 
 def log_note(note: Note) -> None:
@@ -178,10 +176,7 @@ class Swarm:
             UsageError: the run has adopted no model folder.
             NetworkError: the node process has ended.
         """
-        from swarm.corpora import (
-            mailbox,  # numpy
-            model_files,  # numpy
-        )
+        from swarm.corpora import mailbox, model_files  # numpy
 
         if not self.charter.model.files_digest:
             raise UsageError("this run has adopted no model folder, so it has no such files: bring your own")

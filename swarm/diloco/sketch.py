@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from swarm.diloco.lora_layers import plain_name
+from swarm.diloco.parameters import plain_name
 from swarm.errors import ModelError
 from swarm.printable import printable
 from swarm.vector.flatten import named_parameters

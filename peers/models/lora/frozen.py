@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from peers.machine.accelerator import Form, Kind
-from peers.machine.adapter_memory import MOVED_AT_ONCE, NF4_BLOCK
+from peers.machine.step_memory import MOVED_AT_ONCE, NF4_BLOCK
 from peers.models.attention import attend_without_mask
 from peers.models.lora.adapter import ROUTERS, add_adapter
 from peers.models.lora.frozen_layers import FrozenConv1D, FrozenLinear, convert_by_layer, has_large_weights

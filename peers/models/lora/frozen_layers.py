@@ -17,7 +17,7 @@ from torch.nn import functional
 from torch.utils.checkpoint import checkpoint
 from transformers.pytorch_utils import Conv1D
 
-from peers.machine.adapter_memory import CONVERTED_AT_ONCE
+from peers.machine.step_memory import CONVERTED_AT_ONCE
 from peers.models.lora.nf4 import dequantised
 from peers.models.torch_modes import wide_product_dtype
 

@@ -55,7 +55,7 @@ def extraction(
     """
     from peers.models.files import ADAPTER_CONFIG_NAME
     from peers.privacy import extraction as gate
-    from peers.privacy.checkpoint_score import score_of
+    from peers.privacy.extraction import score_of
 
     planted = gate.read_canaries(arguments.existing_file(canaries, "--canaries"))
     adapted = None

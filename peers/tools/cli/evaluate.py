@@ -81,7 +81,7 @@ def evaluate(
     files, accounting = ([], None) if text is None else find_text(text, field, jurisdiction, warn)
     wanted = find_tasks(tasks, jurisdiction, warn) if tasks else None
 
-    from peers.machine.temporary import temporary_folder
+    from peers.machine.scratch import temporary_folder
 
     with ended_by_signals(), Doing() as doing, temporary_folder("tapestry-eval-") as scratch:
         from peers.models.reading import reading_of

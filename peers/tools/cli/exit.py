@@ -85,7 +85,7 @@ def verify(bundle: Bundle, run_id: RunId, witness: Witness = None, json: JsonFla
 
     It is unpacked into a temporary folder meanwhile: TMPDIR, or /var/tmp if that is memory.
     """
-    from peers.machine.temporary import temporary_folder
+    from peers.machine.scratch import temporary_folder
     from peers.tools.exit.check import check_bundle
 
     witnesses = [arguments.existing_file(each, "--witness") for each in witness or ()]

@@ -153,7 +153,7 @@ def sample(
         raise UsageError("the prompt is not UTF-8 text: set the terminal to UTF-8")
     seed, warn = secrets.randbits(32) if seed is None else seed, Warnings()
 
-    from peers.machine.temporary import temporary_folder
+    from peers.machine.scratch import temporary_folder
 
     with ended_by_signals(), Doing() as doing, temporary_folder("tapestry-sample-") as scratch:
         from peers.tools.export.loading import open_model

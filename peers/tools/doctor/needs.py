@@ -7,11 +7,10 @@ from typing import Any
 
 from peers.machine import wear
 from peers.machine.accelerator import Choice, cpu
-from peers.machine.daily import Company, PeerInRun
+from peers.machine.daily import PeerInRun, RunPeers
 from peers.machine.discovery import find
 from peers.machine.drivers import AcceleratorError
-from peers.machine.fit import Fit, Planned, compare, frozen_in_words, traffic
-from peers.machine.largest import largest
+from peers.machine.fit import Fit, Planned, compare, frozen_in_words, traffic, largest
 from peers.machine.needs import Needs
 from peers.machine.resources import Room, room_here
 from peers.machine.trainer_memory import Choices
@@ -21,7 +20,7 @@ from peers.tools.doctor.finding import Finding, good, note, wrong
 from swarm.charter.manifest import Charter
 from swarm.storage.placement import IN_MEMORY
 
-USUAL_OTHERS = Company(trainers=49, auxiliary=1, dialable=10)
+USUAL_OTHERS = RunPeers(trainers=49, auxiliary=1, dialable=10)
 """Stands for a run's peers where nobody was asked."""
 
 
@@ -77,7 +76,7 @@ def _compared(found: Needs, room: Room) -> Iterator[Finding]:
                 yield wrong(check, each.sentence, each.remedy)
 
 
-def days(charter: Charter, others: Company, choices: Choices, link_bps: float | None = None) -> list[Finding]:
+def days(charter: Charter, others: RunPeers, choices: Choices, link_bps: float | None = None) -> list[Finding]:
     """Findings for a trainer beside these peers; none if the charter does not say how long rounds take."""
     found, cases = list[Finding](), (("a day behind NAT", False), ("a day if dialable", True))
     for check, is_dialable in cases if charter.training.round_seconds else ():

@@ -10,7 +10,7 @@ from functools import partial
 
 from multiaddr import Multiaddr
 
-from peers.machine.daily import Company
+from peers.machine.daily import RunPeers
 from peers.tools.doctor.finding import Finding, good, note, wrong
 from swarm import events
 from swarm.chain.run import Run
@@ -32,7 +32,7 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.storage.memory_store import MemoryStore
 
 Say = Callable[[Finding], None]
-Days = Callable[[Charter, Company], Sequence[Finding]]
+Days = Callable[[Charter, RunPeers], Sequence[Finding]]
 """Findings about a day in a run among these peers."""
 
 
@@ -128,11 +128,11 @@ def _answered(address: str, obstacle: str, *, is_reached: bool) -> Finding:
     return wrong("way in", f"{address} does not answer", remedy)
 
 
-async def others_in(run: Run, network: Network, seeds: Sequence[PeerId]) -> Company:
+async def others_in(run: Run, network: Network, seeds: Sequence[PeerId]) -> RunPeers:
     """The run's peers by its DHT, which shows a sample of a large run. Raises TimeoutError."""
     sealed, total = await (await network.join_dht(lambda: run, seeds, is_dialable=False)).some()
     read = (read_announcement(data, run, unix_s()) for data in sealed)
     present = [each for each in read if each is not None and each.phase != "leaving"]
     auxiliary = sum(each.phase == "auxiliary" for each in present)
     trainers = len(present) - auxiliary + max(0, total - len(sealed))
-    return Company(trainers=trainers, auxiliary=auxiliary, dialable=sum(each.dialable for each in present))
+    return RunPeers(trainers=trainers, auxiliary=auxiliary, dialable=sum(each.dialable for each in present))

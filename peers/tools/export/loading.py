@@ -32,8 +32,7 @@ from peers.models.weights import load_each, load_model, model_with, outline_of, 
 from peers.tools.export.source import BaseFetcher, read_source
 from peers.tools.lineage.history import read_run, run_in
 from swarm.chain.run import Run
-from swarm.charter.model import Model
-from swarm.charter.model_config import context_of
+from swarm.charter.model import Model, context_of
 from swarm.errors import ModelError, TapestryError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.net.invite import Invite

@@ -19,8 +19,7 @@ from peers.tools.lineage.replay import restore
 from peers.tools.lineage.weights import holds_base, write_model
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run
-from swarm.charter.model import Dtype
-from swarm.charter.model_config import context_of
+from swarm.charter.model import Dtype, context_of
 from swarm.errors import LineageError, ModelError, StateError, UsageError
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.storage.shared_base import EXPORT

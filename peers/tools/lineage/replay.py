@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from peers.machine.temporary import folder_on_disk
+from peers.machine.scratch import folder_on_disk
 from peers.terminal.figures import in_bytes
 from swarm.chain.position import ChainPosition
 from swarm.chain.run import Run

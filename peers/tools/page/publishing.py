@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
-from peers.cli.bootstrap.state_folder import place_of
+from peers.running.state_folders import bootstrap_folder
 from peers.running.visiting import new_passport
 from peers.tools.lineage.history import read_run
 from peers.tools.page.figures import Figures
@@ -229,7 +229,7 @@ def folder_of(path: Path) -> Folder:
     run = read_run(path, None)
     if (path / "records").is_dir() or (path / "lock").exists():
         return Folder(run, path)
-    state = place_of(run.charter)
+    state = bootstrap_folder(run.charter)
     if not state.is_dir() and (path / BOOTSTRAP_KEY_NAME).exists() and not (path / OPENING_KEY_NAME).exists():
         raise StateError(
             f"this run has begun, and {state} holds nothing of it: give the bootstrap node's folder, or the invite"

@@ -7,7 +7,3 @@
 Norms, biases and other vectors stay float32. All arithmetic of a step is float32, on one piece at a time (stepping.py).
 Its results are rounded stochastically (rounding.py). The streamed rung keeps the same tensors in host memory.
 """
-
-from peers.training.lean.weights import is_lean, make_lean
-
-__all__ = ["is_lean", "make_lean"]

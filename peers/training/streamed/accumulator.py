@@ -16,13 +16,12 @@ import torch
 from torch import Tensor
 
 from peers.machine.accelerator import Device, Precision
-from peers.machine.compute_device import set_compute_device
+from peers.machine.device import set_compute_device
 from peers.training.accumulation import Accumulator, Loss
 from peers.training.attempts import require
 from peers.training.copies import Copies, Upload
-from peers.training.streamed.gradients import Gradients
 from peers.training.streamed.parts import Parts, parts_of
-from peers.training.streamed.passage import MicroBatch, Passage
+from peers.training.streamed.passage import Gradients, MicroBatch, Passage
 from peers.training.streamed.trial import try_chain
 from swarm.diloco.ranks import ALONE
 

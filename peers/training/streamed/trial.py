@@ -17,8 +17,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from peers.machine.device import cause_of, is_out_of_memory
-from peers.training.streamed.parts import NotStreamableError, Parts
-from peers.training.streamed.stand_ins import Call, hidden_in, standing_in
+from peers.training.streamed.parts import Call, NotStreamableError, Parts, hidden_in, standing_in
 
 _TOKENS = 8
 

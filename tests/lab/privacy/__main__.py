@@ -22,8 +22,7 @@ from benchmarks.harness import commit, fingerprint
 from peers.data.gather import DataFile
 from peers.models.lora.frozen import adapted
 from peers.models.model import vector_parameters
-from peers.privacy.reading import RecordReader
-from peers.privacy.records import Records
+from peers.privacy.records import RecordReader, Records
 from swarm.charter import files
 from swarm.identity.key import Identity
 from swarm.sovereignty.privacy import Spent

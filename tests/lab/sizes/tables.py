@@ -6,8 +6,7 @@ from typing import Any, get_args
 from peers.founding.planned import llamas
 from peers.machine.accelerator import Rung
 from peers.machine.daily import PeerInRun
-from peers.machine.fit import Fit, described
-from peers.machine.largest import largest
+from peers.machine.fit import Fit, described, largest
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices
 from peers.tools.doctor.needs import USUAL_OTHERS, written_bytes_a_day

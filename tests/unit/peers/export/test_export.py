@@ -20,7 +20,7 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from peers.cli.long_work import ended_by_signals
-from peers.machine import temporary
+from peers.machine import scratch as temporary
 from peers.models.card import model_card
 from peers.models.weights import flat, load_model
 from peers.running.visiting import run_until_signal

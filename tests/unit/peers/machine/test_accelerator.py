@@ -10,16 +10,16 @@ from peers.machine import discovery
 from peers.machine.accelerator import Choice, Device
 from peers.machine.discovery import find
 from peers.machine.drivers import AcceleratorError, builds, present
-from peers.machine.sandboxed import Came
+from peers.machine.sandboxed import SandboxResult
 from swarm.sandbox import levels
 
 CUDA, ROCM = frozenset({"CUDA"}), frozenset({"ROCm"})
 GPU = Device("cuda", "Accelerator 9", 2**34, ("fp32", "bf16"))
-STARTED = Came(0, levels.CONFINED, "all walls", msgspec.json.encode(GPU).decode() + "\n", "")
+STARTED = SandboxResult(0, levels.CONFINED, "all walls", msgspec.json.encode(GPU).decode() + "\n", "")
 
 
-def refused() -> Came:
-    return Came(1, levels.NONE, "", "", "a warning\ntapestry-cause: no device: OS call failed\n")
+def refused() -> SandboxResult:
+    return SandboxResult(1, levels.NONE, "", "", "a warning\ntapestry-cause: no device: OS call failed\n")
 
 
 def machine(root: Path, *names: str) -> Path:
@@ -30,7 +30,7 @@ def machine(root: Path, *names: str) -> Path:
     return root
 
 
-def never(choice: Choice) -> Came:
+def never(choice: Choice) -> SandboxResult:
     pytest.fail("an accelerator was tried")
 
 
@@ -92,7 +92,7 @@ def test_what_starts_is_taken(tmp_path: Path) -> None:
     ],
 )
 def test_what_does_not_start_is_an_error_with_cause_and_remedy(
-    tmp_path: Path, built_for: frozenset[str], came: Came, files: tuple[str, ...], remedy: str
+    tmp_path: Path, built_for: frozenset[str], came: SandboxResult, files: tuple[str, ...], remedy: str
 ) -> None:
     for choice in ("auto", "cuda"):
         with pytest.raises(AcceleratorError, match=rf"no device: OS call failed.*{remedy}.*--device cpu"):

@@ -7,13 +7,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from peers.founding import machines
+from peers.founding import summary
 from peers.machine.accelerator import Form
-from peers.machine.adapter_memory import frozen_bytes
 from peers.machine.fit import Planned, check_fit
 from peers.machine.needs import holding_of, is_sharded, needs_of
 from peers.machine.resources import Room
-from peers.machine.step_memory import shape_of
+from peers.machine.step_memory import frozen_bytes, shape_of
 from peers.machine.trainer_memory import Choices, Holding
 from peers.models.lora.frozen import adapted
 from peers.tools.doctor.needs import needs as doctor_needs
@@ -55,7 +54,7 @@ def test_an_8_b_llama_fits_a_gaming_pc(has_bf16: bool) -> None:
     needs = needs_of(CHARTER, replace(card(12), has_bf16=has_bf16))
     assert needs.frozen == "nf4" and needs.parameters == 41_943_040
     assert 8 * GB < needs.accelerator_bytes < GPU_BAR_BYTES and needs.memory_bytes < MEMORY_BAR_BYTES
-    assert not machines.warnings(CHARTER, 12) and machines.warnings(CHARTER, 8)
+    assert not summary.small_pc_warnings(CHARTER, 12) and summary.small_pc_warnings(CHARTER, 8)
 
 
 @pytest.mark.parametrize(

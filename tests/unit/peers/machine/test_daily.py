@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.home import charters
-from peers.machine.daily import Company, PeerInRun
+from peers.machine.daily import PeerInRun, RunPeers
 from peers.machine.trainer_memory import Choices
 from peers.tools.doctor.needs import USUAL_OTHERS, days
 from tests.lab.disk.steady import TOLERANCE, ratios, usual
@@ -40,7 +40,7 @@ def test_the_statement_is_within_a_fifth_of_the_simulation(
 @pytest.mark.parametrize(("is_dialable", "growth_bytes"), [(False, 100e6), (True, 400e6)])
 def test_a_whole_day_among_all_pcs_of_the_public_run_keeps_the_bars(is_dialable: bool, growth_bytes: float) -> None:
     place = PeerInRun(
-        charter=PUBLIC, company=Company(trainers=50, auxiliary=1, dialable=11), is_dialable=is_dialable, votes=True
+        charter=PUBLIC, company=RunPeers(trainers=50, auxiliary=1, dialable=11), is_dialable=is_dialable, votes=True
     )
     stated = place.daily(PUBLIC.training.round_seconds)
     assert place.owned == pytest.approx(0.05 * is_dialable)
@@ -49,7 +49,7 @@ def test_a_whole_day_among_all_pcs_of_the_public_run_keeps_the_bars(is_dialable:
 
 @pytest.mark.parametrize(("auxiliary", "owns"), [(8, False), (1, True)])
 def test_among_a_thousand_a_pc_owns_only_what_servers_leave_and_its_link_carries(auxiliary: int, owns: bool) -> None:
-    company = Company(trainers=999, auxiliary=auxiliary, dialable=auxiliary + 6).joined(trains=True, is_dialable=True)
+    company = RunPeers(trainers=999, auxiliary=auxiliary, dialable=auxiliary + 6).joined(trains=True, is_dialable=True)
     place = PeerInRun(charter=PUBLIC, company=company, is_dialable=True)
     assert bool(place.owned) == owns and 8 * max(place.round_bytes) < 300 * 20e6
 

@@ -12,6 +12,7 @@ from peers.cli.app import app
 from peers.machine.accelerator import cpu
 from peers.machine.fit import Fit, Planned, check_fit, compare
 from peers.machine.needs import is_sharded, needs_of, part_bytes
+from peers.machine.needs import is_sharded, needs_of
 from peers.machine.resources import Room, room_here
 from peers.machine.trainer_memory import Choices
 from peers.tools.doctor.finding import Verdict
@@ -20,6 +21,7 @@ from peers.tools.doctor.needs import needs as doctor_needs
 from swarm.charter import files
 from swarm.charter.manifest import MEASURED_DEADLINES, AdamW, Charter, Nesterov, QualityVotes, Reduce, Training
 from swarm.charter.model import Model
+from swarm.charter.sizes import part_bytes
 from swarm.errors import DeviceError
 from swarm.vector.codec import make_codec
 from tests.lab.sizes.rows import ROWS

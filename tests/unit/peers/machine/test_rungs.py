@@ -7,13 +7,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from peers.founding import machines
+from peers.founding import summary
 from peers.founding.planned import llamas
 from peers.machine import wear
 from peers.machine.accelerator import cpu
-from peers.machine.daily import Company, PeerInRun
-from peers.machine.fit import Fit, check_fit, described
-from peers.machine.largest import largest
+from peers.machine.daily import PeerInRun, RunPeers
+from peers.machine.fit import Fit, check_fit, described, largest
 from peers.machine.needs import is_sharded, needs_of, rung_of, rungs_below
 from peers.machine.resources import room_here
 from peers.machine.trainer_memory import Choices
@@ -82,7 +81,7 @@ def test_a_small_server_keeps_a_large_model() -> None:
 
 def test_a_days_writes_count_the_files() -> None:
     def a_day(memory_gb: int) -> int:
-        choices, company = described(16, memory_gb).choices, Company(trainers=8, auxiliary=1, dialable=2)
+        choices, company = described(16, memory_gb).choices, RunPeers(trainers=8, auxiliary=1, dialable=2)
         place = PeerInRun(charter=SEVEN, company=company, is_dialable=False, choices=choices)
         return place.daily(SEVEN.training.round_seconds).written_bytes
 
@@ -150,10 +149,13 @@ def test_the_largest_model_of_a_rung_is_the_last_that_fits() -> None:
 
 
 def test_a_founder_reads_which_cards_train_the_model() -> None:
-    float32, lean, streamed = machines.lines(SEVEN, 16)
+    float32, lean, streamed = summary.rungs_lines(SEVEN, 16)
     assert "float32 rung" in float32 and "lean rung" in lean and "with vectors in files" in streamed
-    assert len(machines.lines(BILLION, 24)) == 1 and not machines.warnings(BILLION, 12)
-    assert "of writes a day" in machines.warnings(THREE, 12)[0] and "too much" in machines.warnings(SEVEN, 12)[0]
+    assert len(summary.rungs_lines(BILLION, 24)) == 1 and not summary.small_pc_warnings(BILLION, 12)
+    assert (
+        "of writes a day" in summary.small_pc_warnings(THREE, 12)[0]
+        and "too much" in summary.small_pc_warnings(SEVEN, 12)[0]
+    )
 
 
 @pytest.mark.parametrize("field", ["hidden_size_per_layer_input", "num_kv_shared_layers"])

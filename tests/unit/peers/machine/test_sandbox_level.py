@@ -11,7 +11,7 @@ import pytest
 
 from peers.machine.accelerator import cpu
 from peers.machine.sandbox_level import Allowed, choose_level
-from peers.machine.sandboxed import Came
+from peers.machine.sandboxed import SandboxResult
 from peers.tools.doctor import sandbox as doctor
 from swarm.errors import PolicyError
 from swarm.sandbox import levels
@@ -140,8 +140,12 @@ def test_a_levels_name_is_forgiving(text: str) -> None:
 
 
 def test_a_sandbox_in_which_nothing_starts_is_named_with_its_cause(monkeypatch: pytest.MonkeyPatch) -> None:
-    def run_inside(*_: object, highest: str, **__: object) -> Came:
-        return Came(0, NONE, "", "", "") if highest == NONE else Came(1, "", "", "", "tapestry-cause: no libpython\n")
+    def run_inside(*_: object, highest: str, **__: object) -> SandboxResult:
+        return (
+            SandboxResult(0, NONE, "", "", "")
+            if highest == NONE
+            else SandboxResult(1, "", "", "", "tapestry-cause: no libpython\n")
+        )
 
     monkeypatch.setattr("peers.machine.sandbox_level.run_inside", run_inside)
     assert "no libpython" in doctor.trainer().found

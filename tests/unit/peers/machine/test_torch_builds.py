@@ -18,7 +18,7 @@ from peers.machine import device, nvidia, torch_builds
 from peers.machine.accelerator import Device
 from peers.machine.discovery import find
 from peers.machine.drivers import AcceleratorError
-from peers.machine.sandboxed import Came
+from peers.machine.sandboxed import SandboxResult
 from peers.tools.doctor import machine as doctor
 from peers.tools.doctor.finding import Finding, Verdict
 from swarm.errors import DeviceError
@@ -71,7 +71,7 @@ class Machine:
         self.write("torch/version.py", "".join(lines))
         return doctor.accelerator(root=self.root)
 
-    def _attempt(self, choice: str) -> Came:
+    def _attempt(self, choice: str) -> SandboxResult:
         return replace(refused(), errors=self.torch_says + refused().errors)
 
 

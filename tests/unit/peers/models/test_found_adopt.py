@@ -13,7 +13,7 @@ from peers.data.places import noted_place
 from peers.data.shards.layout import Shard
 from peers.data.shards.text import shard_documents
 from peers.data.tokenizer import tokenizer_digest_of
-from peers.founding.start import given_template
+from peers.founding.first_weights import given_template
 from peers.models.files import files_of, licence_in
 from swarm.charter import files
 from swarm.corpora import model_files

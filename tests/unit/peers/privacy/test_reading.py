@@ -12,8 +12,7 @@ from peers.data.handover import remarks_for_owner, tell_owner
 from peers.data.masks import ids_of, is_target
 from peers.data.shards.encoding import InWords
 from peers.data.tokens import read_tokenizer
-from peers.privacy.reading import RecordReader
-from peers.privacy.records import BYTES_A_TOKEN, Records
+from peers.privacy.records import BYTES_A_TOKEN, RecordReader, Records
 from swarm.errors import DataError, ModelError, PolicyError
 from swarm.sovereignty.policy import Unit
 from tests.unit.peers.models.chat import chat_tokenizer

@@ -6,8 +6,10 @@ from torch import Tensor, nn
 from torch._inductor.exc import InductorError
 
 from peers.machine.accelerator import Device, Precision
-from peers.machine.device import is_out_of_memory, memory_for
+from peers.machine.device import is_out_of_memory
 from peers.training.accumulation import Accumulator
+from peers.training.attempts import require
+from swarm.diloco.ranks import ALONE
 from swarm.errors import DeviceError
 
 CPU = Device("cpu", "a small machine", 2**30, ("fp32", "bf16"))
@@ -123,11 +125,15 @@ def test_what_counts_as_out_of_memory() -> None:
 def test_libraries_that_ask_the_driver_themselves_say_it_in_plain_errors(words: str) -> None:
     assert is_out_of_memory(RuntimeError(words))
     sentence = "the model does not fit into the memory of a small machine"
-    with pytest.raises(DeviceError, match=sentence) as caught, memory_for("the model", CPU):
-        raise RuntimeError(words)
+
+    def fail(text: str) -> None:
+        raise RuntimeError(text)
+
+    with pytest.raises(DeviceError, match=sentence) as caught:
+        require("the model", lambda: fail(words), CPU, ALONE)
     assert "\n" not in str(caught.value)
-    with pytest.raises(RuntimeError, match="shapes"), memory_for("the model", CPU):
-        raise RuntimeError("shapes do not match")
+    with pytest.raises(RuntimeError, match="shapes"):
+        require("the model", lambda: fail("shapes do not match"), CPU, ALONE)
 
 
 @pytest.mark.parametrize("precision", ["bf16", "fp16"])

@@ -10,7 +10,7 @@ from safetensors import safe_open
 
 from peers.machine.accelerator import cpu
 from peers.training.inner_optimizer import inner_optimizer
-from peers.training.lean.convert import step_down
+from peers.training.lean.optimizer import step_down
 from peers.training.state import forms
 from peers.training.state.files import NAME
 from peers.training.state.inner_state import InnerState

@@ -15,7 +15,7 @@ from peers.machine.device import NoMemoryError, probe
 from peers.models.model import build
 from peers.training.inner_optimizer import inner_optimizer, make_states
 from peers.training.lean import stepping
-from peers.training.lean.convert import step_down
+from peers.training.lean.optimizer import step_down
 from peers.training.lean.weights import make_lean
 from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.inner_steps import InnerSteps

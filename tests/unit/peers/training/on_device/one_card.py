@@ -20,20 +20,19 @@ from simulated_device.driver import DRIVER
 from benchmarks.home.charters import draft
 from benchmarks.scaling.training import Swarm, train_data_parallel, train_swarm
 from peers.machine.accelerator import Precision, cpu
-from peers.machine.device import NoMemoryError, probe
-from peers.machine.device_memory import keep_within_free
+from peers.machine.device import NoMemoryError, keep_within_free, probe
 from peers.machine.trainer_memory import Holding
 from peers.models.model import build
 from peers.models.reading import Reading
 from peers.privacy.account import ACCOUNT, Account
 from peers.privacy.records import find_records
+from peers.training.attempts import Waiting
 from peers.training.held_out import HeldOutText, for_votes
 from peers.training.inner_loop import train_plainly
 from peers.training.parallel import start_devices
 from peers.training.private_loop import PrivateSteps
 from peers.training.state.inner_state import InnerState
 from peers.training.step import InnerStep, StepOptions
-from peers.training.waiting import Waiting
 from swarm.charter.manifest import Recipe, Training
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import ALONE
@@ -62,7 +61,7 @@ TEXT = bytes(range(256)) * 8
 
 @pytest.fixture(autouse=True)
 def free_card(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    monkeypatch.setattr("peers.training.waiting.LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr("peers.training.attempts.LOOK_EVERY_S", 0.01)
     gc.freeze()  # each failed attempt collects garbage
     yield
     leave(None)

@@ -17,12 +17,12 @@ from peers.data.masks import NO_TARGET
 from peers.machine.accelerator import Precision, cpu
 from peers.machine.device import DTYPES, NoMemoryError
 from peers.models.reading import Reading
+from peers.training.attempts import Waiting
 from peers.training.held_out import HeldOutText, for_votes
 from peers.training.muon import Muon
 from peers.training.parallel import come_together, offered, start_devices
 from peers.training.state.sharded import InnerParts
 from peers.training.step import InnerStep, StepOptions
-from peers.training.waiting import Waiting
 from swarm.charter.manifest import Recipe
 from swarm.diloco.parameters import forget_gathered
 from swarm.diloco.ranks import ALONE, Ranks

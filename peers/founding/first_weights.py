@@ -35,7 +35,7 @@ _TRIAL = Conversation(({"role": "user", "content": "a"}, {"role": "assistant", "
 
 
 @dataclass(frozen=True)
-class Given:
+class ChatFiles:
     """The tokenizer files of an adopted model with the template of `--chat-template`; its own folder is not changed."""
 
     files: dict[str, bytes]
@@ -43,7 +43,7 @@ class Given:
     tokenizer_digest: str
 
 
-def given_template(model: Path, typed: Path) -> Given:
+def given_template(model: Path, typed: Path) -> ChatFiles:
     """Reads the template of a Jinja file, a model folder or a Hugging Face id, and tries it with the model's tokens.
 
     Raises:
@@ -71,7 +71,7 @@ def given_template(model: Path, typed: Path) -> Given:
                 "stop: give a template that writes {{ eos_token }} behind each answer"
             )
         files = {TEMPLATE_NAME: text.encode(), GENERATION_NAME: _stopping_at(end, tokenizer)}
-        return Given(files, tokenizer_digest_of(folder))
+        return ChatFiles(files, tokenizer_digest_of(folder))
 
 
 def _stopping_at(end: int, model: Path) -> bytes:
@@ -86,7 +86,7 @@ def _stopping_at(end: int, model: Path) -> bytes:
 
 
 @dataclass(frozen=True)
-class Start:
+class FirstWeights:
     """The content of a state 0 file."""
 
     base_N: np.ndarray
@@ -115,7 +115,7 @@ class Start:
 
 def first_weights(
     draft: Charter, options: RunOptions, lora: Lora | None, room: "Room", say: "Say"
-) -> tuple[Charter, Start]:
+) -> tuple[Charter, FirstWeights]:
     """Seeded weights for the draft's config, or those of a Hugging Face id, a model folder or a safetensors file.
 
     Raises:
@@ -134,13 +134,13 @@ def first_weights(
 
         state = initial_state(draft.model.config_json, options.seed, draft.outer, draft.reduce, room, say)
         tokenizer = corpora[0] / TOKENIZER_FOLDER if corpora else None
-        return _with_loss(_with_state(draft, state), tokenizer), Start(state.base)
+        return _with_loss(_with_state(draft, state), tokenizer), FirstWeights(state.base)
     if typed.is_file():
         from peers.models.model import adopted_state
 
         require_shareable(typed)
         state = adopted_state(typed, draft.outer, draft.reduce, room, say)
-        return _with_state(draft, state), Start(state.base)
+        return _with_state(draft, state), FirstWeights(state.base)
     # Before gigabytes are downloaded.
     if corpora and tokenizer_digest_of(locate.resolve(typed, weights=False).folder) != draft.model.tokenizer_digest:
         raise UsageError(
@@ -167,7 +167,7 @@ def first_weights(
     )
     charter = _with_state(replace(draft, model=model), checkpoint.state)
     frozen = None if lora is None else found.folder
-    start = Start(checkpoint.state.base, files, checkpoint.logits_LV, checkpoint.adapted, frozen)
+    start = FirstWeights(checkpoint.state.base, files, checkpoint.logits_LV, checkpoint.adapted, frozen)
     return _with_loss(charter, found.folder if model.tokenizer_digest else None), start
 
 
