@@ -1,19 +1,25 @@
 """The first model of a run whose founder names none: the largest that a gaming PC holds with ease.
 
 The PC has a GPU of `--gpu-gb`, and gives half of the memory that is usual beside it. It neither streams layers nor
-keeps vectors in files. Links decide only the length of rounds.
+keeps vectors in files. Links decide only the length of rounds. `llamas` are runs of all sizes, for predictions.
 """
 
 import json
 from dataclasses import dataclass
+from functools import cache
+from typing import Literal
 
 import msgspec
 
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_settings
-from peers.founding.recipe import length_for
+from peers.founding.recipe import PEERS, length_for
 from peers.machine.fit import Fit, described
-from swarm.charter.manifest import Charter
+from swarm.charter.manifest import Charter, Founders, Genesis, RunTable
+from swarm.charter.model import Model, text_config
+from swarm.charter.rules import MAX_PARAMETERS
+from swarm.errors import ModelError
+from swarm.identity.peer_id import PeerId
 from swarm.storage.placement import IN_MEMORY
 
 _USUAL_MEMORY_GB = {0: 16, 12: 32, 16: 64}
@@ -22,6 +28,13 @@ _LEAST_LEAN = 10**8
 """Parameters. Smaller models are for trials on a CPU, where float32 is faster."""
 _PEERS = 8
 """Peers in the assumed run. In a larger run a peer sends hardly more."""
+Optimizer = Literal["adamw", "muon"]
+LENGTH = 2048
+_DAYS_S = 90 * 86_400
+_WORDS = 32_000
+_WIDTHS = range(128, 16_384, 32)
+_MOST_LAYERS = 1000
+"""Ten times those of the deepest open models. transformers would take minutes to build many more."""
 
 
 @dataclass(frozen=True)
@@ -105,3 +118,50 @@ def _with(charter: Charter, shape: Shape, options: RunOptions) -> Charter:
     config = config_of(shape, length) | {name: before[name] for name in tokens}
     model = msgspec.structs.replace(charter.model, config_json=json.dumps(config), parameters=parameters)
     return msgspec.structs.replace(charter, model=model)
+
+
+def planned_run(config_json: str, parameters: int, optimizer: Optimizer = "adamw") -> Charter:
+    """The run that `tapestry found` would write, at `LENGTH` tokens among `PEERS` peers on home links.
+
+    It is for predictions, and has no weights and no keys.
+    """
+    draft = Charter(
+        run=RunTable(name="planned", created=0, expires=_DAYS_S),
+        model=Model(config_json=config_json, parameters=parameters, schema_digest="0" * 64, state_digest="0" * 64),
+        regions=(),
+        members=(),
+        founders=Founders(keys=(), threshold=1),
+        genesis=Genesis(peers=(PeerId(""),) * PEERS),
+    )
+    return with_settings(draft, RunOptions(sequence_length=LENGTH, inner_optimizer=optimizer))
+
+
+def run_of_config(config_json: str, optimizer: Optimizer) -> Charter:
+    """The same with the parameters as transformers counts them. Imports torch. Raises ModelError."""
+    fields = json.loads(config_json)
+    layers = text_config(fields).get("num_hidden_layers") if isinstance(fields, dict) else None
+    if isinstance(layers, int) and not 0 < layers <= _MOST_LAYERS:
+        raise ModelError(f"the config has num_hidden_layers {layers}: give 1 to {_MOST_LAYERS:,}")
+
+    import torch
+
+    from peers.models.model import build
+
+    with torch.device("meta"):
+        model = build(config_json)
+    parameters = sum(each.numel() for each in model.parameters())
+    if not 0 < parameters <= MAX_PARAMETERS:
+        raise ModelError(f"the config makes {parameters:,} parameters, and a run has 1 to {MAX_PARAMETERS:,}")
+    # A file may leave out the sizes that are its class's defaults.
+    return planned_run(model.config.to_json_string(use_diff=False), parameters, optimizer)
+
+
+@cache
+def llamas(optimizer: Optimizer = "adamw") -> tuple[Charter, ...]:
+    """Runs of all sizes, the smallest first, with the proportions and the vocabulary of Llama 2."""
+    runs: list[Charter] = []
+    for width in _WIDTHS:
+        shape = Shape(width, inner_width=width * 43 // 16, layers=round(width / 128))
+        config = config_of(shape, LENGTH) | {"vocab_size": _WORDS, "tie_word_embeddings": False}
+        runs.append(planned_run(json.dumps(config), shape.parameters(_WORDS) + _WORDS * width, optimizer))
+    return tuple(runs)

@@ -36,7 +36,7 @@ _NAMES = {
 }
 """Their names in configs of transformers."""
 _BESIDE_HIDDEN_STATES = ("hidden_size_per_layer_input", "num_kv_shared_layers")
-"""Fields that give a layer further inputs. The trainer's trial finds any others (peers.training.streamed.trial)."""
+"""Fields that give a layer further inputs. The trainer's trial finds any others (peers.training.streamed.parts)."""
 NF4_BLOCK = 64
 """Weights with one scale."""
 MOVED_AT_ONCE = 2**21

@@ -16,7 +16,7 @@ from peers.machine.wear import HOME_BPS
 from peers.models.hub import cached
 from peers.models.resolver import Hub
 from peers.models.state0_file import state0_from_weights
-from peers.running import consent, jurisdiction, messages, public_name
+from peers.running import consent, jurisdiction, messages
 from peers.running.messages import how_to_stop, sentences
 from peers.running.options import Options
 from peers.running.screen import Screen
@@ -175,7 +175,7 @@ def enter(
     for line in estimate_lines(options, charter, found, device, plan):
         screen.say(line)
     consent.tell(charter, plan, screen)
-    for line in public_name.told(options.folder, options.name, found.peer_id):
+    for line in consent.public_lines(options.folder, options.name, found.peer_id):
         screen.say(line)
     if found.reachable is not None:
         screen.reach = found.reachable.how

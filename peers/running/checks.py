@@ -10,8 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from peers.data.policy_help import faults, policy_text, unlabelled
-from peers.running.options import Options, checkpoint_bytes, memory_limit_bytes, sandbox_level
-from peers.running.public_name import typed_name
+from peers.running.options import Options, checkpoint_bytes, memory_limit_bytes, sandbox_level, typed_name
 from swarm.charter import passport as passports
 from swarm.charter import restart
 from swarm.charter.countries import named

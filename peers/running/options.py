@@ -10,6 +10,7 @@ import typer
 
 from peers.machine.accelerator import Frozen, RungChoice, Split, States
 from peers.running.state_folders import place_of
+from swarm import names
 from swarm.charter.countries import code_of
 from swarm.errors import UsageError
 from swarm.node.lifecycle.paths import DEFAULT_DISK_GB, IDENTITY_NAME, default_state
@@ -160,3 +161,11 @@ def memory_limit_bytes(typed_gb: float | None) -> int | None:
     if typed_gb is not None and not _LEAST_MEMORY_GB <= typed_gb <= _MOST_MEMORY_GB:
         raise UsageError(f"--memory-gb {typed_gb:g}: give {_LEAST_MEMORY_GB:g} to {_MOST_MEMORY_GB:,.0f} GB")
     return None if typed_gb is None else round(typed_gb * 1e9)
+
+
+def typed_name(text: str | None) -> str | None:
+    """The name that --name gives; empty to withdraw one. Raises UsageError."""
+    name = None if text is None else names.tidied(text)
+    if name is not None and (fault := names.fault_of(name)) is not None:
+        raise UsageError(f"--name {fault}: type another name")
+    return name

@@ -23,9 +23,8 @@ from peers.models.lora.frozen_sources import FrozenSearch
 from peers.provenance.subjects import STATEMENT_NAME
 from peers.terminal.figures import in_bytes
 from peers.training.config import TrainerConfig, TrainerOptions
-from peers.training.launcher import NODE_GONE, Launch
+from peers.training.launcher import NODE_GONE, LastWords, Launch, Movement
 from peers.training.state.files import forget
-from peers.training.watchdog import LastWords, Movement
 from swarm import events
 from swarm.charter import files
 from swarm.charter.model import Model

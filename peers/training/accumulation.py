@@ -22,7 +22,7 @@ from peers.data.masks import count_targets
 from peers.machine.accelerator import Device, Precision
 from peers.machine.device import DTYPES, NoMemoryError, Shortage, is_out_of_memory, keep_within_free
 from peers.training.attempts import Failed, attempt, clean_up
-from peers.training.lean.gradients import GradientSums
+from peers.training.lean.stepping import GradientSums
 from peers.training.sharding import is_sharded
 from swarm.clock import process_s
 from swarm.diloco.ranks import ALONE, Ranks

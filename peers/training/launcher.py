@@ -3,7 +3,8 @@
     python -m peers.training.launcher LAUNCH_JSON COMMAND...
 
 The ranks get torch's usual variables, so `init_process_group()` finds the others. They end together: when a rank dies
-or hangs, this process reports which one and why, and ends the others. Imports nothing slow.
+or hangs, this process reports which one and why, and ends the others. The supervisor watches a whole trainer with
+the same means: its last error output, and whether it still makes progress. Imports nothing slow.
 """
 
 import os
@@ -16,11 +17,12 @@ import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from pathlib import Path
+from typing import IO
 
 import msgspec
 import psutil
 
-from peers.training.watchdog import LastWords, cpu_s
 from swarm.clock import process_s
 from swarm.diloco.ranks import BOARD_VARIABLE, WAITS
 from swarm.errors import DeviceError
@@ -28,6 +30,8 @@ from swarm.net.lifeline import ignore_stop_signals
 from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_cause, write_cause
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 
+_READ_BYTES = 65_536
+MOST_WORDS_BYTES = 65_536
 NODE_GONE = 3
 """Exit code of a trainer whose node process ended first. The node reports the cause; the trainer has nothing to add."""
 HANGS_AFTER_S = 120.0
@@ -38,6 +42,70 @@ _STOPPED_S = 5.0
 """If a look comes so late, all processes were stopped with their terminal."""
 _SETTLE_S = 1.0
 """Time in which other ranks may end because of the first one. They may even be seen first."""
+
+
+class LastWords:
+    """Keeps the end of a process's standard error. It reads all the time, since a full pipe would stop the process."""
+
+    def __init__(self, pipe: IO[bytes]) -> None:
+        self._pipe = pipe
+        self._kept = bytearray()
+        self._reading = threading.Thread(target=self._read, daemon=True)
+        self._reading.start()
+
+    def after_end(self, limit_s: float = 1.0) -> bytes:
+        """The last output, after the process has ended. Waits a limited time: child processes may hold the pipe."""
+        self._reading.join(limit_s)
+        return bytes(self._kept)
+
+    def _read(self) -> None:
+        with self._pipe:
+            while data := os.read(self._pipe.fileno(), _READ_BYTES):
+                self._kept = (self._kept + data)[-MOST_WORDS_BYTES:]
+
+
+class Movement:
+    """Notes when a trainer last made progress: it used a processor, or wrote into its scratch folder."""
+
+    def __init__(self, pid: int, scratch: Path, ignored: str) -> None:
+        """`ignored` is a file in the scratch folder that does not count: the trainer's output."""
+        self._pid = pid
+        self._scratch = scratch
+        self._ignored = scratch / ignored
+        self._seen: tuple[float, int] | None = None
+        self._moved_s = process_s()
+
+    def quiet_s(self, *, counts_work: bool) -> float:
+        """Seconds without progress. `counts_work`: whether processor time counts, or only files."""
+        seen = cpu_s(self._pid) if counts_work else 0, self._written_bytes()
+        if seen != self._seen:
+            self._seen, self._moved_s = seen, process_s()
+        return process_s() - self._moved_s
+
+    def _written_bytes(self) -> int:
+        total = 0
+        for folder, _, names in os.walk(self._scratch):
+            for name in names:
+                path = Path(folder, name)
+                try:
+                    total += 0 if path == self._ignored else path.lstat().st_size
+                except OSError:
+                    continue  # removed meanwhile
+        return total
+
+
+def cpu_s(pid: int) -> float:
+    """Processor time of a process and all its descendants; 0 where the system does not tell."""
+    used_s, family = 0.0, [pid]
+    with suppress(OSError):
+        # Not `Process.children`: it fails as a whole where /proc hides other users' processes (hidepid=1).
+        parents = {each.pid: each.info["ppid"] for each in psutil.process_iter(["ppid"])}
+        for member in family:
+            parents.pop(member, None)
+            family += [child for child, parent in parents.items() if parent == member]
+            with suppress(psutil.Error):
+                used_s += sum(psutil.Process(member).cpu_times()[:2])  # user and system
+    return used_s
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

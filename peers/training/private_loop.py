@@ -27,18 +27,16 @@ from peers.data.shards.encoding import InWords
 from peers.machine.accelerator import Device, cpu
 from peers.machine.device import NoMemoryError, Shortage, keep_within_free
 from peers.models.loss import loss_of_one
-from peers.privacy.account import ACCOUNT, Account
-from peers.privacy.accounting import Charge, accountant_name, epsilon_of, require_opacus
+from peers.privacy.account import ACCOUNT, Account, Charge, accountant_name, epsilon_of, require_opacus
 from peers.privacy.gradients import PerSample, noisy_mean
 from peers.privacy.keystream import Keystream
 from peers.privacy.records import PoissonSampler, RecordReader, Records, sample_rate
 from peers.training.accumulation import computes_activations_twice
 from peers.training.attempts import Waiting, attempt, clean_up, require
 from peers.training.context import TrainerContext
-from peers.training.inner_optimizer import inner_optimizer
+from peers.training.inner_optimizer import Updater, inner_optimizer
 from peers.training.learning_rate import set_rate
 from peers.training.state.files import forget
-from peers.training.updating import Updater
 from swarm.charter.manifest import Training
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import ALONE

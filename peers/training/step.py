@@ -32,16 +32,14 @@ from peers.training.accumulation import Accumulator, computes_activations_twice
 from peers.training.attempts import attempt, clean_up, require, require_room
 from peers.training.compiling import Compiling
 from peers.training.frozen_weights import FrozenWeights
-from peers.training.inner_optimizer import inner_optimizer, trained
+from peers.training.inner_optimizer import Updater, inner_optimizer, trained
 from peers.training.lean.optimizer import step_down
 from peers.training.lean.weights import make_lean
 from peers.training.rungs import Rungs
 from peers.training.sharding import shard
 from peers.training.streamed.accumulator import StreamedAccumulator
-from peers.training.streamed.parts import NotStreamableError, parts_of
+from peers.training.streamed.parts import NotStreamableError, parts_of, try_chain
 from peers.training.streamed.passage import make_gradients
-from peers.training.streamed.trial import try_chain
-from peers.training.updating import Updater
 from swarm.charter.manifest import Training
 from swarm.diloco.ranks import ALONE, Ranks
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from peers.privacy.accounting import Charge, epsilon_of
+from peers.privacy.account import Charge, epsilon_of
 from peers.privacy.records import sample_rate
 from swarm import events
 from swarm.charter import files

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from peers.running import public_name
+from peers.running import consent
 from peers.tools.page.page import Names
 from swarm import names
 from swarm.errors import ProtocolError, UsageError
@@ -36,12 +36,12 @@ def stated(number: int, name: str = "pc", at: int = 1) -> wire.Sealed:
 
 @pytest.mark.parametrize("name", [*SCRIPTS, *HOSTILE])
 def test_a_name_in_any_script_fits_into_a_statement(name: str) -> None:
-    typed = public_name.typed_name(name)
+    typed = consent.typed_name(name)
     assert typed and read_name(stated(0, typed, 2**40), RUN).name == typed == names.tidied(name)
 
 
 def test_a_typed_name_is_composed_and_gets_single_spaces() -> None:
-    assert public_name.typed_name(" Cafe\u0301 \n\t\u2028pc ") == "Caf\u00e9 pc"
+    assert consent.typed_name(" Cafe\u0301 \n\t\u2028pc ") == "Caf\u00e9 pc"
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_a_typed_name_is_composed_and_gets_single_spaces() -> None:
 )
 def test_a_bad_name_is_refused_when_typed_and_not_shown_when_signed(name: str) -> None:
     with pytest.raises(UsageError, match=r"^--name (has|stacks)"):
-        public_name.typed_name(name)
+        consent.typed_name(name)
     if name != "\udc80":  # msgpack has no such text
         assert read_name(stated(0, name), RUN).name == ""
 
@@ -64,17 +64,17 @@ def test_join_refuses_a_bad_name_before_it_makes_a_folder(tmp_path: Path) -> Non
 def test_a_name_is_remembered_changed_and_withdrawn(tmp_path: Path) -> None:
     found = [names.remembered(tmp_path)]
     for typed in ("attic", None, "cellar", "", None):
-        public_name.remember(tmp_path, typed)
+        consent.remember_name(tmp_path, typed)
         found.append(names.remembered(tmp_path))
     assert found == [None, "attic", "attic", "cellar", "", ""]
 
 
 def test_join_says_what_becomes_public(tmp_path: Path) -> None:
     me = peer_identity(0).peer_id
-    public_name.remember(tmp_path, "attic")
-    (line,) = public_name.told(tmp_path, None, me)
+    consent.remember_name(tmp_path, "attic")
+    (line,) = consent.public_lines(tmp_path, None, me)
     assert line.startswith('public: the name "attic"') and me[-8:] in line and "country" in line
-    assert "attic" not in public_name.told(tmp_path, "", me)[0]
+    assert "attic" not in consent.public_lines(tmp_path, "", me)[0]
 
 
 def test_a_statement_needs_its_author_its_run_and_a_country() -> None:

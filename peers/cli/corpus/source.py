@@ -1,25 +1,50 @@
-"""Finds the text that `tapestry corpus pack` is given, with its labels: a data folder, or a Hugging Face data set."""
+"""Finds the text that `tapestry corpus pack` is given, with its labels: a data folder, or a Hugging Face data set.
+
+A folder without a policy is labelled by `--licence`, or by questions in a terminal. The labels are saved as the
+folder's policy, where its owner can change them. An existing policy is never changed.
+"""
 
 import os
 import re
+import sys
 from collections.abc import Callable
+from contextlib import redirect_stdout
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
+import tomli_w
+import typer
 
-from peers.cli.corpus.labels import OPEN_LICENCES, UNNAMED_LANGUAGE, choose_labelled, open_licence, spelt_licence
+from peers.cli import arguments
+from peers.cli.output import say
 from peers.data.accounting import Accounting
+from peers.data.choice import Choice, choose, choose_by
+from peers.data.policy_help import data_patterns, suggested_policy
 from peers.data.shards.pack import files_of_choice
 from peers.data.shards.pieces import TextFile
 from peers.data.shards.sharing import is_licence
 from swarm.charter.checks import MAX_NAME_CHARACTERS
+from swarm.charter.countries import all_codes, code_of
 from swarm.charter.rules import UNNAMED_JURISDICTION
-from swarm.errors import UnlabelledDataError, UsageError
+from swarm.errors import StateError, UnlabelledDataError, UsageError
+from swarm.printable import is_printable
 from swarm.sovereignty.labels import Label
-from swarm.sovereignty.policy import POLICY_VERSION, Dataset, Policy, find_policy, read_policy
+from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, Dataset, Policy, find_policy, read_policy
 from swarm.sovereignty.uses import Use
+from swarm.storage.disk import replace_file
+
+OPEN_LICENCES = ("CC0-1.0", "CC-BY-4.0", "CC-BY-SA-3.0", "CC-BY-SA-4.0", "ODC-By-1.0", "Apache-2.0", "MIT")
+"""Usual ones for text, in SPDX's spelling. A charter compares licences letter by letter."""
+UNNAMED_LANGUAGE = "und"
+_LABELS = """\
+  open        anybody may have the text, so a run may pass it on to its peers
+  controlled  the text stays with your peers
+  sovereign   the text stays with your peers, in one country
+  private     not even updates leave your peers, unless the policy names a protection"""
+_Answer = TypeVar("_Answer")
+
 
 if TYPE_CHECKING:
     from peers.founding.hub_text import HubText
@@ -110,3 +135,124 @@ def _by_card(text: "HubText", licence: str | None, say: Callable[[str], None]) -
 
 def _with_field(dataset: Dataset, field: str) -> Dataset:
     return msgspec.structs.replace(dataset, field=field)
+
+
+def choose_labelled(folder: Path, policy: Path | None, licence: str | None) -> Choice:
+    """The files to pack, under the existing policy or else under a new one.
+
+    Raises:
+        UsageError: `licence` is none, or contradicts the existing policy.
+        UnlabelledDataError: there is no policy, no licence, and no terminal to ask in.
+        TapestryError: as `choose`.
+    """
+    licence = None if licence is None else open_licence(licence)
+    if policy is not None or not folder.is_dir() or os.path.lexists(folder / POLICY_NAME):
+        choice = choose(folder, policy)
+        if licence is not None:
+            _require_agreement(choice, licence)
+        return choice
+    dataset = _new_dataset(folder, licence)
+    choice = choose_by(folder, Policy(version=POLICY_VERSION, datasets=(dataset,), origin=str(folder / POLICY_NAME)))
+    _save(dataset, folder)
+    return choice
+
+
+def _require_agreement(choice: Choice, licence: str) -> None:
+    for dataset in (file.dataset for file in choice.trained):
+        if dataset.label is not Label.OPEN or dataset.licence.casefold() != licence.casefold():
+            raise UsageError(
+                f"--licence means open text under {licence}, but {choice.rules.origin} labels {dataset.name} as "
+                f"{dataset.label} under {dataset.licence}: change that file, or leave --licence out"
+            )
+
+
+def _new_dataset(folder: Path, licence: str | None) -> Dataset:
+    patterns = data_patterns(folder)
+    label, residency, language = Label.OPEN, UNNAMED_JURISDICTION, UNNAMED_LANGUAGE  # no country binds open text
+    if licence is None:
+        _require_terminal(folder)
+        say(f"{folder} has no {POLICY_NAME} yet. Your answers label all text in it.")
+        licence = _ask("Licence of the text, such as CC0-1.0 or CC-BY-4.0", "unknown", spelt_licence)
+        typer.echo(_LABELS, err=True)
+        label = _ask("Label", Label.OPEN if licence in OPEN_LICENCES else Label.SOVEREIGN, _label)
+        if label is not Label.OPEN:
+            residency = _ask("Country whose law applies, such as DE", _country_of_locale(), _country)
+        language = _ask("Language, such as de (und leaves it unnamed)", language, lambda text: _line(text, "language"))
+    name = "".join(filter(is_printable, folder.resolve().name))[:MAX_NAME_CHARACTERS].strip()
+    return Dataset(
+        name=name or "text",
+        files=patterns,
+        label=label,
+        residency=residency,
+        licence=licence,
+        language=language,
+        uses=(Use.SHARED_BASE,),
+    )
+
+
+def _require_terminal(folder: Path) -> None:
+    if not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
+        error = UnlabelledDataError(
+            f"{folder} has no {POLICY_NAME}: data without a label is refused; give --licence ID if it is open text, or "
+            "save the text above there, once it is true"
+        )
+        error.add_note(suggested_policy(folder, None))
+        raise error
+
+
+def _save(dataset: Dataset, folder: Path) -> None:
+    keys = ("name", "files", "label", "residency", "licence", "language", "uses")
+    table = tomli_w.dumps({key: getattr(dataset, key) for key in keys})
+    labelled = f"labelled as {dataset.label}, licence {dataset.licence}"
+    try:
+        replace_file(folder / POLICY_NAME, [f"version = {POLICY_VERSION}\n\n[[dataset]]\n{table}".encode()])
+    except StateError as error:
+        say(f"{labelled}, in the corpus only ({error}); --policy FILE takes a policy from another place")
+    else:
+        say(f"{labelled}, in {folder / POLICY_NAME}")
+
+
+def _ask(question: str, usual: str | None, read: Callable[[str], _Answer]) -> _Answer:
+    while True:
+        try:
+            with redirect_stdout(sys.stderr):  # `input` writes to standard output, which is for the result alone
+                return read(typer.prompt(question, default=usual and str(usual)))
+        except UsageError as error:
+            say(str(error))
+
+
+def _line(text: str, meaning: str) -> str:
+    line = " ".join(text.split())
+    if not 0 < len(line) <= MAX_NAME_CHARACTERS or not is_printable(line):
+        raise UsageError(f"a {meaning} is named by 1 to {MAX_NAME_CHARACTERS} printable characters")
+    return line
+
+
+def open_licence(typed: str) -> str:
+    """The value of `--licence`. Raises UsageError if it names no licence."""
+    if not is_licence(licence := spelt_licence(typed)):
+        raise UsageError(f"--licence: open text needs a known licence, such as CC0-1.0, and {licence!r} is none")
+    return licence
+
+
+def spelt_licence(text: str) -> str:
+    line = _line(text, "licence")
+    if line == "ID":
+        raise UsageError("ID only stands for a licence: write the text's own, such as CC0-1.0")
+    return next((usual for usual in OPEN_LICENCES if usual.lower() == line.lower().replace(" ", "-")), line)
+
+
+def _label(text: str) -> Label:
+    return Label(arguments.one_of(text.strip().lower(), list(Label), "label"))
+
+
+def _country(text: str) -> str:
+    code = code_of(text, "country")
+    if code not in all_codes():
+        raise UsageError(f"country: {text!r} is no country: type a name or an ISO 3166 code")
+    return code
+
+
+def _country_of_locale() -> str | None:
+    code = (os.environ.get("LC_ALL") or os.environ.get("LANG", "")).partition("_")[2][:2]
+    return code if code in all_codes() else None

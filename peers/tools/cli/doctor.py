@@ -63,7 +63,7 @@ def doctor(
     import msgspec
     from rich.console import Console
 
-    from peers.founding.planned import llamas, run_of_config
+    from peers.founding.first_model import llamas, run_of_config
     from peers.machine.fit import described
     from peers.tools.doctor import machine, network, sandbox
     from peers.tools.doctor.finding import Finding, Verdict, good

@@ -14,8 +14,7 @@ import msgspec
 
 from peers.data.tokenizer import has_tokenizer
 from peers.models.card import Place
-from peers.privacy.account import ACCOUNT, read_charges
-from peers.privacy.accounting import accountant_name, epsilon_of
+from peers.privacy.account import ACCOUNT, accountant_name, epsilon_of, read_charges
 from peers.provenance import dsse, statement
 from peers.provenance.statement import (
     STATE_DIGEST,

@@ -1,8 +1,8 @@
 """The lean rung: all weights of a model in 7 bytes a parameter with AdamW, and in 6 with Muon.
 
     weights      bfloat16 and a correction byte     3 bytes     weights.py
-    gradients    bfloat16                           2 bytes     gradients.py
-    states       8 bits for each moment             2 or 1      moments.py, adamw.py, muon.py
+    gradients    bfloat16                           2 bytes     stepping.py
+    states       8 bits for each moment             2 or 1      moments.py, optimizer.py, muon.py
 
 Norms, biases and other vectors stay float32. All arithmetic of a step is float32, on one piece at a time (stepping.py).
 Its results are rounded stochastically (rounding.py). The streamed rung keeps the same tensors in host memory.

@@ -1,4 +1,4 @@
-"""Reads gradients and changes corrected weights, for both the lean AdamW and the lean Muon.
+"""Sums and reads gradients, and changes corrected weights, for both the lean AdamW and the lean Muon.
 
 Shapes: B blocks of K values (moments.py).
 
@@ -6,7 +6,8 @@ Tensors are cut into pieces of bounded size. Those that lie on the computing dev
 uploaded one piece ahead, and downloaded while the next one is computed.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
@@ -15,7 +16,7 @@ from torch import Tensor
 from peers.machine.accelerator import Device
 from peers.training.copies import Copies
 from peers.training.lean.moments import block_of, new_state
-from peers.training.lean.rounding import Noise, Seed, write_corrected
+from peers.training.lean.rounding import Noise, Seed, write_bfloat16, write_corrected
 from swarm.vector import corrected
 
 CPU_ELEMENTS = 2**16
@@ -27,6 +28,7 @@ SCRATCH_BYTES = 48
 _SHARE_OF_MEMORY = 1 / 16
 _STAGED_BYTES = 4
 """For each element of a piece, at least. `Copies` rounds that up to 8 for the largest piece, which has 7."""
+PLAIN_TERMS = 64
 
 
 def piece_elements(device: Device) -> int:
@@ -116,3 +118,44 @@ def state_of(optimizer: torch.optim.Optimizer, parameter: Tensor, names: tuple[s
     if not optimizer.state.get(parameter):
         optimizer.state[parameter] = new_state(parameter, names, parameter.device)
     return optimizer.state[parameter]
+
+
+class GradientSums:
+    """Adds up the bfloat16 gradients of many micro-batches on one device.
+
+    A sum that is rounded to nearest loses terms below 1/512 of itself, so in a long batch it stops growing. Stochastic
+    rounding loses nothing on average, but takes six operations instead of one. So it begins only after `PLAIN_TERMS`.
+    """
+
+    def __init__(self, device: Device) -> None:
+        self._device = device
+        self._noise = Noise(device.kind)
+        self._added = 0
+
+    def add(self, total: Tensor, more: Tensor) -> None:
+        """Adds to a contiguous bfloat16 tensor, with stochastic rounding."""
+        elements = piece_elements(self._device)
+        for sums, terms in zip(total.view(-1).split(elements), more.reshape(-1).split(elements), strict=True):
+            self._added += 1
+            write_bfloat16(sums, sums.float().add_(terms), self._noise.like(sums, (self._added,)))
+
+    @contextmanager
+    def adding(self, parameters: Iterable[Tensor], terms: int) -> Generator[None]:
+        """The context of a backward pass that adds to gradients which are sums of so many terms."""
+        found = parameters if terms >= PLAIN_TERMS else ()
+        totals = {each: each.grad for each in found if each.grad is not None and each.dtype == torch.bfloat16}
+
+        def take(parameter: Tensor) -> None:
+            assert parameter.grad is not None
+            self.add(totals[parameter], parameter.grad)
+            parameter.grad = None
+
+        hooks = [each.register_post_accumulate_grad_hook(take) for each in totals]
+        try:
+            for parameter in totals:
+                parameter.grad = None
+            yield
+        finally:
+            for hook, (parameter, total) in zip(hooks, totals.items(), strict=True):
+                hook.remove()
+                parameter.grad = total

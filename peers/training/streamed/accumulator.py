@@ -20,9 +20,8 @@ from peers.machine.device import set_compute_device
 from peers.training.accumulation import Accumulator, Loss
 from peers.training.attempts import require
 from peers.training.copies import Copies, Upload
-from peers.training.streamed.parts import Parts, parts_of
+from peers.training.streamed.parts import Parts, parts_of, try_chain
 from peers.training.streamed.passage import Gradients, MicroBatch, Passage
-from peers.training.streamed.trial import try_chain
 from swarm.diloco.ranks import ALONE
 
 IN_USE = 3

@@ -21,9 +21,10 @@ import torch
 from torch import Tensor
 
 from peers.training.copies import Ahead, Copies, Upload
-from peers.training.lean.gradients import GradientSums
+from peers.training.lean.stepping import GradientSums
 from peers.training.streamed.parts import (
     Call,
+    Chain,
     EnoughError,
     NotStreamableError,
     Part,
@@ -34,7 +35,6 @@ from peers.training.streamed.parts import (
     router_logits,
     standing_in,
 )
-from peers.training.streamed.trial import Chain
 
 
 class Sums:

@@ -21,15 +21,13 @@ from peers.data.masks import count_targets
 from peers.machine.accelerator import cpu
 from peers.models.loss import loss_of_one
 from peers.models.model import load_vector, vector_parameters
-from peers.privacy.account import ACCOUNT, Account
-from peers.privacy.accounting import Charge, epsilon_of
+from peers.privacy.account import ACCOUNT, Account, Charge, epsilon_of
 from peers.privacy.gradients import PerSample
 from peers.privacy.keystream import Keystream
 from peers.privacy.records import PoissonSampler, Records, sample_rate
-from peers.training.inner_optimizer import inner_optimizer
+from peers.training.inner_optimizer import Updater, inner_optimizer
 from peers.training.learning_rate import share_at
 from peers.training.private_loop import PrivateSteps, private_recipe
-from peers.training.updating import Updater
 from swarm.charter.manifest import Charter, Nesterov, SecureSum, Training
 from swarm.sovereignty.privacy import Budget, Spent
 from swarm.vector.flatten import gather

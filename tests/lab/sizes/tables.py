@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from typing import Any, get_args
 
-from peers.founding.planned import llamas
+from peers.founding.first_model import llamas
 from peers.machine.accelerator import Rung
 from peers.machine.daily import PeerInRun
 from peers.machine.fit import Fit, described, largest

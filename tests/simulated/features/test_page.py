@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
-from peers.running.public_name import remember
+from peers.running.consent import remember_name
 from peers.tools.page.figures import Figures
 from peers.tools.page.page import Heard, Page
 from swarm.charter.manifest import Corpus, Data
@@ -53,7 +53,7 @@ class Named:
     def start(self, number: int, name: str | None = None) -> None:
         peer, state = self.sim.peers[number], self.folder / str(number)
         state.mkdir(exist_ok=True)
-        remember(state, name)
+        remember_name(state, name)
         engine, now_s = peer.engine, CREATED_S + asyncio.get_running_loop().time()
         assert engine is not None
         if number in self.tasks:

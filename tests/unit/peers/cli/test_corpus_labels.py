@@ -12,7 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from peers.cli.corpus import labels as corpus_labels
+from peers.cli.corpus import source as corpus_labels
 from peers.data.shards.sharing import as_shared
 from swarm.errors import PolicyError, StateError
 from tests.unit.peers.cli.test_corpus_command import SET, corpus

@@ -14,7 +14,7 @@ import pytest
 import peers
 from peers.cli import arguments
 from peers.cli.charter import new
-from peers.cli.corpus import labels
+from peers.cli.corpus import source as labels
 from peers.data.policy_help import faults, policy_text
 from peers.running.options import sandbox_level
 from peers.running.pausing import parse_hours

@@ -14,8 +14,7 @@ from typer.testing import CliRunner
 
 import swarm
 from peers.cli.app import app
-from peers.privacy.account import ACCOUNT, Account
-from peers.privacy.accounting import accountant_name, epsilon_of
+from peers.privacy.account import ACCOUNT, Account, accountant_name, epsilon_of
 from peers.provenance import dsse
 from peers.provenance import statement as statements
 from peers.provenance.statement import DISTRIBUTION, Parent, Stage, Statement

@@ -8,8 +8,7 @@ import pytest
 from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, SelfComposedDpEvent
 from dp_accounting.rdp import RdpAccountant
 
-from peers.privacy.account import ACCOUNT, Account
-from peers.privacy.accounting import Charge, epsilon_of
+from peers.privacy.account import ACCOUNT, Account, Charge, epsilon_of
 from swarm.errors import StateError
 
 DELTA = 1e-6

@@ -12,8 +12,8 @@ import pytest
 from peers.data.handover import Given
 from peers.running import supervisor
 from peers.running.supervisor import EXPORT_LIMIT_S, EXPORT_QUIET_S, OUTPUT, Peer, TrainerLaunch
-from peers.training import watchdog
-from peers.training.watchdog import MOST_WORDS_BYTES, LastWords, Movement
+from peers.training import launcher
+from peers.training.launcher import MOST_WORDS_BYTES, LastWords, Movement
 from swarm.node.lifecycle.config import NodeConfig
 
 
@@ -37,7 +37,7 @@ class Clock:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s = 1000.0
-        for module in (supervisor, watchdog):
+        for module in (supervisor, launcher):
             monkeypatch.setattr(module, "process_s", lambda: self.now_s)
 
 
@@ -105,8 +105,8 @@ def test_work_on_a_processor_counts_where_it_is_asked_for(tmp_path: Path, monkey
     try:
         movement = Movement(busy.pid, tmp_path, OUTPUT)
         movement.quiet_s(counts_work=True)
-        seen = watchdog.cpu_s(busy.pid)
-        while watchdog.cpu_s(busy.pid) == seen:
+        seen = launcher.cpu_s(busy.pid)
+        while launcher.cpu_s(busy.pid) == seen:
             pass
         clock.now_s += 5.0
         assert movement.quiet_s(counts_work=True) == 0.0
@@ -128,4 +128,4 @@ def test_a_foreign_process_that_is_hidden_does_not_hide_our_own(monkeypatch: pyt
         return plain(path, *more, **named)
 
     monkeypatch.setattr("builtins.open", hiding)
-    assert watchdog.cpu_s(os.getpid()) > 0
+    assert launcher.cpu_s(os.getpid()) > 0

@@ -9,9 +9,9 @@ from torch import Tensor, nn
 from peers.machine.accelerator import cpu
 from peers.training.inner_optimizer import inner_optimizer
 from peers.training.lean import stepping
-from peers.training.lean.gradients import GradientSums
 from peers.training.lean.moments import block_of
 from peers.training.lean.rounding import Noise, write_bfloat16
+from peers.training.lean.stepping import GradientSums
 from peers.training.lean.weights import make_lean
 from swarm.charter.manifest import Training
 from swarm.vector import corrected
