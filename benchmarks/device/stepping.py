@@ -13,9 +13,8 @@ from torch import Tensor
 
 from benchmarks.harness import available_memory_bytes
 from peers.machine.accelerator import Device
-from peers.machine.device import cause_of, peak_bytes, wait_for
+from peers.machine.device import cause_of, keep_within_free, peak_bytes, wait_for
 from peers.training.copies import Copies, Upload
-from peers.machine.device import keep_within_free, peak_bytes, wait_for
 from swarm.clock import process_s
 
 BOUNDARY = 0

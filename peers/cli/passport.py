@@ -196,8 +196,6 @@ def admit(
     found, peer_id = decode(invite), arguments.peer_id(peer, "PEERID")
     countries.code_of(jurisdiction, "--jurisdiction")  # refused before the network starts
 
-    import asyncio
-
     import uvloop
 
     from peers.running.visiting import hand_over
@@ -211,8 +209,7 @@ def admit(
         code = countries.code_of(jurisdiction, "--jurisdiction", run.charter.jurisdictions)
         return passports.issue(member, run.charter, peer_id, code, until_s, now_s, run=run.id)
 
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        payload = runner.run(hand_over(found, sign)).payload
+    payload = uvloop.run(hand_over(found, sign)).payload
     document = {"peer_id": payload.peer_id, "member": payload.member, "region": payload.region}
     where = countries.named(payload.jurisdiction)
     text = f"{payload.peer_id} takes part as a peer of {payload.member} from now on, under the law of {where}"

@@ -22,7 +22,6 @@ from peers.machine.discovery import find
 from peers.machine.fit import Planned
 from peers.machine.resources import room_here
 from peers.machine.sandbox_level import HIGHEST, Allowed, choose_level
-from peers.machine.trainer_memory import Choices
 from peers.models.locate import resolve
 from peers.models.lora.frozen_sources import here_bytes
 from peers.running.checks import script_words

@@ -30,6 +30,7 @@ from peers.training.held_out import HeldOutText
 from peers.training.learning_rate import set_rate
 from peers.training.parallel import RankedFeed, offered
 from peers.training.state.inner_state import InnerState, made_with
+from peers.training.state.whole import StateKeeper
 from peers.training.step import InnerStep, StepOptions
 from swarm.charter.manifest import Training
 from swarm.clock import process_s
@@ -70,14 +71,6 @@ class Tokens(Protocol):
     def take(self, sequences: int) -> Tensor:
         """This process's share [b, L+1] of the next `sequences` sequences."""
         ...
-
-
-class StateKeeper(Protocol):
-    """Keeps the inner optimizer's state over restarts."""
-
-    begins: str
-
-    def keep(self, round_number: int, steps: int, *, is_last: bool = False) -> str: ...
 
 
 def train_plainly(

@@ -89,7 +89,7 @@ def pack_corpus(
     require_size(vocabulary, tokenizer)  # options fail before any question is asked
     most_tokens = None if tokens is None else arguments.count(tokens, "--tokens", MAX_RUN_TOKENS)
     given = None if tokenizer is None else resolve(tokenizer, weights=False).folder
-    source = source_of(folder, policy, licence, field, say)
+    source = source_of(folder, policy, licence, field)
     order = Order(name=name or source.name, tokenizer=given, vocabulary=vocabulary, most_tokens=most_tokens)
     with ended_by_signals(), shown() as watcher:
         packed = pack(source.files, source.rules, out, order, watcher)

@@ -35,6 +35,9 @@ from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, Dataset, Polic
 from swarm.sovereignty.uses import Use
 from swarm.storage.disk import replace_file
 
+if TYPE_CHECKING:
+    from peers.founding.hub_text import HubText
+
 OPEN_LICENCES = ("CC0-1.0", "CC-BY-4.0", "CC-BY-SA-3.0", "CC-BY-SA-4.0", "ODC-By-1.0", "Apache-2.0", "MIT")
 """Usual ones for text, in SPDX's spelling. A charter compares licences letter by letter."""
 UNNAMED_LANGUAGE = "und"
@@ -44,11 +47,6 @@ _LABELS = """\
   sovereign   the text stays with your peers, in one country
   private     not even updates leave your peers, unless the policy names a protection"""
 _Answer = TypeVar("_Answer")
-
-
-if TYPE_CHECKING:
-    from peers.founding.hub_text import HubText
-
 _ADDRESS = re.compile(r"\s*(hf|https?):/")
 _OF_CARDS = {"odc-by": "ODC-By-1.0", "gfdl": "GFDL"}
 """Open licences as the hub spells them. Wikipedia's card has the second."""
@@ -64,12 +62,10 @@ class Source:
     """`owner/name@commit` for a data set of the hub."""
 
 
-def source_of(
-    typed: Path, policy: Path | None, licence: str | None, field: str | None, say: Callable[[str], None]
-) -> Source:
+def source_of(typed: Path, policy: Path | None, licence: str | None, field: str | None) -> Source:
     """The files to pack. `field` goes before the policy's. Raises TapestryError."""
     if _ADDRESS.match(str(typed)) and not os.path.isdir(typed):  # noqa: PTH112
-        source = _of_hub(str(typed), policy, licence, field, say)
+        source = _of_hub(str(typed), policy, licence, field)
     else:
         choice = choose_labelled(typed, policy, licence)
         if field is not None:
@@ -81,9 +77,7 @@ def source_of(
     return source
 
 
-def _of_hub(
-    typed: str, policy: Path | None, licence: str | None, field: str | None, say: Callable[[str], None]
-) -> Source:
+def _of_hub(typed: str, policy: Path | None, licence: str | None, field: str | None) -> Source:
     from peers.founding.hub_text import find
 
     if policy is not None and licence is not None:
@@ -91,7 +85,7 @@ def _of_hub(
     rules = None if policy is None else _policy_of_one(policy)
     licence = None if licence is None else open_licence(licence)
     text = find(typed)
-    rules = rules or Policy(version=POLICY_VERSION, datasets=(_by_card(text, licence, say),))
+    rules = rules or Policy(version=POLICY_VERSION, datasets=(_by_card(text, licence),))
     (labels,), origin = rules.datasets, f"{text.dataset.repo}@{text.dataset.revision}"
     say(f"streaming {origin}, labelled as {labels.label}, licence {labels.licence}")
     files = text.files(labels if field is None else _with_field(labels, field))
@@ -105,7 +99,7 @@ def _policy_of_one(path: Path) -> Policy:
     return rules
 
 
-def _by_card(text: "HubText", licence: str | None, say: Callable[[str], None]) -> Dataset:
+def _by_card(text: "HubText", licence: str | None) -> Dataset:
     repo, label = text.dataset.repo, Label.OPEN
     carded = [_OF_CARDS.get(each.lower()) or spelt_licence(each) for each in text.licences if is_licence(each)]
     of_card = " AND ".join(carded)

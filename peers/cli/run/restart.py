@@ -23,6 +23,11 @@ if TYPE_CHECKING:
     from swarm.observer.rollback import Rollback
 
 
+Said = tuple[dict[str, object], str]
+"""A command's result for `--json`, and for people."""
+_TRIES = 3
+
+
 def recover(
     invite: InviteArgument,
     identity: KeyOption,
@@ -68,11 +73,6 @@ async def _recover(at: Visit, *, anyway: bool) -> "tuple[Plan, list[PeerId] | Un
     plan = await recovery.plan(anyway=anyway)
     signed = sign_here(at, [SignedRestart(restart=plan.restart)], at.entrance.run.rules)
     return plan, signed if isinstance(signed, Unsigned) else await recovery.deliver(*signed)
-
-
-Said = tuple[dict[str, object], str]
-"""A command's result for `--json`, and for people."""
-_TRIES = 3
 
 
 def rollback(

@@ -25,16 +25,15 @@ from swarm.clock import unix_s
 from swarm.compat.charters import has_dated_passports, least_release, may_copy_text
 from swarm.errors import CharterError, NetworkError, ProtocolError, UsageError
 
+if TYPE_CHECKING:
+    from swarm.corpora.folder import CorpusFolder
+
 _FASTEST = 16
 """The fastest machine makes so many times the charter's inner steps."""
 _STEEP = 4
 """A rate that rises more than this at once gets a warning."""
 _STEEPEST = 10
 """A rate above so many times the run's highest is refused: it is probably mistyped, and would ruin the model."""
-
-
-if TYPE_CHECKING:
-    from swarm.corpora.folder import CorpusFolder
 
 
 @dataclass(frozen=True)

@@ -26,13 +26,11 @@ from swarm.errors import CharterError, UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 
-_NAME_HEX = 8
-
-
 if TYPE_CHECKING:
     from swarm.chain.run import Run
     from swarm.observer.entrance import Entrance
 
+_NAME_HEX = 8
 T = TypeVar("T")
 
 InviteArgument = Annotated[str, typer.Argument(help="An invite to any peer of the run that answers.")]

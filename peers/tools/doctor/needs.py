@@ -10,7 +10,7 @@ from peers.machine.accelerator import Choice, cpu
 from peers.machine.daily import PeerInRun, RunPeers
 from peers.machine.discovery import find
 from peers.machine.drivers import AcceleratorError
-from peers.machine.fit import Fit, Planned, compare, frozen_in_words, traffic, largest
+from peers.machine.fit import Fit, Planned, compare, frozen_in_words, largest, traffic
 from peers.machine.needs import Needs
 from peers.machine.resources import Room, room_here
 from peers.machine.trainer_memory import Choices

@@ -11,86 +11,53 @@ withdrawn would live on in the state. A state of another rung is converted as it
 import shutil
 from collections.abc import Sequence
 from hashlib import sha256
-from pathlib import Path
 
-import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from peers.machine.accelerator import States
 from peers.training.inner_optimizer import make_states
-from peers.training.state.files import LEAN_MARK, LEAST_FREE, NAME, PARTS, About, Saves, UnusableError, age_s, forget
+from peers.training.state.files import LEAN_MARK, LEAST_FREE, NAME, About, UnusableError, forget
 from peers.training.state.forms import is_lean_state
-from peers.training.state.whole import encoded, load_whole
+from peers.training.state.whole import StateKeeper, encoded, load_whole
 from swarm import growing
 from swarm.charter.manifest import Charter
 from swarm.clock import process_s
-from swarm.diloco.ranks import ALONE, Ranks
 from swarm.errors import StateError
 from swarm.storage.disk import replace_file
 
 
-class InnerState:
-    """One optimizer's state on disk."""
-
-    def __init__(
-        self,
-        folder: Path,
-        model: nn.Module,
-        inner: torch.optim.Optimizer,
-        made_with: str,
-        ranks: Ranks = ALONE,
-        pause_s: float = 0.0,
-        alike: Sequence[str] = (),
-    ) -> None:
-        """Loads the state that an earlier trainer left, if it fits.
-
-        Args:
-            folder: the trainer's scratch folder.
-            made_with: the digest that the function `made_with` returns.
-            ranks: ranks that each have the whole model; the first one writes.
-            pause_s: the least time between two saves.
-            alike: the digests for other kinds of states, which are converted.
-
-        Raises:
-            StateError: the disk refuses.
-        """
-        self._path = folder / NAME
-        self._named = dict(model.named_parameters())
-        self._inner = inner
-        self._marks = (made_with, *alike)
-        self._made_with = made_with
-        self._writes = ranks.is_first
-        if not self._writes:
-            ranks.wait()  # until the first rank has removed an unusable state
-        self.begins = self._take_up()
-        """The optimizer's first state, in words; empty if new."""
-        self._saves = Saves(pause_s, process_s(), age_s(folder))
-        if self._writes:
-            ranks.wait()
+class InnerState(StateKeeper):
+    """For ranks that each have the whole model. The first one writes."""
 
     def _take_up(self) -> str:
-        parts = self._path.with_name(PARTS)
+        if not self._ranks.is_first:
+            self._ranks.wait()  # until the first rank has removed an unusable state
+        begins = self._load()
+        if self._ranks.is_first:
+            self._ranks.wait()
+        return begins
+
+    def _load(self) -> str:
         try:
-            if not self._path.exists() and not parts.exists():
+            if not self._whole.exists() and not self._parts.exists():
                 return ""
             if not self._inner.state:
                 make_states(self._inner)
-            if self._path.exists():
-                round_number = load_whole(self._path, self._named, self._inner, self._marks)
+            if self._whole.exists():
+                round_number = load_whole(self._whole, self._named, self._inner, self._marks)
             else:
                 from peers.training.state.sharded import load_from_parts
 
-                round_number = load_from_parts(parts, self._named, self._inner, self._marks)
+                round_number = load_from_parts(self._parts, self._named, self._inner, self._marks)
         except UnusableError as cause:
             self._inner.state.clear()
-            forget(self._path.parent)
+            forget(self._folder)
             return f"the inner optimizer begins anew, since its state on disk {cause}"
         return f"the inner optimizer goes on from round {round_number}"
 
     def keep(self, round_number: int, steps: int, *, is_last: bool = False) -> str:
-        """Writes the state if it is due. Returns the reason if that failed, and "" otherwise."""
         began_s = process_s()
-        if not (self._writes and self._saves.is_due(began_s, is_last=is_last)):
+        if not (self._ranks.is_first and self._saves.is_due(began_s, is_last=is_last)):
             return ""
         tensors, numbers = self._split()
         if not tensors:
@@ -99,12 +66,12 @@ class InnerState:
         mark = self._made_with + LEAN_MARK * is_lean_state(tensors)
         about = About(made_with=mark, round=round_number, steps=steps, numbers=numbers)
         try:
-            for half_written in self._path.parent.glob(f"{NAME}.*.new"):
+            for half_written in self._folder.glob(f"{NAME}.*.new"):
                 half_written.unlink()
-            if shutil.disk_usage(self._path.parent).free < LEAST_FREE * size_bytes:
+            if shutil.disk_usage(self._folder).free < LEAST_FREE * size_bytes:
                 raise StateError(f"the disk has no room for {LEAST_FREE:g} times {size_bytes:,} bytes")
-            replace_file(self._path, encoded(tensors, about), mode=0o600)
-            shutil.rmtree(self._path.with_name(PARTS), ignore_errors=True)
+            replace_file(self._whole, encoded(tensors, about), mode=0o600)
+            shutil.rmtree(self._parts, ignore_errors=True)
         except (StateError, OSError) as error:
             self._saves.refused(process_s())
             return f"the inner optimizer's state was not kept for a restart: {error}"

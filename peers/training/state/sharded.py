@@ -6,7 +6,7 @@ They open on any number of devices.
 
 import shutil
 import warnings
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -24,10 +24,9 @@ from peers.machine.device import cause_of
 from peers.training.inner_optimizer import make_states
 from peers.training.lean.rounding import Noise
 from peers.training.sharding import local
-from peers.training.state.files import LEAST_FREE, PARTS, About, Saves, UnusableError, age_s, forget
-from peers.training.state.files import NAME as WHOLE
+from peers.training.state.files import LEAST_FREE, PARTS, About, UnusableError, forget
 from peers.training.state.forms import fill, sources_of
-from peers.training.state.whole import load_whole
+from peers.training.state.whole import StateKeeper, load_whole
 from swarm.clock import process_s
 from swarm.diloco.ranks import Ranks
 from swarm.errors import StateError
@@ -39,74 +38,51 @@ _FILE_BYTES = 2**30
 _DAMAGE = (OSError, msgspec.DecodeError, KeyError, ValueError, RuntimeError, SafetensorError, CheckpointException)
 
 
-class InnerParts:
-    """One optimizer's state on disk. Every rank calls the same methods."""
-
-    def __init__(
-        self,
-        folder: Path,
-        model: nn.Module,
-        inner: torch.optim.Optimizer,
-        made_with: str,
-        ranks: Ranks,
-        pause_s: float = 0.0,
-        alike: Sequence[str] = (),
-    ) -> None:
-        """Loads the state that an earlier trainer left, if it fits. The arguments are those of `InnerState`."""
-        self._path = folder / PARTS
-        self._named = dict(model.named_parameters())
-        self._inner = inner
-        self._made_with = made_with
-        self._marks = (made_with, *alike)
-        self._ranks = ranks
-        self.begins = self._take_up()
-        """The optimizer's first state, in words; empty if new."""
-        self._saves = Saves(pause_s, process_s(), age_s(folder))
+class InnerParts(StateKeeper):
+    """For ranks that each have a part of the model."""
 
     def _take_up(self) -> str:
-        whole = self._path.with_name(WHOLE)
-        path = self._path if self._ranks.broadcast(self._path.exists()) else whole
-        if not self._ranks.broadcast(path.exists()):
+        has_parts = self._ranks.broadcast(self._parts.exists())
+        if not (has_parts or self._ranks.broadcast(self._whole.exists())):
             return ""
         try:
-            round_number = self._load_whole(path) if path == whole else self._load_parts()
+            if has_parts:
+                round_number = _load(self._parts, self._named, self._inner, self._marks, self._ranks)
+            else:
+                round_number = self._load_whole()
         except UnusableError as cause:
             self._inner.state.clear()
             self._ranks.wait()
             if self._ranks.is_first:
-                forget(self._path.parent)
+                forget(self._folder)
             return f"the inner optimizer begins anew, since its state on disk {cause}"
         return f"the inner optimizer goes on from round {round_number}"
 
-    def _load_whole(self, path: Path) -> int:
+    def _load_whole(self) -> int:
         """Each rank reads its own rows, and all hear of a fault in any."""
         if not self._inner.state:
             make_states(self._inner)
         round_number, cause = 0, b""
         try:
-            round_number = load_whole(path, self._named, self._inner, self._marks)
+            round_number = load_whole(self._whole, self._named, self._inner, self._marks)
         except UnusableError as error:
             cause = str(error).encode()
         if cause := max(self._ranks.gather(cause)):
             raise UnusableError(cause.decode())
         return round_number
 
-    def _load_parts(self) -> int:
-        return _load(self._path, self._named, self._inner, self._marks, self._ranks)
-
     def keep(self, round_number: int, steps: int, *, is_last: bool = False) -> str:
-        """Writes the state if it is due. Returns the reason if that failed, and "" otherwise."""
         began_s = process_s()
         if self._ranks.broadcast(not self._saves.is_due(began_s, is_last=is_last)):
             return ""
         tensors, numbers = _split(self._named, self._inner)
-        new = self._path.with_name(f"{PARTS}.new")
+        new = self._parts.with_name(f"{PARTS}.new")
         about = About(made_with=self._made_with, round=round_number, steps=steps, numbers=numbers)
         cause = ""
         if self._ranks.is_first:
             shutil.rmtree(new, ignore_errors=True)
             size_bytes = self._ranks.count * _bytes(tensors)
-            if shutil.disk_usage(self._path.parent).free < LEAST_FREE * size_bytes:
+            if shutil.disk_usage(self._folder).free < LEAST_FREE * size_bytes:
                 cause = f"the disk has no room for {LEAST_FREE:g} times {size_bytes:,} bytes"
         try:
             if self._ranks.any(is_so=bool(cause)):
@@ -115,8 +91,8 @@ class InnerParts:
             save_checkpoint(tensors, storage_writer=writer)
             if self._ranks.is_first:
                 replace_file(new / _ABOUT, [msgspec.json.encode(about)], mode=0o600)
-                forget(self._path.parent)
-                new.rename(self._path)
+                forget(self._folder)
+                new.rename(self._parts)
         except (StateError, OSError, CheckpointException) as error:
             self._saves.refused(process_s())
             words = cause_of(

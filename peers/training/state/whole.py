@@ -1,10 +1,14 @@
-"""Reads and writes a file with the inner optimizer's whole state, piece by piece. Its format is safetensors."""
+"""Reads and writes a file with the inner optimizer's whole state, piece by piece. Its format is safetensors.
+
+Both kinds of `StateKeeper`, for whole models and for shards, can go on from such a file.
+"""
 
 import json
 import math
 import os
 import struct
-from collections.abc import Collection, Iterator, Mapping
+from abc import ABC, abstractmethod
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +18,10 @@ from safetensors import SafetensorError, safe_open
 from torch import Tensor, nn
 
 from peers.training.lean.rounding import Noise
-from peers.training.state.files import LEAN_MARK, About, UnusableError
+from peers.training.state.files import LEAN_MARK, NAME, PARTS, About, Saves, UnusableError, age_s
 from peers.training.state.forms import Source, fill
+from swarm.clock import process_s
+from swarm.diloco.ranks import ALONE, Ranks
 
 _TYPES = {
     torch.float32: "F32",
@@ -93,3 +99,46 @@ def _sources(fd: int) -> dict[str, Source]:
         return Source(tuple(shape), dtype, read)
 
     return {key: source(each["shape"], dtypes[each["dtype"]], each["data_offsets"][0]) for key, each in header.items()}
+
+
+class StateKeeper(ABC):
+    """Keeps one optimizer's state on disk over restarts."""
+
+    def __init__(
+        self,
+        folder: Path,
+        model: nn.Module,
+        inner: torch.optim.Optimizer,
+        made_with: str,
+        ranks: Ranks = ALONE,
+        pause_s: float = 0.0,
+        alike: Sequence[str] = (),
+    ) -> None:
+        """Loads the state that an earlier trainer left, if it fits.
+
+        Args:
+            folder: the trainer's scratch folder.
+            made_with: the digest that the function `made_with` returns.
+            ranks: all of them make the same calls.
+            pause_s: the least time between two saves.
+            alike: the digests for other kinds of states, which are converted.
+
+        Raises:
+            StateError: the disk refuses.
+        """
+        self._folder, self._whole, self._parts = folder, folder / NAME, folder / PARTS
+        self._named = dict(model.named_parameters())
+        self._inner = inner
+        self._made_with = made_with
+        self._marks = (made_with, *alike)
+        self._ranks = ranks
+        self.begins = self._take_up()
+        """The optimizer's first state, in words; empty if new."""
+        self._saves = Saves(pause_s, process_s(), age_s(folder))
+
+    @abstractmethod
+    def _take_up(self) -> str: ...
+
+    @abstractmethod
+    def keep(self, round_number: int, steps: int, *, is_last: bool = False) -> str:
+        """Writes the state if it is due. Returns the reason if that failed, and "" otherwise."""

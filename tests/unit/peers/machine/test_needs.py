@@ -11,7 +11,6 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from peers.machine.accelerator import cpu
 from peers.machine.fit import Fit, Planned, check_fit, compare
-from peers.machine.needs import is_sharded, needs_of, part_bytes
 from peers.machine.needs import is_sharded, needs_of
 from peers.machine.resources import Room, room_here
 from peers.machine.trainer_memory import Choices

@@ -256,6 +256,7 @@ def test_keeping_takes_a_fiftieth_of_the_time_and_a_full_disk_is_said(
             raise StateError("No space left on device")
 
     monkeypatch.setattr(inner_state, "process_s", lambda: now_s)
+    monkeypatch.setattr("peers.training.state.whole.process_s", lambda: now_s)
     monkeypatch.setattr(inner_state, "replace_file", replace_file)
     model = llama()
     inner = inner_optimizer(model, ADAMW)
@@ -276,6 +277,7 @@ def test_a_large_state_is_saved_after_its_pause_over_restarts_and_at_the_end(
 ) -> None:
     now_s, path = 0.0, tmp_path / NAME
     monkeypatch.setattr(inner_state, "process_s", lambda: now_s)
+    monkeypatch.setattr("peers.training.state.whole.process_s", lambda: now_s)
     model = llama()
     inner = inner_optimizer(model, ADAMW)
     step(model, inner, 1)
