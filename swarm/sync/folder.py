@@ -1,4 +1,4 @@
-"""Gives a state folder's records to the chain client, for exports, lineage, bundles, audits and `watch`.
+"""Gives a state folder's records to the chain client, for exports, lineage, bundles and `watch`.
 
 Reads only, also while the folder's peer runs. A starting peer trusts its own records and asks the swarm for the rest.
 This reader is stricter: it verifies each record from the charter on.
@@ -73,11 +73,6 @@ def walk(run: Run, state: Path, until: int | None = None, say: Callable[[str], N
     if len(steps) < until:
         raise LineageError(f"the record of round {len(steps) + 1} is missing in {state / 'records'}")
     return steps
-
-
-def valid_steps(run: Run, state: Path) -> list[Step]:
-    """The rounds from 1 on, as far as their records verify."""
-    return _read(run, state, last_record(state), lambda text: None)[0]
 
 
 def _read(run: Run, state: Path, until: int, say: Callable[[str], None]) -> tuple[list[Step], str]:

@@ -82,9 +82,9 @@ def withdraw(
     """Name the rounds and bases a data set went into, the last clean base, and erase the packed copies of its text."""
     from peers.data.shards.own import erase
     from peers.tools.lineage.history import run_in
+    from swarm.chain.position import kept_chain
     from swarm.sovereignty.auditing.withdrawal import Base, impact
-    from swarm.storage.past_rounds import as_round, read_trail
-    from swarm.sync.folder import valid_steps
+    from swarm.storage.past_rounds import as_round, read_trail, record_reader
 
     states = [arguments.existing_file(each, "--state") for each in state]
     run = run_in(states[0] / "charter.toml", None)
@@ -93,9 +93,9 @@ def withdraw(
     if dataset not in known:
         names = ", ".join(sorted(known)) or "none at all"
         raise UsageError(f"no peer here has trained on a data set called {dataset!r}; on record: {names}")
-    steps = max((valid_steps(run, each) for each in states), key=len)
+    chains = ([as_round(decided) for _, decided in kept_chain(run, record_reader(each))] for each in states)
     zero = Base(0, "", run.charter.model.state_digest)
-    found = impact(dataset, trails, [as_round(step.decided) for step in steps], zero)
+    found = impact(dataset, trails, max(chains, key=len), zero)
     document = _document(found, states, run)
     document["erased"] = [str(path) for state in states for path in erase(state, dataset)]
     show(document, _text(document), as_json=json)
