@@ -279,11 +279,12 @@ def _with_state_digest(
     charter: manifest.Charter, drafted: manifest.Charter, base_N: Any, say: "Say"
 ) -> manifest.Charter:
     """State 0 was hashed for the draft. A preset may have changed its chunks, or the vectors of its outer step."""
-    from peers.models.model import state0_digest  # imports torch
     from swarm.chain.run import outer_rule
 
     has_same_vectors = outer_rule(charter.outer).vectors == outer_rule(drafted.outer).vectors
     if has_same_vectors and charter.reduce.chunk_elements == drafted.reduce.chunk_elements:
         return charter
+    from peers.models.model import state0_digest  # imports torch
+
     digest = state0_digest(base_N, charter.outer, charter.reduce, say)
     return replace(charter, model=replace(charter.model, state_digest=digest))
