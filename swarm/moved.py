@@ -37,7 +37,7 @@ MOVED = {
     **went("swarm.state", "swarm.storage", "head name_book placement tensors"),
     **went("swarm.state", "swarm.sync", "forks"),
     **went("peers", "peers", "corpus:demo.text joining:running usual_recipe:founding.recipe"),
-    **went("peers", "peers", "cli.charter_options:cli.charter.new running.waits:running.screen"),
+    **went("peers", "peers", "cli.charter_options:founding.options running.waits:running.screen"),
     **went("peers", "peers.data", "batches ecosystem:formats fingerprint shards"),
     **went("peers", "peers.tools", "build dashboard doctor export harness:eval_tasks leaving:exit lineage page watch"),
     **went("peers.lineage", "peers.provenance", "dsse mark statement subjects"),

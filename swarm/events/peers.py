@@ -188,7 +188,7 @@ class RolledBack(Event, frozen=True, kw_only=True):
 
 
 class RestartRefused(Event, frozen=True, kw_only=True):
-    """A founders' restart that this peer cannot follow."""
+    """A founders' restart that a peer before release 0.10 cannot follow. Later peers wait for its chain."""
 
     term: int
     reason: str

@@ -3,7 +3,7 @@
 A watch may last for months, so only the last rounds stay. A fork further back cannot be compared.
 """
 
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 
 from swarm.chain.held_out import Curve
 from swarm.chain.position import ChainPosition
@@ -13,6 +13,7 @@ from swarm.chain.run import Run
 from swarm.net import wire
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import StoredChain
+from swarm.sync.records import RecordSource
 from swarm.telemetry import seen
 
 KEPT = 256
@@ -38,6 +39,19 @@ class ObservedChain(StoredChain):
     def saved_at(self, round_number: int) -> ChainPosition | None:
         is_kept = round_number <= self.mark.round and round_number in self._points
         return self._points[round_number][0] if is_kept else None
+
+    def source(self, ask: Callable[[int], Awaitable[list[bytes]]]) -> RecordSource:
+        """The records of a peer that gives a few at a time. A search for a fork reads on to this chain's end."""
+
+        async def records(first: int) -> AsyncGenerator[bytes]:
+            end = self.mark.round
+            while found := await ask(first):
+                for record in found:
+                    yield record
+                if (first := first + len(found)) > end:
+                    return
+
+        return records
 
     async def add(self, decided: Decided) -> None:
         curve = self.curve.after(decided.roster)

@@ -269,7 +269,8 @@ class Rollback:
         old = {peer for peer, entry in self._announced.items() if is_outdated(charter, entry.release)}
         behind = {peer for peer, status in chain.donors.items() if is_outdated_witness(charter, status.head, self.head)}
         if voters := sorted(old & chain.voters.peers | behind & self.witnesses):
-            raise StateError(f"these voters cannot follow a rollback: {', '.join(voters)}. Upgrade them first")
+            remedy = "Upgrade them first. A witness with an empty folder follows after the next round"
+            raise StateError(f"these voters cannot follow a rollback: {', '.join(voters)}. {remedy}")
 
     async def _refuse_if_overtaken(self) -> None:
         await self._follow()

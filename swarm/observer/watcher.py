@@ -8,7 +8,7 @@ and for amendments and revocations, which are as public as the charter. So no up
 import asyncio
 import math
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import astuple
 from itertools import count
@@ -218,15 +218,14 @@ class Watcher:
     async def _follow(self, peer: PeerId) -> None:
         """Takes a peer's figures and one answer's records, or goes over to its chain if that is the better one."""
 
-        async def records(first: int) -> AsyncGenerator[bytes]:
+        async def ask(first: int) -> list[bytes]:
             if first <= self._chain.mark.round:  # the client looks back, so the peer has only just answered
                 await asyncio.sleep(_ASK_AGAIN_S)
-            for record in await self._ask(peer, first):
-                yield record
+            return await self._ask(peer, first)
 
         with suppress(TimeoutError):
             async with asyncio.timeout(_FOLLOW_LIMIT_S):
-                if (fault := await ChainClient(self._chain).follow(records)) and peer in self._heads:
+                if (fault := await ChainClient(self._chain).follow(self._chain.source(ask))) and peer in self._heads:
                     self._blame(peer, fault)
 
     async def _ask(self, peer: PeerId, first: int) -> list[bytes]:

@@ -5,7 +5,7 @@ leave. The ledger counts payload bytes that are handed to the transport. Transpo
 DHT's own upkeep come on top.
 
     STATE/ledger.jsonl    the lines (swarm.sovereignty.entry)
-    STATE/ledger.tree     the log's nodes (swarm.sovereignty.ledger)
+    STATE/ledger.tree     the log's nodes (`TreeFile`)
 
 Writing a line takes only the hash of its payload. Before a head is signed, `grow` takes the new lines into the tree,
 with O(log n) hashes each. Frames that arrive are noted here too, for receipts (swarm.sovereignty.receipts).

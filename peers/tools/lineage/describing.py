@@ -5,7 +5,6 @@ from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 
 from peers.provenance.statement import DataSource, Lineage, Measure, Parent, Span, Stage, Statement
-from peers.terminal.figures import counted
 from swarm.errors import UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.printable import printable
@@ -53,8 +52,8 @@ def training(lineage: Lineage) -> str:
     members = sorted({seat.member for span in lineage.rounds for seat in span.roster})
     rejected = sum(span.rejected for span in lineage.rounds)
     text = (
-        f"Trained by {counted(len(members), 'member')} ({', '.join(members) or 'none'}) in "
-        f"{counted(lineage.base.round, 'round')} of run "
+        f"Trained by {len(members)} member{'s' * (len(members) != 1)} ({', '.join(members) or 'none'}) in "
+        f"{lineage.base.round} round{'s' * (lineage.base.round != 1)} of run "
         f"{lineage.base.run_id}, {rejected} of them rejected; updates were averaged peer to peer, data stayed with "
         "the members."
     )

@@ -44,7 +44,7 @@ class Found(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PreflightProcess(Child):
-    """A running scout, and later the node that it becomes. As a context manager, it ends a process that is no node."""
+    """The process that looks at the run, and later becomes the node. As a context manager, it ends one that has not."""
 
     def __init__(self, settings: NodeConfig, data: Sequence[Path]) -> None:
         """The caller holds the state folder's lock."""

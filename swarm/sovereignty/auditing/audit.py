@@ -105,7 +105,7 @@ class Audit:
     recipients: dict[str, int]
     """Bytes by peer id, "directory", or the address of a metrics service."""
     wire_bytes: int
-    """Bytes on an Ethernet, headers included, estimated (swarm.sovereignty.auditing.audit)."""
+    """Bytes on an Ethernet, headers included, estimated by `on_wire_bytes`."""
     root: str
     own_heads: int
     torn_lines: int

@@ -1,7 +1,7 @@
 """The chain that an observer follows: through amendments, rejections and restarts, and never a false chain."""
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from functools import reduce
 from itertools import takewhile
 
@@ -17,11 +17,11 @@ from swarm.charter.restart import Restart, SignedRestart
 from swarm.charter.signing import run_id
 from swarm.observer.observed_chain import KEPT, ObservedChain
 from swarm.sync.client import ChainClient
-from swarm.sync.records import RecordSource
 from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Decided, Parted, Seen
 from swarm.telemetry.view import View, view
 from tests.governing import amendment
+from tests.simulated.home import context
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, make_charter, peer_identity
 
 IDS = tuple(peer_identity(number).peer_id for number in range(5))
@@ -29,14 +29,13 @@ MOST = 16
 """The most records in one answer."""
 
 
-def giving(records: Mapping[int, bytes]) -> RecordSource:
-    """A source that answers with a few of these records, as an observed peer does."""
+def giving(records: Mapping[int, bytes], most: int = MOST) -> Callable[[int], Awaitable[list[bytes]]]:
+    """Answers with a few of these records, as an observed peer does."""
 
-    async def source(first: int) -> AsyncGenerator[bytes]:
-        for number in takewhile(records.__contains__, range(first, first + MOST)):
-            yield records[number]
+    async def ask(first: int) -> list[bytes]:
+        return [records[number] for number in takewhile(records.__contains__, range(first, first + most))]
 
-    return source
+    return ask
 
 
 def records_of(sim: Simulation, number: int) -> dict[int, bytes]:
@@ -49,7 +48,9 @@ class Watching:
     def __init__(self, run: Run) -> None:
         self.told: list[Seen] = []
         self.chain = ObservedChain(run, self.told.append)
-        self.follow = ChainClient(self.chain).follow
+
+    async def follow(self, ask: Callable[[int], Awaitable[list[bytes]]]) -> str:
+        return await ChainClient(self.chain).follow(self.chain.source(ask))
 
     async def ask(self, sim: Simulation, number: int) -> None:
         assert not await self.follow(giving(records_of(sim, number)))
@@ -150,6 +151,21 @@ def test_a_restart_by_the_founders_is_gone_over_to_whatever_was_seen_before() ->
         assert [row.state_digest for row in watching.seen.rounds] == new
 
     played(script, make_charter(5))
+
+
+def test_a_fork_is_found_further_back_than_one_answer_reaches() -> None:
+    async def script(sim: Simulation) -> None:
+        await sim.until_round(3)
+        sim.network.partition([IDS[0]], [IDS[1], IDS[2]])
+        stood, watching = sim.committed(0), Watching(Run(sim.charter))
+        await sim.until_round(stood + 5, 1, 2)  # the look eight rounds back begins with shared records
+        await watching.until_level(sim, 1)
+        context(sim, 0).replica.told_restarts((restart(sim, stood, 0, 0),))
+        await sim.until_round(watching.chain.mark.round + 1, 0)
+        assert not await watching.follow(giving(records_of(sim, 0), most=1))
+        assert [each.round for each in watching.told if isinstance(each, Parted)] == [stood]
+
+    played(script, make_charter(3))
 
 
 def test_of_two_sides_of_a_partition_the_heavier_one_is_watched() -> None:
