@@ -189,9 +189,11 @@ class Schedule:
                     return
             self._leaves_to_rest, is_paused = True, pausing.is_paused(self._state)
             peer.stop(FREE_WITHIN_S if is_paused else None)
-            # The trainer is gone by then, while a voter's node may still hand over.
-            if is_paused and not has_ended.wait(2 * FREE_WITHIN_S):
-                pausing.say_rests(self._state, rests=True)
+            # A voter's node may hand over for longer. On a busy machine even a killed trainer takes seconds to end.
+            while is_paused and not has_ended.wait(_LOOK_EVERY_S):
+                if peer.is_machine_free:
+                    pausing.say_rests(self._state, rests=True)
+                    break
 
         threading.Thread(target=watch, daemon=True).start()
         try:

@@ -124,6 +124,8 @@ class Peer:
         self._words: LastWords | None = None
         self._movement: Movement | None = None
         self._search: FrozenSearch | None = None
+        self.is_machine_free = False
+        """Whether this peer runs on without a trainer."""
         self.exported: Path | None = None
         """The folder with the exported Shared Base, once the trainer has written it."""
 
@@ -217,6 +219,7 @@ class Peer:
                 trim(self._output_fd, MOST_OUTPUT_BYTES)
             if trainer is not None and self._is_trainer_overdue and trainer.poll() is None:
                 trainer.kill()
+            self.is_machine_free = trainer is None or trainer.poll() is not None
             has_failed = trainer is not None and trainer.poll() not in (None, 0)
             if self._asked_s is None and (self._stopping or has_failed):
                 self._asked_s = process_s()

@@ -17,7 +17,7 @@ LIMIT_S = 20.0
 class Peer:
     """Runs until it is stopped, or told to end by itself."""
 
-    exported = None
+    exported, is_machine_free = None, False
 
     def __init__(self) -> None:
         self.limits: list[float | None] = []
