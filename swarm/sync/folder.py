@@ -29,6 +29,7 @@ class Step:
     after: ChainPosition
 
 
+_PROGRESS = "verifying the records of all rounds: {:,} of {:,}"
 _STILL_HELD: WeakValueDictionary[bytes, Step] = WeakValueDictionary()
 """Steps still in use, by their records. So a command that reads a chain several times verifies it once."""
 
@@ -55,7 +56,7 @@ def folder_source(state: Path, until: int, say: Callable[[str], None] = lambda t
             if (record := record_reader(state)(number)) is None:
                 return
             yield record
-            say(f"verifying the records of all rounds: {number:,} of {until:,}")
+            say(_PROGRESS.format(number, until))
 
     return records
 
@@ -81,6 +82,7 @@ def _read(run: Run, state: Path, until: int, say: Callable[[str], None]) -> tupl
         if held.before != end_of(run, steps):
             break
         steps.append(held)
+        say(_PROGRESS.format(len(steps), until))
     try:  # neither this source nor this chain ever waits, so callers need no event loop, and may be inside one
         ChainClient(_Steps(run, steps)).take(folder_source(state, until, say)).send(None)
     except StopIteration as end:
