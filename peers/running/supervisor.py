@@ -23,7 +23,7 @@ from peers.models.lora.frozen_sources import FrozenSearch
 from peers.provenance.subjects import STATEMENT_NAME
 from peers.terminal.figures import in_bytes
 from peers.training.config import TrainerConfig, TrainerOptions
-from peers.training.launcher import NODE_GONE, LastWords, Launch, Movement
+from peers.training.launcher import NODE_GONE, LastWords, Launch, Movement, kill_sandboxed
 from peers.training.state.files import forget
 from swarm import events
 from swarm.charter import files
@@ -218,7 +218,7 @@ class Peer:
             if self._output_fd is not None:
                 trim(self._output_fd, MOST_OUTPUT_BYTES)
             if trainer is not None and self._is_trainer_overdue and trainer.poll() is None:
-                trainer.kill()
+                kill_sandboxed(trainer)
             self.is_machine_free = trainer is None or trainer.poll() is not None
             has_failed = trainer is not None and trainer.poll() not in (None, 0)
             if self._asked_s is None and (self._stopping or has_failed):
@@ -311,8 +311,7 @@ class Peer:
         if not failed:
             self._await_export(trainer)
         if trainer.poll() is None or self._is_trainer_overdue:
-            trainer.kill()
-            trainer.wait()
+            kill_sandboxed(trainer)
             return ""
         if trainer.returncode == 0:
             assert self._scratch is not None, "there was a trainer"

@@ -23,13 +23,14 @@ from typing import IO
 import msgspec
 import psutil
 
-from swarm.clock import process_s
+from swarm.clock import pause_s, process_s
 from swarm.diloco.ranks import BOARD_VARIABLE, WAITS
 from swarm.errors import DeviceError
 from swarm.net.lifeline import ignore_stop_signals
 from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_cause, write_cause
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 
+_DYING_LIMIT_S, _DYING_LOOK_S = 10.0, 0.02
 _READ_BYTES = 65_536
 MOST_WORDS_BYTES = 65_536
 NODE_GONE = 3
@@ -96,16 +97,33 @@ class Movement:
 
 def cpu_s(pid: int) -> float:
     """Processor time of a process and all its descendants; 0 where the system does not tell."""
-    used_s, family = 0.0, [pid]
+    used_s = 0.0
+    for member in _family(pid):
+        with suppress(psutil.Error, OSError):
+            used_s += sum(psutil.Process(member).cpu_times()[:2])  # user and system
+    return used_s
+
+
+def kill_sandboxed(launcher: subprocess.Popen[bytes]) -> None:
+    """Kills a sandbox, and waits until its memory is free: the program inside dies only after its launcher."""
+    family, until_s = _family(launcher.pid)[1:] if launcher.poll() is None else [], process_s() + _DYING_LIMIT_S
+    launcher.kill()
+    launcher.wait()
+    for member in family:
+        with suppress(psutil.Error, OSError):
+            while psutil.Process(member).status() != psutil.STATUS_ZOMBIE and process_s() < until_s:
+                pause_s(_DYING_LOOK_S)
+
+
+def _family(pid: int) -> list[int]:
+    family = [pid]
     with suppress(OSError):
         # Not `Process.children`: it fails as a whole where /proc hides other users' processes (hidepid=1).
         parents = {each.pid: each.info["ppid"] for each in psutil.process_iter(["ppid"])}
         for member in family:
             parents.pop(member, None)
             family += [child for child, parent in parents.items() if parent == member]
-            with suppress(psutil.Error):
-                used_s += sum(psutil.Process(member).cpu_times()[:2])  # user and system
-    return used_s
+    return family
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
