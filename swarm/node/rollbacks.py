@@ -25,6 +25,7 @@ from swarm.storage.stored_chain import load_restarts
 from swarm.sync.client import shows_state_zero, survey
 
 _NAMED, _OTHERS = 3, 6
+_LOOK_EVERY_S = 0.05
 
 
 async def serve_rollback(
@@ -55,6 +56,9 @@ async def serve_rollback(
         await stream.send(wire.RestartsAre(replica.news.restarts or load_restarts(replica.store)))
     elif is_had:
         replica.told_restarts((request.document,))
+        # The answer lets the command tell all peers. Until this one has gone back on disk, a stop could lose the state.
+        while restart.round and replica.electorate.term < ballot_term(replica.run, restart):  # noqa: ASYNC110
+            await asyncio.sleep(_LOOK_EVERY_S)
         await stream.send(wire.RestartsAre((request.document,)))
     else:
         await stream.send(wire.Missing())

@@ -24,6 +24,7 @@ from swarm.node.training.interface import Update
 from swarm.observer.rollback import GoneError
 from swarm.round.joining import sealed_join
 from swarm.storage.head import Head
+from swarm.storage.stored_chain import load_restarts
 from swarm.telemetry.warnings import not_upgraded
 from tests.simulated.chaos.checks import check_bugs, check_records, check_replay
 from tests.simulated.chaos.interrupt import say_goodbye
@@ -275,6 +276,21 @@ def test_a_rollback_to_round_0_is_refused_if_that_state_has_been_discarded_since
             await founder.deliver(signed(sim, restart))
         await rounds_of_updates(sim, 2)
         await end(sim)
+
+    run_virtual(main())
+
+
+def test_a_rollback_is_on_its_voters_disk_before_the_voter_confirms_it() -> None:
+    async def main() -> None:
+        sim = await started(without_older_peers(make_charter(3)))
+        await sim.until_round(4)
+        founder = await visit(sim)
+        restart = await founder.plan(2, or_earlier=True)
+        voter = next(peer for peer in sim.peers.values() if peer.id in restart.peers)
+        offer = wire.OfferRestart(signed(sim, restart))
+        await founder._entrance.caller.ask(voter.id, offer, wire.RestartsAre, wire.MAX_CONTROL_BYTES, 30.0)
+        assert restart.round in voter.store.snapshots() and load_restarts(voter.store) == (offer.document,)
+        await sim.finish()
 
     run_virtual(main())
 
