@@ -176,7 +176,7 @@ def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
         stack.callback(peers[name].kill)
         peers[name].wait_for(events.StateReady)
 
-    with ExitStack() as stack:
+    with run.alone(), ExitStack() as stack:
         for name in run.commands:
             start(name, release_0_9)
         trainers = [peers[name].id for name in ("ada", "bo")]

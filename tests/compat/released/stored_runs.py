@@ -14,8 +14,10 @@ Each archive holds the run's documents, keys and text, a state folder for each p
 This module knows the product only by its command line and its files.
 """
 
+import fcntl
 import json
 import tarfile
+import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, chdir, contextmanager
 from pathlib import Path
@@ -77,11 +79,20 @@ class StoredRun:
         return {event["round"]: event["state_digest"] for event in told if event["event"] == "RoundCommitted"}
 
     @contextmanager
+    def alone(self) -> Iterator[None]:
+        """Waits until no other test runs a copy of this run.
+
+        Copies have the same keys and remember the same ports, so their peers would find each other.
+        """
+        with (Path(tempfile.gettempdir()) / f"tapestry-stored-run-{self.kind}.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            yield
+
+    @contextmanager
     def running(self, more: Mapping[str, Sequence[str]] | None = None) -> Iterator[dict[str, Peer]]:
         """Starts every command, on free ports. `more` has further options by state folder."""
         started: dict[str, Peer] = {}
-        with ExitStack() as stack:
-            stack.enter_context(chdir(self.folder))
+        with self.alone(), chdir(self.folder), ExitStack() as stack:
             for state, (command, *words) in self.commands.items():
                 words = [entrance_of(started[SERVER])["invite"] if word == INVITE else word for word in words]
                 words += (more or {}).get(state, ())
