@@ -125,11 +125,11 @@ class TrainerRounds:
 
     def _bring(self, bring: Callable[[Head], Coroutine[None, None, Offer]]) -> None:
         head = self._ctx.head.pin()  # the round may commit before the trainer has got its base
-        self.pending = asyncio.ensure_future(self._announced(bring(head)))
+        self.pending = asyncio.ensure_future(self._announced(bring, head))
         self.pending.add_done_callback(lambda _: head.release())
 
-    async def _announced(self, coming: Coroutine[None, None, Offer]) -> Offer:
-        offer = await coming
+    async def _announced(self, bring: Callable[[Head], Coroutine[None, None, Offer]], head: Head) -> Offer:
+        offer = await bring(head)
         await let_others_follow(self._ctx, self._donor.gave_s)
         self._presence.mine.tokens = offer.tokens
         self._presence.mine.privacy = None if offer.receipt is None else offer.receipt.spent
