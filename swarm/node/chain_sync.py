@@ -212,11 +212,12 @@ class ChainSync:
             for peer, status in catching.answers.statuses.items():
                 if status.term > ctx.electorate.term:
                     ctx.told_status(peer, status)
-            if _must_leave_chain(ctx):
+            if not _must_leave_chain(ctx):
+                stop_training()
+                await self._wait_for(catching.records.mark)
+            if _must_leave_chain(ctx):  # donors of a later term have sent their restarts during the wait
                 catching.records.cut(ctx.head.mark)
                 break
-            stop_training()
-            await self._wait_for(catching.records.mark)
         return ctx.head.round > first
 
     async def _wait_for(self, last: ChainPosition) -> None:

@@ -121,7 +121,8 @@ class CatchUp:
         while looks < _MOST_LOOKS:
             before, known = self._reached, self.records.mark
             await self._look(is_close=is_close)
-            if self._reached == self.records.mark.round:
+            # Nobody keeps the states of a chain that founders have given up: the caller has to switch chains.
+            if self._reached == self.records.mark.round or self._client.is_rolled_back:
                 break
             is_cheap = self._is_replay_cheap()
             is_close = is_cheap and await self._replay()

@@ -98,6 +98,8 @@ class ChainClient:
         self.received_bytes = 0
         self.proven_round = 0
         """The highest round with a verified record, on any chain."""
+        self.is_rolled_back = False
+        """Whether the last `sync` ended at a proof that founders have taken back records that had to stay."""
         self._progress = progress
         self._say = say
         self._claimed_round = 0
@@ -117,11 +119,12 @@ class ChainClient:
         """Goes to the end of the best chain that these donors prove. The records up to round `floor` always stay."""
         furthest_first = sorted(statuses.items(), key=lambda each: -each[1].head)
         self._claimed_round = max((status.head for status in statuses.values()), default=0)
+        self.is_rolled_back = False
         for term in sorted({status.term for status in statuses.values()}, reverse=True):
             alike = {donor: status for donor, status in furthest_first if status.term == term}
             await self._extend(caller, alike)
             for donor, status in alike.items():
-                if self.has(status):
+                if self.has(status) or self.is_rolled_back:
                     continue
                 source = donor_source(caller, donor)
                 if term < self.stored.mark.electorate.term:  # its chain has lost, and may have parted months ago
@@ -167,7 +170,10 @@ class ChainClient:
         return await find_fork(self.stored, source, our_round=our_round, their_round=their_round, first_look=1)
 
     async def _go_over(self, fork: Fork, ours: ChainPosition, floor: int) -> bool:
-        if not fork.theirs or fork.at.round < floor:
+        if not fork.theirs:
+            return False
+        if fork.at.round < floor:
+            self.is_rolled_back = fork.their_term > ours.electorate.term
             return False
         self.proven_round = max(self.proven_round, self.end.round, fork.theirs[-1].value.round)
         counted = replace(fork, ours=fork.ours[: max(0, self.end.round - fork.at.round)])

@@ -45,12 +45,16 @@ class Fork:
         return sum(weight_of(self.run, item) for item in self.theirs)
 
     @property
+    def their_term(self) -> int:
+        return _term_of(self.theirs)
+
+    @property
     def is_theirs_better(self) -> bool:
         if not self.theirs:
             return False
         if not self.ours:
             return True
-        terms = _term_of(self.theirs), _term_of(self.ours)
+        terms = self.their_term, _term_of(self.ours)
         weights = self.weight_won, self.weight_lost
         if terms[0] != terms[1]:
             return terms[0] > terms[1]

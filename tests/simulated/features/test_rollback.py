@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -19,6 +20,7 @@ from swarm.observer.rollback import GoneError
 from swarm.observer.visit import ModelDownload
 from swarm.round.asking import told_documents
 from swarm.storage.history import History, room_for_rounds, state_bytes
+from swarm.sync.partial import Target
 from tests.long import LAB, LONG
 from tests.simulated.chaos import checks
 from tests.simulated.home import ROUND_S, context, counted, more_rounds, voters
@@ -108,6 +110,27 @@ def test_a_run_goes_back_while_half_of_its_peers_sleep(monkeypatch: pytest.Monke
         assert fresh == set(sim.trainers.values())
         checks.check_bugs(sim)
         checks.check_replay(sim, checks.check_records(sim))
+
+    run_virtual(main())
+
+
+def test_a_peer_that_stopped_while_catching_up_asks_for_no_state_that_was_taken_back() -> None:
+    async def main() -> None:
+        sim = await long_run(4)
+        (late, *_) = {1, 2, 3, 4} - voters(sim, 0)
+        sim.kill(late)
+        head = sim.committed(late)
+        await sim.until_round(head + 2, 0)
+        for number in (head + 1, head + 2):  # it had verified these records, and had not got their results
+            await sim.peers[late].store.save_record(number, sim.peers[0].store.load_record(number))
+        lost = {sim.decided(0, number).value.state_digest for number in (head + 1, head + 2)}
+        restart = await roll_back(sim, 8, or_earlier=True)
+        await sim.until_round(head + 5, 0)
+        with patch("swarm.sync.catchup.Target", wraps=Target) as wanted:
+            await sim.start(late)
+            await all_follow(sim, restart)
+        downloaded = {call.args[1] for call in wanted.call_args_list}
+        assert downloaded and not downloaded & lost
 
     run_virtual(main())
 
