@@ -19,6 +19,7 @@ from swarm.charter.manifest import Training
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.storage.head import Head
 
 LARGEST_PACE = 32.0
 """Times the median: a higher pace counts as this much, so that one peer's claim cannot make rounds empty."""
@@ -92,8 +93,10 @@ class StepBudget:
     is_open_ended = False
     """Whether a trainer that is cut off makes steps without a limit."""
 
-    def __init__(self, sink: Callable[[events.AnyEvent], None]) -> None:
-        self._sink = sink
+    def __init__(self, me: PeerId, sink: Callable[[events.AnyEvent], None]) -> None:
+        self._me, self._sink = me, sink
+        self._is_outside = False
+        """Whether this peer has no vote, and had no seat in the last round of updates. Its join starts no deadline."""
         self._has_warned = False
         self._began_s: float | None = None
         """When the steps of the next update began."""
@@ -102,8 +105,10 @@ class StepBudget:
         self.step_s = 0.0
         """Seconds that the trainer's shortest step takes."""
 
-    def plan(self, training: Training, round_number: int, last: Roster | None, due_in_s: float) -> None:
-        """Begins a round after the record with roster `last`."""
+    def plan(self, training: Training, head: Head, last: Roster | None, due_in_s: float) -> None:
+        """Begins the round after a head, whose record has the roster `last`."""
+        is_unseated = last is not None and last.has_updates and self._me not in last.index
+        self._is_outside = is_unseated and self._me not in head.electorate.peers
         if last is not None and not last.has_updates and self._began_s is not None:
             return  # the same steps go on
         if training.waits or self._began_s is None:
@@ -112,18 +117,19 @@ class StepBudget:
         self._seconds = planned_s(training.target_tokens, paces)
         if self._seconds is not None:
             pace = swarm_pace(paces)
-            self._sink(events.RoundPlanned(round=round_number, seconds=self._seconds, swarm_tokens_per_s=pace))
+            self._sink(events.RoundPlanned(round=head.round + 1, seconds=self._seconds, swarm_tokens_per_s=pace))
 
     def seconds(self, *, is_late: bool, has_carried: bool) -> float | None:
         """The time for more steps. `is_late`: a round went by without them. `has_carried`: the residual has some."""
         left_s = self._left_s
-        if is_late and (left_s is None or left_s < self.step_s):
+        # A peer without a seat gets each base after the others, so the planned time would end too late as well.
+        if is_late and (self._is_outside or left_s is None or left_s < self.step_s):
             left_s = 0.0  # a late update would stay late for ever if it were given as many steps again
         return _ONE_STEP_S if left_s == 0.0 and not (is_late and has_carried) else left_s
 
     async def wait_out(self) -> None:
         """Holds a late update back: an early join starts the leader's deadline, and would make the other peers late."""
-        await asyncio.sleep(self._left_s or 0.0)
+        await asyncio.sleep(0.0 if self._is_outside else self._left_s or 0.0)
 
     def warn_if_slow(self, round_number: int, limit_s: float) -> None:
         """Tells the user, one time, of steps that are dropped because each outlasts the rounds that could count it."""
@@ -150,7 +156,7 @@ class TimeBudget(StepBudget):
 
     is_open_ended = True
 
-    def plan(self, training: Training, round_number: int, last: Roster | None, due_in_s: float) -> None:
+    def plan(self, training: Training, head: Head, last: Roster | None, due_in_s: float) -> None:
         self._began_s, self._seconds = monotonic_s(), due_in_s
 
     async def wait_out(self) -> None:
@@ -163,5 +169,5 @@ class TimeBudget(StepBudget):
         self._seconds = 0.0
 
 
-def step_budget(training: Training, sink: Callable[[events.AnyEvent], None]) -> StepBudget:
-    return TimeBudget(sink) if training.due == "seconds" else StepBudget(sink)
+def step_budget(training: Training, me: PeerId, sink: Callable[[events.AnyEvent], None]) -> StepBudget:
+    return TimeBudget(me, sink) if training.due == "seconds" else StepBudget(me, sink)

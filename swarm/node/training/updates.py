@@ -90,7 +90,7 @@ class UpdateTracker:
         """Rounds in a row that were committed without any update of this peer."""
         self._left_out = 0
         """Rounds in a row whose owners all left out this peer's update."""
-        self._budget = step_budget(rulebook.run.charter.training, sink)
+        self._budget = step_budget(rulebook.run.charter.training, me, sink)
         self._is_carried_over = False
         """Whether the last record had no updates, and this peer's offer for it is in the residual."""
         self._state: Asked | Unasked = Unasked.HANDED_OVER
@@ -105,7 +105,7 @@ class UpdateTracker:
         self._rounds += 1
         self._carried[self._fragment(head.round + 1)] += self._carried_before
         self._carried_before = 0
-        self._budget.plan(self.run.charter.training, head.round + 1, last, due_in_s)
+        self._budget.plan(self.run.charter.training, head, last, due_in_s)
         if last is not None and self._me in last.index and (tokens := last.seats[last.index[self._me]].tokens):
             most_tokens = max((seat.tokens for seat in last.seats if seat.contributes), default=0)
             self._scale = self.run.update_scale(tokens, most_tokens)

@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from benchmarks.memory_network import run_virtual
+from benchmarks.memory_network import Link, run_virtual
 from swarm import events
 from swarm.charter.manifest import Training
 from swarm.clock import monotonic_s
@@ -241,6 +241,36 @@ def test_steps_longer_than_a_round_are_late_and_go_where_the_charter_says(late: 
         kept = [event.round for event in events_late if event.kept]
         assert kept and set(counted) <= {number + 1 for number in kept}
         assert len(counted) >= 2
+
+
+@pytest.mark.parametrize(("late", "has_auxiliary"), [("carry", False), ("drop", True)])
+def test_a_newcomer_that_gets_every_base_late_gets_a_seat_and_costs_nobody_theirs(
+    late: str, has_auxiliary: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without a seat it fetches each result after the commit, so its planned steps would always end too late."""
+    trainers = [PacedTrainer(PACE) for _ in range(4)]
+    monkeypatch.setattr(simulation, "FakeTrainer", lambda number, _seconds: trainers[number])
+
+    async def main() -> None:
+        training = msgspec.structs.replace(TOKENS, late=late)
+        link = Link(min_latency_s=0.1, max_latency_s=0.1)
+        sim = Simulation(msgspec.structs.replace(make_charter(3), training=training), link=link)
+        for number in range(3):
+            await sim.start(number, trains=number > 0 or not has_auxiliary)
+        await sim.until_round(2)
+        await asyncio.sleep(20.0)
+        newcomer = await sim.start(3, dialable=False)
+        sim.network.slow(newcomer.id, 4.0)
+        await sim.until_round(10, within_s=2000.0)
+        await sim.finish()
+        sim.check()
+        rounds = sim.peers[1].of(events.RoundCommitted)
+        assert all({sim.peers[1].id, sim.peers[2].id} <= set(event.contributors) for event in rounds)
+        assert all(newcomer.id in event.peers for event in rounds if event.round >= 4)
+        assert newcomer.id in rounds[-1].contributors
+        assert min(span.tokens for span in trainers[3].spans[-3:]) > TARGET / 5
+
+    run_virtual(main())
 
 
 def waits_of_fast(play: Play) -> list[float]:

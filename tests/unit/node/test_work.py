@@ -462,7 +462,7 @@ def test_steps_that_repeat_a_spent_update_enter_no_later_round() -> None:
 @pytest.mark.parametrize(("has_carried", "is_empty"), [(False, False), (True, True)])
 def test_a_late_trainer_is_asked_for_no_steps_only_beside_a_carried_update(has_carried: bool, is_empty: bool) -> None:
     """An update of no steps would be the third member of a secure sum, and hide nothing."""
-    seconds = StepBudget(lambda _: None).seconds(is_late=True, has_carried=has_carried)
+    seconds = StepBudget(ME, lambda _: None).seconds(is_late=True, has_carried=has_carried)
     assert seconds is not None and seconds < 0.01 and (seconds == 0) == is_empty
 
 
