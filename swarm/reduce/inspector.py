@@ -16,7 +16,7 @@ import numpy as np
 
 from swarm.chain.lengths import Limits
 from swarm.chain.roster import Roster, result_digest
-from swarm.chain.run import Run
+from swarm.chain.run import Run, quantised
 from swarm.chain.seat import is_proof, read_made
 from swarm.errors import ProtocolError
 from swarm.identity.key import Identity
@@ -56,6 +56,19 @@ def measure(codec: Codec, data: Buffer, scratch_n: Vector) -> float:
     except ProtocolError:
         return math.nan
     return rms_of(scratch_n)
+
+
+def stated_length(codec: Codec, mean_n: Vector, data: Buffer, length: float) -> float:
+    """The length to send with a group's encoded mean: `length`, unless the owner above would refuse that by rounding.
+
+    int4 may round most values of a block up. A mean or bytes that rounding does not explain are left to be refused.
+    """
+    root = math.sqrt(mean_n.size)
+    most = quantised(codec, length / root)
+    if not len(data) or codec.is_within(data, mean_n.size, most):
+        return length
+    before, after = rms_of(mean_n), measure(codec, data, np.empty_like(mean_n))
+    return after * root if before <= most and after <= QUANTISED * before else length
 
 
 def fault_of(chunk: int, rms: float, least_rms: float, most_rms: float) -> str:

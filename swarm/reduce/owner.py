@@ -18,7 +18,7 @@ from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.attempt import Attempt, Speakers
 from swarm.reduce.delivery import Rounding
-from swarm.reduce.inspector import Mean, WrongMeanError
+from swarm.reduce.inspector import Mean, WrongMeanError, stated_length
 from swarm.reduce.open_sums import ClosedSum, OpenSums
 from swarm.reduce.plan import Group
 from swarm.vector.codec import Codec, Encoded
@@ -322,6 +322,8 @@ class Owner:
         if rounding is not None and attempt.run.is_guarded:
             # Owners refuse a sum above its stated length, and the earlier loss has added to it.
             length = max(length, float(np.linalg.norm(taken.values_n)))
+        if attempt.run.is_guarded:
+            length = stated_length(attempt.run.codec, taken.values_n, data, length)
         if attempt.seat in taken.counted:
             attempt.delivery.made(chunk, attempt.roster.bitmap(taken.counted))
         self._send_up(chunk, taken.counted, data, length)

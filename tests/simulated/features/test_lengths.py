@@ -4,18 +4,24 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.chain.committee import barred
 from swarm.chain.lengths import MOST_REACHES
+from swarm.charter.manifest import Mean
+from swarm.charter.needs import stated
+from swarm.node.training.interface import Update
+from swarm.storage.head import Head
 from swarm.vector.grid import Vector
 from tests.faulty_owner import faulty_owners
 from tests.long import LAB, LONG
 from tests.simulated.chaos.test_owners import named, owned, result_lengths, warned
-from tests.simulated.home import context, end
+from tests.simulated.home import context, counted, end
 from tests.simulated.lengths import FRAGMENTS, INNER_LR, Crew, Story, Walker
+from tests.simulation import FakeTrainer, Simulation, make_charter
 
 ELEMENTS, CHUNK_ELEMENTS, STEPS = 4096, 256, 8
 HONEST, BROKEN = range(10, 15), range(20, 26)
@@ -119,3 +125,28 @@ def test_an_owner_that_grows_its_results_slowly_meets_the_charters_bound() -> No
 
     with memoised():
         run_virtual(main())
+
+
+def test_a_groups_mean_that_int4_rounds_up_is_not_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each value but a block's largest is 0.6 steps and becomes one step, so the mean grows by a quarter."""
+    made = FakeTrainer.made
+
+    def rounded_up(trainer: FakeTrainer, head: Head) -> Update:
+        update = made(trainer, head)
+        update.update_N[:], update.update_N[::64] = 0.0006, 0.007
+        return update
+
+    monkeypatch.setattr(FakeTrainer, "made", rounded_up)
+
+    async def main() -> None:
+        charter = make_charter(2, codec="int4", aggregation=Mean(guarded=True))
+        sim = Simulation(stated(replace(charter, reduce=replace(charter.reduce, levels=2))))
+        for number, jurisdiction in enumerate(("DE", "JP")):
+            await sim.start(number, jurisdiction=jurisdiction)
+        await sim.until_round(2)
+        await sim.finish()
+        assert [refusal for peer in sim.peers.values() for refusal in peer.of(events.FrameRefused)] == []
+        assert counted(sim, 0, 1) == {0, 1}
+        sim.check()
+
+    run_virtual(main())

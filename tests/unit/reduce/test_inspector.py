@@ -15,7 +15,7 @@ from swarm.chain.seat import BARRED_ROUNDS, MOST_REFUSED, convicted, read_refuse
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
-from swarm.reduce.inspector import Inspector, WrongMeanError
+from swarm.reduce.inspector import Inspector, WrongMeanError, stated_length
 from swarm.reduce.open_sums import ClosedSum
 from swarm.reduce.plan import Owning, ReducePlan
 from swarm.round.checks import Suspects
@@ -168,3 +168,16 @@ def test_heirs_are_proven_and_not_refused_unless_nobody_else_is_left(proven: str
     while (seat := plan.owner(plan.root, 0, failed)) is not None:
         failed.add(seat)
     assert {IDS[seat] for seat in failed} == ids(owners)
+
+
+@pytest.mark.parametrize(
+    ("mean_times", "bytes_times", "is_raised"), [(1, 1, True), (1.2, 1.2, False), (1, 2, False), (0.5, 0.5, False)]
+)
+def test_a_sums_stated_length_covers_rounding_and_no_fault(
+    mean_times: float, bytes_times: float, is_raised: bool
+) -> None:
+    codec, update_n = Run(make_charter(1, codec="int4")).codec, np.full(64, 0.6, np.float32)
+    update_n[0] = 7.0
+    length, data = float(np.linalg.norm(update_n)), codec.encode(update_n * np.float32(bytes_times))
+    stated = stated_length(codec, update_n * np.float32(mean_times), data, length)
+    assert stated == (pytest.approx(math.sqrt(49 + 63)) if is_raised else length)
