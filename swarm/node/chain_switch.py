@@ -2,13 +2,13 @@
 
 The new chain is first verified and downloaded, beside the old one. Then this peer's promises on the old chain end. Its
 old records and snapshots are set aside, newest first, and the new ones are written. A crash in between leaves a shorter
-chain, from which the peer catches up as usual.
+chain, from which the peer catches up as usual. The state that a restart names is on disk before that restart is.
 """
 
 import asyncio
 import itertools
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
@@ -18,7 +18,7 @@ from swarm.chain.position import ChainPosition, kept_digest, kept_mark
 from swarm.chain.restarts import ballot_term, read_restarts
 from swarm.charter.restart import Restart
 from swarm.clock import monotonic_s
-from swarm.errors import NetworkError, ProtocolError
+from swarm.errors import NetworkError, ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
@@ -278,6 +278,12 @@ class ChainSwitch:
         if head.round == at.round:
             head = replace(head, electorate=at.electorate)  # the next round puts the restart in force
         await self.checkpoints.finish()
+        if head.round == at.round and at.round not in store.snapshots():
+            # Perhaps only this process has the state, and a restart on disk is followed for good.
+            kept, store.kept_snapshots = store.kept_snapshots, len(store.snapshots()) + 1  # or the oldest goes at once
+            with suppress(StateError):  # `_move` may free room, and tries again
+                await store.save_snapshot(head.round, head.vectors)
+            store.kept_snapshots = kept
         if self.may_part:
             await ctx.replica.acceptor.start_over()
         elif term > ctx.electorate.term:
@@ -310,7 +316,8 @@ class ChainSwitch:
             await store.save_record(round_number, record)
         if (carried := staged.load_restarts()) is not None:
             await store.save_restarts(carried)
-        await store.save_snapshot(head.round, head.vectors)
+        if head.round not in store.snapshots():
+            await store.save_snapshot(head.round, head.vectors)
 
     def _report(self, at: ChainPosition, lost: int, weight_lost: int, weight_won: int, reason: str) -> None:
         self.sink(

@@ -271,9 +271,9 @@ class Engine:
         if self.training is not None and self.ctx is not None:
             self.training.updates.leave(self.ctx.round, self._presence.mine.tokens)
         if self.ctx is not None:
-            self.checkpoints.keep_last(
-                self.ctx.head, 0 if self.training is None else self.training.updates.carried_tokens
-            )
+            # A checkpoint of a chain that founders give up could replace the one that they go back to.
+            head = None if self.ctx.replica.is_restart_due else self.ctx.head
+            self.checkpoints.keep_last(head, 0 if self.training is None else self.training.updates.carried_tokens)
         try:
             await self._presence.announce()
         except (TimeoutError, OSError):

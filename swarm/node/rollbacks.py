@@ -45,10 +45,11 @@ async def serve_rollback(
     if local.me not in restart.peers:
         raise ProtocolError("a restart that names other voters")
     nodes = sorted({*local.seeds, *replica.electorate.witnesses})
-    is_had = restart.term >= _next_term(replica) and (
-        await restorer.prepare(restart.round, bytes.fromhex(restart.record))
-        # State 0 may lie only at a bootstrap node that does not vote.
-        or (not restart.round and await shows_state_zero(replica.run, local.caller, nodes, SHORT_CALL_S))
+    is_new = restart.term >= _next_term(replica)
+    is_own = is_new and await restorer.prepare(restart.round, bytes.fromhex(restart.record))
+    # State 0 may lie only at a bootstrap node that does not vote. That node keeps it for good.
+    is_had = is_own or (
+        is_new and not restart.round and await shows_state_zero(replica.run, local.caller, nodes, SHORT_CALL_S)
     )
     if restart.term < _next_term(replica):
         if not replica.news.restarts:
@@ -57,7 +58,7 @@ async def serve_rollback(
     elif is_had:
         replica.told_restarts((request.document,))
         # The answer lets the command tell all peers. Until this one has gone back on disk, a stop could lose the state.
-        while restart.round and replica.electorate.term < ballot_term(replica.run, restart):  # noqa: ASYNC110
+        while is_own and replica.electorate.term < ballot_term(replica.run, restart):  # noqa: ASYNC110
             await asyncio.sleep(_LOOK_EVERY_S)
         await stream.send(wire.RestartsAre((request.document,)))
     else:

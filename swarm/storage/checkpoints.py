@@ -122,13 +122,14 @@ class Checkpoints:
         if self._unwritten(head) >= every_rounds and self._states.at_rest.is_set():
             self.keep_state(head)
 
-    def keep_last(self, head: Head, carried_tokens: int) -> None:
+    def keep_last(self, head: Head | None, carried_tokens: int) -> None:
         """Hands over everything that is not saved yet. Rounds have ended, perhaps in the middle of one."""
         if self._unsaved is not None and self._store.keeps_residual:
             # Not the head's round: that may be unsettled. `left_over_at` then finds this peer in its roster.
             residual, round_number = self._unsaved
             self._residuals.put(residual.parts(round_number, carried_tokens))
-        self.keep_state(head)
+        if head is not None:
+            self.keep_state(head)
 
     @property
     def last_limit_s(self) -> float:

@@ -52,6 +52,14 @@ class Mount:
     def kept_rounds(self, count: int) -> None:
         self._disk.files.kept_rounds = count
 
+    @property
+    def kept_snapshots(self) -> int:
+        return self._disk.files.kept_snapshots
+
+    @kept_snapshots.setter
+    def kept_snapshots(self, count: int) -> None:
+        self._disk.files.kept_snapshots = count
+
     def die(self) -> None:
         self._is_dead = True
 

@@ -280,12 +280,13 @@ def test_a_rollback_to_round_0_is_refused_if_that_state_has_been_discarded_since
     run_virtual(main())
 
 
-def test_a_rollback_is_on_its_voters_disk_before_the_voter_confirms_it() -> None:
+@pytest.mark.parametrize("wanted", [0, 2])
+def test_a_rollback_is_on_its_voters_disk_before_the_voter_confirms_it(wanted: int) -> None:
     async def main() -> None:
         sim = await started(without_older_peers(make_charter(3)))
         await sim.until_round(4)
         founder = await visit(sim)
-        restart = await founder.plan(2, or_earlier=True)
+        restart = await founder.plan(wanted, or_earlier=True)
         voter = next(peer for peer in sim.peers.values() if peer.id in restart.peers)
         offer = wire.OfferRestart(signed(sim, restart))
         await founder._entrance.caller.ask(voter.id, offer, wire.RestartsAre, wire.MAX_CONTROL_BYTES, 30.0)

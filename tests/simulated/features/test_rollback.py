@@ -18,11 +18,14 @@ from swarm.errors import NetworkError, StateError
 from swarm.node.training.update_states import TAKEN_BACK
 from swarm.observer.rollback import GoneError
 from swarm.observer.visit import ModelDownload
+from swarm.round.acceptor import Acceptor
 from swarm.round.asking import told_documents
 from swarm.storage.history import History, room_for_rounds, state_bytes
+from swarm.storage.resume import Restorer
 from swarm.sync.partial import Target
 from tests.long import LAB, LONG
 from tests.simulated.chaos import checks
+from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.home import ROUND_S, context, counted, more_rounds, voters
 from tests.simulated.steering import FOUNDER, OTHER_FOUNDER, caller_of, roll_back, signed, visit
 from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, clocked, make_charter, peer_identity
@@ -233,6 +236,50 @@ def test_bans_and_amendments_outlast_two_rollbacks_and_all_processes() -> None:
         await all_follow(sim, restart)
         assert context(sim, 4).head.rules.in_force == in_force
         assert sim.committed(0) < 16
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_a_voter_that_stops_with_the_restart_on_disk_keeps_its_state(
+    is_killed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only the voter has state 0, and a third checkpoint replaces it: one at a goodbye, or one before a kill."""
+    begin_term, prepare, is_reached = Acceptor.begin_term, Restorer.prepare, asyncio.Event()
+
+    async def held_up(acceptor: Acceptor, *given: int) -> None:
+        if not is_reached.is_set():
+            is_reached.set()
+            await asyncio.Event().wait()
+        await begin_term(acceptor, *given)
+
+    async def main() -> None:
+        sim = Simulation(clocked(make_charter(1, ceiling_s=10.0), ROUND_S))
+        voter = await sim.start(0)
+        await sim.until_round(8)
+        assert voter.store.snapshots() == [6, 0]
+
+        async def then_replaced(restorer: Restorer, number: int, record: bytes) -> bool:
+            is_restored = await prepare(restorer, number, record)
+            if is_killed and not is_reached.is_set():
+                voter.engine.checkpoints.keep_state(voter.engine.head)
+            return is_restored
+
+        monkeypatch.setattr(Acceptor, "begin_term", held_up)
+        monkeypatch.setattr(Restorer, "prepare", then_replaced)
+        founder = await visit(sim)
+        restart = await founder.plan(0)
+        delivery = asyncio.create_task(founder.deliver(signed(sim, restart)))
+        await is_reached.wait()
+        assert voter.store.load_restarts()
+        if is_killed:
+            sim.kill(0)
+        else:
+            await say_goodbye(sim, 0)
+        with pytest.raises(NetworkError, match="did not answer"):
+            await delivery
+        await sim.start(0)
+        await all_follow(sim, restart)
 
     run_virtual(main())
 
