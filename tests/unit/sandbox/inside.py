@@ -9,6 +9,7 @@ import ctypes
 import errno
 import json
 import os
+import select
 import socket
 import subprocess
 import sys
@@ -74,11 +75,16 @@ def talk(family: int, address: object) -> Callable[[], None]:
                     if client.recv(len(ANSWER)) != ANSWER:
                         raise OSError(errno.EIO, "something else came")
 
+            has_ended, while_alive = os.pipe()  # a child that is refused ends, and need not be waited for
             child = start(ask)
-            listener.settimeout(LIMIT_S)
-            served, _ = listener.accept()
-            with served:
-                served.sendmsg([ANSWER])
+            os.close(while_alive)
+            ready, _, _ = select.select([listener, has_ended], [], [], LIMIT_S)
+            os.close(has_ended)
+            if has_ended not in ready:
+                listener.settimeout(LIMIT_S)
+                served, _ = listener.accept()
+                with served:
+                    served.sendmsg([ANSWER])
             end(child)
 
     return meet
