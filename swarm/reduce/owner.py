@@ -307,7 +307,9 @@ class Owner:
         rounding = attempt.delivery.rounding
         taken, data = self._make(chunk, taken, attempt.run.result_codec, rounding)
         result = wire.ChunkResult(chunk, attempt.roster.bitmap(taken.counted), memoryview(data))
-        digest = attempt.results.put(self._signed(result))
+        result = self._signed(result)
+        stated = b"" if result.made is None else wire.decode(result.made.payload, wire.MeanMade).digest
+        digest = attempt.results.put(result, stated)  # the bytes were hashed for the statement
         if attempt.seat in taken.counted:
             attempt.delivery.made(chunk, digest)
         elif rounding is not None and taken.counted:

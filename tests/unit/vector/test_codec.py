@@ -282,3 +282,14 @@ def test_make_codec() -> None:
 def test_every_codec_a_charter_can_name_can_be_made() -> None:
     names = get_args(get_type_hints(Reduce)["codec"])
     assert {make_codec(name, 128).name for name in names} == set(names) == {codec.name for codec in CODECS}
+
+
+@pytest.mark.parametrize("codec", [Int8Block(128), Int4Block(64)], ids=["int8", "int4"])
+def test_the_norm_bound_is_exact_whether_or_not_the_scales_alone_decide(codec: Codec) -> None:
+    spike = np.zeros(1000, np.float32)
+    spike[-1] = -50
+    for values in (gaussian(1000), np.full(1000, 3, np.float32), spike):
+        data = codec.encode(values)
+        rms = float(np.sqrt(np.mean(codec.decode(data, 1000).astype(np.float64) ** 2)))
+        for times in (0.0, 0.5, 0.9999, 1.0001, 2.0, 100.0):
+            assert codec.is_within(data, 1000, times * rms) == (times > 1)
