@@ -89,7 +89,7 @@ class BlockCodec(ABC):
     def is_within(self, data: Buffer, elements: int, max_rms: float) -> bool:
         bits_K, codes_N = self._parts(data, elements)
         largest_scale = float(np.uint32(int(bits_K.max(initial=0)) << 16).view(np.float32))
-        if largest_scale * self._limit < max_rms:  # no value reaches the bound, so the codes need no pass
+        if 0 <= largest_scale * self._limit < max_rms:  # no value reaches the bound, so the codes need no pass
             return True
         return kernels.squares(codes_N, self._block, bits_K) <= max_rms * max_rms * elements
 
