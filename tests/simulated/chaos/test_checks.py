@@ -127,7 +127,7 @@ def test_a_commit_with_too_few_votes_is_seen() -> None:
 
 def test_results_that_are_not_checked_are_seen() -> None:
     """An owner gives every peer other bytes, and peers apply them without looking at the digest."""
-    honest = Reduction.send_result
+    honest, put = Reduction.send_result, gathered.ChunkResults.put
 
     async def lie(self: Reduction, stream: object, result: wire.ChunkResult) -> None:
         scale = bytes([result.data[0] ^ 1]) + bytes(result.data[1:])
@@ -142,6 +142,7 @@ def test_results_that_are_not_checked_are_seen() -> None:
         with (
             patch.object(Reduction, "send_result", lie),
             patch.object(gathered, "result_digest", lambda who, data: Anything(result_digest(who, data))),
+            patch.object(gathered.ChunkResults, "put", lambda self, result, _known=b"": put(self, result)),
             patch.object(shared_steps, "ProtocolError", UnraisedError),
         ):
             await play(blind, 6.0)
