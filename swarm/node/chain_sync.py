@@ -215,7 +215,7 @@ class ChainSync:
             if not _must_leave_chain(ctx):
                 stop_training()
                 await self._wait_for(catching.records.mark)
-            if _must_leave_chain(ctx):  # donors of a later term have sent their restarts during the wait
+            if _must_leave_chain(ctx):  # a donor's restart may have arrived during the wait
                 catching.records.cut(ctx.head.mark)
                 break
         return ctx.head.round > first

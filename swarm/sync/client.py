@@ -99,7 +99,7 @@ class ChainClient:
         self.proven_round = 0
         """The highest round with a verified record, on any chain."""
         self.is_rolled_back = False
-        """Whether the last `sync` ended at a proof that founders have taken back records that had to stay."""
+        """Whether the last `sync` stopped because a donor proved a rollback to a round before `floor`."""
         self._progress = progress
         self._say = say
         self._claimed_round = 0
