@@ -25,7 +25,7 @@ from swarm.charter.holdings import in_force_now
 from swarm.charter.passport import Passport
 from swarm.charter.signing import check_not_expired, verify_charter
 from swarm.clock import unix_s
-from swarm.compat.charters import has_plain_bootstrap, least_release
+from swarm.compat.charters import are_records_final, least_release
 from swarm.corpora import frozen, model_files
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
@@ -216,8 +216,7 @@ class BootstrapNode:
         for turn in count():
             await asyncio.sleep(LOOK_EVERY_S)
             peers = sorted(entry.peer for entry in await self._present() if entry.phase != "leaving")
-            may_begin_anew = has_plain_bootstrap(self._run.charter) and not opening.is_over  # which voids its records
-            if peers and not (self._is_witness or may_begin_anew):
+            if peers and not self._is_witness and are_records_final(self._run.charter, is_opening=not opening.is_over):
                 try:
                     await follow(chain, self._caller(door), peers[turn % len(peers)])
                 except StateError as error:

@@ -11,7 +11,7 @@ from swarm.chain.run import Run
 from swarm.charter import files, manifest
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import stated
-from swarm.compat.charters import has_plain_bootstrap, without_older_peers
+from swarm.compat.charters import seated_servers, without_older_peers
 from swarm.errors import UsageError
 from swarm.identity.key import Identity
 from swarm.reduce.cohorts import auxiliary_peers
@@ -86,11 +86,11 @@ def with_our_keys(charter: Charter, seed: int) -> Charter:
     """The same rules with the simulation's people and dates. Beside a server without a seat, the first PC begins."""
     ours = draft(charter.model.parameters)
     members = ours.members[: len(charter.members)]
-    first = identity(1 if has_plain_bootstrap(charter) else 0, seed).peer_id
-    genesis = manifest.Genesis(peers=(first,), members=tuple(member.name for member in members))
+    genesis = manifest.Genesis(peers=(identity(0, seed).peer_id,), members=tuple(member.name for member in members))
     charter = replace(charter, run=ours.run, regions=ours.regions, founders=ours.founders, data=manifest.Data())
-    made = stated(replace(charter, members=members, genesis=genesis))
-    return made if has_plain_bootstrap(charter) else without_older_peers(made)
+    if seated_servers(made := replace(charter, members=members, genesis=genesis)):
+        return without_older_peers(stated(made))
+    return stated(replace(made, genesis=replace(genesis, peers=(identity(1, seed).peer_id,))))
 
 
 def draft(parameters: int) -> Charter:

@@ -15,7 +15,7 @@ from benchmarks.home.usage import Account, Usage
 from swarm import events
 from swarm.charter import passport
 from swarm.clock import monotonic_s
-from swarm.compat.charters import has_plain_bootstrap
+from swarm.compat.charters import seated_servers
 from swarm.identity.key import Identity
 from swarm.net.tasks import all_of
 from swarm.node.engine import Engine
@@ -106,7 +106,7 @@ class Machine:
                 engine.ctx.close()
 
     async def _take_part(self, engine: Engine, trainer: StandIn | None) -> None:
-        if trainer is None and has_plain_bootstrap(self._run.charter):
+        if trainer is None and not seated_servers(self._run.charter):
             return  # such a server only relays, and keeps the DHT
         if self._identity.peer_id not in self._run.charter.genesis.peers:
             await self._world.has_begun.wait()

@@ -32,7 +32,7 @@ from peers.training.muon import Muon, scratch_bytes
 from peers.training.sharding import is_sharded, local, whole
 from peers.training.side_by_side import SideBySide
 from swarm.charter.manifest import Recipe, Training
-from swarm.compat.charters import has_plain_muon
+from swarm.compat.charters import expert_dimensions
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.errors import DeviceError
 from swarm.vector.corrected import correction_of
@@ -197,10 +197,9 @@ def _hidden_matrices(model: nn.Module, training: Training) -> list[Tensor]:
     apart = {id(parameter) for module in (*outside, *heads) if module is not None for parameter in module.parameters()}
     apart |= set(map(id, model.parameters())) - set(map(id, trained(model)))
     inside = {name: each for name, each in model.named_parameters() if id(each) not in apart and each.numel()}
-    if has_plain_muon(training):
-        return [each for each in inside.values() if each.ndim == 2]
     # Experts' matrices and biases are stacked, so they have one dimension more. Convolutions have three, too.
-    return [each for name, each in inside.items() if each.ndim == 2 + ("experts" in name.split("."))]
+    stacked = expert_dimensions(training)
+    return [each for name, each in inside.items() if each.ndim == (stacked if "experts" in name.split(".") else 2)]
 
 
 class Updater:

@@ -20,30 +20,27 @@ from swarm.chain.electorate import Electorate, named_members
 from swarm.chain.run import Run
 from swarm.charter import restart as documents_of_founders
 from swarm.charter.restart import Restart
-from swarm.compat.charters import has_plain_terms
+from swarm.compat.charters import restart_ranks
 from swarm.errors import CharterError, ProtocolError
 
 MAX_PENDING = 16
 """Restarts that may follow one record. Founders try again if they lose the new electorate as well."""
 _REMEMBERED = 64
-_RANKS = 10**9
-"""Places for the restarts of one term. With the highest term, `ballot_term` is still exact in JSON."""
 
 
 def ballot_term(run: Run, restart: Restart) -> int:
     """The term of ballots, electorates and statuses under a restart.
 
-    Its last nine digits come from the restart's digest. So Paxos treats two restarts of
+    Its last digits come from the restart's digest. So Paxos treats two restarts of
     one term as two terms, and every peer takes the same one as the later.
     """
-    if has_plain_terms(run.charter):
-        return restart.term
-    return restart.term * _RANKS + int.from_bytes(documents_of_founders.restart_digest(restart)) % _RANKS
+    ranks = restart_ranks(run.charter)
+    return restart.term * ranks + int.from_bytes(documents_of_founders.restart_digest(restart)) % ranks
 
 
 def next_term(run: Run, in_ballots: int) -> int:
     """The term for a new restart, given the `ballot_term` in force."""
-    return 1 + (in_ballots if has_plain_terms(run.charter) else in_ballots // _RANKS)
+    return 1 + in_ballots // restart_ranks(run.charter)
 
 
 def named_by(run: Run, restart: Restart) -> Electorate:

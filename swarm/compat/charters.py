@@ -9,6 +9,7 @@ import msgspec
 
 from swarm import growing
 from swarm.charter.manifest import Charter, Training
+from swarm.identity.peer_id import PeerId
 
 ONE_PROTOCOL = "0.10"
 """The first release that runs every charter on the same protocol."""
@@ -46,19 +47,29 @@ def least_release(charter: Charter) -> str:
     return stated_release(charter) or charter.needs
 
 
-def has_plain_terms(charter: Charter) -> bool:
-    """Whether ballots carry a restart's own term. Two restarts of one term then have no order, and one is refused."""
-    return _is_old(charter)
+def restart_ranks(charter: Charter) -> int:
+    """The places for the restarts of one term. With one place, a second is refused. Terms stay exact in JSON."""
+    return 1 if _is_old(charter) else 10**9
 
 
-def has_dated_passports(charter: Charter) -> bool:
-    """Whether members' passports may end on the charter's first date, even if an amendment extends the run."""
-    return _is_old(charter)
+def rollback_fields(charter: Charter, *, undoes: int, epoch: int) -> dict[str, int]:
+    """What a restart in a file states about the rounds that it takes back. Peers yet to upgrade would refuse these."""
+    return {} if _is_old(charter) else {"undoes": undoes, "epoch": epoch}
 
 
-def has_plain_bootstrap(charter: Charter) -> bool:
-    """Whether a bootstrap node among the genesis peers only opens the run. Its folder may lack a passport."""
-    return _is_old(charter)
+def passports_end_s(charter: Charter, extended_s: int) -> int:
+    """Until when members' passports last once an amendment extends the run. Old ones carry the charter's date."""
+    return charter.run.expires if _is_old(charter) else extended_s
+
+
+def seated_servers(charter: Charter) -> tuple[PeerId, ...]:
+    """The ids with which a bootstrap node is an auxiliary peer. That of an old run may lack a passport."""
+    return () if _is_old(charter) else charter.genesis.peers
+
+
+def are_records_final(charter: Charter, *, is_opening: bool) -> bool:
+    """Whether a bootstrap node may keep records. An old run that begins anew voids those that it has made."""
+    return not (is_opening and _is_old(charter))
 
 
 def may_copy_text(charter: Charter) -> bool:
@@ -66,9 +77,9 @@ def may_copy_text(charter: Charter) -> bool:
     return not charter.training.round_seconds
 
 
-def has_plain_muon(training: Training) -> bool:
-    """Whether Muon steps only tensors of two dimensions, and no stacked experts. Stored optimizer states must fit."""
-    return not training.round_seconds
+def expert_dimensions(training: Training) -> int:
+    """The dimensions of the experts' tensors that Muon steps. Stored states without `round_seconds` have no stacks."""
+    return 3 if training.round_seconds else 2
 
 
 def rate_binds_loops(charter: Charter) -> bool:

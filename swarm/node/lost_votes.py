@@ -5,7 +5,7 @@ voter it would decide those rounds again. So it then votes only after a founder'
 """
 
 from swarm import events
-from swarm.compat.charters import has_plain_terms
+from swarm.compat.charters import seated_servers
 from swarm.round.acceptor import Acceptor
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
@@ -25,11 +25,11 @@ async def suspend(store: Store) -> None:
 async def settle(local: LocalPeer, replica: Replica) -> None:
     """Lifts a suspension if other voters decide with this one. Call it before the first round."""
     # Restarts begin far higher terms (`ballot_term`), so the next term is never a real one.
-    next_term = replica.electorate.term + 1
-    if has_plain_terms(replica.run.charter) or replica.acceptor.state.term not in (1, next_term):
+    suspended = replica.electorate.term + 1
+    if local.me not in seated_servers(replica.run.genesis.charter) or replica.acceptor.state.term not in (1, suspended):
         return
     if replica.electorate.has_quorum({local.me}):
-        await replica.acceptor.begin_term(0, next_term)
+        await replica.acceptor.begin_term(0, suspended)
         local.sink(events.Note(text=_ADVICE, is_warning=True))
     else:
         await replica.acceptor.start_over()

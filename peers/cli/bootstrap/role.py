@@ -12,7 +12,7 @@ from peers.machine.needs import Needs, needs_of
 from peers.machine.resources import Room, room_here
 from peers.machine.trainer_memory import Choices
 from swarm.charter.manifest import Charter
-from swarm.compat.charters import has_plain_bootstrap
+from swarm.compat.charters import seated_servers
 from swarm.errors import DeviceError, StateError, UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, OPENING_KEY_NAME
@@ -61,8 +61,8 @@ def has_lost_state(start: StartingNode) -> bool:
 
 def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
     """Raises a TapestryError, with the remedy, if the node can have neither role."""
-    genesis, beside = start.charter.genesis, start.path.with_name
-    if has_plain_bootstrap(start.charter) or start.me not in genesis.peers:
+    beside = start.path.with_name
+    if start.me not in seated_servers(start.charter):
         return False
     store = DiskStore(start.state, read_only=True)
     has_state = bool(store.snapshots())

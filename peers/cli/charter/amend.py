@@ -13,7 +13,7 @@ from swarm.charter.amendment import SignedAmendment, amendment_digest
 from swarm.charter.documents import write_document
 from swarm.charter.epochs import Rules, amendment_signers
 from swarm.clock import unix_s
-from swarm.compat.charters import has_dated_passports
+from swarm.compat.charters import passports_end_s
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
 
@@ -42,8 +42,8 @@ def new(
     edited = files.read(arguments.existing_file(to, "--to")).charter
     amendment = proposal.next_epoch(rules, edited, reason, from_round).amendment
     write_document(out, epochs.encode(SignedAmendment(amendment=amendment)), CharterError)
-    is_longer = amendment.charter.run.expires > rules.charter.run.expires
-    note = _RENEW if is_longer and has_dated_passports(rules.charter) else ""
+    end_s = amendment.charter.run.expires
+    note = _RENEW if passports_end_s(rules.charter, end_s) < end_s else ""
     show(
         _document(SignedAmendment(amendment=amendment), rules) | {"file": str(out)},
         f"epoch {amendment.epoch} of run {rules.run_id} from round {from_round} on, in {out}\n{note}"

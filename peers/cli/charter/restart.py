@@ -20,7 +20,7 @@ from swarm.charter.restart import SignedRestart
 from swarm.charter.rules import check_electors_members
 from swarm.charter.signing import check_not_expired, verify_charter
 from swarm.clock import unix_s
-from swarm.compat.charters import has_plain_terms
+from swarm.compat.charters import rollback_fields
 from swarm.errors import CharterError, StateError, UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -72,8 +72,8 @@ def new(
         mark, last, newest, usual_term = _marks(rules, arguments.existing_file(state, "--state"), round_number)
         banned = {entry.peer for entry in newest.revoked.entries if entry.key == entry.peer}
         banned |= last.electorate.withdrawn(newest) | (mark.electorate.withdrawn(newest) - last.electorate.peers)
-        if mark.round < last.round and not has_plain_terms(rules):  # earlier releases would refuse these fields
-            taken_back = {"undoes": last.round - mark.round, "epoch": last.rules.epoch}
+        if mark.round < last.round:
+            taken_back = rollback_fields(rules, undoes=last.round - mark.round, epoch=last.rules.epoch)
         number, digest = mark.round, mark.digest.hex()
         known, in_force = dict(mark.electorate.members), mark.rules.charter
     else:

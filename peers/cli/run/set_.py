@@ -22,7 +22,7 @@ from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Admission, Charter, Corpus
 from swarm.charter.needs import stated
 from swarm.clock import unix_s
-from swarm.compat.charters import has_dated_passports, least_release, may_copy_text
+from swarm.compat.charters import least_release, may_copy_text, passports_end_s
 from swarm.errors import CharterError, NetworkError, ProtocolError, UsageError
 
 if TYPE_CHECKING:
@@ -276,7 +276,7 @@ def _notes(before: Charter, after: Charter) -> list[str]:
         notes.append("built-in trainers take the new rate with the base of that round; warm-up and decay still apply")
     if after.training.inner_lr > _STEEP * before.training.inner_lr:
         notes.append("so steep a rise can ruin the model: watch the held-out loss; `tapestry run rollback` goes back")
-    if after.run.expires > before.run.expires and has_dated_passports(after):
+    if passports_end_s(before, after.run.expires) < after.run.expires:
         notes.append("members' passports keep their old end: `tapestry admit` issues new ones")
     if before.admits_volunteers and not after.admits_volunteers:
         notes.append("all volunteers end. `tapestry join` then shows each the `tapestry admit` line to send you")
