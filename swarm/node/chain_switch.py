@@ -280,10 +280,8 @@ class ChainSwitch:
         await self.checkpoints.finish()
         if head.round == at.round and at.round not in store.snapshots():
             # Perhaps only this process has the state, and a restart on disk is followed for good.
-            kept, store.kept_snapshots = store.kept_snapshots, len(store.snapshots()) + 1  # or the oldest goes at once
             with suppress(StateError):  # `_move` may free room, and tries again
                 await store.save_snapshot(head.round, head.vectors)
-            store.kept_snapshots = kept
         if self.may_part:
             await ctx.replica.acceptor.start_over()
         elif term > ctx.electorate.term:

@@ -75,7 +75,7 @@ class MemoryStore:
     async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
         self._snapshots[round_number] = tuple(np.array(vector_N[:]) for vector_N in vectors)
         for old in self.snapshots()[self.kept_snapshots :]:
-            if old or not self.keeps_zero:
+            if old != round_number and (old or not self.keeps_zero):
                 del self._snapshots[old]
 
     def snapshots(self) -> Sequence[int]:

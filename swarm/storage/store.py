@@ -94,7 +94,7 @@ class Store(Protocol):
         ...
 
     async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
-        """Reads the vectors piece by piece. They must not change until this returns."""
+        """The vectors must not change until this returns. Old snapshots go, but never this one: rollbacks need it."""
         ...
 
     def snapshots(self) -> Sequence[int]:
@@ -262,17 +262,17 @@ class DiskStore:
         path = self.folder / "snapshots" / _name(round_number)
         require_room(path, sum(4 * vector_N.size for vector_N in vectors))
         await write_file(path, safetensors_parts(tensors))
-        await asyncio.to_thread(self._remove_old_snapshots)
+        await asyncio.to_thread(self._remove_old_snapshots, round_number)
 
     async def move_in_snapshot(self, round_number: int, path: Path) -> None:
         """As `save_snapshot`, for a file of the same disk that `open_snapshot` reads."""
         await asyncio.to_thread(move_file, path, self.folder / "snapshots" / _name(round_number))
-        await asyncio.to_thread(self._remove_old_snapshots)
+        await asyncio.to_thread(self._remove_old_snapshots, round_number)
 
-    def _remove_old_snapshots(self) -> None:
+    def _remove_old_snapshots(self, saved: int) -> None:
         with disk_errors(self.folder / "snapshots"):
             for old in self.snapshots()[self.kept_snapshots :]:
-                if old == 0 and (self._archive or self.keeps_zero):
+                if old == saved or (old == 0 and (self._archive or self.keeps_zero)):
                     continue
                 (self.folder / "snapshots" / _name(old)).unlink(missing_ok=True)
 
