@@ -153,11 +153,11 @@ def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
         feed, source = None, "the disk" if run.provided is None else "other peers"
         if ranks.is_first:
             starved = partial(run.end.send, Busy(f"the trainer waits for more text from {source}"))
-            feed = stack.enter_context(Feed(sampler.batches(), device, sampler.drawn, starved))
+            feed = own = stack.enter_context(Feed(sampler.batches(), device, sampler.drawn, starved))
+            # The same update in two secure sums would cancel out of their difference, and hide no other.
+            optimizer.before_update = lambda: place.keep(own.taken)
 
         def at_base() -> None:
-            if feed is not None:
-                place.keep(feed.taken)
             for sentence in sampler.sentences:  # the run's shards are opened one by one, in the feed's thread
                 warn_once(sentence)
             if step.may_compile and ranks.broadcast(step.compiling.is_due):

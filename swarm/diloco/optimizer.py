@@ -108,6 +108,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
 
         Without any piece the peer gives no verdict.
         """
+        self.before_update: Callable[[], None] | None = None
+        """Called before an update leaves. Save the data loader's position here, so that no restart repeats it."""
         self.handed_over: Callable[[], None] | None = None
         """Called when an update is handed over, before the wait for the next base: the inner optimizer rests then."""
         self.is_finished = False
@@ -304,6 +306,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
         made = self._pace.update_made(self._round, self.least_tokens, receipt)
         self._is_awaited, self._count.handed_over = False, self._pace.counted
         self._ranks.wait()  # until every rank has written its part
+        if self.before_update is not None:
+            self.before_update()
         self._end.send(made)
         if self.handed_over is not None:
             self.handed_over()

@@ -755,3 +755,14 @@ def test_by_the_clock_a_base_that_waited_for_a_step_has_less_time_left(
     assert optimizer.steps == 0 and optimizer.tokens_of_run == 120 + 3 * 80
     updates = [message for _ in range(3) if isinstance(message := node.hear(), UpdateMade)]
     assert [(each.round, each.steps, round(each.step_s)) for each in updates] == [(1, 1, 4), (2, 2, 4)]
+
+
+def test_no_update_leaves_before_the_loop_has_saved_its_position(model: nn.Module, node: FakeNode) -> None:
+    order: list[str] = []
+    base_N, send = vector_of(model), node.trainer.send
+    with Script(lambda: rounds(node, base_N, 2, halve)):
+        optimizer = node.wrap(model, adamw(model), DILOCO)
+        optimizer.before_update = lambda: order.append("saved")
+        node.trainer.send = lambda message: (order.append(type(message).__name__), send(message))
+        train(model, optimizer, 2 * DILOCO.inner_steps)
+    assert [each for each in order if each != "Progress"] == ["saved", "UpdateMade"] * 2
