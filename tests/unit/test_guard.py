@@ -179,3 +179,11 @@ def test_no_source_file_has_over_400_lines() -> None:
 
 def test_only_compat_knows_that_runs_had_two_protocols() -> None:
     assert [path for path in SHIPPED if b"clocked" in path.read_bytes().lower()] == []
+
+
+def test_no_further_module_depends_on_the_age_of_a_run() -> None:
+    """Compat gives values to code that is the same for all runs. Only these read or replace an old record."""
+    assert {name_of(path) for path in SHIPPED if b"_is_old(" in path.read_bytes()} == {"swarm/compat/charters.py"}
+    readers = {name_of(path) for path in SHIPPED if b"is_legacy" in path.read_bytes()}
+    allowed = ("compat/records", "chain/roster", "chain/records", "round/checks")
+    assert readers == {f"swarm/{name}.py" for name in allowed}

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import numpy as np
 import pytest
@@ -12,13 +12,15 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from peers.cli.run import sign
+from peers.cli.run.enacting import Outcome
 from peers.cli.run.finish import finish_run
-from peers.cli.run.set_ import SetOptions, set_values
+from peers.cli.run.set_ import SetOptions, set_values, upload_corpus
+from peers.cli.run.visit import Visit
 from swarm import events
 from swarm.charter import proposal
-from swarm.charter.manifest import Charter, Governance, SecureSum
+from swarm.charter.manifest import Charter, Governance, QualityVotes, SecureSum
 from swarm.compat.charters import without_older_peers
-from swarm.errors import ProtocolError, StateError
+from swarm.errors import NetworkError, ProtocolError, StateError
 from swarm.net import wire
 from swarm.node.training.interface import Update
 from swarm.observer.rollback import GoneError
@@ -31,7 +33,7 @@ from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.chaos.test_secure_sums import Tap, watch_spending
 from tests.simulated.home import context, counted, end, until, voters
 from tests.simulated.steering import FOUNDER, command, roll_back, signed, visit
-from tests.simulation import CREATED_S, REGIONS, FakeTrainer, Simulation, make_charter, peer_identity
+from tests.simulation import CREATED_S, REGIONS, FakeTrainer, Simulation, clocked, make_charter, peer_identity
 
 MEMBERS = (0, 1, 2)
 AUXILIARY = 3
@@ -355,3 +357,42 @@ def test_a_join_of_an_earlier_release_is_told_to_upgrade() -> None:
         await end(sim)
 
     run_virtual(main())
+
+
+def test_a_trainer_that_repeats_its_spent_update_after_a_rejected_round_gives_it_to_no_sum(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    spent = watch_spending(monkeypatch)
+
+    async def main() -> None:
+        sim = await started(replace(secure(), quality=QualityVotes(silence="reject")))
+        sim.on_write = lambda number: sim.kill(2) if number == 2 and sim.peers[2].store.load_record(1) else None
+        await until(lambda: not sim.is_alive(2))
+        repeated = FakeTrainer(2, lambda: 0.0).made(context(sim, 0).head).update_N
+        assert sim.decided(2, 1).value.is_rejected and (sim.peers[2].id, repeated.tobytes()) in spent
+        sim.on_write = None
+        await sim.start(2)
+        await until(lambda: sum(peer == sim.peers[2].id for peer, _ in spent) > 1)
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_more_text_without_an_auxiliary_peer_is_copied_by_hand_or_refused() -> None:
+    """Only runs with `round_seconds` are sure to have a server that takes it."""
+
+    async def main(charter: Charter) -> Outcome:
+        async def upload(at: Visit) -> Outcome:
+            await upload_corpus(at, Mock(), sim.run_info.rules, None, outcome := Outcome())
+            return outcome
+
+        sim = await started(charter)
+        await rounds_of_updates(sim, 1)
+        try:
+            return await command(sim, upload)
+        finally:
+            await end(sim)
+
+    assert "copy the text to its server" in run_virtual(main(make_charter(3))).lines[0]
+    with pytest.raises(NetworkError, match="no auxiliary peer of a member is online"):
+        run_virtual(main(clocked(make_charter(3))))

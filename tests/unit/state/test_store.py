@@ -293,3 +293,10 @@ def test_what_was_opened_outlasts_its_file(tmp_path: Path) -> None:
         path.unlink()
     assert snapshot is not None and np.array_equal(snapshot[0][:], VECTORS[0]) and results == b"abc"
     assert store.load_snapshot(1) is None and store.map_results(1, bytes(32)) is None
+
+
+def test_a_snapshot_that_is_older_than_all_others_stays_until_the_next_one(store: Store) -> None:
+    store.kept_snapshots = 2
+    for number, kept in ((5, [5]), (6, [6, 5]), (1, [6, 5, 1]), (7, [7, 6])):
+        asyncio.run(store.save_snapshot(number, (np.ones(4, np.float32),)))
+        assert list(store.snapshots()) == kept
