@@ -12,7 +12,7 @@ functions here apply the rule.
 
 import json
 from enum import Enum
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any, cast
 
@@ -126,9 +126,7 @@ def _name(kind: type[msgspec.Struct]) -> str:
 def _thinned(value: Any, reader: str) -> Any:
     """The value itself if its type has no later fields; else the fields to write, as a dict."""
     if isinstance(value, msgspec.Struct):
-        if not _grows(type(value)):
-            return value
-        return _written(value, reader)
+        return _written(value, reader) if _grows(type(value)) else value
     if isinstance(value, tuple | list):
         return [_thinned(each, reader) for each in cast(list[Any], value)]
     if isinstance(value, dict):
@@ -139,15 +137,19 @@ def _thinned(value: Any, reader: str) -> Any:
 def _written(value: msgspec.Struct, reader: str) -> dict[str, Any]:
     config = value.__struct_config__
     found: dict[str, Any] = {} if config.tag is None else {cast(str, config.tag_field): config.tag}
-    for field in _fields(type(value)):
+    for field, is_optional in _fields_for(type(value), reader):
         held = getattr(value, field.name)
-        release = release_of(type(value), field.encode_name)
-        if release != FIRST and is_newer(release, reader):
-            continue
-        if (release != FIRST or config.omit_defaults) and _is_default(held, field):
-            continue
-        found[field.encode_name] = _thinned(held, reader)
+        if not (is_optional and _is_default(held, field)):
+            found[field.encode_name] = held if type(held) in _SCALARS else _thinned(held, reader)
     return found
+
+
+@lru_cache(1024)  # strangers name their releases
+def _fields_for(kind: type[msgspec.Struct], reader: str) -> list[tuple[msgspec.structs.FieldInfo, bool]]:
+    """The fields that a release reads, each with whether it is left out while it has its default."""
+    since = ((field, release_of(kind, field.encode_name)) for field in _fields(kind))
+    known = ((field, release) for field, release in since if release == FIRST or not is_newer(release, reader))
+    return [(field, release != FIRST or kind.__struct_config__.omit_defaults) for field, release in known]
 
 
 def _is_default(held: object, field: msgspec.structs.FieldInfo) -> bool:
@@ -189,4 +191,5 @@ def _rank(release: str) -> tuple[int, ...]:
     return tuple(map(int, release.split(".")))
 
 
+_SCALARS = frozenset((bool, int, float, str, bytes, memoryview, type(None)))
 _MSGPACK = msgspec.msgpack.Encoder()

@@ -83,9 +83,14 @@ def pre_authentication(payload_type: str, payload: bytes) -> bytes:
     return b"DSSEv1 %d %s %d %s" % (len(kind), kind, len(payload), payload)
 
 
+@lru_cache(_REMEMBERED)
+def _verifier(author: PeerId) -> Ed25519PublicKey:
+    return Ed25519PublicKey.from_public_bytes(public_key_of(author))
+
+
 def _holds(author: PeerId, signature: bytes, message: bytes) -> bool:
     try:
-        Ed25519PublicKey.from_public_bytes(public_key_of(author)).verify(signature, message)
+        _verifier(author).verify(signature, message)
     except (InvalidSignature, ValueError):
         return False
     return True

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import math
 from collections import defaultdict
 from collections.abc import Callable, Generator, Iterator, Set
 from contextlib import contextmanager
@@ -68,10 +69,10 @@ class ChunkResults:
         """The digest of a chunk's result; None if there is no result yet."""
         return self._digests.get(chunk)
 
-    def adopt(self, result: ChunkResult, digest: bytes = b"") -> None:
+    def adopt(self, result: ChunkResult, digest: bytes = b"", rms: float = math.nan) -> None:
         """Takes a result from another peer. Raises ProtocolError if it is not well-formed for this roster."""
-        length = self._run.grid.length(result.chunk)
-        self._run.check_result(result.data, length)
+        if not rms <= self._run.charter.reduce.max_rms:  # whoever measured `rms` has checked the encoding too
+            self._run.check_result(result.data, self._run.grid.length(result.chunk))
         self._roster.contributors(result.contributors)
         if result.chunk not in self._results:
             self.put(result, digest)
@@ -182,7 +183,7 @@ class Attempt:
     def adopt(self, result: wire.ChunkResult, peer: PeerId) -> None:
         """Takes a result from a peer. Raises and reports a ProtocolError if the result is not well-formed, or wrong."""
         try:
-            self.results.adopt(result, b"" if self.inspector is None else self.inspector.check(result, peer))
+            self.results.adopt(result, *(() if self.inspector is None else self.inspector.check(result, peer)))
         except WrongMeanError:
             raise  # its maker is named, which may be another peer
         except ProtocolError as error:

@@ -108,6 +108,8 @@ class Delivery:
         """`store` is that of the residual; by default the losses get one of their own, in memory."""
         self._run = run
         self.contribution = contribution
+        self._rounded = Int8Chunks.zeros(run.grid, store)
+        """Losses from quantising this peer's own part, by chunk."""
         self._taken = Int8Chunks.zeros(run.grid, store)
         """Losses from quantising the means that this peer made with its own part in them, by chunk."""
         self._means: dict[int, bytes] = {}
@@ -122,7 +124,10 @@ class Delivery:
         if self.is_over:
             return self._run.codec.encode(np.zeros(self._run.grid.length(chunk), np.float32))
         self._means.pop(chunk, None)
-        return self._run.codec.encode(self._own(chunk))
+        data = self._run.codec.encode(x_n := self._own(chunk), lost_n := np.empty_like(x_n))
+        with suppress(StateError):  # `settle_chunk` computes it again
+            self._rounded.put(chunk, lost_n)
+        return data
 
     def encode_mean(self, chunk: int, mean_n: Vector, own_share: float, codec: Codec) -> Encoded:
         """Encodes a mean that has this peer's own part in it unquantised. The loss goes into this peer's residual."""
@@ -146,12 +151,15 @@ class Delivery:
         """
         if self._means.get(chunk) in (digest, group_bitmap):
             left.take(chunk, self._taken)
+        elif chunk in self._rounded:
+            left.take(chunk, self._rounded)
         else:
             left.put(chunk, loss_of(self._run, self._own(chunk)))
 
     def close(self) -> None:
         """Frees the losses of this attempt, after its last chunk is settled."""
         self._taken.clear()
+        self._rounded.clear()
 
     def _note_loss(self, chunk: int, lost_n: Vector) -> None:
         with suppress(StateError):  # a full disk drops one quantising error, but other peers wait for the mean

@@ -137,8 +137,8 @@ class Inspector:
                 self.own_fault = self.own_fault or stated_fault(made)
         return msgspec.structs.replace(mean, made=sealed)
 
-    def check(self, mean: Mean, sender: PeerId) -> bytes:
-        """Checks another owner's mean, which `sender` may have passed on. Returns its digest.
+    def check(self, mean: Mean, sender: PeerId) -> tuple[bytes, float]:
+        """Checks another owner's mean, which `sender` may have passed on. Returns its digest and length.
 
         Raises:
             WrongMeanError: its length is wrong. Its maker has been reported.
@@ -156,7 +156,7 @@ class Inspector:
         if fault := stated_fault(own):
             self._on_refused(mean.made, fault)
             raise WrongMeanError(f"the mean of {maker} {fault}")
-        return own.digest
+        return own.digest, own.rms
 
     def _statement(self, mean: Mean) -> wire.MeanMade:
         run, chunk, bitmap, is_sum = self._run, mean.chunk, mean.contributors, isinstance(mean, wire.Sum)

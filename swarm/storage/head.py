@@ -22,10 +22,10 @@ from swarm.charter.epochs import Rules
 from swarm.clock import thread_cpu_s
 from swarm.vector.blocks import BlockCodec
 from swarm.vector.digest import Buffer, chunk_bytes, leaf_in, leaves_by_turns, root_of_state, state_leaf
-from swarm.vector.grid import Grid, Readable, Vector
+from swarm.vector.grid import Grid, Vector
 from swarm.vector.secure_codes import pack_ranges
 from swarm.vector.stored import StoredVector, pin_all, release_all
-from swarm.vector.turns import in_memory, lie_on_disk, on_disk
+from swarm.vector.turns import Turns, in_memory, lie_on_disk, on_disk
 
 
 @dataclass(frozen=True)
@@ -165,24 +165,23 @@ async def has_checksums(run: Run, head: Head, chunks: range) -> bool:
     return bool(head.checksums) and await _all_have(run, head, chunks, _checksum_in, head.checksums)
 
 
-def _checksum_in(whole: Grid, _: int, vector_N: Readable, chunk: int) -> int:
-    return _checksum(vector_N[whole.bounds(chunk)])
+def _checksum_in(_whole: Grid, _vector: int, vector_N: StoredVector, chunk: int) -> int:
+    return _checksum(vector_N.chunk(chunk))
 
 
 def _checksum(values_n: Vector) -> int:
     return int(np.add.reduce(values_n.view(np.uint32), dtype=np.uint32))
 
 
-async def _all_have(
-    run: Run, head: Head, chunks: range, find: Callable[[Grid, int, Readable, int], object], wanted: Sequence[object]
-) -> bool:
+async def _all_have(run: Run, head: Head, chunks: range, find: Callable[..., object], wanted: Sequence[object]) -> bool:
     whole, do = run.fragments.whole, on_disk if lie_on_disk(*head.vectors) else in_memory
+    others = Turns()
     with head.pin() as held:
         for chunk in chunks:
             for number, vector_N in enumerate(held.vectors):
                 if await do(find, whole, number, vector_N, chunk) != wanted[number * whole.chunks + chunk]:
                     return False
-            await asyncio.sleep(0)
+                await others.after(whole.chunk_elements)
     return True
 
 

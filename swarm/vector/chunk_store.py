@@ -23,7 +23,7 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 import numpy as np
 import numpy.typing as npt
@@ -71,6 +71,7 @@ class Slots:
         self._stride = _rounded_up(slot_bytes, _ALIGNMENT)
         self._folder, self._offset = backing.folder, backing.offset
         self._segments: dict[int, tuple[mmap.mmap, Bytes]] = {}
+        self._views: dict[int, Bytes] = {}
         self._mapping = threading.Lock()
         self._fd = -1
         if backing.fd >= 0 or backing.folder is not None:
@@ -83,27 +84,24 @@ class Slots:
         return self._folder is not None
 
     def read(self, slot: int) -> Bytes:
-        """A slot's bytes, without a copy. Write to them only through `writing`."""
-        segment, start = self._find(slot)
-        return self._segment(segment)[1][start : start + self.slot_bytes]
+        """A slot's bytes, without a copy. Write to them only through `room`."""
+        if (found := self._views.get(slot)) is None:
+            segment, start = self._find(slot)
+            found = self._views[slot] = self._segment(segment)[1][start : start + self.slot_bytes]
+        return found
 
-    @contextmanager
-    def writing(self, slot: int, size_bytes: int) -> Generator[Bytes]:
-        """Gives room for the first bytes of a slot, with arbitrary content. They are in the slot after the block.
-
-        Raises:
-            StateError: the disk refuses. The slot's content is arbitrary then.
-        """
+    def room(self, slot: int, size_bytes: int) -> Bytes:
+        """Memory for the first bytes of a slot, with arbitrary content. They are in the slot after `flush`."""
         assert size_bytes <= self.slot_bytes, (size_bytes, self.slot_bytes)
-        if not self.is_on_disk:
-            yield self.read(slot)[:size_bytes]
-            return
-        data = np.empty(size_bytes, np.uint8)
-        yield data
-        segment, start = self._find(slot)
-        self._segment(segment)  # only the writer lengthens the file: a reader that did could cut it short
-        with slot_errors(self._folder):
-            write_all(self._fd, data.data, self._start_of(segment) + start)
+        return self.read(slot)[:size_bytes] if self._folder is None else np.empty(size_bytes, np.uint8)
+
+    def flush(self, slot: int, room: Bytes) -> None:
+        """Raises StateError if the disk refuses. The slot's content is arbitrary then."""
+        if self._folder is not None:
+            segment, start = self._find(slot)
+            self._segment(segment)  # only the writer lengthens the file: a reader that did could cut it short
+            with slot_errors(self._folder):
+                write_all(self._fd, room.data, self._start_of(segment) + start)
 
     def discard(self, slot: int) -> None:
         """Returns a slot's room to the system, where the system can take it."""
@@ -176,12 +174,6 @@ def _rounded_up(size: int, unit: int) -> int:
     return -(-size // unit) * unit
 
 
-class _Pinned(np.ndarray):
-    """The bytes of a slot, which keep their version alive."""
-
-    version: "Version"
-
-
 class ChunkStore:
     """Slots for chunks of at most `slot_bytes`. Threads may share a store, but no version that one of them writes."""
 
@@ -210,12 +202,13 @@ class ChunkStore:
         Raises:
             StateError: the disk refuses.
         """
-        version = self.zeros(1)
-        with version.writing(0, len(data)) as room:
-            room[:] = np.frombuffer(data, np.uint8)
-        pinned = version.read(0)[: len(data)].view(_Pinned)
-        pinned.version = version
-        return pinned.data
+        slot = self.slot_to_write(_ZEROS)
+        held = self.slots.read(slot)[: len(data)]
+        weakref.finalize(held, self.forget, array("i", [slot])).atexit = False
+        room = self.slots.room(slot, len(data))
+        room[:] = np.frombuffer(data, np.uint8)
+        self.slots.flush(slot, room)
+        return held.data
 
     def borrow(self, table: bytes) -> "Version":
         """Reads the version that another process has pinned in the same backing, and named by its `Version.table`."""
@@ -314,19 +307,23 @@ class Version:
         return self.store.zeros_n if slot == _ZEROS else self.store.slots.read(slot)
 
     @contextmanager
-    def writing(self, chunk: int, size_bytes: int) -> Generator[Bytes]:
+    def writing(self, chunk: int, size_bytes: int, dtype: npt.DTypeLike = np.uint8) -> Generator[npt.NDArray[Any]]:
         """Gives room for a chunk's new bytes, with arbitrary content. That may be the very array that `read` gave.
 
         Raises:
-            StateError: the disk refuses. Other versions stay as they are; this one is of no further use.
+            StateError: the disk refuses. After any error the chunk is zeros, and other versions stay as they are.
         """
         assert self._end is not None, "a borrowed version is only read"
         table = self._slots
         slot = self.store.slot_to_write(before := table[chunk])
         table[chunk] = slot
         try:
-            with self.store.slots.writing(slot, size_bytes) as data:
-                yield data
+            room = self.store.slots.room(slot, size_bytes)
+            yield room.view(dtype)
+            self.store.slots.flush(slot, room)
+        except BaseException:
+            self.clear(chunk)  # the slot may hold any earlier chunk
+            raise
         finally:
             if slot != before:  # only now: the caller may read the old chunk while it writes the new one
                 self.store.give_back(array("i", [before]))

@@ -80,15 +80,15 @@ class Grid:
         Raises:
             ValueError: no such chunk.
         """
-        if not 0 <= chunk < self.chunks:
-            raise ValueError(f"chunk {chunk} is not in a grid of {self.chunks}")
         start = chunk * self.chunk_elements
-        return slice(start, min(start + self.chunk_elements, self.elements))
+        return slice(start, start + self.length(chunk))
 
     def length(self, chunk: int) -> int:
         """Elements of a chunk; ValueError if there is no such chunk."""
-        bounds = self.bounds(chunk)
-        return bounds.stop - bounds.start
+        left = self.elements - chunk * self.chunk_elements
+        if chunk < 0 or left <= 0:
+            raise ValueError(f"chunk {chunk} is not in a grid of {self.chunks}")
+        return left if left < self.chunk_elements else self.chunk_elements
 
 
 def add_weighted(sum_N: Vector, x_N: Vector, weight: np.float32) -> None:
@@ -127,7 +127,8 @@ class Fragments:
     def grid(self, fragment: int) -> Grid:
         if self.count == 1:
             return self.whole
-        return Grid(sum(self.whole.length(chunk) for chunk in self.chunks(fragment)), self.whole.chunk_elements)
+        chunks, length = self.chunks(fragment), self.whole.chunk_elements
+        return Grid((len(chunks) - 1) * length + self.whole.length(chunks[-1]), length)
 
     def chunks(self, fragment: int) -> range:
         """The fragment's chunks in the whole grid."""

@@ -11,6 +11,7 @@ The loops are compiled C if the build had a compiler (`_outer.c`), and numpy if 
 """
 
 import math
+from functools import lru_cache
 from typing import Protocol, cast
 
 import numpy as np
@@ -150,6 +151,7 @@ class AdamWRule:
         loops.adamw(mean_N, before, into or before, constants)
 
 
+@lru_cache(64)
 def _rounded(*constants: float) -> Vector:
     with np.errstate(all="ignore"):  # the error settings of a trainer's process must not decide the step
         return np.array(constants, np.float32)

@@ -1,13 +1,13 @@
 """Vectors whose chunks lie in a chunk store: as float32, or as int8 for residuals."""
 
-from collections.abc import Generator, Iterable
-from contextlib import contextmanager
+from collections.abc import Iterable
+from contextlib import AbstractContextManager
 from typing import Self
 
 import numpy as np
 
 from swarm.vector.blocks import Int8Block
-from swarm.vector.chunk_store import Bytes, ChunkStore, Version
+from swarm.vector.chunk_store import ChunkStore, Version
 from swarm.vector.grid import Buffer, Grid, Readable, Vector
 from swarm.vector.turns import Turns, in_memory, lie_on_disk, on_disk
 
@@ -80,11 +80,9 @@ class StoredVector:
         """A chunk, float32 [n], without a copy. Never write to it."""
         return self.version.read(chunk)[: 4 * self.grid.length(chunk)].view(np.float32)
 
-    @contextmanager
-    def writing(self, chunk: int) -> Generator[Vector]:
+    def writing(self, chunk: int) -> AbstractContextManager[Vector]:
         """As `Version.writing`, with float32 [n]."""
-        with self.version.writing(chunk, 4 * self.grid.length(chunk)) as data:
-            yield data.view(np.float32)
+        return self.version.writing(chunk, 4 * self.grid.length(chunk), np.float32)
 
     def write(self, chunk: int, values_n: Vector) -> None:
         """Zeros take no room. Raises StateError."""
@@ -131,13 +129,13 @@ class Int8Chunks:
 
     def put(self, chunk: int, values_n: Vector) -> None:
         """Keeps a chunk, float32 [n], of finite values. Raises StateError if the disk refuses."""
-        with self._writing(chunk) as data:
+        with self._version.writing(chunk, self._size_of(chunk)) as data:
             INT8_CODEC.encode_into(data, values_n)
 
     def put_codes(self, chunk: int, codes: Buffer) -> None:
         """As `put`, for a chunk that is encoded already. Raises ProtocolError for invalid codes."""
         INT8_CODEC.check(codes, self.grid.length(chunk))
-        with self._writing(chunk) as data:
+        with self._version.writing(chunk, self._size_of(chunk)) as data:
             data[:] = np.frombuffer(codes, np.uint8)
 
     def take(self, chunk: int, other: "Int8Chunks") -> None:
@@ -170,15 +168,6 @@ class Int8Chunks:
 
     def release(self) -> None:
         self._version.release()
-
-    @contextmanager
-    def _writing(self, chunk: int) -> Generator[Bytes]:
-        try:
-            with self._version.writing(chunk, self._size_of(chunk)) as data:
-                yield data
-        except BaseException:
-            self._version.clear(chunk)  # the slot may hold the codes of any earlier chunk
-            raise
 
     def _size_of(self, chunk: int) -> int:
         return INT8_CODEC.encoded_bytes(self.grid.length(chunk))

@@ -29,8 +29,6 @@ class MaskedParts(Delivery):
         super().__init__(run, contribution, store)
         self.stage = stage
         self._weight = weight
-        self._rounded = Int8Chunks.zeros(run.grid, store)
-        """Losses from quantising this peer's own part, by chunk."""
 
     def encode_part(self, chunk: int) -> Encoded:
         if self.is_over:
@@ -63,10 +61,6 @@ class MaskedParts(Delivery):
         if has_made:
             self._taken.add_to(chunk, left_n)
         left.put(chunk, left_n)
-
-    def close(self) -> None:
-        super().close()
-        self._rounded.clear()
 
     def _codes(self, chunk: int) -> tuple[Words, Vector]:
         """This peer's part of a chunk as codes, and the loss."""

@@ -24,8 +24,9 @@ class StrictStore(ChunkStore):
         before = len(self._spare)
         super()._give_back(table)
         for slot in self._spare[before:]:
-            with self.slots.writing(slot, min(_SPOILED_BYTES, self.slots.slot_bytes)) as data:
-                data[:] = 0xFF
+            room = self.slots.room(slot, min(_SPOILED_BYTES, self.slots.slot_bytes))
+            room.fill(0xFF)
+            self.slots.flush(slot, room)
 
 
 class StrictStores(ChunkStores):
