@@ -21,6 +21,8 @@ from swarm.chain.records import Record, Value
 from swarm.chain.run import Run
 from swarm.charter import admission, passport
 from swarm.charter.manifest import Charter
+from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.wire import codec
 from swarm.reduce.plan import ReducePlan
@@ -36,7 +38,17 @@ _LONG_FRAMES = (wire.RosterClosed, wire.Propose, wire.Committed, wire.PushRecord
 @contextmanager
 def memoised() -> Generator[None]:
     """Caches the checks of signatures and small chunks. Otherwise these checks take two thirds of the time."""
-    check = ToppedCodec.check
+    check, sign, verify = ToppedCodec.check, Identity.sign, codec.verify
+    made: set[tuple[PeerId, bytes, str, bytes]] = set()
+
+    def sign_and_note(self: Identity, domain: str, message: bytes) -> bytes:
+        if len(made) >= 2**12:
+            made.clear()
+        made.add((self.peer_id, signature := sign(self, domain, message), domain, message))
+        return signature
+
+    def holds(author: PeerId, signature: bytes, domain: str, message: bytes) -> bool:
+        return (author, signature, domain, message) in made or verify(author, signature, domain, message)
 
     @lru_cache(2**12)
     def check_small(kind: type[ToppedCodec], block_elements: int, data: bytes, elements: int) -> None:
@@ -49,7 +61,8 @@ def memoised() -> Generator[None]:
             check(self, data, elements)
 
     with (
-        patch("swarm.net.wire.codec.verify", lru_cache(2**16)(codec.verify)),
+        patch("swarm.net.wire.codec.verify", lru_cache(2**16)(holds)),
+        patch.object(Identity, "sign", sign_and_note),
         patch("swarm.charter.admission.signature_holds", lru_cache(2**10)(admission.signature_holds)),
         patch("swarm.charter.passport.decode", lru_cache(2**10)(passport.decode)),
         patch.object(ToppedCodec, "check", check_chunk),

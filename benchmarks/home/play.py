@@ -19,13 +19,15 @@ from benchmarks.home.machine import Machine, See, World
 from benchmarks.home.network import HomeNetwork
 from benchmarks.home.patches import coarse_chunks, local_work
 from benchmarks.home.scale import CHUNKS_A_ROUND, CHUNKS_OF_SERVERS, Scale
-from benchmarks.memory_network.virtual_time import QuickLoop
+from benchmarks.memory_network.virtual_time import VirtualTimeLoop
 from swarm.charter.manifest import Charter
 from swarm.clock import monotonic_s, process_s, thread_cpu_s
 from swarm.reduce.cohorts import SERVER_BPS
 
 _SAY_EVERY_S = 10.0
 _LOOK_EVERY_S = 10.0
+
+QuickLoop = VirtualTimeLoop  # for scripts written against 0.9
 
 
 def play(
@@ -44,7 +46,7 @@ def play(
     }
     world = World(HomeNetwork(setup.seed, scale, links), Log(links), see, setup.holds_state)
     machines = [Machine(world, number, identity) for number, identity in enumerate(identities)]
-    with local_work(scale), coarse_chunks(world.network), asyncio.Runner(loop_factory=QuickLoop) as runner:
+    with local_work(scale), coarse_chunks(world.network), asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(_live(machines, world.log, setup.days * day.DAY_S, say))
     world.log.errors += map(repr, world.network.errors)
     return document(charter, setup, world.log, world.usage, machines, computer, thread_cpu_s() - began_s)

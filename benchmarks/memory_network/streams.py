@@ -275,7 +275,7 @@ class End:
         self._arrive_at(loop.time() + took_s, frame)
 
     def _arrive_at(self, at_s: float, frame: bytes) -> None:
-        # Strictly later than the frame before: timers of equal times fire in no order.
+        # A frame with a short latency must not overtake the one before.
         self._last_arrival_s = max(self._last_arrival_s + _TICK_S, at_s)
         self._in_flight_bytes += len(frame)
         asyncio.get_running_loop().call_at(self._last_arrival_s, self._arrive, frame)

@@ -7,7 +7,6 @@ A test sees minutes of protocol in milliseconds, the same way every time. If all
 import asyncio
 import heapq
 import itertools
-import selectors
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
@@ -22,24 +21,6 @@ class VirtualDeadlockError(RuntimeError):
     """No task can run and no timer is set, so the code under test would wait for ever."""
 
 
-class _SkippingSelector(selectors.SelectSelector):
-    """Never waits: a timeout moves the clock forward instead."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.now_s = 0.0
-
-    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
-        if timeout == 0:
-            return []  # callbacks are due; events of other threads can wait
-        ready = super().select(0)
-        if not ready:
-            if timeout is None:
-                raise VirtualDeadlockError("every task waits and no timer is set")
-            self.now_s += max(timeout, 0.0)
-        return ready
-
-
 class _NumberedTask(asyncio.Task[Any]):
     """A task that hashes by its number, not its address, so that sets of tasks have the same order in every process."""
 
@@ -49,37 +30,6 @@ class _NumberedTask(asyncio.Task[Any]):
 
     def __hash__(self) -> int:
         return self._number
-
-
-class VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """An asyncio loop whose `time()` is virtual seconds since it was made."""
-
-    def __init__(self) -> None:
-        self._virtual = _SkippingSelector()
-        super().__init__(self._virtual)
-        numbers = itertools.count()
-
-        def numbered(loop: asyncio.AbstractEventLoop, coro: object, **kwargs: Any) -> _NumberedTask:
-            return _NumberedTask(next(numbers), loop, coro, **kwargs)
-
-        self.set_task_factory(numbered)
-
-    def time(self) -> float:
-        return self._virtual.now_s
-
-    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> "asyncio.Future[T]":
-        """Work on files of chunks takes no time here, so a simulation has the same events with them as without."""
-        if executor is not DISK_THREADS:
-            return super().run_in_executor(executor, func, *args)
-        done: asyncio.Future[T] = self.create_future()
-        done.set_result(func(*args))
-        return done
-
-
-def run_virtual(main: Coroutine[Any, Any, T]) -> T:
-    """Runs `main` to its end under virtual time and returns its result."""
-    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
-        return runner.run(main)
 
 
 class _Call:
@@ -100,21 +50,37 @@ class _Call:
         self.callback = self.args = None
 
 
-class QuickLoop(VirtualTimeLoop):
-    """The loop of virtual time, made quicker for simulations that have no sockets and millions of timers.
+class VirtualTimeLoop(asyncio.SelectorEventLoop):
+    """An asyncio loop whose `time()` is virtual seconds since it was made. An error in a callback ends it.
 
-    asyncio compares timers in Python, checks every call, and polls sockets before each. This loop does not.
-    An error in a callback ends the simulation.
+    asyncio compares timers in Python, checks every call, and polls sockets before each. Simulations have millions of
+    calls, so this loop has its own queues. Timers of one instant fire in the order in which they were set.
     """
 
     _ready: deque[object]
     """asyncio's own queue, for the calls of threads and signal handlers."""
+    get_debug = bool  # pyright: ignore[reportAssignmentType] - every new future asks, and this answers without Python
 
     def __init__(self) -> None:
+        self._now_s = 0.0
         self._calls = deque[_Call]()
         self._timers: list[tuple[float, int, _Call]] = []
-        self._numbers = itertools.count()
+        self._numbers, self._task_numbers = itertools.count(), itertools.count()
         super().__init__()
+
+    def time(self) -> float:
+        return self._now_s
+
+    def create_task(self, coro: Any, **kwargs: Any) -> "asyncio.Task[Any]":
+        return _NumberedTask(next(self._task_numbers), self, coro, **kwargs)
+
+    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> "asyncio.Future[T]":
+        """Work on files of chunks takes no time here, so a simulation has the same events with them as without."""
+        if executor is not DISK_THREADS:
+            return super().run_in_executor(executor, func, *args)
+        done: asyncio.Future[T] = self.create_future()
+        done.set_result(func(*args))
+        return done
 
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:
         self._calls.append(call := _Call(0.0, callback, args, context))
@@ -127,18 +93,27 @@ class QuickLoop(VirtualTimeLoop):
     def call_later(
         self, delay: float, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> Any:
-        return self.call_at(self._virtual.now_s + delay, callback, *args, context=context)
+        return self.call_at(self._now_s + delay, callback, *args, context=context)
 
     def _run_once(self) -> None:
-        calls, timers, clock = self._calls, self._timers, self._virtual
-        while timers and (not calls or timers[0][0] <= clock.now_s):
+        calls, timers = self._calls, self._timers
+        if self._ready:
+            super()._run_once()  # pyright: ignore[reportAttributeAccessIssue]
+            return
+        while timers and (not calls or timers[0][0] <= self._now_s):
             when, _, call = heapq.heappop(timers)
             if call.callback is not None:
-                clock.now_s = max(clock.now_s, when)
+                self._now_s = max(self._now_s, when)
                 calls.append(call)
-        if self._ready or not calls:  # without any call, asyncio's turn reports the deadlock
-            super()._run_once()  # pyright: ignore[reportAttributeAccessIssue]
+        if not calls:
+            raise VirtualDeadlockError("every task waits and no timer is set")
         for _ in range(len(calls)):
             call = calls.popleft()
             if call.callback is not None:
                 call.context.run(call.callback, *call.args)
+
+
+def run_virtual(main: Coroutine[Any, Any, T]) -> T:
+    """Runs `main` to its end under virtual time and returns its result."""
+    with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+        return runner.run(main)

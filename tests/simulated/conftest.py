@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.memo import memoised
+from benchmarks.shared_work import memoised
 
 
 @pytest.fixture(autouse=True)

@@ -9,9 +9,11 @@ the same of the end:
 """
 
 import asyncio
+import random
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from dataclasses import replace as with_values
+from functools import partial
 from unittest.mock import patch
 
 from msgspec.structs import replace
@@ -26,6 +28,7 @@ from swarm.errors import NetworkError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.reduce.secure.stage import Stage
+from swarm.reduce.secure.standing import Standing
 from swarm.round.aggregation import Masking
 from swarm.round.outcome import Offer
 from tests.simulated.chaos import checks
@@ -128,7 +131,8 @@ class AnyRulesSchedule(ClockedSchedule):
 
     async def run(self) -> Outcome:
         self.sim.draws_anew = True
-        with _each_mask_once():
+        seeded = partial(Standing, random=random.Random(f"masks {self.seed}").randbytes)  # for replays
+        with _each_mask_once(), patch("swarm.round.aggregation.Standing", seeded):
             return await super().run()
 
     async def recover(self, live: list[int]) -> int:

@@ -15,8 +15,8 @@ from pathlib import Path
 
 from benchmarks.harness import fingerprint
 from benchmarks.memory_network import run_virtual
+from benchmarks.shared_work import memoised
 from tests.hash_seed import hold_hash_seed, replay
-from tests.memo import memoised
 from tests.simulated.chaos.any_rules import AnyRulesSchedule
 from tests.simulated.chaos.faults import ClockedSchedule, Schedule
 from tests.simulated.chaos.seeds import Outcome, OverdueError, at_most, play_all

@@ -1,5 +1,6 @@
 """Plays many seeds, on as many cores as it is given, and adds up their results."""
 
+import gc
 import hashlib
 import signal
 import time
@@ -17,6 +18,8 @@ from tests.summary import Spread
 _ALARM_AGAIN_S = 5.0
 """Seconds between alarms, which also interrupt loops that go on while their tasks are being cancelled."""
 _TELL_EVERY = 50
+_YOUNG_OBJECTS = 50_000
+"""New objects between two garbage collections. A simulated swarm makes many, and few of them are in cycles."""
 
 
 @dataclass(frozen=True)
@@ -129,7 +132,7 @@ def _outcomes(
     if processes == 1:
         yield from zip(seeds, map(attempt, seeds), strict=True)
         return
-    with ProcessPoolExecutor(processes, get_context("spawn")) as pool:
+    with ProcessPoolExecutor(processes, get_context("spawn"), gc.set_threshold, (_YOUNG_OBJECTS,)) as pool:
         yield from zip(seeds, pool.map(attempt, seeds), strict=True)
 
 

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 from benchmarks.memory_network import Link, run_virtual
+from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.compat.charters import ONE_PROTOCOL
 from swarm.net import wire
@@ -25,7 +26,6 @@ from swarm.reduce.reduction import Reduction
 from swarm.round.deadlines import DeadlineBook, Phase
 from swarm.storage.head import Head
 from tests.long import lab_after, long_after
-from tests.memo import memoised
 from tests.simulated.chaos.test_rogue_voices import Rogue, ctx_of, until
 from tests.simulation import CREATED_S, FakeTrainer, SimPeer, Simulation, make_charter, peer_identity
 

@@ -7,11 +7,11 @@ import msgspec
 import pytest
 
 from benchmarks.memory_network import run_virtual
+from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.reduce.reduction import Reduction
-from tests.memo import memoised
 from tests.simulated.chaos.test_bad_input import HONEST, NAN_BF16, ROGUE, first_scale, four
 from tests.simulated.chaos.test_rogue_voices import Rogue, ctx_of, until
 from tests.simulation import Simulation, make_charter, peer_identity

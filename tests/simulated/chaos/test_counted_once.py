@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 from benchmarks.memory_network import Link, run_virtual
+from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.charter import needs
 from swarm.charter.manifest import Training
@@ -23,7 +24,6 @@ from swarm.storage import write_budget
 from swarm.storage.head import Head
 from swarm.vector.grid import Fragments
 from tests.long import LONG, lab_after
-from tests.memo import memoised
 from tests.simulated.chaos.interrupt import interrupt
 from tests.simulation import ELEMENTS, Simulation, clocked, make_charter, peer_identity
 

@@ -15,13 +15,13 @@ import msgspec
 import pytest
 
 from benchmarks.memory_network import run_virtual
+from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.plan import ReducePlan
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from tests.long import LAB
-from tests.memo import memoised
 from tests.simulation import SimPeer, Simulation, make_charter
 
 PEERS, UNDIALABLE = 6, 5

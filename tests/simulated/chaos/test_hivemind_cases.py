@@ -16,13 +16,13 @@ import numpy as np
 import pytest
 
 from benchmarks.memory_network import run_virtual
+from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.node import engine as engines
 from swarm.node.training.interface import Update
 from swarm.reduce import plan as planning
 from swarm.sovereignty.labels import Label
 from swarm.storage.head import Head
-from tests.memo import memoised
 from tests.simulation import ELEMENTS, FakeTrainer, Simulation, make_charter
 
 Mode = Literal["node", "client", "aux"]

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from benchmarks.memory_network import Link, run_virtual
+from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
@@ -13,7 +14,6 @@ from swarm.net.wire import Frame
 from swarm.node.training.updates import UpdateTracker
 from swarm.sovereignty.permit import Permit
 from swarm.storage.residual import Residual
-from tests.memo import memoised
 from tests.simulation import Simulation, make_charter
 
 SLOW = 2

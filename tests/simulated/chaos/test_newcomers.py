@@ -11,13 +11,13 @@ import pytest
 
 from benchmarks.engines.lying_transport import bend
 from benchmarks.memory_network import run_virtual
+from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.charter.manifest import Admission, Charter, Quorum
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from tests.long import lab_after
-from tests.memo import memoised
 from tests.simulation import Simulation, make_charter
 
 GENESIS = 3

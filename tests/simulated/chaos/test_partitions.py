@@ -11,13 +11,13 @@ import msgspec
 import pytest
 
 from benchmarks.memory_network import run_virtual
+from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.chain.position import last_mark
 from swarm.charter.manifest import Admission, Charter, Quorum
 from swarm.node.training.update_states import ISLAND
 from swarm.sync.forks import weight_of
 from tests.long import LONG, lab_after
-from tests.memo import memoised
 from tests.simulated.chaos.checks import check_bugs
 from tests.simulated.home import until
 from tests.simulation import Simulation, make_charter, peer_identity

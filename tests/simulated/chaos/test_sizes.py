@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable
 import pytest
 
 from benchmarks.memory_network import run_virtual
+from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.charter.manifest import Deadlines
 from tests.long import LAB, LONG, lab_after
-from tests.memo import memoised
 from tests.simulated.chaos.sized import SizedSimulation
 
 BILLION = 10**9

@@ -6,11 +6,11 @@ import msgspec
 import pytest
 
 from benchmarks.memory_network import run_virtual
+from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.net import wire
 from swarm.reduce.reduction import Reduction
 from swarm.sovereignty.permit import Denied
-from tests.memo import memoised
 from tests.simulation import Simulation, make_charter, peer_identity
 
 WHERE = ("DE", "DE", "DE", "JP", "JP", "JP")

@@ -4,7 +4,7 @@ import asyncio
 import gc
 import socket
 from collections import defaultdict
-from collections.abc import Generator, Iterable
+from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,7 +15,8 @@ import msgspec
 import numpy as np
 
 from benchmarks.engines.volatile_store import VolatileStore
-from benchmarks.memory_network import Link, run_virtual
+from benchmarks.memory_network import Link, VirtualTimeLoop, run_virtual
+from benchmarks.shared_work import memoised
 from swarm.charter.manifest import RateDecay, Reduce
 from swarm.clock import thread_cpu_s
 from swarm.node.training.control import ControlSocket
@@ -26,7 +27,7 @@ from swarm.node.training.shared_vectors import SharedVectors
 from swarm.storage.head import Head
 from swarm.vector.grid import Buffer, Fragments, Grid
 from swarm.vector.stored import StoredVector
-from tests.memo import memoised
+from tests.long import LONG
 from tests.simulation import REGIONS, FakeTrainer, Simulation, make_charter
 
 ROUNDS = 10
@@ -56,22 +57,23 @@ class IdleTrainer(FakeTrainer):
 
 
 @contextmanager
-def longest(of: Generator[object]) -> Generator[dict[object, float]]:
+def longest(kind: type[asyncio.BaseEventLoop], of: Generator[object]) -> Generator[dict[object, float]]:
     """Processor seconds of the longest callback, by the value that `of` has when the callback ends."""
-    run = asyncio.Handle._run
+    call_soon = kind.call_soon
     found: dict[object, float] = defaultdict(float)
 
-    def timed(handle: asyncio.Handle) -> None:
+    def timed(callback: Callable[..., object], *args: object) -> None:
         began_s = thread_cpu_s()
-        run(handle)
+        callback(*args)
         now = next(of)
         found[now] = max(found[now], thread_cpu_s() - began_s)
 
     gc.freeze()
-    with patch.object(asyncio.Handle, "_run", timed):
+    with patch.object(kind, "call_soon", lambda loop, *args, **more: call_soon(loop, timed, *args, **more)):
         yield found
 
 
+@LONG
 def test_no_callback_of_a_round_grows_with_the_vector() -> None:
     """A long callback in one round only may be the machine's. A pass over a vector is in every round."""
     charter = make_charter(2, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS, regions=REGIONS[:1])
@@ -92,7 +94,7 @@ def test_no_callback_of_a_round_grows_with_the_vector() -> None:
                 return
         raise AssertionError(dict(found))
 
-    with memoised(), patch("tests.simulation.FakeTrainer", IdleTrainer), longest(rounds()) as found:
+    with memoised(), patch("tests.simulation.FakeTrainer", IdleTrainer), longest(VirtualTimeLoop, rounds()) as found:
         run_virtual(main())
 
 
@@ -132,6 +134,6 @@ def test_a_base_goes_to_the_trainer_in_turns(tmp_path: Path) -> None:
         end._control.close()
 
     time = 0
-    with longest(times()) as found:
+    with longest(asyncio.BaseEventLoop, times()) as found:
         asyncio.run(main())
     assert min(found[1], found[2], found[3]) < LIMIT_S, dict(found)

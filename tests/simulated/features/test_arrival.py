@@ -7,12 +7,12 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
+from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.charter.manifest import Charter
 from swarm.charter.needs import stated
 from swarm.net import wire
 from swarm.node.chain_sync import CATCH_UP_TRIES, MOST_DONORS, choose_donors
-from tests.memo import memoised
 from tests.simulated.home import context, counted, end, home_run, until
 from tests.simulation import Simulation, clocked, make_charter, peer_identity
 

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 from benchmarks.memory_network import run_virtual
+from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.chain.seat import Seat, pack
 from swarm.clock import monotonic_s
@@ -18,7 +19,6 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from tests.long import LAB, LONG
-from tests.memo import memoised
 from tests.simulated.home import ROUND_S, context, counted, end, home_run, more_rounds, narrow_tree, until, voters
 from tests.simulation import REGIONS, Simulation, clocked, make_charter, peer_identity
 
