@@ -37,7 +37,7 @@ _LONG_FRAMES = (wire.RosterClosed, wire.Propose, wire.Committed, wire.PushRecord
 
 @contextmanager
 def memoised() -> Generator[None]:
-    """Caches the checks of signatures and small chunks. Otherwise these checks take two thirds of the time."""
+    """Caches the checks of signatures, records and small chunks. Otherwise they take two thirds of the time."""
     check, sign, verify = ToppedCodec.check, Identity.sign, codec.verify
     made: set[tuple[PeerId, bytes, str, bytes]] = set()
 
@@ -65,6 +65,9 @@ def memoised() -> Generator[None]:
         patch.object(Identity, "sign", sign_and_note),
         patch("swarm.charter.admission.signature_holds", lru_cache(2**10)(admission.signature_holds)),
         patch("swarm.charter.passport.decode", lru_cache(2**10)(passport.decode)),
+        patch("swarm.chain.roster._remembered_roster", lru_cache(256)(roster._read_roster)),
+        patch("swarm.chain.records._remembered", lru_cache(256)(records._verify)),
+        patch("swarm.chain.records._remembered_value", lru_cache(256)(records._read_value)),
         patch.object(ToppedCodec, "check", check_chunk),
     ):
         yield
@@ -86,9 +89,6 @@ def shared_work(run: Run) -> Generator[None]:
         patch("swarm.round.aggregation.refused", lru_cache(8)(committee.refused)),
         patch("swarm.round.checks.Limits", lru_cache(8)(Limits)),
         patch("swarm.round.checks.helpers", lru_cache(8)(helpers)),
-        patch("swarm.chain.roster._remembered_roster", lru_cache(256)(roster._read_roster)),
-        patch("swarm.chain.records._remembered", lru_cache(256)(records._verify)),
-        patch("swarm.chain.records._remembered_value", lru_cache(256)(records._read_value)),
         patch("swarm.chain.electorate.Electorate.after", lru_cache(256)(Electorate.after)),
         patch("swarm.charter.passport.run_id", run_id),
     ):

@@ -53,7 +53,7 @@ def restart_ranks(charter: Charter) -> int:
 
 
 def rollback_fields(charter: Charter, *, undoes: int, epoch: int) -> dict[str, int]:
-    """What a restart in a file states about the rounds that it takes back. Peers yet to upgrade would refuse these."""
+    """The fields of a restart file that describe the undone rounds. Peers of earlier releases would refuse them."""
     return {} if _is_old(charter) else {"undoes": undoes, "epoch": epoch}
 
 

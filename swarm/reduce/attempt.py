@@ -183,7 +183,8 @@ class Attempt:
     def adopt(self, result: wire.ChunkResult, peer: PeerId) -> None:
         """Takes a result from a peer. Raises and reports a ProtocolError if the result is not well-formed, or wrong."""
         try:
-            self.results.adopt(result, *(() if self.inspector is None else self.inspector.check(result, peer)))
+            digest, rms = (b"", math.nan) if self.inspector is None else self.inspector.check(result, peer)
+            self.results.adopt(result, digest, rms)
         except WrongMeanError:
             raise  # its maker is named, which may be another peer
         except ProtocolError as error:

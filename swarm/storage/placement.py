@@ -68,8 +68,8 @@ def footprint(charter: Charter, placement: Placement, *, has_trainer: bool) -> F
     else:
         files += state * (whole + fragment) + results
         written += state * fragment + results
-    # The losses from quantising a round's sums lie beside those of earlier rounds, in which any chunk may have one.
-    # Secure sums keep those from rounding this peer's own parts, too.
+    # The losses from a round's parts or sums lie beside those of earlier rounds, in which any chunk may have one.
+    # In a secure sum an owner rounds its own part too, so a chunk may have both.
     residual = _CODE_BYTES * (whole + fragment * (1 + (has_trainer and isinstance(charter.aggregation, SecureSum))))
     if placement.residual == "memory":
         own += residual

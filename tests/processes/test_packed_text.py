@@ -46,6 +46,9 @@ def test_two_peers_train_on_packed_text_and_go_on(tmp_path: Path) -> None:
 
         for rounds in (2, 4):
             peers = [start("ada", rounds), start("bo", rounds)]
+            peers[0].wait_for(events.UpdateReady)
+            saved = json.loads((peers[0].state / "trainer" / "drawn.json").read_text())
+            assert saved["sequences"] >= 2 * 2, "a crash now must not repeat this update's batches"
             for peer in peers:
                 assert peer.end() == 0, peer.stderr
             assert all(len(each) == 1 for each in digests_of(*peers).values())

@@ -54,8 +54,8 @@ def main() -> int:
     seeds = range(given.seed, given.seed + given.count)
     tally = play_all(partial(play, say=print) if given.verbose else play, seeds, given.processes)
     figures = {"first_seed": given.seed, **tally.figures(), "seconds": round(time.monotonic() - began_s)}
-    write_summary(given.summary, machine, f"{command(given.seed)} --count {given.count}", figures)
-    return 1 if tally.failed else 0
+    write_summary(given.summary, machine, f"{command(given.seed)} --count {tally.seeds}", figures)
+    return 1 if tally.failed or tally.seeds < given.count else 0
 
 
 if __name__ == "__main__":

@@ -8,7 +8,7 @@ import traceback
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from multiprocessing import get_context
@@ -112,15 +112,16 @@ class Tally:
 
 
 def play_all(play: Play, seeds: Sequence[int], processes: int) -> Tally:
-    """Plays them in any number of processes; prints in the order of the seeds."""
+    """Plays them in any number of processes; prints in the order of the seeds. Ctrl+C gives those so far."""
     tally, began_s = Tally(), time.monotonic()
-    for seed, outcome in _outcomes(partial(_attempt, play), seeds, processes):
-        tally.add(seed, outcome)
-        if isinstance(outcome, AssertionError):
-            print(f"\n{outcome}" if len(seeds) > 1 else "".join(traceback.format_exception(outcome)), flush=True)
-        if tally.seeds % _TELL_EVERY == 0 or tally.seeds == len(seeds):
-            stand = f"{tally.seeds} seeds, {len(tally.failed)} failed, {time.monotonic() - began_s:.0f} s"
-            print(f"{stand}, slowest recovery {max(tally.recoveries_s, default=0.0):.0f} s", flush=True)
+    with suppress(KeyboardInterrupt):
+        for seed, outcome in _outcomes(partial(_attempt, play), seeds, processes):
+            tally.add(seed, outcome)
+            if isinstance(outcome, AssertionError):
+                print(f"\n{outcome}" if len(seeds) > 1 else "".join(traceback.format_exception(outcome)), flush=True)
+            if tally.seeds % _TELL_EVERY == 0 or tally.seeds == len(seeds):
+                stand = f"{tally.seeds} seeds, {len(tally.failed)} failed, {time.monotonic() - began_s:.0f} s"
+                print(f"{stand}, slowest recovery {max(tally.recoveries_s, default=0.0):.0f} s", flush=True)
     print(f"digest of all events: {tally.events_digest}")
     print(f"failed: {tally.failed}" if tally.failed else "none failed")
     return tally

@@ -136,6 +136,16 @@ def test_processes_share_the_seeds_and_one_output(capsys: pytest.CaptureFixture[
     assert capsys.readouterr().out.startswith("\nseed 3\n4 seeds, 1 failed")
 
 
+def test_an_interrupted_suite_keeps_the_seeds_so_far() -> None:
+    def until_five(seed: int) -> Outcome:
+        if seed == 5:
+            raise KeyboardInterrupt
+        return _fail_at_three(seed)
+
+    tally = play_all(until_five, range(2, 9), processes=1)
+    assert (tally.seeds, tally.failed) == (3, [3])
+
+
 def _fail_at_three(seed: int) -> Outcome:
     assert seed != 3, "seed 3"
     return Outcome((), Counter(kill=1), rounds=seed, recovery_s=float(seed))

@@ -8,14 +8,12 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from benchmarks.memory_network import run_virtual
-from benchmarks.shared_work import shared_work
+from benchmarks.shared_work import memoised, shared_work
 from tests.simulated.scale.churn import Churn
 from tests.simulated.scale.measure import Measure, Round, total_share
 from tests.simulated.scale.swarm import ScaleSwarm, scale_charter
 from tests.summary import Spread
 
-_TICK_S = 1e-3
-"""Timers this close together run in one turn of the loop, in order; far below any latency here."""
 _COLLECT_EVERY = 5
 """Rounds between two garbage collections, each of which looks through tens of millions of objects."""
 _STUCK_S = 600.0
@@ -58,11 +56,10 @@ async def _play(
     began_s: float,
 ) -> Outcome:
     loop = asyncio.get_running_loop()
-    loop._clock_resolution = _TICK_S  # pyright: ignore[reportAttributeAccessIssue]
     measure = Measure()
     swarm = ScaleSwarm(scale_charter(peers, regions), seed=seed, watch=measure.watch)
     measure.attach(swarm)
-    with shared_work(swarm.run_info):
+    with memoised(), shared_work(swarm.run_info):
         for number in range(peers):
             await swarm.begin(number)
         churn = Churn(swarm, churn_percent, random.Random(seed + 1))
