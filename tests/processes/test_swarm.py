@@ -70,8 +70,10 @@ def test_peers_hold_each_others_ledgers_to_what_was_signed(crew: Crew) -> None:
         others = [other.state for other in three if other is not peer]
         ledger = peer.state / "ledger.jsonl"
 
-        def is_witnessed_by_both(ledger: Path = ledger, others: list[Path] = others) -> bool:
-            return len(audit(ledger, others, None).witnesses) == 2
+        def is_witnessed_by_both(ledger: Path = ledger, others: list[Path] = others, peer_id: str = peer.id) -> bool:
+            """An exchange that was cut off leaves a further file, with a head that is not proven."""
+            proven = {str(other / "witness" / f"{peer_id}.jsonl") for other in others}
+            return proven <= set(audit(ledger, others, None).witnesses)
 
         wait_for("a head that both others hold", is_witnessed_by_both)
         found = audit(ledger, others, None)
