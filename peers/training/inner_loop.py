@@ -32,10 +32,11 @@ from peers.training.parallel import RankedFeed, offered
 from peers.training.state.inner_state import InnerState, made_with
 from peers.training.state.whole import StateKeeper
 from peers.training.step import InnerStep, StepOptions
-from swarm.charter.manifest import Training
+from swarm.charter.manifest import Charter, SecureSum, Training
 from swarm.clock import process_s
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import Ranks
+from swarm.errors import StateError
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.messages import Busy, HeldOut, Skipped, Warned
 from swarm.storage import write_budget
@@ -154,8 +155,7 @@ def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
         if ranks.is_first:
             starved = partial(run.end.send, Busy(f"the trainer waits for more text from {source}"))
             feed = own = stack.enter_context(Feed(sampler.batches(), device, sampler.drawn, starved))
-            # The same update in two secure sums would cancel out of their difference, and hide no other.
-            optimizer.before_update = lambda: place.keep(own.taken)
+            optimizer.before_update = lambda: save_position(place.keep, own.taken, run.charter)
 
         def at_base() -> None:
             for sentence in sampler.sentences:  # the run's shards are opened one by one, in the feed's thread
@@ -170,8 +170,20 @@ def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
         drawn = feed if feed is not None and ranks.count == 1 else RankedFeed(feed, ranks, training)
         train_plainly(optimizer, step, drawn, run.end, kept, at_base)
         if feed is not None:
-            place.keep(feed.taken)
+            with suppress(StateError):  # no update has left with the steps since the last save
+                place.keep(feed.taken)
     return optimizer.stored_base_N
+
+
+def save_position(save: Callable[[int], None], sequences: int, charter: Charter) -> None:
+    """Saves the position in the text before an update leaves. Only under secure sums, a failure raises StateError."""
+    try:
+        save(sequences)
+    except StateError as error:
+        # The same update in two secure sums would cancel out of their difference, and hide no other.
+        if isinstance(charter.aggregation, SecureSum):
+            why = "Under secure sums, no update leaves before the position in the text is saved"
+            raise StateError(f"{error}. {why}: repair the disk or make room, and start again") from error
 
 
 def broadcast_path(ranks: Ranks, find: Callable[[], Path]) -> Path:

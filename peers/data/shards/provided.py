@@ -58,10 +58,9 @@ class CorpusPosition:
         return before.sequences if msgspec.structs.replace(before, sequences=0) == self._now else 0
 
     def keep(self, sequences: int) -> None:
-        """Notes the number of drawn sequences. If the disk refuses, a restart repeats some text."""
+        """Notes the number of drawn sequences. Raises StateError if the disk refuses."""
         now = msgspec.structs.replace(self._now, sequences=sequences)
-        with suppress(StateError):
-            replace_file(self._path, [msgspec.json.encode(now)], mode=0o600)
+        replace_file(self._path, [msgspec.json.encode(now)], mode=0o600)
 
 
 class NoShardError(DataError):

@@ -6,6 +6,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
+from msgspec.structs import replace
 from transformers import LlamaConfig, LlamaForCausalLM
 
 from peers.data.shards.layout import ShardWriter
@@ -14,8 +15,10 @@ from peers.data.shards.provided import CorpusPosition
 from peers.data.shards.sampler import PackedSampler, held_out
 from peers.models.loss import causal_loss
 from peers.models.packing import positions, within_documents
-from swarm.charter.manifest import Training
-from swarm.errors import DataError
+from peers.training.inner_loop import save_position
+from swarm.charter.manifest import Mean, SecureSum, Training
+from swarm.errors import DataError, StateError
+from tests.unit.charter import samples
 
 LENGTH = 16
 
@@ -155,3 +158,12 @@ def test_packed_tokens_are_read_at_millions_a_second(tmp_path: Path) -> None:
 
 def test_a_document_sees_its_bos_also_where_that_token_ends_documents() -> None:
     assert positions(torch.tensor([[2, 5, 6, 2, 2, 7, 8]]), 2, bos=2).tolist() == [[0, 1, 2, 0, 0, 1, 2]]
+
+
+def test_only_secure_sums_stop_a_trainer_that_cannot_save_its_position(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    position, plain = CorpusPosition(tmp_path / "file", Training(), 1, "a"), samples.charter()
+    save_position(position.keep, 5, replace(plain, aggregation=Mean()))
+    assert position.before() == 0
+    with pytest.raises(StateError, match="no update leaves before the position in the text is saved"):
+        save_position(position.keep, 5, replace(plain, aggregation=SecureSum()))
