@@ -25,7 +25,7 @@ from swarm.charter.holdings import in_force_now
 from swarm.charter.passport import Passport
 from swarm.charter.signing import check_not_expired, verify_charter
 from swarm.clock import unix_s
-from swarm.compat.charters import are_records_final, least_release
+from swarm.compat.charters import first_final_round, least_release
 from swarm.corpora import frozen, model_files
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
@@ -215,8 +215,9 @@ class BootstrapNode:
         chain = self._witness.chain
         for turn in count():
             await asyncio.sleep(LOOK_EVERY_S)
-            peers = sorted(entry.peer for entry in await self._present() if entry.phase != "leaving")
-            if peers and not self._is_witness and are_records_final(self._run.charter, is_opening=not opening.is_over):
+            present, first = await self._present(), 0 if opening.is_over else first_final_round(self._run.charter)
+            peers = sorted(entry.peer for entry in present if entry.phase != "leaving" and entry.round >= first)
+            if peers and not self._is_witness:
                 try:
                     await follow(chain, self._caller(door), peers[turn % len(peers)])
                 except StateError as error:

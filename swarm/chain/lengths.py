@@ -24,7 +24,7 @@ import msgspec
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.manifest import WARM_UP_SHARE
-from swarm.compat.charters import rate_binds_loops
+from swarm.compat.charters import max_inner_lr
 
 MOST_RECENT = 8.0
 """A mean may be this many times as long as its chunk's recent ones (`make lab NAME=lengths`)."""
@@ -81,7 +81,7 @@ class Limits:
             ratio = max(_RATIOS[self._ratios[self._chunks[chunk]]], self._busy)
             ratio *= math.sqrt(max(1.0, self._before.peers / peers))
             ratio *= _AMENDED if self._roster.round <= self._loose_until else 1.0
-        elif self._has_builtin_trainer:
+        elif math.isfinite(self._max_lr):
             ratio = 1.0
         else:
             return most
@@ -133,16 +133,13 @@ class Limits:
 
     def _ceiling(self, reach: float) -> float:
         """Allows for the charter's steps at least: a script of one's own may report no tokens."""
-        training = self._run.charter.training
-        if not self._has_builtin_trainer:
-            return math.inf
-        return MOST_REACHES * max(reach, training.inner_lr * training.inner_steps)
+        return MOST_REACHES * max(reach, self._max_lr * self._run.charter.training.inner_steps)
 
-    @property
-    def _has_builtin_trainer(self) -> bool:
-        """If not, updates are gradients or come from members' own loops, and the charter's rate says nothing."""
-        charter = self._run.charter
-        return bool(charter.model.config_json) and charter.training.mode == "diloco" and rate_binds_loops(charter)
+    @cached_property
+    def _max_lr(self) -> float:
+        """Infinite if updates are gradients or come from members' own models: the charter's rate says nothing then."""
+        training, model = self._run.charter.training, self._run.charter.model
+        return max_inner_lr(training) if model.config_json and training.mode == "diloco" else math.inf
 
     @cached_property
     def _busy(self) -> float:

@@ -19,7 +19,6 @@ from swarm.chain.restarts import in_force
 from swarm.chain.roster import Roster, packed_bitmaps, read_roster, unpacked_bitmaps
 from swarm.chain.run import Run
 from swarm.charter.epochs import Rules, followed
-from swarm.compat import records as legacy
 from swarm.errors import CharterError, ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -231,11 +230,10 @@ def _read_value(
     if value.bitmap_of or value.seated_service:
         raise ProtocolError("a value with short forms that do not fit its bitmaps or its roster")
     _check_ranges(run, value)
-    if roster.is_legacy:
-        legacy.check_value(data, roster.weights)
-    elif value.service != service_after(electorate.origin.service, roster, value.contributors):
+    roster.format.check_value(data, roster.weights)
+    if value.service != roster.format.service(service_after(electorate.origin.service, roster, value.contributors)):
         raise ProtocolError("a value with another service than follows from the last record")
-    elif not roster.has_updates:
+    if not any(roster.weights):  # so there is no mean
         _check_empty(value)
         return value, roster
     if not len(value.chunk_digests) == len(value.contributors) == run.grid.chunks:

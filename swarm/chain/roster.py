@@ -2,7 +2,7 @@
 
 import hashlib
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property, lru_cache
 from statistics import median_high
 
@@ -23,7 +23,7 @@ from swarm.chain.seat import (
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Refused
 from swarm.charter.epochs import RulesId
-from swarm.compat import records as legacy
+from swarm.compat.records import RecordFormat, format_of
 from swarm.errors import PassportError, ProtocolError, RulesApartError
 from swarm.identity.peer_id import AuthorCache, PeerId
 from swarm.net import wire
@@ -61,8 +61,7 @@ class Roster:
     """Members whose claims the charter's cap has lowered."""
     refused: tuple[wire.Sealed, ...] = ()
     """Verified statements of owners whose means were refused (`swarm.chain.seat`)."""
-    is_legacy: bool = False
-    """Whether an earlier release closed it, under the rules in `swarm.compat.records`."""
+    format: RecordFormat = field(default_factory=RecordFormat)
 
     @cached_property
     def index(self) -> dict[PeerId, int]:
@@ -298,7 +297,7 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
         raise ProtocolError(f"a roster of {count} peers")
     seats = {seat.peer: seat for seat in unpack(roster.short_seats, run)}
     joins = [read_join(sealed_join, run) for sealed_join in roster.joins]
-    is_legacy = legacy.is_legacy(run.charter, roster, [join for join, _ in joins])
+    record_format = format_of(run.charter, roster, [join for join, _ in joins])
     for join, seat in joins:
         if (join.round, join.ballot, join.base_digest) != (roster.round, roster.ballot, base_digest):
             raise ProtocolError("a roster with a join for another round, ballot or base")
@@ -312,11 +311,11 @@ def _read_roster(sealed: wire.Sealed, run: Run, base_digest: bytes) -> Roster:
         raise ProtocolError("a roster in which nobody can be dialled")
     if max(seat.valid_from_s for seat in ordered) >= min(seat.expires_s for seat in ordered):
         raise ProtocolError("a roster with a passport that had expired before another one in it began")
-    # Seats without an update would lower the median claim, and make room under the cap.
-    weights, capped = _weights(run, ordered, [seat for seat in ordered if seat.contributes or is_legacy])
+    counted = [seat for seat in ordered if record_format.has_weight(contributes=seat.contributes)]
+    weights, capped = _weights(run, ordered, counted)
     read_refused(roster.refused, run.id)
     digest = hashlib.sha256(sealed.payload).digest()
-    return Roster(roster.round, roster.ballot, ordered, weights, digest, capped, roster.refused, is_legacy)
+    return Roster(roster.round, roster.ballot, ordered, weights, digest, capped, roster.refused, record_format)
 
 
 def _weights(run: Run, seats: tuple[Seat, ...], counted: Sequence[Seat]) -> tuple[tuple[int, ...], tuple[str, ...]]:

@@ -5,6 +5,8 @@ joins with it, so no roster has both. Voters keep one file of promises through t
 voter. So a round has one record, whichever side makes it.
 """
 
+import math
+
 import msgspec
 
 from swarm import growing
@@ -67,14 +69,9 @@ def seated_servers(charter: Charter) -> tuple[PeerId, ...]:
     return () if _is_old(charter) else charter.genesis.peers
 
 
-def are_records_final(charter: Charter, *, is_opening: bool) -> bool:
-    """Whether a bootstrap node may keep records. An old run that begins anew voids those that it has made."""
-    return not (is_opening and _is_old(charter))
-
-
-def may_copy_text(charter: Charter) -> bool:
-    """Whether `run set --corpus` succeeds although no auxiliary peer takes the text. Scripts copy it themselves."""
-    return not charter.training.round_seconds
+def first_final_round(charter: Charter) -> int:
+    """The round from which a bootstrap node keeps records. Before it, a run that all have left may begin anew."""
+    return 9 if _is_old(charter) else 0
 
 
 def expert_dimensions(training: Training) -> int:
@@ -82,6 +79,6 @@ def expert_dimensions(training: Training) -> int:
     return 3 if training.round_seconds else 2
 
 
-def rate_binds_loops(charter: Charter) -> bool:
-    """Whether `inner_lr` limits the updates of users' own loops. Without `round_seconds`, they may have any rate."""
-    return charter.training.round_seconds > 0
+def max_inner_lr(training: Training) -> float:
+    """The highest rate of an honest peer. Users' own loops may have any rate in a run without `round_seconds`."""
+    return training.inner_lr if training.round_seconds else math.inf

@@ -31,6 +31,7 @@ from swarm.chain.committee import Service, barred, helpers
 from swarm.chain.lengths import Lengths, Limits, agree
 from swarm.chain.records import Value
 from swarm.chain.roster import Roster, result_digest
+from swarm.chain.run import Run
 from swarm.chain.seat import MOST_REFUSED, is_proof, read_refused, rounds_left
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
@@ -137,8 +138,11 @@ class MeanChecks:
     async def summary(self, value: Value, roster: Roster, results: Sequence[Buffer]) -> Lengths:
         """The summary that a value must state. Raises ProtocolError, and names the leader, if a result is wrong."""
         run = self._replica.run_of(value)
-        if value.keeps_base or run.secure is not None or roster.is_legacy:
+        if value.keeps_base or run.secure is not None:
             return self.on_record()
+        return await roster.format.lengths(self.on_record(), lambda: self._measure(run, value, roster, results))
+
+    async def _measure(self, run: Run, value: Value, roster: Roster, results: Sequence[Buffer]) -> Lengths:
         inspector = self._last[1] if self._last is not None and self._last[0] == roster.digest else None
         measured = {} if inspector is None else inspector.measured
         limits = Limits(run, roster, self.on_record()) if inspector is None else inspector.limits

@@ -2,6 +2,7 @@
 
 import ast
 import json
+import re
 import subprocess
 import sys
 from dataclasses import dataclass
@@ -181,9 +182,10 @@ def test_only_compat_knows_that_runs_had_two_protocols() -> None:
     assert [path for path in SHIPPED if b"clocked" in path.read_bytes().lower()] == []
 
 
-def test_no_further_module_depends_on_the_age_of_a_run() -> None:
-    """Compat gives values to code that is the same for all runs. Only these read or replace an old record."""
-    assert {name_of(path) for path in SHIPPED if b"_is_old(" in path.read_bytes()} == {"swarm/compat/charters.py"}
-    readers = {name_of(path) for path in SHIPPED if b"is_legacy" in path.read_bytes()}
-    allowed = ("compat/records", "chain/roster", "chain/records", "round/checks")
-    assert readers == {f"swarm/{name}.py" for name in allowed}
+def test_only_compat_asks_which_release_wrote_a_charter_or_a_record() -> None:
+    """Other code takes values from it. Its only questions are about single peers, which must be named if outdated."""
+    compat = [path for path in SHIPPED if name_of(path).startswith("swarm/compat/")]
+    for path in set(SHIPPED) - set(compat):
+        assert not re.search(rb"is_clocked|is_legacy|_is_old\(|_OldFormat", path.read_bytes()), name_of(path)
+    questions = {name for path in compat for name in re.findall(r"(?m)^def ([a-z]\w+)\(.*-> bool:", path.read_text())}
+    assert questions == {"is_outdated", "is_outdated_witness"}

@@ -13,7 +13,7 @@ from swarm.chain.restarts import read_restarts
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.manifest import Admission, Founders, Genesis, Quorum
-from swarm.compat.charters import are_records_final, without_older_peers
+from swarm.compat.charters import first_final_round, without_older_peers
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -191,7 +191,4 @@ def test_other_runs_begin_with_the_peers_that_their_founders_named(tmp_path: Pat
 
 def test_the_records_of_an_old_run_are_kept_only_when_it_cannot_begin_anew(place: Place) -> None:
     old = place.run.charter
-    assert not are_records_final(old, is_opening=not place.opening.is_over)
-    assert are_records_final(without_older_peers(old), is_opening=not place.opening.is_over)
-    place.opening.end()
-    assert are_records_final(old, is_opening=not place.opening.is_over)
+    assert (first_final_round(old), first_final_round(without_older_peers(old))) == (YOUNG_ROUNDS + 1, 0)
