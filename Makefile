@@ -130,6 +130,9 @@ simulate: setup #: 200 peers in four regions under churn, with a majority and ro
 unequal: setup #: two peers, and the same two with one ten times slower, on loopback (about five minutes)
 	$(BIN)/python -m tests.lab.unequal
 
+floor: setup #: a round's native loops alone, beside the whole round and hivemind's averaging (three minutes)
+	$(BIN)/python -m tests.lab.round_floor --out benchmarks/results/allreduce/floor.json
+
 wan: setup #: the engine on slow, unequal and bordered links, in network namespaces
 	$(BIN)/tapestry bench wan
 

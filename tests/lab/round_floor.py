@@ -1,0 +1,137 @@
+"""`make lab NAME=floor`: a round's native loops alone, beside the whole round and hivemind's averaging.
+
+The native loops quantise, check, sum, encrypt, send, hash, sign and take the outer step. Here they run without any
+protocol: no peer waits for another, and nothing is voted on. So no change to the Python code of a round can beat them.
+The three take turns round by round, because the speed of a shared machine changes within minutes.
+"""
+
+import argparse
+import socket
+import time
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import median
+
+import numpy as np
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from benchmarks.allreduce.rounds import WARM_UP_ROUNDS
+from benchmarks.allreduce.run import ENGINES
+from benchmarks.harness import ELEMENTS_PER_MB, fingerprint, say, to_json
+from benchmarks.workers.control import started
+from benchmarks.workers.interface import Plan, RoundFigures, Seat, Site, Worker
+from swarm.charter.manifest import Reduce
+from swarm.identity.key import Identity
+from swarm.identity.peer_id import verify
+from swarm.reduce.inspector import measure, rms_of
+from swarm.vector.codec import make_codec
+from swarm.vector.digest import Buffer, chunk_bytes, chunk_digest
+from swarm.vector.outer import NesterovRule
+from tests.summary import write_summary
+
+PEERS, MB = 4, 128
+NATIVE = "native loops"
+WORKERS = {NATIVE: "tests.lab.round_floor:NativeLoops"}
+WORKERS |= {name: ENGINES[name].worker for name in ("tapestry", "hivemind")}
+CHUNK = Reduce().chunk_elements
+TAG_BYTES = 16
+
+
+class NativeLoops(Worker):
+    """Does one peer's share of a round, and sends its frames to itself. Its result is no mean."""
+
+    async def prepare(self, seat: Seat) -> None:
+        chunks = seat.plan.elements // CHUNK
+        self._rank, self._update_CN = seat.rank, seat.vector.numpy()[: chunks * CHUNK].reshape(chunks, CHUNK)
+        self._codec, self._rule = make_codec("int8", Reduce().block_elements), NesterovRule(lr=1.0, momentum=0.0)
+        size = self._codec.encoded_bytes(CHUNK)
+        self._base_CN, self._next_CN = np.ones((2, chunks, CHUNK), np.float32)
+        self._residuals, self._results = np.zeros((2, chunks, size), np.uint8)
+        self._sum_N, self._lost_N = np.zeros((2, CHUNK), np.float32)
+        self._frame, self._sealed = bytearray(size), memoryview(bytearray(size + TAG_BYTES))
+        self._cipher, self._key = AESGCM(bytes(32)), Identity.generate()
+        self._signature = self._key.sign("mean", b"")
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            self._out = socket.create_connection(server.getsockname())
+            self._in, _ = server.accept()
+        self._out.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    async def round(self) -> RoundFigures:
+        began_s = time.monotonic()
+        for update_N, residual in zip(self._update_CN, self._residuals, strict=True):
+            self._codec.accumulate(residual.data, CHUNK, 1.0, update_N, is_checked=True)
+            rms_of(update_N)
+        for chunk in range(len(self._update_CN)):
+            self._reduce(chunk)
+        for result, base_N, next_N in zip(self._results, self._base_CN, self._next_CN, strict=True):
+            self._rule.step(base_N, (), self._codec.checked(result.data, CHUNK), 1, (next_N,), PEERS)
+            chunk_digest(chunk_bytes(next_N))
+            next_N.view(np.uint32).sum(dtype=np.uint32)
+        if self._rank == 0:  # the leader looks for flipped bits
+            self._base_CN.view(np.uint32).sum(dtype=np.uint32)
+        return RoundFigures(form_s=0.0, data_s=time.monotonic() - began_s, group_size=PEERS)
+
+    async def close(self) -> None:
+        self._out.close()
+        self._in.close()
+
+    def _reduce(self, chunk: int) -> None:
+        codec, update_N = self._codec, self._update_CN[chunk]
+        if chunk % PEERS == self._rank:
+            np.copyto(self._sum_N, update_N)
+            for _ in range(PEERS - 1):
+                codec.accumulate(self._frame, CHUNK, 1.0, self._sum_N)
+            mean = codec.encode(self._sum_N, self._lost_N)
+            self._key.sign("mean", b"")
+            for _ in range(PEERS - 1):
+                self._send(mean)
+        else:
+            self._send(codec.encode(update_N, self._lost_N))
+            assert verify(self._key.peer_id, self._signature, "mean", b"")
+        codec.encode_into(self._residuals[chunk], self._lost_N)
+        measure(codec, self._frame, self._sum_N)
+        chunk_digest(self._frame)
+        self._results[chunk] = np.frombuffer(self._frame, np.uint8)
+
+    def _send(self, frame: Buffer) -> None:
+        nonce, rest = bytes(12), self._sealed
+        self._cipher.encrypt_into(nonce, frame, b"", rest)
+        while rest:
+            sent = self._out.send(rest, socket.MSG_DONTWAIT)
+            rest = rest[self._in.recv_into(rest, sent, socket.MSG_WAITALL) :]
+        self._cipher.decrypt_into(nonce, self._sealed, b"", self._frame)
+
+
+def seconds_by_turns(rounds: int) -> dict[str, list[float]]:
+    """The seconds of each engine's complete rounds, for the slowest peer."""
+    seconds: dict[str, list[float]] = {name: [] for name in WORKERS}
+    shape = {"sites": (Site(),) * PEERS, "codec": "int8", "elements": MB * ELEMENTS_PER_MB}
+    with ExitStack() as stack:
+        engines = {name: stack.enter_context(started(Plan(worker=worker, **shape))) for name, worker in WORKERS.items()}
+        for index in range(1, WARM_UP_ROUNDS + rounds + 1):
+            say(f"round {index} of {WARM_UP_ROUNDS + rounds}")
+            for name, workers in engines.items():
+                workers.ask("fill", index)
+                figures: list[RoundFigures] = workers.ask("go", index)
+                if index > WARM_UP_ROUNDS and (name == NATIVE or workers.checked(index, figures)):
+                    seconds[name].append(max(one.form_s + one.data_s + one.commit_s for one in figures))
+        for workers in engines.values():
+            workers.ask("close")
+    return seconds
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=9)
+    parser.add_argument("--out", type=Path, help="a file for the result")
+    options = parser.parse_args()
+    machine, seconds = fingerprint(), seconds_by_turns(options.rounds)
+    medians = {name: median(each) for name, each in seconds.items()}
+    ratios = {name: medians["hivemind"] / each for name, each in medians.items()}
+    figures = {"seconds": seconds, "median_s": medians, "times_hivemind": ratios}
+    write_summary(options.out, machine, f"python -m tests.lab.round_floor --rounds {options.rounds}", figures)
+    print(to_json(figures))
+
+
+if __name__ == "__main__":
+    main()
