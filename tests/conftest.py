@@ -17,7 +17,7 @@ from tests.hash_seed import hold_hash_seed
 from tests.long import IS_THOROUGH, LONG, example_count
 
 PROCESSES = Path(__file__).with_name("processes")
-LONGEST = ("test_continued", "test_goes_on", "test_library", "test_several_ranks", "test_schedules")
+LONGEST = ("test_continued", "test_goes_on", "test_library", "test_several_ranks", "test_on_device", "test_schedules")
 
 settings.register_profile("tapestry", deadline=None, derandomize=not IS_THOROUGH, max_examples=example_count(100))
 settings.load_profile("tapestry")
@@ -47,6 +47,13 @@ def commands_built_once() -> Iterator[None]:
     """Typer's test runner would build all commands for every call, which takes longer than most commands do."""
     with patch("typer.testing._get_command", cache(get_command)):
         yield
+
+
+@pytest.fixture(scope="module", autouse=True)
+def survivors_frozen() -> None:
+    """Earlier files leave millions of objects in imports and caches. Each full collection would spend seconds there."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -16,6 +16,7 @@ from swarm.sandbox.levels import LADDER
 from swarm.sovereignty.auditing.audit import audit
 from swarm.sovereignty.auditing.reconcile import reconcile
 from swarm.sovereignty.ledger import read_totals
+from tests.long import LONG, long_after
 from tests.processes.conftest import Crew, free_port
 from tests.processes.processes import PARTS, STAND_IN, digests_of, is_alive, wait_for
 
@@ -84,6 +85,7 @@ def test_peers_hold_each_others_ledgers_to_what_was_signed(crew: Crew) -> None:
         assert not found.faults and all(each.agreed_frames > 0 for each in found.directions)
 
 
+@LONG
 def test_without_the_bootstrap_node_a_fresh_peer_joins_through_another(crew: Crew) -> None:
     dead = crew.bootstrap.start()
     crew.bootstrap.kill()
@@ -109,7 +111,7 @@ def test_without_the_bootstrap_node_a_fresh_peer_joins_through_another(crew: Cre
     assert digests_of(crew["ada"], crew["bo"])[last] == {document["base_digest"]}
 
 
-@pytest.mark.parametrize("part", PARTS)
+@pytest.mark.parametrize("part", long_after(1, PARTS))
 def test_a_peer_that_loses_a_part_says_so_and_the_others_go_on(crew: Crew, part: str) -> None:
     peer = crew["cy"]
     parts = [peer.child(name) for name in PARTS]

@@ -1,6 +1,8 @@
 """Every test here runs once for each release: on its unpacked files, or on a copy of one of its state folders."""
 
 import shutil
+from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -8,10 +10,16 @@ import pytest
 from tests.compat.released.stored import PEERS, WITNESS, Stored, releases, unpack
 
 
+@pytest.fixture(scope="session")
+def unpacked(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
+    """Pytest keeps one instance of a fixture with parameters, and would unpack every release for each file."""
+    return cache(lambda release: unpack(release, tmp_path_factory.mktemp(release)))
+
+
 @pytest.fixture(scope="session", params=releases())
-def stored(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Stored:
+def stored(request: pytest.FixtureRequest, unpacked: Callable[[str], Path]) -> Stored:
     """A release's files, to be read only."""
-    return Stored(unpack(request.param, tmp_path_factory.mktemp(request.param)))
+    return Stored(unpacked(request.param))
 
 
 @pytest.fixture(params=[*PEERS, WITNESS])

@@ -25,7 +25,7 @@ from swarm.reduce.plan import ReducePlan
 from swarm.reduce.reduction import Reduction
 from swarm.round.deadlines import DeadlineBook, Phase
 from swarm.storage.head import Head
-from tests.long import lab_after, long_after
+from tests.long import LONG, lab_after, long_after
 from tests.simulated.chaos.test_rogue_voices import Rogue, ctx_of, until
 from tests.simulation import CREATED_S, FakeTrainer, SimPeer, Simulation, make_charter, peer_identity
 
@@ -247,7 +247,7 @@ async def unequal_links(levels: int, chunk_elements: int, link: Link | None = No
 
 @pytest.mark.parametrize(
     ("levels", "chunk_elements", "serves"),
-    [*long_after(1, [(1, 500, True), (1, 500, False), (2, 500, True)]), *lab_after(0, [(1, 20, True)])],
+    [*long_after(0, [(1, 500, False), (2, 500, True)]), *lab_after(0, [(1, 500, True), (1, 20, True)])],
 )
 def test_silence_costs_no_more_in_the_fortieth_round_than_in_the_first(
     levels: int, chunk_elements: int, serves: bool, monkeypatch: pytest.MonkeyPatch
@@ -275,6 +275,7 @@ def test_silence_costs_no_more_in_the_fortieth_round_than_in_the_first(
     ("slower", "levels", "is_one_silent"),
     lab_after(1, [((2,), 1, False), ((0, 1, 2, 3), 1, True), ((0, 1, 2, 3), 1, False), ((0, 1, 2, 3), 2, False)]),
 )
+@LONG
 def test_links_that_became_slower_are_learnt(
     slower: Sequence[int], levels: int, is_one_silent: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -505,6 +506,7 @@ def test_a_claim_of_a_thousand_million_tokens_buys_no_more_than_the_cap(
 
 
 @pytest.mark.parametrize("levels", [1, 2])
+@LONG
 def test_a_silent_peer_takes_nobody_elses_parts_out_with_it(levels: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Owners hold senders back while their first chunks wait for the silent peer. Parts held back are not late."""
     silence(monkeypatch)

@@ -17,7 +17,7 @@ from swarm.charter.manifest import Admission, Charter, Quorum
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from tests.long import lab_after
+from tests.long import LONG, lab_after
 from tests.simulation import Simulation, make_charter
 
 GENESIS = 3
@@ -81,6 +81,7 @@ def test_a_kill_does_not_lose_an_update_that_a_round_was_committed_without() -> 
 
 
 @pytest.mark.parametrize("fast_s", [5.0, 50.0])
+@LONG
 def test_a_newcomer_that_is_ready_minutes_before_the_others_waits_at_their_table(fast_s: float) -> None:
     """The wait is longer than its patience with a leader that could close its roster and does not."""
 
@@ -101,6 +102,7 @@ def test_a_newcomer_that_is_ready_minutes_before_the_others_waits_at_their_table
 
 
 @pytest.mark.parametrize("seed", lab_after(1, range(3)))
+@LONG
 def test_electors_that_are_ready_long_before_the_quorum_miss_nobody(seed: int) -> None:
     """Under every leader no attempt fails and no peer is said to be missing. A later death costs no more than usual."""
 
@@ -123,6 +125,7 @@ def test_electors_that_are_ready_long_before_the_quorum_miss_nobody(seed: int) -
     run_virtual(main())
 
 
+@LONG
 def test_one_slow_peer_shortens_nobodys_rounds() -> None:
     """The slow peer gives its late update at once. That calls no leader away from its own inner steps."""
 
@@ -176,6 +179,7 @@ def test_a_leader_with_a_quorum_at_its_table_closes_at_its_deadline_and_aborts_n
     run_virtual(main())
 
 
+@LONG
 def test_a_death_among_slow_peers_makes_no_attempt_fail_and_nobody_late() -> None:
     async def main() -> None:
         sim = await unequal([10.0, 10.0, 100.0, 100.0, 100.0], make_charter(5, ceiling_s=30.0), 2, 230.0)

@@ -32,7 +32,7 @@ def play(sim: SizedSimulation, main: Callable[[], Awaitable[None]]) -> None:
     ("parameters", "mbit_s", "peers"),
     [
         (BILLION, 100, 4),
-        (7 * BILLION, 1000, 4),
+        pytest.param(7 * BILLION, 1000, 4, marks=LAB),
         pytest.param(BILLION, 100, 8, marks=LAB),
         pytest.param(7 * BILLION, 1000, 8, marks=LAB),
     ],
@@ -50,6 +50,7 @@ def test_every_part_of_every_round_is_counted(parameters: int, mbit_s: int, peer
     play(sim, main)
 
 
+@LONG
 def test_a_fixed_ceiling_leaves_parts_out() -> None:
     """Shows why ceilings are scaled: with the deadlines of the first release the same peers lose a good part."""
     sim = SizedSimulation(BILLION, mbit_s=100, peers=4, deadlines=Deadlines())
@@ -78,6 +79,7 @@ def test_a_link_that_is_five_times_slower_is_waited_for(peers: int) -> None:
 @pytest.mark.parametrize(
     ("fault", "parameters"), lab_after(2, [("kill", 1), ("freeze", 1), ("kill", 7), ("freeze", 7)])
 )
+@LONG
 def test_a_peer_that_dies_or_hangs_is_noticed_by_its_silence(fault: str, parameters: int) -> None:
     """Seconds later no peer waits for it, and all others are in every chunk."""
     sim = SizedSimulation(parameters * BILLION, mbit_s=100 if parameters == 1 else 1000, peers=4)

@@ -98,6 +98,7 @@ def test_no_callback_of_a_round_grows_with_the_vector() -> None:
         run_virtual(main())
 
 
+@LONG
 def test_a_base_goes_to_the_trainer_in_turns(tmp_path: Path) -> None:
     """This holds for every base, and later messages stay behind it."""
     rules = SimpleNamespace(charter=SimpleNamespace(lr_decay=RateDecay()), lr_decay=RateDecay(), epoch=0)

@@ -80,6 +80,7 @@ def ban(sim: Simulation, number: int) -> None:
     govern(sim, SignedRevocation(revocation=Revocation(run_id=sim.run_info.id, key=peer, peer=peer, reason="broken")))
 
 
+@LONG
 def test_a_run_goes_back_while_half_of_its_peers_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
     fresh, begin = set[FakeTrainer](), FakeTrainer.begin
 
@@ -117,6 +118,7 @@ def test_a_run_goes_back_while_half_of_its_peers_sleep(monkeypatch: pytest.Monke
     run_virtual(main())
 
 
+@LONG
 def test_a_peer_that_stopped_while_catching_up_asks_for_no_state_that_was_taken_back() -> None:
     async def main() -> None:
         sim = await long_run(4)

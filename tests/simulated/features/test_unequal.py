@@ -21,7 +21,7 @@ from swarm.node.training.interface import Update
 from swarm.node.training.round_length import another_fits
 from swarm.storage.head import Head
 from tests import simulation
-from tests.long import long_after
+from tests.long import LONG, lab_after
 from tests.simulation import Simulation, make_charter
 
 PACE = 1000.0
@@ -169,7 +169,8 @@ def idle_shares(play: Play) -> list[float]:
 TOKENS = Training(target_tokens=TARGET)
 
 
-@pytest.mark.parametrize("fast", long_after(1, [2, 5]))
+@pytest.mark.parametrize("fast", lab_after(1, [2, 5]))
+@LONG
 def test_a_peer_ten_times_slower_costs_next_to_nothing_and_nobody_waits(fast: int) -> None:
     without = pace_of(play([PACE] * fast, TOKENS))
     unequal = play([PACE] * fast + [PACE / 10], TOKENS)
@@ -227,6 +228,7 @@ def test_weights_follow_the_tokens_where_the_charter_says_so() -> None:
 
 
 @pytest.mark.parametrize("late", ["carry", "drop"])
+@LONG
 def test_steps_longer_than_a_round_are_late_and_go_where_the_charter_says(late: str) -> None:
     training = msgspec.structs.replace(TOKENS, late=late)
     unequal = play([PACE, PACE, PACE / 900], training)  # one of its sequences takes 90 s, a round 50 s
@@ -244,6 +246,7 @@ def test_steps_longer_than_a_round_are_late_and_go_where_the_charter_says(late: 
 
 
 @pytest.mark.parametrize(("late", "has_auxiliary"), [("carry", False), ("drop", True)])
+@LONG
 def test_a_newcomer_that_gets_every_base_late_gets_a_seat_and_costs_nobody_theirs(
     late: str, has_auxiliary: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -20,6 +20,7 @@ def _plan(codec: str, *, peers: int = 1, timeout_s: float = 60.0) -> Plan:
     return Plan(worker=_TOY, sites=(Site(),) * peers, codec=codec, elements=1_000, timeout_s=timeout_s)
 
 
+@LONG
 def test_counts_rounds_after_warm_up_and_finds_the_average_exact() -> None:
     lines: list[str] = []
     samples, incomplete_rounds = measure(_plan("honest", peers=2), 3, lines.append)

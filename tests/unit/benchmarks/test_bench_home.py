@@ -26,7 +26,7 @@ from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import Stream, StreamLostError
-from tests.long import LAB
+from tests.long import LAB, LONG
 
 PUBLIC = day.Setup(
     peers=50, days=1, seed=0, up_mbit=20, down_mbit=100, server_mbit=1000, nat_share=0.8, night_share=0.8
@@ -134,6 +134,7 @@ def test_two_records_after_the_same_one_are_a_fork() -> None:
 
 
 @pytest.mark.parametrize(("days", "unjudged"), [(0.06, ["outage_pause_s"]), pytest.param(0.2, [], marks=LAB)])
+@LONG
 def test_a_small_run_of_a_founders_charter_meets_the_bars(tmp_path: Path, days: float, unjudged: list[str]) -> None:
     charter = replace(CHARTER, training=replace(CHARTER.training, round_seconds=400.0))
     files.write(tmp_path / "charter.toml", SignedCharter(charter=charter))

@@ -22,7 +22,7 @@ from peers.demo.text.store import Corpus
 from swarm.diloco.algorithm import all_reduce
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Grid, Vector
-from tests.long import example_count
+from tests.long import LONG, example_count
 
 COMMITTED = Path(__file__).parents[3] / "benchmarks/results/curves.json"
 TINY = Setup(
@@ -201,6 +201,7 @@ def test_the_table_judges_the_worst_seed() -> None:
 
 
 @pytest.mark.parametrize("fault", ["", "loud", "negated", "noise"])
+@LONG
 def test_guards_hold_back_one_broken_peer(tmp_path: Path, fault: Fault) -> None:
     """In the first rounds of a tiny model, training makes progress whatever the last of six peers gives."""
     texts = _texts(tmp_path)

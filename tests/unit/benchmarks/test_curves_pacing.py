@@ -7,10 +7,12 @@ from msgspec.structs import replace
 from benchmarks.curves.report import Curve, compared
 from benchmarks.curves.setup import WAYS, Setup
 from benchmarks.curves.training import Texts, train_paced
+from tests.long import LONG
 
 TINY = Setup(languages=("de", "fr"), hidden_size=8, layers=1, heads=1, intermediate_size=8, batch_size=1)
 
 
+@LONG
 def test_ways_are_paired_and_judged_by_the_better_of_those_that_wait(tmp_path: Path) -> None:
     for name in TINY.languages:
         (tmp_path / name).write_text(f"{name} is one of the languages that a peer may have.\n" * 40)

@@ -7,6 +7,7 @@ import pytest
 from swarm.corpora.mailbox import ShardId, Trained
 from swarm.corpora.shares import ShardAssignment, owned, owner
 from swarm.identity.peer_id import PeerId
+from tests.long import LONG
 
 RUN = "a" * 64
 SHARDS: list[ShardId] = [("c" * 64, number) for number in range(4000)]
@@ -49,6 +50,7 @@ def test_a_newcomer_counts_before_a_roster_names_it() -> None:
     ],
     ids=["steady", "a tenth changes", "a tenth goes and a tenth comes", "a tenth comes", "a tenth leaves"],
 )
+@LONG
 def test_little_is_trained_on_twice_when_peers_change_in_the_middle(after: list[PeerId], most: float) -> None:
     before = people(0, 40)
     trained = Counter[ShardId]()

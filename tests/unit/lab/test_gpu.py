@@ -38,6 +38,7 @@ def in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("in_this_process")
+@LONG
 def test_every_rung_learns_like_float32_with_both_optimizers() -> None:
     found = checks.rungs(cpu())
     assert "cause" not in found, found

@@ -16,6 +16,7 @@ from swarm.net.tcp import lanes as lane_module
 from swarm.net.tcp.lanes import ID_BYTES, KEY_BYTES, MAX_TICKET_BYTES, TICKET_LIFETIME_S, Lanes, Ticket
 from swarm.net.tcp.port import Port
 from swarm.net.transport import Stream, StreamLostError
+from tests.long import LONG
 
 HOST = "127.0.0.1"
 HERE, THERE = PeerId("dialler"), PeerId("listener")
@@ -279,6 +280,7 @@ def test_a_frame_that_is_too_long_is_refused_before_it_is_read() -> None:
     run(scenario)
 
 
+@LONG
 def test_a_flood_of_half_open_greetings_is_bounded_and_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     """A connection with half a greeting, or none, takes a place for a moment only. The door stays usable after it."""
     monkeypatch.setattr(lane_module, "_MAX_GREETING", 8)

@@ -23,6 +23,7 @@ from swarm.storage.residual import Residual
 from swarm.storage.resume import resume
 from swarm.storage.store import KEPT_SNAPSHOTS, DiskStore, Store
 from swarm.storage.tensors import safetensors_parts
+from tests.long import LONG
 from tests.simulation import peer_identity
 from tests.unit.state.samples import ELEMENTS, MadeRound, keep, make_chain, small_charter
 
@@ -362,6 +363,7 @@ def live(folder: Path, rounds: list[MadeRound], committed: list[int]) -> None:
     asyncio.run(main())
 
 
+@LONG
 def test_killed_at_any_instant_the_last_committed_round_is_still_there(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,6 +22,7 @@ from swarm import events
 from swarm.charter import files, manifest
 from swarm.charter.signing import verify_charter
 from swarm.errors import TapestryError
+from tests.long import LONG
 from tests.unit.peers.demo.peers import peer_of
 from tests.unit.peers.demo.test_demo_privacy import texts
 
@@ -41,6 +42,7 @@ def test_a_failure_gives_the_commands_own_cause_and_nothing_starts_after_the_end
         commands.start("keys", "new", tmp_path / "late.key")
 
 
+@LONG
 def test_the_charter_masks_across_regions_and_one_tokenizer_serves_all(tmp_path: Path) -> None:
     settings = Settings(rounds=2, out=tmp_path / "out", seed=0, data=texts(tmp_path / "data"))
     with patch.object(Settings, "terms", PropertyMock(return_value=Terms(vocabulary=300))), Commands() as commands:

@@ -41,6 +41,7 @@ from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.storage.disk import replace_file
 from swarm.storage.tensors import safetensors_parts
+from tests.long import LONG
 from tests.simulation import peer_identity
 from tests.unit.peers.lineage.folders import ME, POLICY, ROUNDS, write_policy
 from tests.unit.peers.lineage.test_verify import flip, rewritten, signed, tapestry, with_lineage
@@ -142,6 +143,7 @@ def change(build: Path, **fields: object) -> None:
     write_record(build, msgspec.structs.replace(read_record(build), **fields))
 
 
+@LONG
 def test_a_build_descends_from_the_base_in_the_chain(build: Path, state: Path, key: Path) -> None:
     tapestry("lineage", "sign", build, "--identity", key)
     found = json.loads(tapestry("lineage", "verify", build, "--state", state, "--json"))

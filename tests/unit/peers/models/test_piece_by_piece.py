@@ -25,6 +25,7 @@ from swarm.charter.model import Model
 from swarm.errors import ModelError, StateError
 from swarm.storage.resume import read_state_zero
 from swarm.vector.grid import Readable, Vector
+from tests.long import LONG
 from tests.unit.peers.models.architectures import CONFIGS
 
 OUTER, REDUCE = Nesterov(), Reduce()
@@ -152,6 +153,7 @@ class Watched:
 
 
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="reads Linux's count of anonymous memory")
+@LONG
 def test_founding_export_adoption_and_verification_take_a_fraction_of_the_model_s_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

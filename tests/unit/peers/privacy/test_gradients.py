@@ -25,6 +25,7 @@ from swarm.charter.model import Adapter
 from swarm.errors import DataError, ModelError, PolicyError
 from swarm.sovereignty.privacy import Budget
 from swarm.vector.flatten import trained_parameters
+from tests.long import LONG
 from tests.unit.peers.models.architectures import make_model
 from tests.unit.peers.privacy.fixed import fixed_entropy
 
@@ -177,6 +178,7 @@ def steps_on(folder: Path, model: nn.Module, text: bytes, **changes: object) -> 
     return PrivateSteps(model, records, TRAINING, budget, Account(folder / ACCOUNT))
 
 
+@LONG
 def test_training_learns_under_privacy_and_stops_within_the_budget(tmp_path: Path) -> None:
     model = model_of(LLAMA)
     text = b"the quick brown fox jumps over the lazy dog. " * 3000
