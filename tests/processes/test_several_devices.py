@@ -1,4 +1,4 @@
-"""A peer whose trainer has several ranks, in the sandbox, in a run with ordinary peers."""
+"""Peers whose trainers have several ranks, in the sandbox, in a run with an ordinary one."""
 
 import os
 import signal
@@ -8,7 +8,6 @@ import msgspec
 import pytest
 
 from swarm import events
-from tests.long import lab_after
 from tests.processes.conftest import Crew
 from tests.processes.papers import TRAINING, Papers
 from tests.processes.processes import Peer, descendants, digests_of
@@ -31,20 +30,24 @@ def rank_of(peer: Peer, number: int) -> int:
     )
 
 
-@pytest.mark.parametrize(("split", "has"), lab_after(1, [("parts", "a part"), ("whole", "all")]))
-def test_several_ranks_are_one_peer_that_survives_each_of_them(shared_crew: Crew, split: str, has: str) -> None:
+def test_several_ranks_are_one_peer_that_survives_each_of_them(shared_crew: Crew) -> None:
     crew = shared_crew
-    crew.stand_ins = ("bo", "cy")
-    crew.start("ada", *TWO, "--split", split)
-    crew.muster()
-    crew["ada"].wait_for_round(crew["ada"].round + 1)
-    assert all(len(each) == 1 for each in digests_of(*crew.peers.values()).values())
-    (told, *_) = crew["ada"].happened(events.TrainerSetUp)
-    assert f"each of 2 ranks with {has} of the model" in told.reason and told.name.startswith("2 x ")
+    crew.stand_ins = ("cy",)
+    crew.start("ada", *TWO, "--split", "parts")
+    crew.start("bo", *TWO, "--split", "whole")
+    crew.start("cy")
+    three = [crew[name] for name in ("ada", "bo", "cy")]
+    everybody = {crew.papers.peers[name].peer_id for name in ("ada", "bo", "cy")}
+    for peer in three:
+        peer.wait_for(events.RoundCommitted, lambda event: event.round > 1 and everybody <= set(event.contributors))
+    assert all(len(each) == 1 for each in digests_of(*three).values())
+    for name, has in (("ada", "a part"), ("bo", "all")):
+        (told, *_) = crew[name].happened(events.TrainerSetUp)
+        assert f"each of 2 ranks with {has} of the model" in told.reason and told.name.startswith("2 x ")
 
     os.kill(rank_of(crew["ada"], 1), signal.SIGKILL)
     assert crew["ada"].end() == 1
     assert "rank 1 of the trainer's 2 was killed (SIGKILL)" in crew["ada"].stderr
-    again = crew.start("ada", *TWO, "--split", split)
+    again = crew.start("ada", *TWO, "--split", "parts")
     again.wait_for(events.RoundCommitted, lambda event: crew.papers.peers["ada"].peer_id in event.contributors)
     assert again.end(signal.SIGINT) == 0, again.stderr

@@ -20,7 +20,7 @@ from tests.compat.released.stored import PEERS, PUBLISHED, WITNESS, Stored, unpa
 from tests.long import LONG, lab_after
 from tests.processes.conftest import Bootstrap, Crew
 from tests.processes.on_files import IN_FILES, vector_files
-from tests.processes.processes import in_process, wait_for
+from tests.processes.processes import tapestry, wait_for
 
 pytestmark = LONG
 
@@ -32,12 +32,9 @@ def stored(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
 
 @contextmanager
 def crew_of(left: Stored, states: Path) -> Iterator[Crew]:
-    """The bootstrap node of a release's run, and its peers on the state folders in `states`; none runs yet.
-
-    The peer that was killed has the built-in trainer, which reads the files that the release's trainer left.
-    """
+    """The bootstrap node of a release's run, and its peers on the state folders in `states`; none runs yet."""
     bootstrap = Bootstrap(left, left.folder / WITNESS)
-    crew = Crew(left, bootstrap, states, stand_ins=("state1", "state2"))
+    crew = Crew(left, bootstrap, states)
     try:
         yield crew
     finally:
@@ -87,7 +84,7 @@ def test_the_ledger_goes_on_under_the_heads_of_then(crew: Crew, stored: Stored) 
         lambda: audit(state / "ledger.jsonl", [witness], None).witnessed_entries > entries,
     )
     assert all(crew[name].end(signal.SIGINT) == 0 for name in PEERS)
-    done = in_process("audit", "verify", state, "--witness", witness, "--json")
+    done = tapestry("audit", "verify", state, "--witness", witness, "--json")
     found, before = json.loads(done.stdout), stored.expected("audit")
     assert done.returncode == 0 and found["verdict"] == "witnessed", done.stderr
     assert found["peer"] == before["peer"] and found["witnessed_entries"] > before["entries"]
@@ -101,7 +98,7 @@ def test_a_build_is_put_on_the_newer_shared_base(crew: Crew, stored: Stored, tmp
     then = str(Path(json.loads(record.read_text())["data_folder"]).parent)
     record.write_text(record.read_text().replace(then, str(crew.folder)))
     words = ("--base", crew.folder / "state1", "--out", tmp_path / "newer", "--json")
-    done = in_process("build", "rebase", crew.folder / "build", *words)
+    done = tapestry("build", "rebase", crew.folder / "build", *words)
     assert done.returncode == 0, done.stderr
     made = json.loads(done.stdout)
     assert made["base"]["round"] > made["rebased"]["base"]["round"] == max(stored.committed("state1"))
@@ -113,11 +110,10 @@ def test_a_peer_goes_on_from_the_bundle_that_it_had_left_with(stored: Stored, tm
     """The peer and the witness alone are a quorum."""
     back = tmp_path / "back"
     words = (stored.folder / "bundle.tapestry", "--run-id", stored.run.id, "--out", back)
-    assert in_process("exit", "restore", *words).returncode == 0
+    assert tapestry("exit", "restore", *words).returncode == 0
     (back / "state").rename(back / "state1")
     last = max(stored.committed("state1"))
     with crew_of(copied(stored, tmp_path), back) as crew:
-        crew.stand_ins = ()
         peer = crew.start("state1")
         assert peer.wait_for(events.StateReady).round == last
         assert peer.wait_for(events.RoundCommitted).round == last + 1

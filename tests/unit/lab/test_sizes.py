@@ -13,21 +13,17 @@ from tests.lab.sizes.tracker import peak_bytes
 from tests.long import LAB, LONG
 
 IN_CI = ("Llama-3.2-1B", "Llama-3.1-8B")
-"""One whole model with a tied head, and one sharded model with a head of its own. CI counts three layers of each."""
-SIZES = [
-    *(replace(row, layers=3) for row in ROWS if row.like in IN_CI),
-    *(pytest.param(row, marks=LAB) for row in ROWS),
-]
+"""One whole model with a tied head, and one sharded model with a head of its own."""
+SIZES = [pytest.param(row, marks=() if row.like in IN_CI else LAB) for row in ROWS]
 
 
 @LONG
-@pytest.mark.parametrize("row", SIZES, ids=lambda row: f"{row.layers} layers of {row.like} on {row.devices}")
+@pytest.mark.parametrize("row", SIZES, ids=lambda row: f"{row.like} on {row.devices}")
 def test_the_trainers_step_takes_the_predicted_memory(row: Row) -> None:
     tracked = peak_bytes(row)
     assert row.tensor_bytes == pytest.approx(tracked, rel=TOLERANCE)
     if row.devices == 8:
-        whole = tracked * MODELS[row.like].tensor_bytes / row.tensor_bytes
-        assert whole + DRIVER_BYTES < 24e9, "8 billion parameters fit eight cards of 24 GB"
+        assert tracked + DRIVER_BYTES < 24e9, "8 billion parameters fit eight cards of 24 GB"
 
 
 @LONG

@@ -118,29 +118,34 @@ def alike(ours: Sequence[np.ndarray], theirs: Sequence[np.ndarray]) -> bool:
 def alone(tmp_path_factory: pytest.TempPathFactory) -> list[Trained]:
     """The updates of one process, and of its restart."""
     folder = tmp_path_factory.mktemp("alone")
-    return [train(folder, 1, count=2), train(folder, 1)]
+    return [train(folder, 1), train(folder, 1)]
 
 
 @LONG
-@pytest.mark.parametrize(("split", "restarts"), lab_after(2, [("parts", True), ("whole", False), ("whole", True)]))
-def test_two_ranks_train_as_one_process_and_go_on_on_one_device(
-    tmp_path: Path, split: Split, restarts: bool, alone: list[Trained]
-) -> None:
+def test_two_ranks_train_as_one_process(tmp_path_factory: pytest.TempPathFactory) -> None:
     """This holds in the second round as well: no device keeps any of the last base."""
-    first = train(tmp_path, 2, split, count=2)
+    alone = train(tmp_path_factory.mktemp("one"), 1, count=2)
+    for split in ("whole", "parts"):
+        together = train(tmp_path_factory.mktemp(split), 2, split, count=2)
+        assert together.tokens == alone.tokens and alike(together.updates, alone.updates), split
+
+
+@LONG
+@pytest.mark.parametrize("split", lab_after(1, ["parts", "whole"]))
+def test_what_two_ranks_leave_goes_on_on_one_device(tmp_path: Path, split: Split, alone: list[Trained]) -> None:
+    first = train(tmp_path, 2, split)
     assert first.tokens == alone[0].tokens and alike(first.updates, alone[0].updates)
     assert any(f"2 ranks with {'all' if split == 'whole' else 'a part'} of the model" in said for said in first.said)
-    if restarts:
-        then = train(tmp_path, 1)
-        assert any("goes on from round 2" in said for said in then.said)
-        assert alike(then.updates, alone[1].updates)
+    then = train(tmp_path, 1)
+    assert any("goes on from round 1" in said for said in then.said)
+    assert alike(then.updates, alone[1].updates)
 
 
 @LAB
 def test_a_restart_goes_on_on_more_devices(tmp_path: Path, alone: list[Trained]) -> None:
-    train(tmp_path, 1, count=2)
+    train(tmp_path, 1)
     then = train(tmp_path, 2, "parts")
-    assert any("goes on from round 2" in said for said in then.said)
+    assert any("goes on from round 1" in said for said in then.said)
     assert alike(then.updates, alone[1].updates)
 
 
