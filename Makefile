@@ -131,7 +131,7 @@ unequal: setup #: two peers, and the same two with one ten times slower, on loop
 	$(BIN)/python -m tests.lab.unequal
 
 floor: setup #: a round's native loops alone, beside the whole round and hivemind's averaging (three minutes)
-	$(BIN)/python -m tests.lab.round_floor --out benchmarks/results/allreduce/floor.json
+	$(BIN)/python -m tests.lab.round_floor --out benchmarks/results/floor.json
 
 wan: setup #: the engine on slow, unequal and bordered links, in network namespaces
 	$(BIN)/tapestry bench wan
