@@ -247,7 +247,7 @@ async def unequal_links(levels: int, chunk_elements: int, link: Link | None = No
 
 @pytest.mark.parametrize(
     ("levels", "chunk_elements", "serves"),
-    [*long_after(0, [(1, 500, False), (2, 500, True)]), *lab_after(0, [(1, 500, True), (1, 20, True)])],
+    [*long_after(0, [(1, 500, True), (1, 500, False), (2, 500, True)]), *lab_after(0, [(1, 20, True)])],
 )
 def test_silence_costs_no_more_in_the_fortieth_round_than_in_the_first(
     levels: int, chunk_elements: int, serves: bool, monkeypatch: pytest.MonkeyPatch

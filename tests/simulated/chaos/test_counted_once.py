@@ -23,7 +23,7 @@ from swarm.round import shared_steps
 from swarm.storage import write_budget
 from swarm.storage.head import Head
 from swarm.vector.grid import Fragments
-from tests.long import LAB, LONG, lab_after
+from tests.long import LONG, lab_after
 from tests.simulated.chaos.interrupt import interrupt
 from tests.simulation import ELEMENTS, Simulation, clocked, make_charter, peer_identity
 
@@ -180,7 +180,7 @@ def test_without_faults_every_step_is_counted(
     run_virtual(main())
 
 
-@pytest.mark.parametrize("way", [WAYS[0], WAYS[3], *(pytest.param(way, marks=LAB) for way in WAYS[1:3])], ids=str)
+@pytest.mark.parametrize("way", WAYS, ids=["waiting", "beside", "fragments, waiting", "fragments, beside"])
 @pytest.mark.parametrize("seed", lab_after(1, range(12)))
 @LONG
 def test_no_step_is_counted_twice_whoever_is_killed_or_cut_off(

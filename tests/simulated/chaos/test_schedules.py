@@ -56,7 +56,7 @@ def test_schedules_under_any_rules_end_on_one_chain(offset: int) -> None:
 
 @LONG
 @pytest.mark.skipif(not has_history(), reason="the sources of earlier releases come from git")
-@pytest.mark.parametrize("offset", lab_after(2, range(4)))
+@pytest.mark.parametrize("offset", range(4))
 def test_a_run_that_an_earlier_release_left_in_the_middle_of_a_vote_goes_on(offset: int) -> None:
     assert play(schedules.UPGRADED + offset).rounds >= faults.MORE_ROUNDS
 

@@ -32,7 +32,7 @@ def play(sim: SizedSimulation, main: Callable[[], Awaitable[None]]) -> None:
     ("parameters", "mbit_s", "peers"),
     [
         (BILLION, 100, 4),
-        pytest.param(7 * BILLION, 1000, 4, marks=LAB),
+        (7 * BILLION, 1000, 4),
         pytest.param(BILLION, 100, 8, marks=LAB),
         pytest.param(7 * BILLION, 1000, 8, marks=LAB),
     ],

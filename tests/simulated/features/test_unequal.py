@@ -21,7 +21,7 @@ from swarm.node.training.interface import Update
 from swarm.node.training.round_length import another_fits
 from swarm.storage.head import Head
 from tests import simulation
-from tests.long import LONG, lab_after
+from tests.long import LONG
 from tests.simulation import Simulation, make_charter
 
 PACE = 1000.0
@@ -169,7 +169,7 @@ def idle_shares(play: Play) -> list[float]:
 TOKENS = Training(target_tokens=TARGET)
 
 
-@pytest.mark.parametrize("fast", lab_after(1, [2, 5]))
+@pytest.mark.parametrize("fast", [2, 5])
 @LONG
 def test_a_peer_ten_times_slower_costs_next_to_nothing_and_nobody_waits(fast: int) -> None:
     without = pace_of(play([PACE] * fast, TOKENS))
