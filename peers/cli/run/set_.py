@@ -111,8 +111,8 @@ async def upload_corpus(
     entrance, entry = at.entrance, text.entry
     document = b"" if amendment is None else proposal.encode(proposal.signed(amendment, rules, at.key))
     hosts = at.servers
-    if not hosts and rules.charter.quorum.kind != "committee":  # such a run may never have an auxiliary peer
-        outcome.add("no auxiliary peer is online: copy the text to the server, and give it to `bootstrap` there")
+    if not hosts and rules.charter.training.due != "seconds":  # scripts of such runs copy the text themselves
+        outcome.add("this run has no auxiliary peers: copy the text to its server, and give it to `bootstrap` there")
         return
     await entrance.dial(hosts)
     faults: list[str] = []

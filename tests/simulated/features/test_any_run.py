@@ -379,7 +379,7 @@ def test_a_trainer_that_repeats_its_spent_update_after_a_rejected_round_gives_it
 
 
 def test_more_text_without_an_auxiliary_peer_is_copied_by_hand_or_refused() -> None:
-    """Only runs with a committee are sure to have a server that takes it."""
+    """Only runs with `round_seconds` are sure to have a server that takes it."""
 
     async def main(charter: Charter) -> Outcome:
         async def upload(at: Visit) -> Outcome:
@@ -393,6 +393,6 @@ def test_more_text_without_an_auxiliary_peer_is_copied_by_hand_or_refused() -> N
         finally:
             await end(sim)
 
-    assert "copy the text to the server" in run_virtual(main(make_charter(3))).lines[0]
+    assert "copy the text to its server" in run_virtual(main(make_charter(3))).lines[0]
     with pytest.raises(NetworkError, match="no auxiliary peer of a member is online"):
         run_virtual(main(clocked(make_charter(3))))
