@@ -51,7 +51,7 @@ def commands_built_once() -> Iterator[None]:
 
 @pytest.fixture(scope="module", autouse=True)
 def survivors_frozen() -> None:
-    """Earlier files leave millions of objects in imports and caches. Each full collection would spend seconds there."""
+    """Keeps the imports and caches of earlier files out of later garbage collections."""
     gc.collect()
     gc.freeze()
 
