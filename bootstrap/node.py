@@ -25,7 +25,7 @@ from swarm.charter.holdings import in_force_now
 from swarm.charter.passport import Passport
 from swarm.charter.signing import check_not_expired, verify_charter
 from swarm.clock import unix_s
-from swarm.compat.charters import first_final_round, least_release
+from swarm.compat.charters import least_release
 from swarm.corpora import frozen, model_files
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
@@ -215,8 +215,7 @@ class BootstrapNode:
         chain = self._witness.chain
         for turn in count():
             await asyncio.sleep(LOOK_EVERY_S)
-            present, first = await self._present(), 0 if opening.is_over else first_final_round(self._run.charter)
-            peers = sorted(entry.peer for entry in present if entry.phase != "leaving" and entry.round >= first)
+            peers = opening.with_final_records(await self._present())
             if peers and not self._is_witness:
                 try:
                     await follow(chain, self._caller(door), peers[turn % len(peers)])

@@ -20,6 +20,7 @@ from swarm.charter import passport as passports
 from swarm.charter import restart as restarts
 from swarm.charter.restart import Restart, SignedRestart
 from swarm.clock import monotonic_s, unix_s
+from swarm.compat.charters import first_final_round
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -109,6 +110,11 @@ class Opening:
                 first = waiting[0]
                 member = passports.decode(first.passport).payload.member
                 await tell(first.peer, await self.hand_over(first.peer, member, present))
+
+    def with_final_records(self, present: Present) -> list[PeerId]:
+        """The peers whose records the node may keep, because no new beginning will replace them."""
+        first = 0 if self.is_over else first_final_round(self.run.charter)
+        return sorted(entry.peer for entry in present if entry.phase != "leaving" and entry.round >= first)
 
     def _may_begin(self, documents: tuple[bytes, ...], present: Present) -> bool:
         """Whether a new peer may begin the run: no named peer is there, and no peer has gone on to a later round."""

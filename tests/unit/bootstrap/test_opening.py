@@ -13,7 +13,7 @@ from swarm.chain.restarts import read_restarts
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.manifest import Admission, Founders, Genesis, Quorum
-from swarm.compat.charters import first_final_round, without_older_peers
+from swarm.compat.charters import without_older_peers
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -190,5 +190,11 @@ def test_other_runs_begin_with_the_peers_that_their_founders_named(tmp_path: Pat
 
 
 def test_the_records_of_an_old_run_are_kept_only_when_it_cannot_begin_anew(place: Place) -> None:
-    old = place.run.charter
-    assert (first_final_round(old), first_final_round(without_older_peers(old))) == (YOUNG_ROUNDS + 1, 0)
+    old, both = place.opening, sorted([FIRST.peer_id, SECOND.peer_id])
+    new = Opening(Run(without_older_peers(place.run.charter)), place.store, old.key)
+    place.shows(FIRST, YOUNG_ROUNDS)
+    place.shows(SECOND, YOUNG_ROUNDS + 1)
+    assert old.with_final_records(place.present) == [SECOND.peer_id]
+    assert new.with_final_records(place.present) == both
+    old.end()
+    assert old.with_final_records(place.present) == both
