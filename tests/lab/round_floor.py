@@ -2,13 +2,18 @@
 
 The native loops quantise, check, sum, encrypt, send, hash, sign and take the outer step. Here they run without any
 protocol: no peer waits for another, and nothing is voted on. So no change to the Python code of a round can beat them.
-The three take turns round by round, because the speed of a shared machine changes within minutes.
+Release 0.9 runs too, from the git history: the ratio to hivemind depends on the processor, and not only on the code.
+All four take turns round by round, because the speed of a shared machine changes within minutes.
 """
 
 import argparse
 import socket
+import subprocess
+import sys
+import tempfile
 import time
-from contextlib import ExitStack
+from collections.abc import Callable, Generator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from statistics import median
 
@@ -27,6 +32,8 @@ from swarm.reduce.inspector import measure, rms_of
 from swarm.vector.codec import make_codec
 from swarm.vector.digest import Buffer, chunk_bytes, chunk_digest
 from swarm.vector.outer import NesterovRule
+from tests.extensions import compile_into
+from tests.processes.test_upgrade import RELEASE_0_9, install
 from tests.summary import write_summary
 
 PEERS, MB = 4, 128
@@ -35,6 +42,22 @@ WORKERS = {NATIVE: "tests.lab.round_floor:NativeLoops"}
 WORKERS |= {name: ENGINES[name].worker for name in ("tapestry", "hivemind")}
 CHUNK = Reduce().chunk_elements
 TAG_BYTES = 16
+ROUNDS_OF_0_9 = f"""
+import sys
+from benchmarks.workers import Command, ask, started
+
+shape = dict(codec="int8", world={PEERS}, elements={MB * ELEMENTS_PER_MB}, threads=1)
+with started(module="benchmarks.tapestry_worker", **shape) as peers:
+    ask(peers, Command("prepare"), 300)
+    for index in sys.stdin:
+        ask(peers, Command("fill", int(index)), 300)
+        figures = ask(peers, Command("go"), 300)
+        assert all(one.group_size == {PEERS} for one in figures)
+        print(max(one.form_s + one.data_s + one.commit_s for one in figures), flush=True)
+"""
+
+Play = Callable[[int], float | None]
+"""Plays the round with this number. Returns the seconds of its slowest peer; None if it was incomplete."""
 
 
 class NativeLoops(Worker):
@@ -102,21 +125,50 @@ class NativeLoops(Worker):
         self._cipher.decrypt_into(nonce, self._sealed, b"", self._frame)
 
 
+@contextmanager
+def engine(name: str) -> Generator[Play]:
+    plan = Plan(worker=WORKERS[name], sites=(Site(),) * PEERS, codec="int8", elements=MB * ELEMENTS_PER_MB)
+    with started(plan) as workers:
+
+        def play(index: int) -> float | None:
+            workers.ask("fill", index)
+            figures: list[RoundFigures] = workers.ask("go", index)
+            is_complete = name == NATIVE or workers.checked(index, figures)
+            return max(one.form_s + one.data_s + one.commit_s for one in figures) if is_complete else None
+
+        yield play
+        workers.ask("close")
+
+
+@contextmanager
+def release_0_9() -> Generator[Play]:
+    """The worker of that release's own bench, which neither signs nor measures its means."""
+    with tempfile.TemporaryDirectory() as folder:
+        install(RELEASE_0_9, Path(folder))
+        for source in Path(folder).glob("swarm/vector/*.c"):
+            compile_into(source.parent, source, "-ffp-contract=off")
+        command = ("env", f"PYTHONPATH={folder}", sys.executable, "-c", ROUNDS_OF_0_9)
+        with subprocess.Popen(command, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as old:
+
+            def play(index: int) -> float:
+                assert old.stdout is not None
+                print(index, file=old.stdin, flush=True)
+                return float(old.stdout.readline())
+
+            yield play
+
+
 def seconds_by_turns(rounds: int) -> dict[str, list[float]]:
-    """The seconds of each engine's complete rounds, for the slowest peer."""
-    seconds: dict[str, list[float]] = {name: [] for name in WORKERS}
-    shape = {"sites": (Site(),) * PEERS, "codec": "int8", "elements": MB * ELEMENTS_PER_MB}
+    """The seconds of each engine's complete rounds."""
+    seconds: dict[str, list[float]] = {}
     with ExitStack() as stack:
-        engines = {name: stack.enter_context(started(Plan(worker=worker, **shape))) for name, worker in WORKERS.items()}
+        engines = {name: stack.enter_context(engine(name)) for name in WORKERS}
+        engines["tapestry 0.9"] = stack.enter_context(release_0_9())
         for index in range(1, WARM_UP_ROUNDS + rounds + 1):
             say(f"round {index} of {WARM_UP_ROUNDS + rounds}")
-            for name, workers in engines.items():
-                workers.ask("fill", index)
-                figures: list[RoundFigures] = workers.ask("go", index)
-                if index > WARM_UP_ROUNDS and (name == NATIVE or workers.checked(index, figures)):
-                    seconds[name].append(max(one.form_s + one.data_s + one.commit_s for one in figures))
-        for workers in engines.values():
-            workers.ask("close")
+            for name, play in engines.items():
+                if (took_s := play(index)) is not None and index > WARM_UP_ROUNDS:
+                    seconds.setdefault(name, []).append(took_s)
     return seconds
 
 
