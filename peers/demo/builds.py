@@ -109,8 +109,8 @@ def _build(settings: Settings, peer: Peer, state0: Path, commands: Commands, bef
     signing = {"--identity": peer.key, "--tier": "consortium"}
     training = {"--recipe": recipe_file, "--sandbox": settings.sandbox}
     document = commands.run("build", "run", build, *typed(training | signing), before=before)
-    document.pop("statement", None)
-    record, lineage = msgspec.convert(document, BuildRecord), None
+    fields = {name: document[name] for name in BuildRecord.__struct_encode_fields__ if name in document}
+    record, lineage = msgspec.convert(fields, BuildRecord), None  # the command prints more than its record
     if record.result is not None:
         if record.stages != record.accepted:  # a refusal ends the command before it signs
             commands.run("lineage", "sign", build, *typed(signing))

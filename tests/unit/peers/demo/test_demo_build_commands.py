@@ -82,7 +82,7 @@ def record(*stages: Stage) -> dict[str, Any]:
         stages=stages,
     )
     made = Result(folder="model", digest="ef", stage=1) if found.accepted else None
-    return msgspec.to_builtins(msgspec.structs.replace(found, result=made))
+    return msgspec.to_builtins(msgspec.structs.replace(found, result=made)) | {"left_out": [], "statement": "ab"}
 
 
 SHOWN = {
