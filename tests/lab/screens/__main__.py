@@ -55,6 +55,7 @@ def main() -> int:
     arguments = argparse.ArgumentParser(prog="python -m tests.lab.screens", description=__doc__)
     arguments.add_argument("--out", type=Path, default=Path("docs/pictures"))
     out: Path = arguments.parse_args().out
+    out.mkdir(parents=True, exist_ok=True)
     executable = chromium.find()
     if executable is None:
         print(f"screens: {chromium.MISSING}", file=sys.stderr)
