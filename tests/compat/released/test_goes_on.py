@@ -57,6 +57,21 @@ def crew(stored: Stored, tmp_path_factory: pytest.TempPathFactory) -> Iterator[C
         yield crew.muster()
 
 
+@pytest.mark.parametrize("stored", lab_after(1, PUBLISHED), indirect=True)
+def test_a_peer_goes_on_from_the_bundle_that_it_had_left_with(stored: Stored, tmp_path: Path) -> None:
+    """The peer and the witness alone are a quorum. It runs before `crew` starts, or it would join those peers."""
+    back = tmp_path / "back"
+    words = (stored.folder / "bundle.tapestry", "--run-id", stored.run.id, "--out", back)
+    assert tapestry("exit", "restore", *words).returncode == 0
+    (back / "state").rename(back / "state1")
+    last = max(stored.committed("state1"))
+    with crew_of(copied(stored, tmp_path), back) as crew:
+        peer = crew.start("state1")
+        assert peer.wait_for(events.StateReady).round == last
+        assert peer.wait_for(events.RoundCommitted).round == last + 1
+        assert peer.end(signal.SIGINT) == 0
+
+
 def test_peers_go_on_at_their_rounds_and_on_one_base(crew: Crew, stored: Stored) -> None:
     """No peer loses a round, and all reach one chain, whichever of them starts first."""
     committed = stored.committed("state1")
@@ -103,18 +118,3 @@ def test_a_build_is_put_on_the_newer_shared_base(crew: Crew, stored: Stored, tmp
     made = json.loads(done.stdout)
     assert made["base"]["round"] > made["rebased"]["base"]["round"] == max(stored.committed("state1"))
     assert made["result"] is not None and not made["refused"]
-
-
-@pytest.mark.parametrize("stored", lab_after(1, PUBLISHED), indirect=True)
-def test_a_peer_goes_on_from_the_bundle_that_it_had_left_with(stored: Stored, tmp_path: Path) -> None:
-    """The peer and the witness alone are a quorum."""
-    back = tmp_path / "back"
-    words = (stored.folder / "bundle.tapestry", "--run-id", stored.run.id, "--out", back)
-    assert tapestry("exit", "restore", *words).returncode == 0
-    (back / "state").rename(back / "state1")
-    last = max(stored.committed("state1"))
-    with crew_of(copied(stored, tmp_path), back) as crew:
-        peer = crew.start("state1")
-        assert peer.wait_for(events.StateReady).round == last
-        assert peer.wait_for(events.RoundCommitted).round == last + 1
-        assert peer.end(signal.SIGINT) == 0
