@@ -151,10 +151,13 @@ def strikes() -> list[object]:
 @pytest.mark.parametrize(("fault", "levels", "role"), strikes())
 def test_survivors_commit_and_nobody_is_lost(fault: str, levels: int, role: str) -> None:
     with memoised():
-        run_virtual(_strike(fault, levels, role))
+        took_s = run_virtual(_strike(fault, levels, role))
+        if fault == "none" and role != "heir":
+            assert took_s == pytest.approx(run_virtual(_unwatched_s(levels))), "the strike alone changes the round"
 
 
-async def _strike(fault: str, levels: int, role: str) -> None:
+async def _warm(levels: int) -> tuple[Simulation, int]:
+    """A swarm after its first rounds, and the number of its open round."""
     charter = make_charter(PEERS, chunk_elements=250, ceiling_s=15.0)
     reduce = msgspec.structs.replace(charter.reduce, levels=levels)
     sim = Simulation(msgspec.structs.replace(charter, reduce=reduce), seed=3)
@@ -162,7 +165,20 @@ async def _strike(fault: str, levels: int, role: str) -> None:
     for number in range(PEERS):
         await sim.start(number, dialable=number != UNDIALABLE, jurisdiction="JP" if number % 2 else "DE")
     await sim.until_round(WARM_ROUNDS)
-    opened = max(sim.committed(number) for number in sim.peers) + 1
+    return sim, max(sim.committed(number) for number in sim.peers) + 1
+
+
+async def _unwatched_s(levels: int) -> float:
+    """The seconds of the same round without a `Strike`."""
+    sim, opened = await _warm(levels)
+    await sim.until_round(opened)
+    await sim.finish()
+    return max(_seconds_of(sim, number, opened) for number in sim.peers)
+
+
+async def _strike(fault: str, levels: int, role: str) -> float:
+    """Returns the seconds of the struck round."""
+    sim, opened = await _warm(levels)
     deeds: list[asyncio.Task[None]] = []
     strike = Strike(sim, opened, role, fault, lambda victim: deeds.extend(_do(sim, fault, victim)))
     sim.network.on_frame = strike.on_frame
@@ -178,8 +194,10 @@ async def _strike(fault: str, levels: int, role: str) -> None:
     deaths = _deaths(fault) + (strike.dead_before is not None)
     if fault.startswith(("slow", "freeze")):
         allowed_s = (2 + deaths) * undisturbed_s + deaths * deadline_s + _allowed_for_silence_s(sim, survivors)
-    else:
+    elif deaths:
         allowed_s = (1 + deaths) * undisturbed_s + deaths * deadline_s
+    else:  # half of all rounds without a fault are slower than their median
+        allowed_s = max(_seconds_of(sim, number, earlier) for number in sim.peers for earlier in range(1, opened))
     if deaths == _deaths(fault) == 1:
         assert all(_seconds_of(sim, number, opened) for number in survivors), "nobody was told of the round by others"
         allowed_s = 2 * undisturbed_s + max(context(sim, number).limit_s(Phase.REDUCE, 1) for number in survivors)
@@ -193,6 +211,7 @@ async def _strike(fault: str, levels: int, role: str) -> None:
     await asyncio.gather(*deeds)
     await sim.finish()
     sim.check()
+    return took_s
 
 
 def _deaths(fault: str) -> int:
