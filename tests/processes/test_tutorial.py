@@ -49,9 +49,21 @@ def test_the_lines_tune_a_tiny_model(follow: Follow, tmp_path: Path) -> None:
     said = follow({"--adopt": make_model("llama", tmp_path / "tiny"), "--rounds": 2, "--max-rounds": 2})
     before = done("eval", tmp_path / "tiny", "--text=text/held-out/berlin", "--jurisdiction=DE", "--max-tokens=4096")
     assert said["eval"]["loss"] < before["loss"] - 0.05 and said["eval"]["tokens"] == before["tokens"]
+    assert is_german("Es wird angezeigt, was getan wird.") and not is_german("It explains what is being done.")
     assert said["sample"]["chat"] and said["sample"]["tokens"]
     shown = re.findall(r"```toml\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)
     assert shown == [Path("text/berlin/policy.toml").read_text()]
+
+
+def is_german(text: str) -> bool:
+    """Whether most of its words are in Berlin's conversations, and in no other member's."""
+
+    def words(text: str) -> set[str]:
+        return set(re.findall(r"\w+", text.lower()))
+
+    texts = (Path("text", name, "conversations.jsonl").read_text("utf-8") for name in ("berlin", "paris", "madrid"))
+    german = set.difference(*map(words, texts))
+    return 2 * len(words(text) & german) > len(words(text))
 
 
 @LAB
@@ -59,6 +71,5 @@ def test_the_lines_tune_a_tiny_model(follow: Follow, tmp_path: Path) -> None:
 def test_the_lines_give_a_model_that_answers(follow: Follow) -> None:
     said = follow({})
     assert said["eval"]["change_percent"] <= -10
-    words = set(re.findall(r"\w+", said["sample"]["text"].lower()))
-    assert words & {"der", "die", "das", "den", "ein", "eine", "und", "wird", "von", "aus"}, said["sample"]["text"]
+    assert is_german(said["sample"]["text"]), said["sample"]["text"]
     assert "Paris" in done("sample", "model", "What is the capital of France?", "--greedy")["text"]
