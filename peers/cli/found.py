@@ -12,7 +12,7 @@ from peers.cli import arguments
 from peers.cli.charter.text import size_in_words
 from peers.cli.long_work import Doing, ended_by_signals
 from peers.cli.output import JsonFlag, show
-from peers.founding import corpora
+from peers.founding import corpora, plan
 from peers.founding.options import ChatTemplateOption, LoraOption, LoraTargetsOption, RunOptions
 from peers.machine.scratch import hidden_beside
 from peers.terminal.figures import in_bytes
@@ -92,14 +92,15 @@ def found(
     ] = None,
     codec: Annotated[Codec | None, _recipe("CODEC", f"Of pseudo-gradients: {', '.join(get_args(Codec))}.")] = None,
     gpu_gb: Annotated[float, _recipe("G", "Memory of the smallest card, in GB.", 1, 1000)] = RunOptions.gpu_gb,
+    peers: plan.PeersOption = None,
+    tflops: plan.TflopsOption = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Begin a run: keys, a signed charter and the first weights in one folder. Prints the recipe and the next command.
 
     `tapestry charter new` is for runs with several founders, or borders between regions.
     """
-    from peers.data.shards.conversations import too_long
-    from peers.founding import summary
+    from peers.founding import own_model, summary
     from peers.founding.charter import write_charter
     from peers.founding.first_model import among_peers
     from peers.founding.presets import HOME_LINKS
@@ -113,8 +114,7 @@ def found(
             raise UsageError(f"{option} takes a number, such as 20")
     if replay is not None and not corpus:
         raise UsageError("--replay is mixed into the run's new text: give that with --corpus")
-    if adopt is not None and adopt.is_file():
-        raise UsageError(f"--adopt: {adopt} is a file: give the model's whole folder, or its Hugging Face id")
+    is_own_model = adopt is not None and adopt.is_file()
     texts = [corpora.named(each, "--corpus") for each in corpus or ()]
     texts += [] if replay is None else [corpora.named(replay, "--replay", corpora.REPLAY_SHARE)]
     key = identity or arguments.new_file(folder.with_name(f"{folder.name}-founder.key"))
@@ -150,12 +150,15 @@ def found(
         round_seconds=round_seconds,
         codec=codec,
         gpu_gb=gpu_gb,
+        peers=peers,
+        tflops=tflops,
     )
+    options, preset = (options, own_model.PRESET) if is_own_model else (plan.asked(options), HOME_LINKS)
     # The folder gets its name only when it is whole. The next attempt removes what a killed one has left.
     with ended_by_signals(), hidden_beside(folder, "tapestry found") as hidden, Doing() as doing:
         node.save(hidden / BOOTSTRAP_KEY_NAME)
         opening.save(hidden / OPENING_KEY_NAME)
-        charter = write_charter(hidden / CHARTER_NAME, options, HOME_LINKS, doing.say)
+        charter = write_charter(hidden / CHARTER_NAME, options, preset, doing.say)
         files.write_signatures(hidden / CHARTER_NAME, sign_charter(files.read(hidden / CHARTER_NAME), founder))
         admitted = passport.issue(
             founder, charter, node.peer_id, rules.UNNAMED_JURISDICTION, passport.RUN_END, charter.run.created
@@ -165,8 +168,7 @@ def found(
             founder.save(key)
         hidden.rename(folder)
     following = shlex.join(["tapestry", "bootstrap", "--charter", str(folder / "charter.toml")])
-    warnings = summary.warnings(charter, options)
-    warnings += [line for text in texts for line in too_long(text.folder, charter.training.sequence_length)]
+    recipe, recipe_lines = (own_model.report if is_own_model else summary.report)(charter, options)
     server = needs_of(charter, Choices(has_trainer=False))
     document = {
         "folder": str(folder),
@@ -176,22 +178,16 @@ def found(
         "parameters": charter.model.parameters,
         "adapter": msgspec.to_builtins(charter.model.adapter) if charter.model.is_adapter else None,
         "origin": charter.model.origin or None,
-        "recipe": summary.document(charter),
+        **recipe,
         "server": {"memory_bytes": server.memory_bytes, "disk_bytes": server.disk_bytes},
-        "rungs": summary.rungs_document(charter),
         "auxiliary_peers": summary.auxiliary_document(charter),
-        "enough": summary.enough_document(charter),
-        "warnings": warnings,
         "next": following,
     }
     sent = traffic(needs_of(among_peers(charter)), link_mbit * 1e6)
     why = "" if config or adopt else f"; the largest that a GPU of {gpu_gb:g} GB holds (--gpu-gb)"
     lines = [
         f"run {name} is in {folder}: {size_in_words(charter.model)}, {sent}{why}",
-        *summary.lines(charter, link_mbit),
-        *summary.enough_lines(charter),
-        *summary.rungs_lines(charter, gpu_gb),
-        *(f"warning: {text}" for text in warnings),
+        *recipe_lines,
         f"your key is {key}: keep a copy of it, and never put it where a peer or a bootstrap node runs",
         "volunteers can come to vote; three peers that you admit, two of them dialable, keep all votes from strangers"
         if open_

@@ -64,6 +64,9 @@ class RunOptions:
     """Each corpus's share of the mixture; None follows the sizes. Empty: all shards are dealt as one set."""
     replays: bool = False
     """Whether the last corpus is general text, which does not decide the length of the run."""
+    peers: int | None = None
+    tflops: float | None = None
+    """The expected swarm: its machines, and the speed of one in training."""
     tokens: int | None = None
     warmup_steps: int | None = None
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from peers.data.shards.conversations import too_long
 from peers.founding.enough import in_words, predicted
 from peers.founding.first_model import usual_memory_gb
 from peers.founding.options import RunOptions
@@ -28,6 +29,19 @@ _DANGEROUS = 10
 """Times the recipe's rate."""
 _NO_ROOM = 1
 """Bytes of memory with which all vectors go to files."""
+
+
+def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[str]]:
+    """The recipe of the built-in trainer, as fields for `--json` and as lines."""
+    dangers = warnings(charter, options)
+    dangers += [line for text in options.corpus or () for line in too_long(text, charter.training.sequence_length)]
+    fields = {"recipe": document(charter), "rungs": rungs_document(charter), "enough": enough_document(charter)}
+    return fields | {"warnings": dangers}, [
+        *lines(charter, options.link_mbit),
+        *enough_lines(charter),
+        *rungs_lines(charter, options.gpu_gb),
+        *(f"warning: {text}" for text in dangers),
+    ]
 
 
 def document(charter: Charter) -> dict[str, Any]:
