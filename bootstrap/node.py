@@ -16,12 +16,13 @@ from multiaddr import Multiaddr
 from bootstrap.opening import LOOK_EVERY_S, Opening, tell
 from swarm import events
 from swarm.chain.position import carried_documents
-from swarm.chain.restarts import read_restarts
+from swarm.chain.restarts import next_term, read_restarts
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter import passport as passports
 from swarm.charter.documents import read_document
-from swarm.charter.holdings import in_force_now
+from swarm.charter.epochs import Rules
+from swarm.charter.holdings import in_force_now, newest_of
 from swarm.charter.passport import Passport
 from swarm.charter.signing import check_not_expired, verify_charter
 from swarm.clock import unix_s
@@ -30,6 +31,7 @@ from swarm.corpora import frozen, model_files
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
 from swarm.errors import PassportError, ProtocolError, StateError
+from swarm.governance.board import BOARD_NAME, Board
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -190,6 +192,7 @@ class BootstrapNode:
                 observe=observatory.answer,
                 judge=lambda signed, remote: self._run_now.rules.admit(signed, remote, unix_s()),
                 documents=lambda: self._shelf.held,
+                proposals=Board(self._newest, unix_s, self._state / BOARD_NAME),
             )
             await audited.serve(server.handle)
             self._dht = await network.join_dht(lambda: self._run_now, ())
@@ -293,6 +296,10 @@ class BootstrapNode:
         mark = self._witness.chain.mark
         open_round = mark.round + 1 if self._is_witness else None
         return self._run.under(in_force_now(mark.rules, self._shelf.held, open_round))
+
+    def _newest(self) -> tuple[Rules, int]:
+        mark = self._witness.chain.mark
+        return newest_of(mark.rules, self._shelf.held), next_term(self._run, mark.electorate.term)
 
     def _say(self, text: str) -> None:
         self._sink(events.Note(text=text))

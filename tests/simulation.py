@@ -64,7 +64,7 @@ from tests.simulated.chaos.disk import Disk, Mount
 
 CREATED_S = 1_750_000_000
 ELEMENTS = 3000
-MEMBER_KEYS = tuple(Identity.from_seed(bytes([200, n]) + bytes(30)) for n in range(16))
+MEMBER_KEYS = tuple(Identity.from_seed(bytes([200, n]) + bytes(30)) for n in range(200))
 
 
 REGIONS = (Region(name="eu", jurisdictions=("DE",)), Region(name="asia", jurisdictions=("JP",)))

@@ -10,6 +10,9 @@ from typing import Annotated
 import msgspec
 import typer
 
+from swarm.charter.checks import check_name
+from swarm.charter.countries import all_codes, code_of
+from swarm.charter.manifest import Region
 from swarm.charter.rules import MAX_CONFIG_BYTES
 from swarm.errors import ModelError, UsageError
 from swarm.identity.peer_id import PeerId, parse_peer_id
@@ -182,3 +185,18 @@ def is_typed(context: typer.Context | None, name: str) -> bool:
     """Whether the user has typed a parameter of the running command."""
     source = None if context is None else context.get_parameter_source(name)
     return source is not None and source.name == "COMMANDLINE"
+
+
+def region(text: str) -> Region:
+    """Parses `NAME=COUNTRY,...`. Raises UsageError."""
+    name, codes = named(text, "--region")
+    return Region(name=name, jurisdictions=tuple(code_of(code, "--region") for code in codes.split(",")))
+
+
+def member_in(text: str, option: str) -> tuple[str, str]:
+    """Parses `NAME=COUNTRY`. Raises TapestryError."""
+    name, country = named(text, option)
+    check_name(f"{option}: the name", name)
+    if (code := code_of(country, option)) not in all_codes():
+        raise UsageError(f"{option}: {country!r} is no country: type a name or an ISO 3166 code")
+    return name, code

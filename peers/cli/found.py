@@ -2,6 +2,7 @@
 
 import math
 import shlex
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal, get_args
 
@@ -13,19 +14,21 @@ from peers.cli.charter.text import size_in_words
 from peers.cli.long_work import Doing, ended_by_signals
 from peers.cli.output import JsonFlag, show
 from peers.founding import corpora, plan
-from peers.founding.options import ChatTemplateOption, LoraOption, LoraTargetsOption, RunOptions
+from peers.founding.options import ChatTemplateOption, LoraOption, LoraTargetsOption, RunOptions, option
 from peers.machine.scratch import hidden_beside
 from peers.terminal.figures import in_bytes
 from swarm.charter import files, passport, rules
+from swarm.charter.checks import check_once, folded
 from swarm.charter.countries import all_codes
 from swarm.charter.documents import write_document
-from swarm.charter.manifest import Charter, Codec, Genesis, Member, Region
+from swarm.charter.manifest import Charter, Codec, Genesis, Member, Region, SecureSum
 from swarm.charter.signing import run_id, sign_charter
 from swarm.errors import PassportError, UsageError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, CHARTER_NAME, OPENING_KEY_NAME
 
 _MEMBER = "founder"
+_members = partial(option, "Several members")
 
 
 def _recipe(metavar: str, text: str, least: float | None = None, most: float | None = None) -> Any:
@@ -70,6 +73,22 @@ def found(
     identity: Annotated[
         Path | None, typer.Option(metavar="KEY", help="Your key file; a new one is made beside FOLDER if left out.")
     ] = None,
+    member: Annotated[
+        list[str] | None, _members("NAME=COUNTRY", "A member to invite. Repeat for each, yourself included.")
+    ] = None,
+    secure: Annotated[
+        bool, _members(None, "Secure aggregation: members see only sums of updates.", "--secure")
+    ] = False,
+    epsilon: Annotated[
+        float | None,
+        _members("X", "Differential privacy for all, with this budget, such as 8.", min=0.1, max=rules.MAX_EPSILON),
+    ] = None,
+    region: Annotated[
+        list[str] | None, _members("NAME=COUNTRY,...", "Countries between which single updates may travel. Repeatable.")
+    ] = None,
+    rounds: Annotated[
+        int | None, _members("N", "Plan so many rounds of equal steps, instead of --tokens.", min=1, max=10**6)
+    ] = None,
     tokens: Annotated[
         str | None, _recipe("N", "Tokens of all peers together, such as 20B; the rate decays at their end.")
     ] = None,
@@ -98,23 +117,34 @@ def found(
 ) -> None:
     """Begin a run: keys, a signed charter and the first weights in one folder. Prints the recipe and the next command.
 
-    `tapestry charter new` is for runs with several founders, or borders between regions.
+    With --member the charter is a draft, which the members sign when they join. `tapestry charter new` has all rules.
     """
-    from peers.founding import own_model, summary
+    from peers.founding import members, own_model, summary
     from peers.founding.charter import write_charter
     from peers.founding.first_model import among_peers
     from peers.founding.presets import HOME_LINKS
     from peers.machine.fit import traffic
     from peers.machine.needs import needs_of
-    from peers.machine.trainer_memory import Choices
+    from swarm.governance.draft import Invitee, save_invitees
 
     arguments.new_file(folder)
-    for option, number in (("--link-mbit", link_mbit), ("--round-seconds", round_seconds), ("--gpu-gb", gpu_gb)):
+    numbers = {"--link-mbit": link_mbit, "--round-seconds": round_seconds, "--gpu-gb": gpu_gb, "--epsilon": epsilon}
+    for typed, number in numbers.items():
         if number is not None and math.isnan(number):
-            raise UsageError(f"{option} takes a number, such as 20")
+            raise UsageError(f"{typed} takes a number, such as 20")
+    invited = [arguments.member_in(text, "--member") for text in member or ()]
+    check_once("--member: the name", (folded(name) for name, _ in invited))
+    if not invited and (secure or epsilon or region or rounds):
+        raise UsageError("--secure, --epsilon, --region and --rounds are for several members: give --member for each")
+    if invited and (open_ or identity):
+        raise UsageError("invited members make their own keys and admit nobody else: leave out --open and --identity")
+    if (rounds or epsilon) and (tokens or round_seconds):
+        raise UsageError("--rounds and --epsilon plan rounds of equal steps: leave out --tokens and --round-seconds")
     if replay is not None and not corpus:
         raise UsageError("--replay is mixed into the run's new text: give that with --corpus")
     is_own_model = adopt is not None and adopt.is_file()
+    if epsilon and (is_own_model or corpus):
+        raise UsageError("--epsilon is for the built-in trainer on the members' own text, without --corpus")
     texts = [corpora.named(each, "--corpus") for each in corpus or ()]
     texts += [] if replay is None else [corpora.named(replay, "--replay", corpora.REPLAY_SHARE)]
     key = identity or arguments.new_file(folder.with_name(f"{folder.name}-founder.key"))
@@ -150,37 +180,42 @@ def found(
         round_seconds=round_seconds,
         codec=codec,
         gpu_gb=gpu_gb,
-        peers=peers,
+        aggregation="secure_sum" if secure else "mean",
+        epsilon=epsilon or 0.0,
+        rounds=rounds,
+        peers=peers if is_own_model else peers or len(invited) or None,
         tflops=tflops,
     )
+    if invited:
+        options = members.with_members(options, dict(invited), [arguments.region(text) for text in region or ()])
     options, preset = (options, own_model.PRESET) if is_own_model else (plan.asked(options), HOME_LINKS)
     # The folder gets its name only when it is whole. The next attempt removes what a killed one has left.
     with ended_by_signals(), hidden_beside(folder, "tapestry found") as hidden, Doing() as doing:
         node.save(hidden / BOOTSTRAP_KEY_NAME)
-        opening.save(hidden / OPENING_KEY_NAME)
-        charter = write_charter(hidden / CHARTER_NAME, options, preset, doing.say)
-        files.write_signatures(hidden / CHARTER_NAME, sign_charter(files.read(hidden / CHARTER_NAME), founder))
-        admitted = passport.issue(
-            founder, charter, node.peer_id, rules.UNNAMED_JURISDICTION, passport.RUN_END, charter.run.created
+        charter = write_charter(
+            hidden / CHARTER_NAME, options, members.for_members(preset) if invited else preset, doing.say
         )
-        write_document(hidden / BOOTSTRAP_PASSPORT_NAME, passport.encode(admitted), PassportError)
-        if identity is None:
-            founder.save(key)
+        if invited:
+            save_invitees(hidden / CHARTER_NAME, [Invitee(name=name, country=country) for name, country in invited])
+        else:
+            opening.save(hidden / OPENING_KEY_NAME)
+            _sign_alone(hidden, charter, founder)
+            if identity is None:
+                founder.save(key)
         hidden.rename(folder)
     following = shlex.join(["tapestry", "bootstrap", "--charter", str(folder / "charter.toml")])
-    recipe, recipe_lines = (own_model.report if is_own_model else summary.report)(charter, options)
-    server = needs_of(charter, Choices(has_trainer=False))
+    recipe, recipe_lines = (own_model.report if is_own_model else summary.report)(
+        members.with_planned_tokens(charter, options), options
+    )
+    people, people_lines = _of_draft(charter, dict(invited)) if invited else _of_founder(charter, key)
     document = {
         "folder": str(folder),
         "charter": str(folder / "charter.toml"),
-        "identity": str(key),
-        "run_id": run_id(charter),
+        **people,
         "parameters": charter.model.parameters,
         "adapter": msgspec.to_builtins(charter.model.adapter) if charter.model.is_adapter else None,
         "origin": charter.model.origin or None,
         **recipe,
-        "server": {"memory_bytes": server.memory_bytes, "disk_bytes": server.disk_bytes},
-        "auxiliary_peers": summary.auxiliary_document(charter),
         "next": following,
     }
     sent = traffic(needs_of(among_peers(charter)), link_mbit * 1e6)
@@ -188,19 +223,62 @@ def found(
     lines = [
         f"run {name} is in {folder}: {size_in_words(charter.model)}, {sent}{why}",
         *recipe_lines,
-        f"your key is {key}: keep a copy of it, and never put it where a peer or a bootstrap node runs",
-        "volunteers can come to vote; three peers that you admit, two of them dialable, keep all votes from strangers"
-        if open_
-        else "you admit each machine: `tapestry join` shows the line for it there",
-        f"the server keeps the model and votes: it needs {in_bytes(server.memory_bytes)} of memory, "
-        f"{in_bytes(server.disk_bytes)} of disk beside the run's files, one open port, and no GPU",
-        *summary.small_server_lines(charter),
+        *people_lines,
         *_frozen_line(charter, adopt),
-        summary.auxiliary_line(charter),
         "next, on the machine that others will reach:",
         following,
     ]
     show(document, "\n".join(lines), as_json=as_json)
+
+
+def _sign_alone(folder: Path, charter: Charter, founder: Identity) -> None:
+    files.write_signatures(folder / CHARTER_NAME, sign_charter(files.read(folder / CHARTER_NAME), founder))
+    (node,), created = charter.genesis.peers, charter.run.created
+    admitted = passport.issue(founder, charter, node, rules.UNNAMED_JURISDICTION, passport.RUN_END, created)
+    write_document(folder / BOOTSTRAP_PASSPORT_NAME, passport.encode(admitted), PassportError)
+
+
+def _of_founder(charter: Charter, key: Path) -> tuple[dict[str, object], list[str]]:
+    from peers.founding import summary
+    from peers.machine.needs import needs_of
+    from peers.machine.trainer_memory import Choices
+
+    server = needs_of(charter, Choices(has_trainer=False))
+    return {
+        "identity": str(key),
+        "run_id": run_id(charter),
+        "server": {"memory_bytes": server.memory_bytes, "disk_bytes": server.disk_bytes},
+        "auxiliary_peers": summary.auxiliary_document(charter),
+    }, [
+        f"your key is {key}: keep a copy of it, and never put it where a peer or a bootstrap node runs",
+        "volunteers can come to vote; three peers that you admit, two of them dialable, keep all votes from strangers"
+        if charter.admits_volunteers
+        else "you admit each machine: `tapestry join` shows the line for it there",
+        f"the server keeps the model and votes: it needs {in_bytes(server.memory_bytes)} of memory, "
+        f"{in_bytes(server.disk_bytes)} of disk beside the run's files, one open port, and no GPU",
+        *summary.small_server_lines(charter),
+        summary.auxiliary_line(charter),
+    ]
+
+
+def _of_draft(charter: Charter, countries: dict[str, str]) -> tuple[dict[str, object], list[str]]:
+    from peers.privacy.demanded import PLANNED_RECORDS
+    from swarm.governance.wording import some
+
+    is_secure, privacy = isinstance(charter.aggregation, SecureSum), charter.privacy
+    lines = [
+        f"the charter is a draft until its members have signed it: {some(countries)}",
+        "updates are masked, so that none can be read alone, and every round needs three members"
+        if is_secure
+        else "members of a region can read each other's updates; --secure masks them",
+        "the server has no vote and reads no update. It needs one open port, and so does at least one member",
+    ]
+    if privacy.epsilon:
+        lines.append(
+            f"differential privacy with noise multiplier {privacy.noise_multiplier:g}: epsilon {privacy.epsilon:g} "
+            f"lasts the planned rounds for a member with at least {PLANNED_RECORDS:,} records"
+        )
+    return {"draft": True, "members": countries, "secure": is_secure, "epsilon": privacy.epsilon or None}, lines
 
 
 def _frozen_line(charter: Charter, adopt: Path | None) -> list[str]:

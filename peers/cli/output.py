@@ -70,12 +70,12 @@ def _words_of_invite(words: Sequence[str]) -> int:
     """The number of words of the invite that begins with the first one; 1 if none begins there."""
     if not _is_long(words):
         return 1
-    from swarm.net.invite import decode  # multiaddr loads slowly
+    from swarm.net.invite import decode_any  # multiaddr loads slowly
 
     first = words[0].partition("=")[2] if words[0].startswith("--") else words[0]
     for count in range(1, min(len(words), _MOST_WORDS) + 1):
         try:
-            decode(" ".join((first, *words[1:count])))
+            decode_any(" ".join((first, *words[1:count])))
         except UsageError:
             continue
         return count

@@ -1,12 +1,15 @@
 """`tapestry join` and `tapestry peer`: the same peer, with a volunteer's screen or with an operator's."""
 
 import inspect
+import os
+import shlex
 from contextlib import nullcontext
 from typing import Any, cast
 
 from peers.cli.long_work import FinalModel
 from peers.cli.output import show
 from peers.running.options import Options
+from swarm.errors import UsageError
 from swarm.node.lifecycle.signals import outlasting_output
 
 
@@ -14,6 +17,8 @@ def join(final_model: FinalModel, **typed: Any) -> None:
     """Train in a run with this machine: an invite is enough.
 
     Says what the run takes of this machine, and asks once. Ctrl+C stops it cleanly, and the same line goes on.
+
+    With a member's invitation it first makes your keys, and shows you the charter to sign.
     """
     _take_part(Options(**typed), final_model, is_detailed=False)
 
@@ -32,7 +37,22 @@ cast(Any, join).__signature__ = cast(Any, peer).__signature__ = inspect.Signatur
 @outlasting_output()
 def _take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) -> None:
     from peers.running.checks import check_ready
+    from swarm.net.invite import Invitation, decode_any, encode
+    from swarm.sovereignty.policy import POLICY_NAME
 
+    invitation = found if options.invite and isinstance(found := decode_any(options.invite), Invitation) else None
+    if options.data and not (options.policy or options.yes or os.path.lexists(options.data / POLICY_NAME)):
+        from peers.cli.corpus.source import ask_for_labels
+
+        ask_for_labels(options.data, options.country() or (invitation.country if invitation else None))
+    if invitation is not None:
+        from peers.cli.enrolment import enrol
+
+        options = enrol(options, invitation)
+    elif options.fingerprint is not None or options.member_key:
+        raise UsageError(
+            "--fingerprint and --member-key are for a member's invitation; an invite pins its run by itself"
+        )
     warnings = check_ready(options)  # before anything slow is imported
 
     from rich.console import Console
@@ -45,6 +65,9 @@ def _take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) 
     totals = Totals(options.folder)
     console = Console(stderr=options.as_json)
     screen = Screen(console, totals, is_detailed=is_detailed, may_ask=not options.yes, state=options.state)
+    if options.invite:
+        key = shlex.quote(str(options.member_key or "KEY"))
+        screen.how_to_sign = f"tapestry run sign {encode(decode_any(options.invite))} --identity {key}"
     screen.warn(warnings)
     with nullcontext() if options.metrics is None else Metrics(parse_endpoint(options.metrics)) as metrics:
         exported = run(options, screen, (totals.see, screen.see, *([metrics.see] if metrics else [])))

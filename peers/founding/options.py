@@ -67,6 +67,7 @@ class RunOptions:
     peers: int | None = None
     tflops: float | None = None
     """The expected swarm: its machines, and the speed of one in training."""
+    epsilon: float = 0.0
     tokens: int | None = None
     warmup_steps: int | None = None
 

@@ -40,7 +40,7 @@ def paced(charter: Charter, options: RunOptions) -> Charter:
     waits = options.waits if options.waits is not None else not _is_plain(charter) or _is_short(charter, options)
     fragments = options.fragments or (1 if waits else usual_fragments(charter))
     training = replace(charter.training, waits=waits, fragments=fragments)
-    outer = charter.outer if options.sets_outer else _usual_outer(charter, options.rounds, waits=waits)
+    outer = charter.outer if options.sets_outer else usual_outer(charter, options.rounds, waits=waits)
     return stated(replace(charter, training=training, outer=outer))
 
 
@@ -61,7 +61,7 @@ def pacing_in_words(charter: Charter, options: RunOptions) -> str:
     return why
 
 
-def _usual_outer(charter: Charter, rounds: int | None, *, waits: bool) -> Outer:
+def usual_outer(charter: Charter, rounds: int | None, *, waits: bool) -> Outer:
     if charter.model.checkpoint_digest and charter.training.mode == "diloco":
         is_consortium = charter.model.is_adapter and len(charter.members) >= _CONSORTIUM
         # The adapter's rate is measured for equal steps only.

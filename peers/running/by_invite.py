@@ -167,6 +167,11 @@ def enter(
     found = scout.found()
     founding = Run(files.read(options.folder / CHARTER_NAME).charter)
     charter = asyncio.run(governed(founding, (), DiskStore(options.folder))).charter  # members may have closed the run
+    if not (charter.model.config_json or options.no_trainer or options.trainer):
+        raise UsageError(
+            f"the run {charter.run.name} trains a model of its founder's own: ask for the script, which calls "
+            "swarm.join(INVITE) (docs/loops.md)"
+        )
     if not options.no_trainer and options.data is None and not charter.data.corpora:
         raise UsageError(f"the run {charter.run.name} brings no text of its own: give --data, a folder with your text")
     if measured := [rate for rate in (found.up_bps, found.down_bps, node.upload_bps) if rate]:

@@ -235,6 +235,14 @@ def sentences(event: events.AnyEvent) -> list[tuple[str, str]]:
             return []
 
 
+def awaited(event: events.MembersAwaited) -> list[str]:
+    from swarm.governance.wording import some
+
+    absent = [f"members without a running peer: {some(event.absent)}"] if event.absent else []
+    pause = ["rounds wait until three members are here, which a secure sum needs"] if event.pauses else []
+    return [*absent, *pause, *event.invited, *event.proposals]
+
+
 def as_seen_by(peer: str | None, text: str) -> str:
     """A sentence for a peer's own screen: few people know their peer id."""
     return text if peer is None else text.replace(f"…{peer[-8:]}", "this machine")
@@ -264,7 +272,7 @@ def _island(event: events.IslandBegan) -> list[tuple[str, str]]:
         ),
         (
             "If they are gone for good, the founder types `tapestry run recover INVITE --identity KEY`. Where several "
-            "founders must sign, they use `tapestry charter restart new`",
+            "founders must sign, the others type `tapestry run sign`",
             "yellow",
         ),
     ]

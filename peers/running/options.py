@@ -61,6 +61,12 @@ class Options:
     name: Annotated[
         str | None, _run('A public name for the run\'s page. It is remembered; "" withdraws it.', metavar="TEXT")
     ] = None
+    fingerprint: Annotated[
+        str | None, _run("With an invitation: sign only the charter with this fingerprint.", metavar="F")
+    ] = None
+    member_key: Annotated[
+        Path | None, _run("With an invitation: the member's key file; made beside the state folder if left out.")
+    ] = None
     passport: Annotated[Path | None, _run("Passport that a member issued to this peer.")] = None
     identity: Annotated[Path | None, _run("Key file; made in the state folder if left out.")] = None
     adopt: Annotated[Path | None, _run("Folder of the model that the run began from; spares its download.")] = None

@@ -138,6 +138,8 @@ class Screen(InPlace):
         """How others reach this machine, as the user was last told."""
         self.rung = ""
         """The trainer's rung, as the user was last told."""
+        self.how_to_sign = "tapestry run sign INVITE --identity KEY"
+        self._awaited: list[str] = []
         super().__init__(console, self._lines())
 
     def warn(self, warnings: Iterable[str]) -> None:
@@ -213,6 +215,11 @@ class Screen(InPlace):
                 self._figures["held out"] = f"held-out loss {event.loss:.3f}"
             case events.LossJumped():
                 ((self._alarm, _),) = sentences(event)
+            case events.MembersAwaited():
+                before, self._awaited = self._awaited, messages.awaited(event)
+                self.warn(line for line in self._awaited if line not in before)
+                if set(event.proposals) - set(before):
+                    self.say(f"to read and sign: {self.how_to_sign}", "yellow")
             case events.LossRecovered():
                 self._alarm = ""
             case events.BytesOut():
@@ -253,4 +260,11 @@ class Screen(InPlace):
         work = Text(printable(self._doing), style="bold")
         alarm = [Text(self._alarm, style="bold red")] if self._alarm else []
         given, how_to_stop = Text(self._totals.given.sentence), Text(self._how_to_stop, style="dim")
-        return Group(*alarm, work, Text(figures), given, how_to_stop)
+        return Group(
+            *alarm,
+            *(Text(printable(line), "yellow") for line in self._awaited),
+            work,
+            Text(figures),
+            given,
+            how_to_stop,
+        )

@@ -260,6 +260,10 @@ class Governance(_Part, frozen=True, kw_only=True):
 class Privacy(_Part, frozen=True, kw_only=True):
     delta: float = 1e-6
     """Of (epsilon, delta)-differential privacy, for members that train with it; well below one over their records."""
+    epsilon: float = 0.0
+    """Every peer trains with differential privacy, and spends at most this; 0 leaves that to each member."""
+    noise_multiplier: float = 0.0
+    """With `epsilon`, for members whose policy has no `[dp]` table."""
 
 
 class Corpus(_Part, frozen=True, kw_only=True):

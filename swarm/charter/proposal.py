@@ -1,9 +1,9 @@
 """Collects signatures under amendments, revocations and restarts. Pure.
 
-A proposal is a file with one document a line. Each signer adds a signature to all of them, and passes the file on.
+A proposal has one document a line, and each signer signs all of them. It travels through the run, or as a file.
 """
 
-from collections.abc import Sequence
+from collections.abc import Container, Iterable, Sequence
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -11,13 +11,14 @@ from msgspec.structs import replace
 from swarm.charter import epochs
 from swarm.charter import restart as restarts
 from swarm.charter.amendment import AMENDMENT_DOMAIN, Amendment, SignedAmendment, amendment_bytes, check_amendment
-from swarm.charter.cosigning import with_signature
+from swarm.charter.cosigning import Signature, holds, is_plain, with_signature
 from swarm.charter.epochs import Rules, amendment_signers, revocation_signers
 from swarm.charter.manifest import Charter
 from swarm.charter.restart import SignedRestart
 from swarm.charter.revocation import REVOCATION_DOMAIN, SignedRevocation, check_revocation, revocation_bytes
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
 
 Document = SignedAmendment | SignedRevocation | SignedRestart
 D = TypeVar("D", bound=Document)
@@ -59,15 +60,57 @@ def signed(document: D, rules: Rules, key: Identity) -> D:
         return replace(document, signatures=restarts.sign_restart(document, _founding(rules), key).signatures)
     if key.peer_id not in rules.voters:
         raise CharterError(f"{key.peer_id} is not the key of a member in force")
-    if isinstance(document, SignedAmendment):
-        check_amendment(document.amendment, rules.charter)
-        run_id, domain, message = document.amendment.run_id, AMENDMENT_DOMAIN, amendment_bytes(document.amendment)
-    else:
-        check_revocation(document.revocation)
-        run_id, domain, message = document.revocation.run_id, REVOCATION_DOMAIN, revocation_bytes(document.revocation)
-    if run_id != rules.run_id:
-        raise CharterError(f"the document is of another run ({run_id[:16]!r}...)")
-    return replace(document, signatures=with_signature(document.signatures, key, domain, message))
+    _check(document, rules)
+    return replace(document, signatures=with_signature(document.signatures, key, *_message(document)))
+
+
+def may_sign(document: Document, rules: Rules) -> frozenset[PeerId]:
+    return frozenset(rules.charter.founders.keys) if isinstance(document, SignedRestart) else rules.voters
+
+
+def with_valid(document: D, signatures: Iterable[Signature], among: Container[PeerId]) -> D:
+    """The document with those of the signatures that hold, one for each key in `among`."""
+    message = _message(document)
+    tried = (each for each in signatures if each.key in among and is_plain(each.signature))
+    valid = {each.key: each for each in tried if holds(each.key, each.signature, *message)}
+    return replace(document, signatures=tuple(valid[key] for key in sorted(valid)))
+
+
+def is_open(documents: Sequence[Document], rules: Rules, next_term: int) -> bool:
+    """Whether enough signatures would still put a proposal in force. Raises CharterError if it breaks a rule."""
+    for document in documents:
+        _check(document, rules)
+    match documents:
+        case [SignedRestart(restart=restart)]:
+            return restart.term >= next_term
+        case [SignedAmendment(amendment=amendment)]:
+            return (amendment.previous, amendment.epoch) == (rules.digest, rules.epoch + 1)
+        case _:
+            revocations = [each.revocation for each in documents if isinstance(each, SignedRevocation)]
+            return len(revocations) == len(documents) and not rules.revoked.entries.issuperset(revocations)
+
+
+def _check(document: Document, rules: Rules) -> None:
+    match document:
+        case SignedRestart(restart=payload):
+            restarts.check_restart(payload, _founding(rules))
+        case SignedAmendment(amendment=payload):
+            check_amendment(payload, rules.charter)
+        case SignedRevocation(revocation=payload):
+            check_revocation(payload)
+    if payload.run_id != rules.run_id:
+        raise CharterError(f"the document is of another run ({payload.run_id[:16]!r}...)")
+
+
+def _message(document: Document) -> tuple[str, bytes]:
+    """The domain and the bytes that are signed."""
+    match document:
+        case SignedRestart():
+            return restarts.RESTART_DOMAIN, restarts.canonical_bytes(document.restart)
+        case SignedAmendment():
+            return AMENDMENT_DOMAIN, amendment_bytes(document.amendment)
+        case SignedRevocation():
+            return REVOCATION_DOMAIN, revocation_bytes(document.revocation)
 
 
 def count(document: Document, rules: Rules) -> tuple[int, int]:

@@ -85,7 +85,7 @@ def new_restart(
 
 def encode(signed: SignedRestart) -> bytes:
     """One line of canonical JSON (RFC 8785). Raises CharterError for a number that JSON cannot hold exactly."""
-    return _canonical(signed) + b"\n"
+    return canonical_bytes(signed) + b"\n"
 
 
 def decode(data: bytes) -> SignedRestart:
@@ -108,7 +108,7 @@ def sign_restart(signed: SignedRestart, charter: Charter, identity: Identity) ->
     check_restart(signed.restart, charter)
     if identity.peer_id not in charter.founders.keys:
         raise CharterError(f"{identity.peer_id} is not one of the charter's founders")
-    message = _canonical(signed.restart)
+    message = canonical_bytes(signed.restart)
     signatures = with_signature(signed.signatures, identity, RESTART_DOMAIN, message, charter.founders.keys)
     return SignedRestart(restart=signed.restart, signatures=signatures)
 
@@ -134,7 +134,7 @@ def verify_restart(signed: SignedRestart, charter: Charter) -> Restart:
 def valid_signers(signed: SignedRestart) -> frozenset[PeerId]:
     """The keys with a valid signature. Whether they are founders' is not checked here."""
     keys = {entry.key for entry in signed.signatures}
-    return signers(signed.signatures, keys, RESTART_DOMAIN, _canonical(signed.restart))
+    return signers(signed.signatures, keys, RESTART_DOMAIN, canonical_bytes(signed.restart))
 
 
 def check_restart(restart: Restart, charter: Charter) -> None:
@@ -165,8 +165,8 @@ def check_restart(restart: Restart, charter: Charter) -> None:
 
 def restart_digest(restart: Restart) -> bytes:
     """SHA-256 of the payload, without signatures."""
-    return hashlib.sha256(_canonical(restart)).digest()
+    return hashlib.sha256(canonical_bytes(restart)).digest()
 
 
-def _canonical(document: Restart | SignedRestart) -> bytes:
+def canonical_bytes(document: Restart | SignedRestart) -> bytes:
     return canonical(growing.to_builtins(document), "restart")

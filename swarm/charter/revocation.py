@@ -27,6 +27,8 @@ from swarm.identity.peer_id import PeerId
 REVOCATION_DOMAIN = "revocation"
 MAX_REVOCATIONS = 4_096
 """Entries in a list, at most. A member that issues passports and revokes them must not fill every peer's memory."""
+LEAVES = "the member leaves the run"
+"""The reason with which a member withdraws its own key."""
 _SHOWN_HEX = 16
 
 

@@ -99,6 +99,7 @@ MIN_LINK_BPS, MAX_LINK_BPS = 1_000, 2**40
 MAX_TOLERANCE_PERCENT = 10_000.0
 MAX_DELTA = 1e-3
 """A guarantee with a larger delta says next to nothing."""
+MAX_EPSILON, MAX_NOISE = 100.0, 1000.0
 MAX_REGIONS = 256
 MAX_JURISDICTIONS = 676
 """26 x 26: all possible two-letter codes."""
@@ -123,6 +124,9 @@ def check_charter(charter: Charter) -> None:
     _check_due(charter)
     _check_quorum(charter)
     check_positive("privacy.delta", charter.privacy.delta, MAX_DELTA)
+    if charter.privacy.epsilon or charter.privacy.noise_multiplier:
+        check_positive("privacy.epsilon", charter.privacy.epsilon, MAX_EPSILON)
+        check_positive("privacy.noise_multiplier", charter.privacy.noise_multiplier, MAX_NOISE)
     _check_aggregation(charter)
     check_licences("data.licences", charter.data.licences)
     check_corpora(charter)

@@ -63,6 +63,7 @@ AnyEvent = (
     | DocumentTaken
     | DocumentRefused
     | MembersEquivocated
+    | MembersAwaited
     | RulesInForce
     | RunFinishing
     | RunEnded

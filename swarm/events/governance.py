@@ -54,3 +54,15 @@ class RunEnded(Event, frozen=True, kw_only=True):
     is_final: bool
     """Whether the records name this round as the last. Otherwise other peers may hold a later one."""
     reason: str
+
+
+class MembersAwaited(Event, frozen=True, kw_only=True):
+    """What a run of several members waits for from them. Each such event replaces the last one."""
+
+    absent: tuple[str, ...]
+    """Members without a running peer."""
+    invited: tuple[str, ...]
+    proposals: tuple[str, ...]
+    """A sentence on each open invitation, and on each open proposal."""
+    pauses: bool
+    """Whether too few members are there for a secure sum."""

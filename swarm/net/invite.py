@@ -7,18 +7,27 @@ It is base58 with a checksum (`base58.b58encode_check`) of these bytes:
     2 + n for each address: its length, big-endian, and the multiaddr in binary
 
 An invite is no secret and proves nothing: a newcomer checks that the charter has the run's id.
+
+An invitation is for one new member, and is a secret until it is used. These bytes come before those of an invite:
+
+    1     128
+    16    the secret
+    2     the member's country
+    2 + n the length of its name, and the name in UTF-8
 """
 
 import re
 import struct
 import unicodedata
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import base58
 from multiaddr import Multiaddr
 
-from swarm.errors import UsageError
+from swarm.charter.checks import check_name
+from swarm.charter.rules import is_jurisdiction
+from swarm.errors import CharterError, UsageError
 from swarm.net.addresses import parse_join_address
 
 MAX_ADDRESSES = 8
@@ -27,7 +36,11 @@ MAX_ADDRESS_BYTES = 384
 MAX_LETTERS = 5_000
 """More than the longest invite has, even with the characters that mail programs insert."""
 
+SECRET_BYTES = 16
+
 _VERSION = 1
+_INVITATION = b"\x80"
+_MEMBER = struct.Struct(f">c{SECRET_BYTES}s2sH")
 _RUN_ID_BYTES = 32
 _LENGTH = struct.Struct(">H")
 _FEWEST_LETTERS = 16
@@ -36,7 +49,7 @@ _LOOK_ALIKES = frozenset("0OIl")
 """Letters that base58 does not use."""
 _LETTERS = frozenset(base58.BITCOIN_ALPHABET.decode())
 _AROUND = re.compile(r"^[\W_]+|[\W_]+$")
-_JOIN_LINE = re.compile(r"^\W*tapestry\s+join\s")
+_JOIN_LINE = re.compile(r"^(?:.{1,80}:)?\W*tapestry\s+join\s")
 """People copy the whole line that a bootstrap node prints."""
 _SOFT_BREAK = re.compile(r"[-=\\](?=\s)")
 """Mail programs and editors end a broken line with one of these."""
@@ -56,15 +69,31 @@ class Invite:
     """Multiaddrs, the best first. Each one ends in its peer's id."""
 
 
-def encode(invite: Invite) -> str:
+@dataclass(frozen=True)
+class Invitation:
+    invite: Invite
+    """A draft has no run id yet, so another number stands for it."""
+    name: str
+    country: str
+    secret: bytes = field(repr=False)
+
+
+def encode(invite: Invite | Invitation) -> str:
     """The invite as one string of letters and digits.
 
     Raises:
         UsageError: an address cannot be joined, or there are none or too many.
     """
+    pieces: list[bytes] = []
+    if isinstance(invite, Invitation):
+        name = invite.name.encode()
+        pieces, invite = (
+            [_MEMBER.pack(_INVITATION, invite.secret, invite.country.encode(), len(name)), name],
+            invite.invite,
+        )
     if not 1 <= len(invite.addresses) <= MAX_ADDRESSES:
         raise UsageError(f"an invite holds 1 to {MAX_ADDRESSES} addresses, not {len(invite.addresses)}")
-    pieces = [bytes((_VERSION,)), bytes.fromhex(invite.run_id)]
+    pieces += [bytes((_VERSION,)), bytes.fromhex(invite.run_id)]
     for text in invite.addresses:
         address = parse_join_address(text).to_bytes()
         if len(address) > MAX_ADDRESS_BYTES:
@@ -74,7 +103,16 @@ def encode(invite: Invite) -> str:
 
 
 def decode(text: str) -> Invite:
-    """The invite in a pasted text. White space, quotes and brackets in or around the invite do not matter.
+    """As `decode_any`, where an invitation is of no use."""
+    if isinstance(found := decode_any(text), Invitation):
+        raise UsageError(
+            f"this is the invitation of {found.name}, for `tapestry join INVITATION`: that prints the run's invite"
+        )
+    return found
+
+
+def decode_any(text: str) -> Invite | Invitation:
+    """The invite or invitation in a pasted text. White space, quotes and brackets in or around it do not matter.
 
     Raises:
         UsageError: the invite is cut, has a wrong letter or a later version, or the text is no invite.
@@ -97,6 +135,20 @@ def decode(text: str) -> Invite:
         raise UsageError(
             "the invite is cut or has a wrong letter: copy it again, from its first letter to its last"
         ) from None
+    if not data.startswith(_INVITATION):
+        return _invite_in(data, text)
+    try:
+        _, secret, code, length = _MEMBER.unpack_from(data)
+        name, country = data[_MEMBER.size :][:length].decode(), code.decode()
+        check_name("name", name)
+    except (struct.error, UnicodeDecodeError, CharterError):
+        raise _no_invite(text) from None
+    if not is_jurisdiction(country):
+        raise _no_invite(text)
+    return Invitation(_invite_in(data[_MEMBER.size + length :], text), name, country, secret)
+
+
+def _invite_in(data: bytes, text: str) -> Invite:
     if data[:1] > bytes((_VERSION,)):
         raise UsageError("the invite was made by a later release of Tapestry: upgrade this machine")
     run_id, rest = data[1 : 1 + _RUN_ID_BYTES], data[1 + _RUN_ID_BYTES :]

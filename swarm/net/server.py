@@ -1,9 +1,9 @@
 """Admits incoming streams, and keeps the peers that wait for a member's passport.
 
 Each stream begins with a hello and one request, and one that breaks the rules is closed. A stranger without a passport
-may ask for the charter, its amendments and the time, try its link, and ask for a passport of its own. Strangers and
-observers may send `Observe`. An observer may also ask a relay for a peer, which then admits the observer itself.
-Neither gets anything else. Refused frames are counted and reported; they change nothing.
+may ask for the charter, its amendments and the time, try its link, answer an invitation, and ask for a passport.
+Strangers and observers may send `Observe`. An observer may also ask a relay for a peer, which then admits the observer
+itself. Neither gets anything else. Refused frames are counted and reported; they change nothing.
 """
 
 import asyncio
@@ -11,12 +11,14 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Protocol
 
 from swarm import events
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted, Refused, admit
 from swarm.charter.manifest import Charter
 from swarm.charter.passport import Passport, SignedPassport
+from swarm.charter.rules import OPEN_MEMBER
 from swarm.clock import WallClock, monotonic_s
 from swarm.errors import PassportError, ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -38,6 +40,13 @@ Dispatch = Callable[[AuditedStream, wire.Request, Passport], Awaitable[None]]
 Judge = Callable[[SignedPassport, PeerId], Admitted | Refused]
 Observe = Callable[[AuditedStream, wire.Observe, bool], Awaitable[None]]
 """Its last argument says whether the observer is admitted."""
+
+
+class Proposals(Protocol):
+    """As `swarm.governance.board.Board`."""
+
+    def answer(self, request: wire.ShareProposals, documents: int) -> wire.ProposalsAre: ...
+    def answer_invitee(self, request: wire.AnswerInvitation) -> wire.Signing | wire.Refusal: ...
 
 
 class WaitingRoom:
@@ -104,6 +113,7 @@ class Server:
     """Admits by the rules in force; without it the founding charter decides."""
     documents: Callable[[], tuple[bytes, ...]] = tuple
     """Gives the known amendments and revocations."""
+    proposals: Proposals | None = None
 
     def __post_init__(self) -> None:
         self._open: Counter[PeerId] = Counter()
@@ -144,6 +154,8 @@ class Server:
             await stream.send(self._waiting_room.ask(stream.remote))
         elif isinstance(request, wire.GivePassport):
             await stream.send(self._waiting_room.give(request.passport))
+        elif isinstance(request, wire.AnswerInvitation):
+            await stream.send(self.proposals.answer_invitee(request) if self.proposals else wire.Signing(()))
         elif isinstance(request, wire.Observe) and self.observe is not None:
             await self.observe(stream, request, isinstance(passport, Passport))
         elif isinstance(passport, Passport) and passport.role == "observer" and not isinstance(request, _TO_A_RELAY):
@@ -152,6 +164,11 @@ class Server:
         elif isinstance(passport, str):
             await _refuse(stream, passport)
             raise ProtocolError(f"not admitted: {passport}")
+        elif isinstance(request, wire.ShareProposals):
+            if self.proposals is None or passport.member == OPEN_MEMBER:
+                await _refuse(stream, "open proposals are for members")
+            else:
+                await stream.send(self.proposals.answer(request, len(self.documents())))
         else:
             await self.dispatch(stream, request, passport)
 

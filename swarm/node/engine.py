@@ -145,7 +145,7 @@ class Engine:
         self.membership = Membership(self._rulebook, wall_clock)
         self.naming: Naming | None = None
         """Keeps names for the public page; without it, this peer keeps none."""
-        self._server = Server(
+        self.server = Server(
             transport=self._transport,
             charter=run.charter,
             run_id=run.id,
@@ -172,7 +172,7 @@ class Engine:
             StateError: the state folder cannot be used.
         """
         await self._shelf.save(self._shelf.look(self.run_info.rules))
-        await self._transport.serve(self._server.handle)
+        await self._transport.serve(self.server.handle)
         await self._presence.look()
         acceptor = Acceptor(self._store)
         known = load_restarts(self._store) if self._store.snapshots() else None

@@ -10,6 +10,7 @@ from swarm.chain.electorate import few_of
 from swarm.charter.admission import Admitted, Reason, Refused
 from swarm.charter.holdings import newest_of
 from swarm.charter.passport import RUN_END, SignedPassport
+from swarm.charter.revocation import LEAVES
 from swarm.clock import WallClock, monotonic_s
 from swarm.errors import CharterError, PassportError
 from swarm.identity.peer_id import PeerId
@@ -29,7 +30,7 @@ _OUTLASTS = (
 
 
 class RunExpiredError(CharterError):
-    """The charter in force has expired."""
+    """The charter in force has expired, or this peer's member has left the run."""
 
 
 @dataclass
@@ -63,6 +64,8 @@ class Membership:
             verdict = ctx.run.rules.admit(signed, ctx.me, self.wall_clock())
             if isinstance(verdict, Refused) and not ctx.is_in_group and verdict.reason is not Reason.NOT_YET_VALID:
                 why = ctx.run.rules.revoked.reason_for(signed)
+                if why == LEAVES:
+                    raise RunExpiredError(f"{signed.payload.member} has left the run")
                 why = f"; the members have banned it: {why}" if why else ""
                 why += "; the members have closed the run to volunteers" if verdict.reason is Reason.SELF_SIGNED else ""
                 raise PassportError(

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 
 from swarm.chain.electorate import few_of
 from swarm.chain.position import ChainPosition, kept_chain
+from swarm.chain.restarts import next_term
 from swarm.charter import epochs
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
@@ -77,6 +78,10 @@ class Steering:
     def rules(self) -> Rules:
         """The rules once all documents that peers hold are on record."""
         return newest_of(self.end.rules, self._shelf.held)
+
+    @property
+    def next_term(self) -> int:
+        return next_term(self._genesis, self._chain.voters.term)
 
     async def look(self) -> None:
         """Finds the newest record and the documents that wait for one. Raises NetworkError if no node answers."""

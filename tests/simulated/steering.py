@@ -49,7 +49,7 @@ async def command(
     door = strangers_door(sim.network.transport(me), Ledger(None, lambda: 0.0), least_release(sim.charter))
     entrance = entrance_of(sim, Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport))), through)
     try:
-        return await work(Visit(entrance, key, "INVITE", lambda text: None))
+        return await work(Visit(entrance, key, "INVITE", lambda text: None, context(sim, through).peer.wall_clock))
     finally:
         sim.network.kill(me)
 

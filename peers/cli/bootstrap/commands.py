@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from peers.cli.invite import invite_to
-from peers.cli.long_work import FinalModel
+from peers.cli.long_work import FinalModel, ended_by_signals
 from peers.cli.output import JsonFlag, show
 from peers.running.options import (
     ANNOUNCE_HELP,
@@ -26,19 +26,22 @@ from swarm.charter.manifest import Corpus
 from swarm.charter.signing import verify_charter
 from swarm.errors import StateError, UsageError
 from swarm.identity.key import Identity
-from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, IDENTITY_NAME, INVITE_NAME
+from swarm.node.lifecycle.paths import (
+    BOOTSTRAP_ADDRESS,
+    BOOTSTRAP_KEY_NAME,
+    BOOTSTRAP_PASSPORT_NAME,
+    IDENTITY_NAME,
+    INVITE_NAME,
+)
 
 if TYPE_CHECKING:
     from swarm.corpora.folder import CorpusFolder
-    from swarm.net.offered import Offered
-
-_EVERYWHERE = "/ip4/0.0.0.0/tcp/31337"
 
 
 def bootstrap(
     final_model: FinalModel,
-    charter: Annotated[Path, typer.Option(help="The signed charter; its state 0 file is looked for beside it.")],
-    listen: Annotated[str, typer.Option(help="Multiaddr to listen on; port 0 is any free one.")] = _EVERYWHERE,
+    charter: Annotated[Path, typer.Option(help="The charter or its draft; its state 0 file is looked for beside it.")],
+    listen: Annotated[str, typer.Option(help="Multiaddr to listen on; port 0 is any free one.")] = BOOTSTRAP_ADDRESS,
     announce: Annotated[list[str] | None, typer.Option(metavar="HOST[:PORT]", help=ANNOUNCE_HELP)] = None,
     forward_port: Annotated[bool, typer.Option("--forward-port", help=FORWARD_HELP)] = False,
     identity: Annotated[
@@ -78,27 +81,40 @@ def bootstrap(
     anyway: Annotated[
         bool, typer.Option("--anyway", help="Be an auxiliary peer even on a small machine, or with a new state folder.")
     ] = False,
+    reinvite: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", help="For a draft: replace this member's invitation.")
+    ] = None,
+    without: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", help="For a draft: go on without this member.")
+    ] = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Run a bootstrap node: the way into a run's DHT. It serves the charter, the corpora and the model.
 
     In a run of `tapestry found` it is an auxiliary peer: it averages, votes, and keeps the model while all others rest.
     Prints its multiaddr, and the line with which others join. Then serves until Ctrl+C.
+
+    For a draft of `found --member`, it first prints each member's invitation, and collects their signatures.
     """
     import asyncio
 
     import uvloop
 
     from bootstrap.node import BootstrapNode, Entrance
-    from peers.cli.bootstrap.role import StartingNode, has_lost_state, is_auxiliary
+    from peers.cli.bootstrap.draft import serve_draft
+    from peers.cli.bootstrap.role import StartingNode, has_lost_state, is_auxiliary, limits_of
     from peers.models.lora.frozen_sources import point_to_frozen
     from peers.running.state_folders import bootstrap_folder
+    from peers.running.visiting import run_until_signal
     from swarm.chain.run import Run
+    from swarm.clock import unix_s
     from swarm.corpora.uploading import HOSTED_NAME
+    from swarm.governance.draft import Draft, is_draft
     from swarm.net.addresses import parse_listen_address
     from swarm.net.invite import ways_in
     from swarm.net.offered import parse_announced
     from swarm.node.discovery.charters import governed
+    from swarm.node.discovery.network import open_network
     from swarm.node.lifecycle.config import NodeConfig
     from swarm.node.lifecycle.heap import keep_freed_chunks, leave_imports_out_of_collections
     from swarm.node.lifecycle.signals import outlasting_output
@@ -111,10 +127,23 @@ def bootstrap(
     address = parse_listen_address(listen)
     chosen = parse_announced(announce or ())
     budget_bytes, granted_bytes = checkpoint_bytes(checkpoint_disk), memory_limit_bytes(memory_gb)
+    founded, was_draft = charter.with_name(BOOTSTRAP_KEY_NAME), is_draft(charter)
+    if was_draft:
+        try:
+            with StateLock(charter.parent), outlasting_output(), ended_by_signals():
+                draft = Draft(charter, unix_s, reinvite or (), without or ())
+                opening = open_network(identity or founded, [address], _say, outside=chosen, forward_port=forward_port)
+                run_until_signal(serve_draft(draft, opening, as_json=as_json))
+        except KeyboardInterrupt:
+            _say("keys and signatures are kept: the same command goes on")
+            return
+    elif reinvite or without:
+        raise UsageError(
+            "--reinvite and --without are for a draft: leave them out. `tapestry run invite` adds a member"
+        )
     signed = files.read(charter)
     folder = state or bootstrap_folder(signed.charter)
     folder.mkdir(parents=True, exist_ok=True)
-    founded = charter.with_name(BOOTSTRAP_KEY_NAME)
     key = identity or (founded if founded.exists() else folder / IDENTITY_NAME)
     me = (Identity.load_or_make(key) if identity is None else Identity.load(key)).peer_id
     run, ended = Run(verify_charter(signed)), list[events.RunEnded]()
@@ -150,7 +179,11 @@ def bootstrap(
         join, invite = offered.addresses[0], invite_to(entrance.run_id, offered)
         with suppress(StateError):  # only `tapestry page` reads it, and the run must start on a full disk too
             replace_file(folder / INVITE_NAME, [invite.encode()])
-        document = {"join": join, "run_id": entrance.run_id, "serves_state_0": entrance.serves_state_0}
+        document: dict[str, object] = {
+            "join": join,
+            "run_id": entrance.run_id,
+            "serves_state_0": entrance.serves_state_0,
+        }
         notes = [
             "serves the charter" + (" and state 0" if entrance.serves_state_0 else "; no state 0 file lies beside it")
         ]
@@ -163,15 +196,19 @@ def bootstrap(
         if entrance.is_witness:
             notes.append("votes as a witness")
         if offered.limits:
-            _say(f"{offered.limits}: {_remedy(offered)}")
+            _say(limits_of(offered))
         shown = folder if is_peer else invite  # a plain node may have no records
-        show(
-            document | {"witness": entrance.is_witness, "invite": invite, "corpora": [str(each) for each in served]},
+        way_in = f"tapestry join {invite}" if run.charter.model.config_json else f'swarm.join("{invite}")'
+        text = (
             f"{join}\nrun {entrance.run_id}: {', '.join(notes)}. Ctrl+C to stop.\n"
             f"the run's public page: tapestry page {shlex.quote(str(shown))} --serve 8471\n"
-            f"others take part with this line:\ntapestry join {invite}",
-            as_json=as_json,
+            f"others take part with this line:\n{way_in}"
         )
+        document |= {"witness": entrance.is_witness, "invite": invite, "corpora": [str(each) for each in served]}
+        if was_draft:  # the invitations were this command's result
+            _say(f"{', '.join(notes)}. Ctrl+C to stop.\nthe run's invite: {invite}")
+        else:
+            show(document, text, as_json=as_json)
 
     if is_peer:
         from bootstrap.auxiliary import serve
@@ -258,15 +295,3 @@ def _read_corpora(
         if corpus.digest not in served and not (hosted / corpus.digest).is_dir():
             print(f"corpus {corpus.name} is not here, and peers may wait for it: give --corpus DIR", file=sys.stderr)
     return dict(served.values())
-
-
-def _remedy(offered: "Offered") -> str:
-    """A remedy for a node whose own addresses do not reach other peers."""
-    from multiaddr import Multiaddr
-
-    from swarm.net.addresses import Reaches
-
-    if offered.reaches in (Reaches.CONTAINERS, Reaches.MACHINE):
-        return f"--listen {_EVERYWHERE} lets in others"
-    port = Multiaddr(offered.addresses[0]).value_for_protocol("tcp")
-    return f"try --forward-port, or forward the router's TCP port {port} here and give its address with --announce"

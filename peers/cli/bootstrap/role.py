@@ -5,6 +5,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
+from multiaddr import Multiaddr
+
 from peers.machine import wear
 from peers.machine.accelerator import cpu
 from peers.machine.fit import Fit, compare
@@ -15,7 +17,9 @@ from swarm.charter.manifest import Charter
 from swarm.compat.charters import seated_servers
 from swarm.errors import DeviceError, StateError, UsageError
 from swarm.identity.peer_id import PeerId
-from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, OPENING_KEY_NAME
+from swarm.net.addresses import Reaches
+from swarm.net.offered import Offered
+from swarm.node.lifecycle.paths import BOOTSTRAP_ADDRESS, BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, OPENING_KEY_NAME
 from swarm.storage.placement import IN_MEMORY
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import load_restarts
@@ -97,3 +101,14 @@ def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
         if not path.exists():
             raise UsageError(f"{path} does not exist, and the run's first voter needs it: copy the run's whole folder")
     return True
+
+
+def limits_of(offered: Offered) -> str:
+    """For a node whose own addresses do not reach other peers: the cause and a remedy."""
+    if offered.reaches in (Reaches.CONTAINERS, Reaches.MACHINE):
+        return f"{offered.limits}: --listen {BOOTSTRAP_ADDRESS} lets in others"
+    port = Multiaddr(offered.addresses[0]).value_for_protocol("tcp")
+    return (
+        f"{offered.limits}: try --forward-port, or forward the router's TCP port {port} here and give its address with "
+        "--announce"
+    )

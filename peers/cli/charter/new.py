@@ -12,7 +12,7 @@ from peers.cli.long_work import Doing, ended_by_signals
 from peers.cli.output import JsonFlag, show
 from peers.founding.options import PEOPLE, RELEASED_DEFAULTS, RunOptions, option
 from peers.founding.pacing import pacing_in_words
-from swarm.charter import countries, manifest
+from swarm.charter import manifest
 from swarm.charter.signing import run_id
 from swarm.errors import UsageError
 
@@ -56,7 +56,7 @@ def new(
         founders=keys,
         genesis=_genesis(genesis, witness or []),
         config_json=arguments.model_config(config, values["adopt"]),
-        regions=tuple(_region(text) for text in region),
+        regions=tuple(arguments.region(text) for text in region),
         **{each: value for each, value in values.items() if each not in left_open},
     )
     with ended_by_signals(), Doing() as doing:
@@ -108,13 +108,6 @@ def _genesis(peers: list[str], witnesses: list[str]) -> manifest.Genesis:
 def _member(text: str) -> manifest.Member:
     name, key = arguments.named(text, "--member")
     return manifest.Member(name=name, key=arguments.peer_id(key, "--member"))
-
-
-def _region(text: str) -> manifest.Region:
-    name, codes = arguments.named(text, "--region")
-    return manifest.Region(
-        name=name, jurisdictions=tuple(countries.code_of(code, "--region") for code in codes.split(","))
-    )
 
 
 def _small_regions(charter: manifest.Charter) -> list[str]:

@@ -115,7 +115,7 @@ def _rows(signed: SignedCharter, cause: str | None) -> list[tuple[str, str]]:
         ("quality", _quality(charter.quality)),
         ("admission", charter.admission.kind),
         ("amendments", _amending(charter)),
-        ("privacy", f"delta {charter.privacy.delta:g}, for members that train under differential privacy"),
+        ("privacy", _privacy(charter)),
         ("licences of data", ", ".join(charter.data.licences) or "any"),
         *((f"corpus {corpus.name}", _corpus(corpus)) for corpus in charter.data.corpora),
         *((f"region {region.name}", _codes(region.jurisdictions)) for region in charter.regions),
@@ -125,6 +125,13 @@ def _rows(signed: SignedCharter, cause: str | None) -> list[tuple[str, str]]:
         *((f"founder{_mark(signed, key)}", key) for key in charter.founders.keys),
         ("signatures", f"{len(valid_signers(signed))} valid, {charter.founders.threshold} needed"),
     ]
+
+
+def _privacy(charter: Charter) -> str:
+    epsilon, delta = charter.privacy.epsilon, charter.privacy.delta
+    if epsilon:
+        return f"every peer trains with differential privacy, up to epsilon {epsilon:g} at delta {delta:g}"
+    return f"delta {delta:g}, for members that train under differential privacy"
 
 
 def size_in_words(model: Model) -> str:

@@ -147,8 +147,24 @@ def choose_labelled(folder: Path, policy: Path | None, licence: str | None) -> C
         return choice
     dataset = _new_dataset(folder, licence)
     choice = choose_by(folder, Policy(version=POLICY_VERSION, datasets=(dataset,), origin=str(folder / POLICY_NAME)))
-    _save(dataset, folder)
+    try:
+        say(_save(dataset, folder))
+    except StateError as error:
+        say(f"{_labelled(dataset)}, in the corpus only ({error}); --policy FILE takes a policy from another place")
     return choice
+
+
+def ask_for_labels(folder: Path, country: str | None) -> None:
+    """For `tapestry join`. Without a terminal it does nothing, and the peer refuses the folder."""
+    if folder.is_dir() and has_terminal():
+        try:
+            say(_save(_new_dataset(folder, None, country), folder))
+        except StateError as error:
+            say(f"{error}; --policy FILE takes a policy from another place")
+
+
+def has_terminal() -> bool:
+    return bool(sys.stdin and sys.stdin.isatty() and sys.stderr.isatty())
 
 
 def _require_agreement(choice: Choice, licence: str) -> None:
@@ -160,7 +176,7 @@ def _require_agreement(choice: Choice, licence: str) -> None:
             )
 
 
-def _new_dataset(folder: Path, licence: str | None) -> Dataset:
+def _new_dataset(folder: Path, licence: str | None, country: str | None = None) -> Dataset:
     patterns = data_patterns(folder)
     label, residency, language = Label.OPEN, UNNAMED_JURISDICTION, UNNAMED_LANGUAGE  # no country binds open text
     if licence is None:
@@ -170,7 +186,7 @@ def _new_dataset(folder: Path, licence: str | None) -> Dataset:
         typer.echo(_LABELS, err=True)
         label = _ask("Label", Label.OPEN if licence in OPEN_LICENCES else Label.SOVEREIGN, _label)
         if label is not Label.OPEN:
-            residency = _ask("Country whose law applies, such as DE", _country_of_locale(), _country)
+            residency = _ask("Country whose law applies, such as DE", country or _country_of_locale(), _country)
         language = _ask("Language, such as de (und leaves it unnamed)", language, lambda text: _line(text, "language"))
     name = "".join(filter(is_printable, folder.resolve().name))[:MAX_NAME_CHARACTERS].strip()
     return Dataset(
@@ -185,7 +201,7 @@ def _new_dataset(folder: Path, licence: str | None) -> Dataset:
 
 
 def _require_terminal(folder: Path) -> None:
-    if not (sys.stdin and sys.stdin.isatty() and sys.stderr.isatty()):
+    if not has_terminal():
         error = UnlabelledDataError(
             f"{folder} has no {POLICY_NAME}: data without a label is refused; give --licence ID if it is open text, or "
             "save the text above there, once it is true"
@@ -194,16 +210,15 @@ def _require_terminal(folder: Path) -> None:
         raise error
 
 
-def _save(dataset: Dataset, folder: Path) -> None:
+def _save(dataset: Dataset, folder: Path) -> str:
     keys = ("name", "files", "label", "residency", "licence", "language", "uses")
     table = tomli_w.dumps({key: getattr(dataset, key) for key in keys})
-    labelled = f"labelled as {dataset.label}, licence {dataset.licence}"
-    try:
-        replace_file(folder / POLICY_NAME, [f"version = {POLICY_VERSION}\n\n[[dataset]]\n{table}".encode()])
-    except StateError as error:
-        say(f"{labelled}, in the corpus only ({error}); --policy FILE takes a policy from another place")
-    else:
-        say(f"{labelled}, in {folder / POLICY_NAME}")
+    replace_file(folder / POLICY_NAME, [f"version = {POLICY_VERSION}\n\n[[dataset]]\n{table}".encode()])
+    return f"{_labelled(dataset)}, in {folder / POLICY_NAME}"
+
+
+def _labelled(dataset: Dataset) -> str:
+    return f"labelled as {dataset.label}, licence {dataset.licence}"
 
 
 def _ask(question: str, usual: str | None, read: Callable[[str], _Answer]) -> _Answer:

@@ -2,12 +2,14 @@
 
 import typer
 
-from peers.cli.run import ban, finish, restart, set_, sign
+from peers.cli.run import ban, finish, members, restart, set_, sign
 
-app = typer.Typer(help="Steer a run that you founded, from any machine.")
+app = typer.Typer(help="Steer a run as its founder or a member, from any machine.")
 app.command("set")(set_.set_)
 app.command("ban")(ban.ban)
 app.command("rollback")(restart.rollback)
 app.command("finish")(finish.finish)
 app.command("recover")(restart.recover)
+app.command("invite")(members.invite)
+app.command("leave")(members.leave)
 app.command("sign")(sign.sign)

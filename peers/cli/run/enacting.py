@@ -8,10 +8,9 @@ from typing import TYPE_CHECKING
 from peers.cli.output import show
 from peers.cli.run.visit import Unsigned, Visit, sign_here
 from swarm.charter import proposal
-from swarm.charter.amendment import SignedAmendment, changes
+from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules
 from swarm.charter.restart import SignedRestart
-from swarm.charter.revocation import SignedRevocation, scope
 from swarm.errors import CharterError, StateError
 from swarm.printable import printable
 
@@ -53,19 +52,14 @@ async def steering_of(at: Visit) -> "Steering":
 
 
 def described(documents: Sequence[proposal.Document], rules: Rules) -> Outcome:
-    """Describes the documents by their content and not by the reasons that they give."""
+    from swarm.governance.wording import changes_of, effects
+
     outcome = Outcome({"run_id": rules.run_id})
     for document in documents:
-        match document:
-            case SignedAmendment(amendment=amendment):
-                found = changes((rules.of_epoch(amendment.epoch - 1) or rules).charter, amendment.charter)
-                listed = {change.key: {"old": change.old, "new": change.new} for change in found}
-                outcome.add(*(change.text for change in found), epoch=amendment.epoch, changes=listed)
-            case SignedRevocation(revocation=revocation):
-                outcome.add(f"{scope(revocation)} withdrawn: {revocation.reason}")
-            case SignedRestart(restart=restart):
-                voters = ", ".join(restart.peers)
-                outcome.add(f"a restart after round {restart.round}, which gives up later rounds; voters: {voters}")
+        outcome.add(*effects(document, rules))
+        if isinstance(document, SignedAmendment):
+            listed = {change.key: {"old": change.old, "new": change.new} for change in changes_of(document, rules)}
+            outcome.add(epoch=document.amendment.epoch, changes=listed)
     return outcome
 
 
@@ -80,7 +74,7 @@ async def enact(
     """
     from swarm.observer.steering import NoQuorum
 
-    signed = sign_here(at, documents, steering.rules, file)
+    signed = await sign_here(at, documents, steering.rules, file)
     if isinstance(signed, Unsigned):
         outcome.add(signed.text, in_force=False, **signed.fields)
         return
@@ -106,7 +100,7 @@ async def _restart(at: Visit, steering: "Steering", voters: int, outcome: Outcom
     if at.key.peer_id not in steering.rules.charter.founders.keys:
         raise CharterError(f"{cause}: a founder must type `tapestry run recover {at.invite} --identity KEY --anyway`")
     recovery, plan = await steering.plan_restart()
-    signed = sign_here(at, [SignedRestart(restart=plan.restart)], steering.rules)
+    signed = await sign_here(at, [SignedRestart(restart=plan.restart)], steering.rules)
     if isinstance(signed, Unsigned):
         outcome.add(f"{cause}. The restart that names other voters is", signed.text, in_force=False, **signed.fields)
         return False

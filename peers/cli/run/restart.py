@@ -71,7 +71,7 @@ async def _recover(at: Visit, *, anyway: bool) -> "tuple[Plan, list[PeerId] | Un
 
     recovery = Recovery(at.entrance, at.say)
     plan = await recovery.plan(anyway=anyway)
-    signed = sign_here(at, [SignedRestart(restart=plan.restart)], at.entrance.run.rules)
+    signed = await sign_here(at, [SignedRestart(restart=plan.restart)], at.entrance.run.rules)
     return plan, signed if isinstance(signed, Unsigned) else await recovery.deliver(*signed)
 
 
@@ -137,7 +137,7 @@ async def _go_back(wanted: int, at: Visit, *, or_earlier: bool) -> Said:
     found = await _looked(at)
     for tries_left in reversed(range(_TRIES)):
         restart = await found.plan(wanted, or_earlier=or_earlier)
-        signed = sign_here(at, [SignedRestart(restart=restart)], at.entrance.run.rules)
+        signed = await sign_here(at, [SignedRestart(restart=restart)], at.entrance.run.rules)
         if isinstance(signed, Unsigned):
             return signed.fields | {"round": restart.round}, f"rollback to round {restart.round}: {signed.text}"
         try:

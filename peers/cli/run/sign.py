@@ -1,9 +1,8 @@
 """`tapestry run sign`: the next member or founder signs a proposal. The last signature delivers it."""
 
-import sys
 from functools import partial
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -15,6 +14,9 @@ from peers.cli.run.visit import (
     KeyOption,
     Unsigned,
     Visit,
+    YesFlag,
+    asks,
+    board_of,
     check_founder,
     check_member,
     sign_here,
@@ -24,41 +26,91 @@ from swarm.charter import proposal
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.documents import read_document
 from swarm.charter.restart import SignedRestart
-from swarm.errors import CharterError
+from swarm.errors import CharterError, UsageError
+from swarm.identity.peer_id import PeerId
+
+if TYPE_CHECKING:
+    from swarm.chain.run import Run
 
 
 def sign(
     invite: InviteArgument,
-    file: Annotated[Path, typer.Argument(help="The file that another `tapestry run` command has written.")],
     identity: KeyOption,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before signing.")] = False,
+    file: Annotated[Path | None, typer.Argument(help="A proposal's file; the run's open proposal if left out.")] = None,
+    name: Annotated[
+        str, typer.Option("--proposal", metavar="ID", help="Sign the open proposal with this id, as screens show it.")
+    ] = "",
+    yes: YesFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Add your signature to a proposal. The last signature that it needs puts it in force.
 
-    In a terminal it first shows what the proposal does, and asks.
+    It first shows what the proposal does, and asks. A script gives --proposal, a file, or --yes.
     """
+    if file and name:
+        raise UsageError("give either a file or --proposal")
+    if file is None:
+        documents, shown = visit(invite, identity, _check_signer, partial(find_open, name))
+    else:
+        documents = _documents_in(file)
+        shown = visit(invite, identity, _check_signer, partial(_read, documents)) if asks(yes=yes) else Outcome()
+    if asks(yes=yes) or not (file or name or yes):
+        for line in shown.lines:
+            say(line)
+        if not asks(yes=yes):
+            raise UsageError(f"nothing is signed yet: to sign the above, add --proposal {shown.fields['proposal']}")
+        typer.confirm("sign this?", abort=True, err=True)
+    is_restart = isinstance(documents[0], SignedRestart)
+    check, work = (check_founder, sign_restart) if is_restart else (check_member, sign_documents)
+    visit(invite, identity, check, partial(work, documents, file)).show(as_json=as_json)
+
+
+def _check_signer(run: "Run", key: PeerId) -> None:
+    (check_founder if key in run.charter.founders.keys else check_member)(run, key)
+
+
+def _documents_in(file: Path) -> list[proposal.Document]:
     data = read_document(file, proposal.MAX_PROPOSAL_BYTES, CharterError)
     try:
         documents = proposal.decode(data)
     except CharterError as error:
         raise CharterError(f"{file}: {error}. Ask for the file as `tapestry run` wrote it, as an attachment") from None
-    is_restart = any(isinstance(document, SignedRestart) for document in documents)
-    if is_restart and len(documents) > 1:
+    if len(documents) > 1 and any(isinstance(document, SignedRestart) for document in documents):
         raise CharterError(f"{file} has a restart beside other documents: a restart needs a file of its own")
-    check, work = (check_founder, sign_restart) if is_restart else (check_member, sign_documents)
-    if not yes and sys.stdin is not None and sys.stdin.isatty():
-        for line in visit(invite, identity, check, partial(_read, documents)).lines:
-            say(line)
-        typer.confirm("sign this?", abort=True, err=True)
-    visit(invite, identity, check, partial(work, documents, file)).show(as_json=as_json)
+    return documents
+
+
+async def find_open(name: str, at: Visit) -> tuple[list[proposal.Document], Outcome]:
+    """The named proposal, or else the only one that waits for this key. Raises UsageError, with a list of all."""
+    from swarm.governance import wording
+    from swarm.observer.steering import Steering
+
+    steering = Steering(at.entrance, at.say)  # a rollback may follow the end of a run
+    await steering.look()
+    rules, key = steering.rules, at.key.peer_id
+    board = await board_of(at, rules, steering.next_term)
+    listed = board.proposals()
+    found = [each for each in listed if not name or name.lower() in (each.id, each.id[: wording.SHORT_ID])]
+    found = [each for each in found if key in proposal.may_sign(each.documents[0], rules)]
+    found = [each for each in found if key not in each.signers] or found  # signing again delivers a complete one
+    if len(found) != 1:
+        none = f"no open proposal{name and ' with that id'} waits for this key: it may be in force, outdated or expired"
+        error = UsageError("several proposals are open: choose one above with --proposal ID" if found else none)
+        for line in (*wording.open_invitations(board), *(wording.open_proposal(each, rules) for each in listed)):
+            error.add_note(line)
+        raise error
+    shown = described(found[0].documents, rules)
+    if any(line.startswith("new member") for line in shown.lines):
+        shown.add("the new member's screen shows its key fingerprint: compare it, by a channel that you trust")
+    shown.add(proposal=found[0].id[: wording.SHORT_ID])
+    return list(found[0].documents), shown
 
 
 async def _read(documents: list[proposal.Document], at: Visit) -> Outcome:
     return described(documents, at.entrance.run.rules)
 
 
-async def sign_documents(documents: list[proposal.Document], file: Path, at: Visit) -> Outcome:
+async def sign_documents(documents: list[proposal.Document], file: Path | None, at: Visit) -> Outcome:
     steering = await steering_of(at)
     for document in documents:
         if isinstance(document, SignedAmendment):
@@ -68,11 +120,12 @@ async def sign_documents(documents: list[proposal.Document], file: Path, at: Vis
     return outcome
 
 
-async def sign_restart(documents: list[proposal.Document], file: Path, at: Visit) -> Outcome:
+async def sign_restart(documents: list[proposal.Document], file: Path | None, at: Visit) -> Outcome:
     from swarm.observer.recovery import Recovery
 
     entrance = at.entrance
-    outcome, signed = described(documents, entrance.run.rules), sign_here(at, documents, entrance.run.rules, file)
+    outcome = described(documents, entrance.run.rules)
+    signed = await sign_here(at, documents, entrance.run.rules, file)
     if isinstance(signed, Unsigned):
         outcome.add(signed.text, in_force=False, **signed.fields)
         return outcome

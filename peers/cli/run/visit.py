@@ -1,11 +1,13 @@
 """Visits a run with a founder's or member's key, and signs a command's documents with it.
 
-The key signs a passport for a throw-away key, which dials. Documents that need more signatures go into a file for the
-next signer.
+The key signs a passport for a throw-away key, which dials. Documents that need more signatures go to the run's nodes
+as an open proposal, and into a file for keys that are kept offline.
 """
 
+import asyncio
 import hashlib
 import shlex
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,21 +22,24 @@ from swarm.charter import proposal
 from swarm.charter.documents import write_document
 from swarm.charter.epochs import Rules
 from swarm.charter.passport import SignedPassport
-from swarm.charter.restart import SignedRestart
 from swarm.charter.rules import OPEN_MEMBER
+from swarm.clock import WallClock, unix_s
 from swarm.errors import CharterError, UsageError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 
 if TYPE_CHECKING:
     from swarm.chain.run import Run
+    from swarm.governance.board import Board
     from swarm.observer.entrance import Entrance
 
 _NAME_HEX = 8
+_MOST_ASKED = 3
 T = TypeVar("T")
 
 InviteArgument = Annotated[str, typer.Argument(help="An invite to any peer of the run that answers.")]
 KeyOption = Annotated[Path, typer.Option("--identity", metavar="KEY", help="The founder's or a member's key file.")]
+YesFlag = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before signing.")]
 
 
 @dataclass(frozen=True)
@@ -47,6 +52,15 @@ class Visit:
     invite: str
     say: Callable[[str], None]
     """Gets the current work."""
+    wall_clock: WallClock = unix_s
+
+    @property
+    def boards(self) -> list[PeerId]:
+        """The nodes to ask for open proposals. All commands take the same ones, and so see each other at once."""
+        known, member = self.entrance.known, self.entrance.member
+        there = (peer for peer, told in known.items() if told.dialable and told.phase != "leaving")
+        of_members = sorted(peer for peer in there if member(peer) != OPEN_MEMBER)
+        return list(dict.fromkeys((*self.entrance.seeds, *of_members[:_MOST_ASKED])))
 
     @property
     def servers(self) -> list[PeerId]:
@@ -89,6 +103,10 @@ def visit(
         return run_until_signal(from_outside(visitor, inside))
 
 
+def asks(*, yes: bool) -> bool:
+    return not yes and sys.stdin is not None and sys.stdin.isatty()
+
+
 def check_member(run: "Run", key: PeerId) -> None:
     """Raises CharterError unless this key signs amendments and revocations."""
     name = run.charter.run.name
@@ -111,42 +129,81 @@ def check_founder(run: "Run", key: PeerId) -> None:
 class Unsigned:
     """A proposal that waits for signatures."""
 
-    file: Path
+    file: Path | None
     missing: int
-    signer: str
-    """`member` or `founder`."""
+    signers: list[str]
+    """Those who have not signed."""
     invite: str
+    posted: str
+    """Its short id; empty if no node has taken it."""
 
     @property
-    def line(self) -> str:
-        return f"tapestry run sign {self.invite} --identity KEY {shlex.quote(self.file.name)}"
+    def _line(self) -> str:
+        which = shlex.quote(self.file.name) if self.file else f"--proposal {self.posted}"
+        return f"tapestry run sign {self.invite} --identity KEY {which}"
 
     @property
     def fields(self) -> dict[str, object]:
         """For `--json`."""
-        return {"file": str(self.file), "missing_signatures": self.missing, "next": self.line}
+        found = {"file": self.file and str(self.file), "missing_signatures": self.missing, "next": self._line}
+        return {**found, "proposal": self.posted or None, "not_signed": self.signers}
 
     @property
     def text(self) -> str:
+        from swarm.governance.wording import some
+
+        needs = f"signed, and not in force yet: it needs {counted(self.missing, 'more signature')}"
+        needs += f"; not signed yet: {some(self.signers)}\n"
+        if not self.posted:
+            return f"{needs}send {self.file} to one of them, who types this with their key for KEY:\n{self._line}"
+        offline = f"for a key that is kept offline, it is also in {self.file}\n" if self.file else ""
         return (
-            f"signed, and not in force yet: it needs {counted(self.missing, 'more signature')}\n"
-            f"send {self.file} to another {self.signer}, who types this line with their key file for KEY:\n{self.line}"
+            f"{needs}{offline}their peers show proposal {self.posted}. They type this with their key for KEY:\n"
+            f"tapestry run sign {self.invite} --identity KEY"
         )
 
 
-def sign_here(
+async def board_of(at: Visit, rules: Rules, next_term: int = 0) -> "Board":
+    """The run's open proposals and invitations."""
+    from swarm.governance.board import Board
+
+    board = Board(lambda: (rules, next_term), at.wall_clock)
+    await at.entrance.dial(at.boards)
+    await asyncio.gather(*(board.exchange(at.entrance.caller, peer) for peer in at.boards))
+    return board
+
+
+async def sign_here(
     at: Visit, documents: Sequence[proposal.Document], rules: Rules, file: Path | None = None
 ) -> list[bytes] | Unsigned:
-    """The encoded documents, if this key's signature completes them. Raises CharterError if the key may not sign.
+    """The encoded documents, if this key's signature and those in the run complete them.
 
-    Otherwise the proposal goes into `file`, by default a new one in the current folder.
+    Otherwise the run gets the signature, and so does `file`. A new proposal gets a file in the current folder.
+
+    Raises:
+        CharterError: the key may not sign.
     """
+    from swarm.governance.board import id_of
+    from swarm.governance.wording import SHORT_ID, unsigned_by
+
     signed = [proposal.signed(document, rules, at.key) for document in documents]
+    if not proposal.missing(signed, rules):
+        return [proposal.encode(document) for document in signed]
+    board, name = await board_of(at, rules), id_of(signed)
+    is_new = all(each.id != name for each in board.proposals())
+    holders = await board.publish(board.statement_for(signed, at.key), at.entrance.caller, at.boards)
+    signed = board.with_signatures(signed)  # only now, so that one of two last signers sees the other
     encoded = [proposal.encode(document) for document in signed]
-    missing = proposal.missing(signed, rules)
-    if not missing:
+    if not (missing := proposal.missing(signed, rules)):
         return encoded
-    data = b"".join(encoded)
-    file = file or Path(f"proposal-{hashlib.sha256(data).hexdigest()[:_NAME_HEX]}.jsonl")
-    write_document(file, data, CharterError)
-    return Unsigned(file, missing, "founder" if isinstance(signed[0], SignedRestart) else "member", at.invite)
+    if file or is_new or not holders:
+        data = b"".join(encoded)
+        file = file or Path(f"proposal-{hashlib.sha256(data).hexdigest()[:_NAME_HEX]}.jsonl")
+        try:
+            write_document(file, data, CharterError)
+        except CharterError:
+            if not holders:
+                raise
+            file = None
+    others = unsigned_by(signed[0], (each.key for each in signed[0].signatures), rules)
+    return Unsigned(file, missing, others, at.invite, name[:SHORT_ID] if holders else "")

@@ -2,6 +2,7 @@
 
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire.frame import Frame, Sealed
+from swarm.net.wire.governance import AnswerInvitation, ShareProposals
 from swarm.net.wire.statements import Ballot
 from swarm.sovereignty.signed import Signed
 
@@ -309,4 +310,6 @@ Request = (
     | TryLink
     | AskPassport
     | GivePassport
+    | AnswerInvitation
+    | ShareProposals
 )

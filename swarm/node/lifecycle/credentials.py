@@ -18,6 +18,7 @@ from swarm.charter.countries import code_of, listed, named
 from swarm.charter.documents import read_document, write_document
 from swarm.charter.manifest import Charter
 from swarm.charter.passport import SignedPassport
+from swarm.charter.revocation import LEAVES
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.clock import unix_s
 from swarm.corpora import model_files
@@ -118,6 +119,13 @@ class Credentials:
         denied = check_dispatch(InForce(self._config.policy, self._config.restrictions), request)
         if denied is not None and self._config.has_trainer:  # an auxiliary peer has no data
             raise PolicyError(denied.reason, denied.code)
+        most, dp = run.charter.privacy.epsilon, self._config.dp
+        if most and self._config.has_trainer and (dp is None or dp.epsilon > most):
+            raise PolicyError(
+                f'the charter demands differential privacy: give the data privacy = "dp" and an epsilon of at most '
+                f"{most:g} in its policy (docs/adapters.md), and use the built-in trainer",
+                Reason.PRIVACY_MISSING,
+            )
         held_out = self._config.held_out
         if held_out is not None and not held_out.may_be_used_in(jurisdiction):
             raise PolicyError(
@@ -128,6 +136,10 @@ class Credentials:
         verdict = run.rules.admit(signed, self._identity.peer_id, now_s)
         if not isinstance(verdict, Admitted):
             why = run.rules.revoked.reason_for(signed)
+            if why == LEAVES:
+                raise PassportError(
+                    f"{signed.payload.member} has left the run: `tapestry export` still takes its model"
+                )
             refusal = f"the charter refuses this passport: {verdict.reason.value.replace('_', ' ')}"
             raise PassportError(f"{refusal}; the members have banned this peer: {why}" if why else refusal)
         return signed

@@ -18,6 +18,7 @@ CORPORA_NAME = "corpora"
 DEFAULT_DISK_GB = 10.0
 """Default room for the corpora."""
 
+BOOTSTRAP_ADDRESS = "/ip4/0.0.0.0/tcp/31337"
 BOOTSTRAP_KEY_NAME = "bootstrap.key"
 OPENING_KEY_NAME = "opening.key"
 """Keys beside the charter that `tapestry found` made: the bootstrap node's, and the one that begins the run."""

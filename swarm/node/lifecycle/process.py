@@ -29,6 +29,7 @@ from swarm.clock import process_began_s, process_s, unix_s
 from swarm.compat.charters import least_release
 from swarm.corpora.uploading import HOSTED_NAME, HostedCorpora
 from swarm.errors import CharterError, ProtocolError
+from swarm.governance.board import BOARD_NAME
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
@@ -37,7 +38,7 @@ from swarm.net.calls import Caller
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.nat.relayed import Relayed
 from swarm.net.offered import parse_announced
-from swarm.node import provided
+from swarm.node import proposals, provided
 from swarm.node.discovery.address_book import AddressBook, Remembering
 from swarm.node.discovery.announcements import rest_s
 from swarm.node.discovery.charters import ask_documents, governed
@@ -314,6 +315,8 @@ class Node:
         works: list[Coroutine[Any, Any, None]] = [contacts.keep_connected(), contacts.keep_entered(), asking, standing]
         works.append(traffic.keep_reporting(network, run.charter.training.round_seconds, self._sink))
         works.append(contacts.keep_passing_on())
+        if payload.member != OPEN_MEMBER:
+            works.append(proposals.keep_sharing(engine, proposals.open_board(engine, self._state / BOARD_NAME)))
         if not has_model_files:
             works += provided.works(
                 self._config, engine, seeds, self._sink, partial(self._relabel, gate, store, payload)

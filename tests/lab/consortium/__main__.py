@@ -29,7 +29,7 @@ def measure(folder: Path, model: str, rounds: int | None, scored: int, pooled_ba
     os.chdir(folder)
     run = kept(folder / "swarm.json", shared.train, tutorial, model)
     os.chdir(folder / tutorial.folder)
-    charter, texts = files.read(Path("charter.toml")).charter, fetch_conversations()
+    charter, texts = files.read(Path("berlin/charter.toml")).charter, fetch_conversations()
     held_out = {name: each.held_out[:scored] for name, each in texts.items()}
     for member in MEMBERS:  # so that `tapestry eval` scores the same answers
         write_rows(Path("text/held-out", member.name), member, held_out[member.name])

@@ -1,4 +1,4 @@
-"""Three members' conversations, made by rule from Debian's translated manual pages. Its argument is a folder.
+"""The members' conversations, made by rule from Debian's translated manual pages. Its argument is a folder.
 
 A question names an option, a variable or a file of a page, and its answer is the paragraph that explains it. The pages
 are the work of the manpages-l10n project and of their first authors, under the GPL 3 or later and other free licences.
@@ -60,6 +60,8 @@ MEMBERS = (
     Member("paris", "FR", "fr", "Que signifie {term} pour {page} ?", _sharegpt),
     Member("madrid", "ES", "es", "¿Qué significa {term} en {page}?", _alpaca),
 )
+LATECOMER = Member("rome", "IT", "it", "Che cosa significa {term} in {page}?", _messages)
+"""Its folder has no policy, so that `tapestry join` asks for the labels."""
 
 
 @dataclass(frozen=True)
@@ -80,6 +82,7 @@ def write_conversations(folder: Path) -> dict[str, Texts]:
         ):
             write_rows(place, member, pairs)
             (place / "policy.toml").write_text(_policy(member, use))
+    write_rows(folder / LATECOMER.name, LATECOMER, fetch_conversations((LATECOMER,))[LATECOMER.name].train)
     return texts
 
 
@@ -89,11 +92,11 @@ def write_rows(folder: Path, member: Member, pairs: list[Pair]) -> None:
     (folder / "conversations.jsonl").write_text("".join(rows), "utf-8")
 
 
-def fetch_conversations() -> dict[str, Texts]:
+def fetch_conversations(members: tuple[Member, ...] = MEMBERS) -> dict[str, Texts]:
     """Downloads the pages and splits them by name, so that a page is held out in every language or in none."""
     with tempfile.TemporaryDirectory() as folder:
-        unpack(tuple(f"manpages-{member.language}" for member in MEMBERS), Path(folder), lambda _: None)
-        pairs = {member.name: list(_pairs(Path(folder, "unpacked/usr/share/man"), member)) for member in MEMBERS}
+        unpack(tuple(f"manpages-{member.language}" for member in members), Path(folder), lambda _: None)
+        pairs = {member.name: list(_pairs(Path(folder, "unpacked/usr/share/man"), member)) for member in members}
     everything = [pair for found in pairs.values() for pair in found]
     # Pages copy from each other, as `dir` does from `ls`. An entry that is a copy in one language is out in all.
     trained = {_gist(pair) for pair in everything if not _is_held_out(pair)}

@@ -1,6 +1,6 @@
 """The members' machines, as imitations: Docker's system call filter, the Slurm job script without Slurm, and squid.
 
-Each machine has a network namespace and a home folder, with its own text and peer key only. Paris alone has the open
+Each machine has a network namespace and a home folder, with its own text only. Paris alone has the open
 model. The others get the frozen weights from peers.
 """
 
@@ -45,15 +45,13 @@ class Institutions:
         return peer
 
     def _bootstrap(self, home: Path, words: Sequence[str]) -> Peer:
-        for file in ("charter.toml", "charter.state0.safetensors"):
-            shutil.copy(file, home)
+        folder = Path(value_of("--charter", words)).parent
+        shutil.copytree(folder, home / folder, ignore=shutil.ignore_patterns("*.corpora.json"))
         return Peer(home / "state", *words, *ON_443, by="bootstrap", command=(*self._at(SERVER, home), *COMMAND))
 
     def _join(self, home: Path, words: Sequence[str]) -> Peer:
         shutil.copytree(value_of("--data", words), home / value_of("--data", words))
-        for file in (value_of("--identity", words), value_of("--passport", words)):
-            (home / file).parent.mkdir(exist_ok=True)
-            shutil.copy(file, home / file)
+        words = [*words, "--yes"]
         state = home / value_of("--state", words)
         match IMITATIONS[home.name]:
             case "container":

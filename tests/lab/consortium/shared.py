@@ -19,7 +19,7 @@ def train(tutorial: Tutorial, model: str) -> dict[str, Any]:
     with ExitStack() as stack:
         peers = tutorial.train(Institutions(stack, model).start)
     for name, peer in peers.items():
-        Path(name, "state").symlink_to(peer.state)  # the tutorial's later lines look there
+        Path(name).symlink_to(peer.state)  # the tutorial's later lines look there
     digests = digests_of(*peers.values())
     commits = [event for peer in peers.values() for event in peer.happened(events.RoundCommitted)]
     return {

@@ -3,7 +3,6 @@
 import os
 import re
 import shlex
-import signal
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
@@ -23,7 +22,7 @@ Start = Callable[[str, str, Sequence[str]], Peer]
 
 
 class Tutorial:
-    """The page's lines in three parts. `changed` gives options other values, such as another model to `--adopt`."""
+    """The page's lines in four parts. `changed` gives options other values, such as another model to `--adopt`."""
 
     def __init__(self, changed: Mapping[str, object]) -> None:
         text = "".join(re.findall(r"```console\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)).replace("\\\n", "")
@@ -31,9 +30,13 @@ class Tutorial:
             text, count = re.subn(rf"(?<={option} )\S+", shlex.quote(str(value)), text)
             assert count, f"the tutorial has no {option}"
         lines = [" ".join(line.split()[1:]) for line in text.splitlines() if line.startswith("$ ")]
-        lasting = [at for at, line in enumerate(lines) if re.match(r"tapestry (bootstrap|join) ", line)]
-        first, end = lasting[0], lasting[-1] + 1
-        self._before, self._training, self._after = lines[:first], lines[first:end], lines[end:]
+        node, export, audit = (
+            next(at for at, line in enumerate(lines) if line.startswith(f"tapestry {command} "))
+            for command in ("bootstrap", "export", "audit")
+        )
+        self._before, self._training, self._after = lines[:node], lines[node:export], lines[export : audit + 1]
+        self.fourth_member = [shlex.split(line)[1:] for line in lines[audit + 1 :]]
+        self.invitations: dict[str, str] = {}
 
     @property
     def folder(self) -> str:
@@ -41,18 +44,15 @@ class Tutorial:
         return next(line.removeprefix("cd ") for line in self._before if line.startswith("cd "))
 
     def prepare(self) -> None:
-        """From the text to the passports. Changes into `folder`."""
+        """From the text to the draft. Changes into `folder`."""
         _type(self._before)
 
     def train(self, start: Start) -> dict[str, Peer]:
-        """Returns the members' peers once they have ended."""
+        """Returns the members' peers once they have ended. The bootstrap node goes on."""
         entrance, *joins = (shlex.split(line)[1:] for line in self._training)
         node = start("bootstrap", entrance[0], [*entrance[1:], "--json"])
-        invite = entrance_of(node)["invite"]
-        peers: dict[str, Peer] = {}
-        for command, *words in joins:
-            name = Path(value_of("--data", words)).name
-            peers[name] = start(name, command, [invite if word == "INVITE" else word for word in words])
+        self.invitations = entrance_of(node)["invitations"]
+        peers = {value_of("--state", words): self.join(start, words) for words in joins}
         shown = 0
 
         def have_ended() -> bool:
@@ -64,8 +64,11 @@ class Tutorial:
             return all(peer.process.returncode == 0 for peer in peers.values())
 
         wait_for("the peers' end", have_ended, _LIMIT_S)
-        assert node.end(signal.SIGINT) == 0, node.stderr
         return peers
+
+    def join(self, start: Start, words: Sequence[str]) -> Peer:
+        name = value_of("--state", words)
+        return start(name, words[0], [self.invitations[name] if word == "INVITATION" else word for word in words[1:]])
 
     def use(self) -> dict[str, Any]:
         """From the export on. Returns the commands' documents by their names."""

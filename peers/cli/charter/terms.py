@@ -1,0 +1,47 @@
+"""The summary that a member reads before it signs. All of it comes from the charter, which the fingerprint covers."""
+
+from datetime import UTC, datetime
+
+from peers.cli.charter.text import size_in_words
+from swarm.charter.countries import name_of
+from swarm.charter.epochs import Rules
+from swarm.charter.manifest import Charter, QualityVotes, SecureSum
+from swarm.governance.invitations import fingerprint
+from swarm.governance.wording import some
+
+
+def terms(rules: Rules, country: str) -> list[str]:
+    """At most twelve lines, for a member in this country."""
+    charter, voters = rules.charter, rules.voters
+    model, founders, epsilon = charter.model, charter.founders, charter.privacy.epsilon
+    members = some(each.name for each in charter.members if each.key in voters)
+    origin = ", ".join(filter(None, (model.origin.partition("@")[0], model.licence)))
+    update = "gradients" if charter.training.mode == "gradient" else "model updates"
+    votes = ", votes on the model's quality" * isinstance(charter.quality, QualityVotes)
+    rows = {
+        "run": f"{charter.run.name}, until {datetime.fromtimestamp(charter.run.expires, UTC):%Y-%m-%d}",
+        "members": members + "; anybody may also join as a volunteer" * charter.admits_volunteers,
+        "countries": some(map(name_of, charter.jurisdictions)),
+        "model": size_in_words(model) + (f", from {origin}" if origin else ""),
+        "stays here": "your text and your private keys",
+        "leaves": f"{update}{votes}, this machine's address, and figures such as tokens, speed and loss",
+        "updates": _readers(charter, country),
+        "the result": f"goes to all; differential privacy protects your records, with epsilon {epsilon:g}"
+        if epsilon
+        else "goes to all, and may repeat passages of your text unless your policy asks for differential privacy",
+        "changes": f"{rules.threshold} of {len(voters)} members can change members, borders, weights, rate and end; "
+        f"{founders.threshold} of {len(founders.keys)} founders can roll back",
+        "fixed": "the model, the masking and the privacy. You can leave at any time, with the model",
+        "fingerprint": fingerprint(rules.run_id),
+    }
+    return [f"  {name:12}{text}" for name, text in rows.items()]
+
+
+def _readers(charter: Charter, country: str) -> str:
+    if isinstance(charter.aggregation, SecureSum):
+        return "are masked: others see only the sum of at least three members"
+    if charter.reduce.single_update_may_cross:
+        return "are not masked: peers in all countries can read yours"
+    region = next((each.jurisdictions for each in charter.regions if country in each.jurisdictions), (country,))
+    abroad = f"; others see sums of at least {charter.reduce.least_members} members" * (len(charter.regions) > 1)
+    return f"are not masked: peers in {some(map(name_of, region))} can read yours{abroad}"

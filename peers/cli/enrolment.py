@@ -1,0 +1,232 @@
+"""`tapestry join INVITATION`: makes a member's keys, gets its consent and its signature, and issues the passport.
+
+The result is the options of an ordinary `join`. At later starts they follow from the state folder alone.
+"""
+
+import asyncio
+import hashlib
+import re
+import shlex
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from types import UnionType
+from typing import Any, TypeVar
+
+import typer
+
+from peers.cli.charter.terms import terms
+from peers.cli.corpus.source import has_terminal
+from peers.cli.long_work import ended_by_signals
+from peers.cli.output import say
+from peers.data.choice import choose, require_state_outside
+from peers.privacy.demanded import write_policy
+from peers.running import state_folders
+from peers.running.checks import check_ready
+from peers.running.options import Options
+from swarm import growing
+from swarm.charter import files
+from swarm.charter import passport as passports
+from swarm.charter.countries import name_of
+from swarm.charter.documents import write_document
+from swarm.charter.epochs import Rules, digest_of
+from swarm.charter.signing import SignedCharter, check_not_expired
+from swarm.clock import unix_s
+from swarm.errors import CharterError, IdentityError, PassportError, ProtocolError, UsageError
+from swarm.governance.applicant import Applicant, Ask
+from swarm.governance.invitations import FINGERPRINT_DIGITS, fingerprint, key_fingerprint
+from swarm.governance.wording import who_is_missing
+from swarm.identity.key import Identity
+from swarm.net import wire
+from swarm.net.addresses import parse_join_address, peer_of
+from swarm.net.calls import Caller
+from swarm.net.invite import Invitation, Invite, encode
+from swarm.net.server import ASK_EVERY_S
+from swarm.net.transport import StreamLostError
+from swarm.node.lifecycle.paths import CHARTER_NAME
+from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
+from swarm.sovereignty.lattice import restrictions_of
+from swarm.sovereignty.ledger import Ledger
+
+_SHOWN_NAME = "offered.toml"
+_INVITED_TO_NAME = "invited-to"
+_POLICY_NAME = "private-policy.toml"
+_LIMIT_S = 20.0
+T = TypeVar("T")
+
+
+def enrol(typed: Options, invitation: Invitation) -> Options:
+    """Ends the command if the member declines. Raises a TapestryError that says what to do next."""
+    if typed.passport or typed.join or typed.run_id:
+        raise UsageError("an invitation brings the run and the passport: leave out --join, --run-id and --passport")
+    # Several members may try a run out on one machine.
+    seat = hashlib.sha256(f"{invitation.invite.run_id}/{invitation.name}".encode()).hexdigest()
+    state = typed.state or state_folders.place_of(seat)
+    options = replace(typed, invite=encode(invitation.invite), state=state, fingerprint=None, member_key=None)
+    expected = _typed_fingerprint(typed.fingerprint)
+    check_ready(replace(options, jurisdiction=typed.jurisdiction or invitation.country))
+    _check_country(options, invitation)
+    # The node can read its state folder, and must not be able to sign for the member.
+    key_file = typed.member_key or Path(f"{state.resolve()}-member.key")
+    with state_folders.lock(state), ended_by_signals():
+        noted = state / _INVITED_TO_NAME
+        if noted.read_text() != seat if noted.exists() else (state / CHARTER_NAME).exists():
+            raise UsageError(f"{state} belongs to another member or run: give another --state")
+        if not (state / PASSPORT_NAME).exists():
+            if typed.member_key is None and state.is_mount():
+                raise UsageError(f"{key_file} would lie outside the volume: give --member-key with a place that lasts")
+            enrolment = _Enrolment(options, invitation, expected)
+            member = enrolment.member_key(key_file)
+            write_document(noted, seat.encode(), CharterError)
+            enrolment.complete(member)
+        run_id = passports.read(state / PASSPORT_NAME).payload.run_id
+        _compare(expected, run_id)
+        options = _with_privacy(replace(options, invite=encode(Invite(run_id, invitation.invite.addresses))))
+    say(f"{invitation.name} is a member. Its key is {key_file}: keep a copy, since every vote needs it")
+    say(f"the run's invite, for `tapestry run`: {options.invite}")
+    return replace(options, passport=state / PASSPORT_NAME, member_key=key_file)
+
+
+class _Enrolment:
+    def __init__(self, options: Options, invitation: Invitation, expected: str) -> None:
+        self._options, self._invitation, self._expected = options, invitation, expected
+        self._asks = has_terminal() and not (options.yes or expected)
+        self._said, self._has_met = "", False
+
+    def member_key(self, path: Path) -> Identity:
+        invitation = self._invitation
+        say(f"this invitation is for {invitation.name} in {name_of(invitation.country)}")
+        if self._asks and not path.exists() and not typer.confirm("is that you?", default=True, err=True):
+            raise UsageError("the invitation is still unused: ask its sender for your own")
+        try:
+            return Identity.load_or_make(path)
+        except IdentityError as error:
+            raise IdentityError(f"{error} (--member-key names another file)") from None
+
+    def complete(self, member: Identity) -> None:
+        invitation, peer = self._invitation, Identity.load_or_make(self._options.key_file).peer_id
+        applicant = Applicant(invitation, member, peer)
+        while True:
+            rules = self._talk(partial(applicant.wait, show=self._show))
+            check_not_expired(rules.charter, unix_s())
+            how_to_read = self._keep(applicant.founding or SignedCharter(charter=rules.charter), applicant.documents)
+            if applicant.is_member:
+                break
+            if not self._consents(rules, how_to_read):
+                self._talk(applicant.decline)
+                say("you have declined, and the others see that. If you change your mind, type the same line again")
+                raise typer.Exit
+            applicant.agree(rules)
+            if not applicant.is_founder:
+                say(f"read this key fingerprint to the members, who sign for you: {key_fingerprint(member.peer_id)}")
+        issued = passports.issue(
+            member, rules.charter, peer, invitation.country, passports.RUN_END, unix_s(), run=rules.run_id
+        )
+        write_document(self._options.folder / PASSPORT_NAME, passports.encode(issued), PassportError)
+
+    def _keep(self, charter: SignedCharter, documents: Sequence[bytes]) -> str:
+        """Writes the rules behind a summary. Returns the command that shows them."""
+        path = self._options.folder / _SHOWN_NAME
+        files.write(path, charter)
+        words, folder = ["tapestry", "charter", "show", str(path)], path.with_suffix("")
+        for data in documents:
+            folder.mkdir(exist_ok=True)
+            write_document(folder / f"{digest_of(data)}.json", data, CharterError)
+        return shlex.join([*words, "--documents", str(folder)] if documents else words)
+
+    def _consents(self, rules: Rules, how_to_read: str) -> bool:
+        for line in terms(rules, self._invitation.country):
+            say(line)
+        say(f"all rules: {how_to_read}")
+        if self._expected:
+            _compare(self._expected, rules.run_id)
+            return True
+        if self._options.yes:
+            say("--yes: signing without comparing the fingerprint, so you trust the bootstrap node")
+            return True
+        advice = "compare the fingerprint with the other members, by a call or another channel that you trust"
+        if not self._asks:
+            raise UsageError(f"nothing is signed yet: {advice}. Then type this line again with --fingerprint")
+        say(advice)
+        return typer.confirm("is it the same for all, and do you sign?", default=None, err=True)
+
+    def _show(self, signing: wire.Signing) -> None:
+        if missing := who_is_missing(signing.members):
+            self._say_once(f"waiting; {missing}. Ctrl+C stops, and the same line goes on")
+
+    def _say_once(self, text: str) -> None:
+        if text != self._said:
+            say(text)
+            self._said = text
+
+    def _talk(self, work: Callable[[Ask], Awaitable[T]]) -> T:
+        """Dials with a throw-away key, like every command that only visits a run."""
+        from peers.running.visiting import run_until_signal
+        from swarm.node.discovery.client_network import fresh_identity, from_outside, strangers_door
+        from swarm.node.discovery.entry import by_peer, no_way_in, reach
+        from swarm.node.discovery.network import Network
+
+        addresses = [parse_join_address(text) for text in self._invitation.invite.addresses]
+
+        async def ask(network: Network, request: wire.Frame, expected: UnionType) -> Any:
+            caller = Caller(strangers_door(network.transport, Ledger(None, unix_s), growing.THIS))
+            while True:
+                for address in await reach(network.transport, by_peer(addresses)):
+                    self._has_met = True
+                    with suppress(StreamLostError, ProtocolError, TimeoutError):
+                        stream = await caller.open(peer_of(address), request, _LIMIT_S)
+                        with closing(stream):
+                            return await asyncio.wait_for(stream.receive(expected, wire.MAX_CONTROL_BYTES), _LIMIT_S)
+                if not self._has_met:
+                    cause = f"nobody answers at {' or '.join(map(str, addresses))}"
+                    raise no_way_in(network.transport, addresses, cause, "is the run's bootstrap node running?")
+                self._say_once("waiting until the bootstrap node answers again; nothing is lost")
+                await asyncio.sleep(ASK_EVERY_S)
+
+        async def inside(network: Network) -> T:
+            return await work(partial(ask, network))
+
+        with fresh_identity() as key:
+            return run_until_signal(from_outside(key, inside))
+
+
+def _check_country(options: Options, invitation: Invitation) -> None:
+    """Finds an invitation that went to the wrong member, before it is used up."""
+    homes = [options.country()]
+    if options.data is not None:
+        shows_all = options.trainer is not None
+        require_state_outside(options.folder, options.data, options.policy, shows_all=shows_all)
+        choice = choose(options.data, options.policy, shows_all=shows_all)
+        bound = (restrictions_of(file.dataset, choice.rules.isolation) for file in choice.trained)
+        homes += [code for each in bound for code in each.residency or ()]
+    if home := next((code for code in homes if code not in (None, invitation.country)), None):
+        raise UsageError(
+            f"this invitation is for {invitation.name} in {name_of(invitation.country)}, and this machine or its text "
+            f"is in {name_of(home)}. It was not used: ask its sender for your own"
+        )
+
+
+def _typed_fingerprint(text: str | None) -> str:
+    digits = re.sub(r"[\W_]", "", text or "").lower()
+    if text is not None and not re.fullmatch(f"[0-9a-f]{{{FINGERPRINT_DIGITS},64}}", digits):
+        raise UsageError(f"--fingerprint takes all {FINGERPRINT_DIGITS} digits that the other members see, 0-9 and a-f")
+    return digits
+
+
+def _compare(expected: str, run_id: str) -> None:
+    if not run_id.startswith(expected):
+        raise CharterError(
+            f"this charter has the fingerprint {fingerprint(run_id)}, and you expect {fingerprint(expected)}, so this "
+            "command signs nothing. Compare again: if members see different ones, do not use this bootstrap node"
+        )
+
+
+def _with_privacy(options: Options) -> Options:
+    charter, path = files.read(options.folder / _SHOWN_NAME).charter, options.folder / _POLICY_NAME
+    if not charter.privacy.epsilon or options.data is None:
+        return options
+    dp = write_policy(path, choose(options.data, options.policy), charter)
+    say(f"differential privacy, as the charter demands: epsilon {dp.epsilon:g} for each {dp.unit}")
+    return replace(options, policy=path)

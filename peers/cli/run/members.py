@@ -1,0 +1,98 @@
+"""`tapestry run invite` and `tapestry run leave`: members come and go."""
+
+import secrets
+from functools import partial
+from typing import Annotated
+
+import typer
+
+from peers.cli import arguments
+from peers.cli.output import JsonFlag
+from peers.cli.run.enacting import Outcome, steering_of
+from peers.cli.run.visit import InviteArgument, KeyOption, Visit, YesFlag, asks, board_of, check_member, visit
+from swarm.charter import proposal
+from swarm.charter.checks import folded
+from swarm.charter.manifest import SecureSum
+from swarm.charter.revocation import LEAVES, Revocation, SignedRevocation
+from swarm.charter.rules import SECURE_MEMBERS
+from swarm.errors import CharterError, NetworkError, StateError
+
+
+def invite(
+    invite: InviteArgument,
+    member: Annotated[str, typer.Argument(metavar="NAME=COUNTRY", help="The new member, and where its text is.")],
+    identity: KeyOption,
+    as_json: JsonFlag = False,
+) -> None:
+    """Invite a new member. When it has typed the printed line, the members admit it with `tapestry run sign`."""
+    from swarm.governance.invitations import VALID_DAYS
+    from swarm.net.invite import SECRET_BYTES, Invitation, decode, encode
+
+    (name, country), secret = arguments.member_in(member, "the member"), secrets.token_bytes(SECRET_BYTES)
+    outcome = visit(invite, identity, check_member, partial(post_invitation, name, country, secret))
+    text = encode(Invitation(decode(invite), name, country, secret))
+    outcome.add(
+        f"send this line in private. It works for one member, within {VALID_DAYS} days. The member adds --data DIR",
+        f"{name}: tapestry join {text}",
+        f"when {name} has come, every member's screen shows the proposal, and the line that signs it",
+        invitation=text,
+    )
+    outcome.show(as_json=as_json)
+
+
+async def post_invitation(name: str, country: str, secret: bytes, at: Visit) -> Outcome:
+    from swarm.governance.board import MAX_OPEN_A_MEMBER
+    from swarm.governance.invitations import VALID_S, admitting, ticket_of
+    from swarm.net import wire
+
+    rules, ticket, entrance = (await steering_of(at)).rules, ticket_of(secret).peer_id, at.entrance
+    charter, rule = rules.charter, rules.charter.aggregation
+    if charter.quorum.kind == "committee":
+        raise CharterError(
+            "this run has a lone founder: `tapestry admit` lets machines in, and "
+            "`found --member` founds a run of several members"
+        )
+    admitting(rules, name, country, ticket)  # refuses now what the members could not sign later
+    left = next((each.key for each in charter.members if folded(each.name) == folded(name)), "")
+    invited = wire.Invited(rules.run_id, name, country, ticket, int(at.wall_clock()) + VALID_S, left)
+    if not await (await board_of(at, rules)).publish(wire.seal(at.key, invited), entrance.caller, entrance.seeds):
+        raise NetworkError(
+            "the invite's node has not taken the invitation: it needs release 0.10, both clocks must be right, and a "
+            f"member may have {MAX_OPEN_A_MEMBER} open proposals and invitations"
+        )
+    outcome = Outcome({"run_id": rules.run_id, "name": name, "country": country, "expires": invited.expires})
+    is_masked = isinstance(rule, SecureSum) and rule.across_regions
+    if not (charter.region_of(country) or is_masked or charter.reduce.single_update_may_cross):
+        least = charter.reduce.least_members
+        outcome.add(f"warning: {country} becomes a new region, and a region's updates count only with {least} members")
+    return outcome
+
+
+def leave(invite: InviteArgument, identity: KeyOption, yes: YesFlag = False, as_json: JsonFlag = False) -> None:
+    """Leave the run as a member. Nobody else has to agree. Your peers write their newest model, and end."""
+    if asks(yes=yes):
+        typer.confirm("only a new invitation can bring you back. Leave the run?", abort=True, err=True)
+    visit(invite, identity, check_member, leave_run).show(as_json=as_json)
+
+
+async def leave_run(at: Visit) -> Outcome:
+    steering, key = await steering_of(at), at.key.peer_id
+    rules, voters = steering.rules, steering.end.electorate
+    name = next(each.name for each in rules.charter.members if each.key == key)
+    if rules.voters == {key}:
+        raise StateError("you are the only member: `tapestry run finish` ends the run")
+    if not voters.has_quorum(voters.voters - {peer for peer, member in voters.members if member == name}):
+        raise StateError(
+            "the others would have no quorum without your peers: stop them with Ctrl+C while another member's peer "
+            "runs, which hands their votes over. Then type this line again"
+        )
+    document = SignedRevocation(revocation=Revocation(run_id=rules.run_id, key=key, reason=LEAVES))
+    # It cannot wait for the record, since peers refuse this visit from now on.
+    await steering.deliver([proposal.encode(proposal.signed(document, rules, at.key))])
+    outcome = Outcome({"run_id": rules.run_id, "left": name, "members": len(rules.voters) - 1})
+    outcome.add(f"{name} has left the run. Its peers end, and keep the model, the records and their ledgers")
+    if isinstance(rules.charter.aggregation, SecureSum) and len(rules.voters) <= SECURE_MEMBERS:
+        outcome.add("secure sums need three members, so training pauses until the others invite a new one")
+    if key in rules.charter.founders.keys:
+        outcome.add("keep your key: a rollback or a recovery may still need its signature, as that of a founder")
+    return outcome

@@ -1,0 +1,137 @@
+"""Proposals travel between members' peers, and members come and go, in virtual time."""
+
+import asyncio
+from functools import partial
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from benchmarks.memory_network import run_virtual
+from peers.cli.run import members, restart, sign
+from peers.cli.run.enacting import Outcome
+from peers.cli.run.set_ import SetOptions, set_values
+from peers.cli.run.visit import Visit
+from swarm import events
+from swarm.charter.manifest import Charter, Founders, SecureSum
+from swarm.charter.restart import SignedRestart
+from swarm.errors import CharterError, StateError, UsageError
+from swarm.node import proposals
+from tests.long import LAB, LONG
+from tests.simulated.home import context, counted, end, more_rounds, until
+from tests.simulated.steering import command
+from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, clocked, make_charter
+
+
+@pytest.fixture(autouse=True)
+def _setting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("peers.cli.run.set_.unix_s", lambda: CREATED_S)
+
+
+async def started(charter: Charter, count: int, *, behind_nat: int = -1) -> Simulation:
+    sim = Simulation(charter)
+    sim.training_s = lambda: 5.0
+    engines = [(await sim.start(number, dialable=number != behind_nat)).engine for number in range(count)]
+    await until(lambda: all(engine.keeping for engine in engines))
+    for engine in engines:
+        engine.keeping.append(asyncio.create_task(proposals.keep_sharing(engine, proposals.open_board(engine, None))))
+    return sim
+
+
+def screen(sim: Simulation, number: int) -> str:
+    return str(sim.peers[number].of(events.MembersAwaited)[-1:])
+
+
+async def until_all_show(sim: Simulation, text: str) -> None:
+    async with asyncio.timeout(120):
+        await until(lambda: all(text in screen(sim, number) for number in sim.peers if sim.is_alive(number)), 5)
+
+
+async def signs(at: Visit, name: str = "") -> Outcome:
+    documents, _ = await sign.find_open(name, at)
+    return await (sign.sign_restart if isinstance(documents[0], SignedRestart) else sign.sign_documents)(
+        documents, None, at
+    )
+
+
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("count", [6, pytest.param(200, marks=LAB)])
+def test_a_proposal_reaches_every_screen_and_the_last_signature_enacts_it(count: int) -> None:
+    async def main() -> None:
+        charter = clocked(make_charter(count, members=count), 300 if count > 100 else 20, kind="majority")
+        sim, needed = await started(charter, count, behind_nat=count - 1), 2 * count // 3 + 1
+        await command(sim, partial(set_values, SetOptions(days=5)))
+        await until_all_show(sim, f"1 of {needed} signatures; not signed yet: m1,")
+        sim.kill(0)
+        for member in range(1, needed):
+            assert context(sim, 1).run.rules.epoch == 0
+            said = (await command(sim, signs, member=member, through=member)).fields
+            assert said.get("missing_signatures", 0) == needed - member - 1
+        assert said["in_force"]
+        await until_all_show(sim, "proposals=()")
+        assert {context(sim, n).head.rules.charter.run.expires for n in range(1, count)} == {
+            charter.run.expires + 5 * 86_400
+        }
+        await end(sim)
+
+    run_virtual(main())
+
+
+def test_of_two_proposals_one_is_chosen_and_two_last_signers_enact_it() -> None:
+    async def main() -> None:
+        sim = await started(make_charter(3, members=3), 3)
+        wanted, _ = [(await command(sim, partial(set_values, SetOptions(days=days)))).fields for days in (5, 9)]
+        with pytest.raises(UsageError, match="several proposals"):
+            await command(sim, signs, member=1)
+        work = partial(signs, name=wanted["proposal"])
+        both = await asyncio.gather(*(command(sim, work, member=n, through=n) for n in (1, 2)))
+        assert any(said.fields["in_force"] for said in both)
+        with pytest.raises(UsageError, match="no open proposal"):
+            await command(sim, signs, member=1)
+        await end(sim)
+
+    run_virtual(main())
+
+
+@LONG
+def test_founders_recover_without_a_quorum_and_without_a_file() -> None:
+    async def main() -> None:
+        founders = Founders(keys=tuple(key.peer_id for key in MEMBER_KEYS[:3]), threshold=3)
+        sim = await started(replace(make_charter(3, members=3), founders=founders), 3)
+        await sim.until_round(1)
+        sim.kill(1)
+        sim.kill(2)
+        await until_all_show(sim, "absent=('m1', 'm2')")
+        await command(sim, partial(restart._recover, anyway=False))
+        await until_all_show(sim, "a restart after round")
+        assert [(await command(sim, signs, member=n)).fields["in_force"] for n in (1, 2)] == [False, True]
+        await until_all_show(sim, "proposals=()")
+        await more_rounds(sim, 1, 0)
+        await end(sim)
+
+    run_virtual(main())
+
+
+@LONG
+def test_members_leave_while_the_others_keep_a_quorum() -> None:
+    async def main() -> None:
+        sim = await started(make_charter(4, members=4, aggregation=SecureSum(block_elements=512)), 4)
+        await sim.until_round(1)
+        with pytest.raises(CharterError, match="a member already"):
+            await command(sim, partial(members.post_invitation, "M3", "DE", bytes(16)))
+        await command(sim, members.leave_run, member=3)
+        await more_rounds(sim, 2, 0, 1, 2)
+        assert counted(sim, 0) == {0, 1, 2}
+        assert "m3 has left the run" in [str(task.exception()) for task in sim.peers[3].engine.keeping if task.done()]
+        sim.kill(3)
+        assert "training pauses" in str((await command(sim, members.leave_run, member=2)).lines)
+        sim.kill(2)
+        await command(sim, partial(members.post_invitation, "m3", "DE", bytes(16)))
+        await until_all_show(sim, "m3 in DE is invited, and has not come yet',), proposals=(), pauses=True")
+        await asyncio.wait_for(until(lambda: len(context(sim, 0).electorate.voters) == 2, 5), 1200)
+        with pytest.raises(StateError, match="no quorum"):
+            await command(sim, members.leave_run, member=1)
+        await end(sim)
+
+    run_virtual(main())

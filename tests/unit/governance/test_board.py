@@ -1,0 +1,106 @@
+"""Which statements a node keeps, and what it makes of them."""
+
+from pathlib import Path
+
+import msgspec
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from swarm.charter import epochs, proposal
+from swarm.charter.amendment import SignedAmendment
+from swarm.charter.epochs import Rules
+from swarm.governance.board import MAX_OPEN_A_MEMBER, Board, id_of
+from swarm.governance.invitations import UNKNOWN, USED, VALID_S, reply_to, ticket_of
+from swarm.governance.wording import open_invitations, open_proposal
+from swarm.net import wire
+from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
+
+RULES = Rules.genesis(make_charter(3, members=3))
+FIRST, SECOND, THIRD, STRANGER, OTHER = MEMBER_KEYS[:5]
+SECRET = bytes(16)
+INVITED = wire.Invited(RULES.run_id, "rome", "IT", ticket_of(SECRET).peer_id, CREATED_S + VALID_S)
+
+
+def board_at(rules: Rules = RULES, now_s: float = CREATED_S, path: Path | None = None) -> Board:
+    return Board(lambda: (rules, 1), lambda: now_s, path)
+
+
+def change(days: int = 1) -> SignedAmendment:
+    charter = RULES.charter
+    longer = replace(charter, run=replace(charter.run, expires=charter.run.expires + days * 86_400))
+    return proposal.next_epoch(RULES, longer, "harmless")
+
+
+def post(board: Board, document: proposal.Document, member: int) -> None:
+    key = MEMBER_KEYS[member]
+    board.take([board.statement_for([proposal.signed(document, RULES, key)], key)])
+
+
+def test_a_proposal_outlasts_a_restart_until_it_expires_or_is_outdated(tmp_path: Path) -> None:
+    board = board_at(path=(path := tmp_path / "proposals"))
+    for member in range(3):
+        post(board, change(), member)
+    post(board, change(2), 0)
+    assert [len(each.signers) for each in board_at(path=path).proposals()] == [3, 1]
+    line = open_proposal(board.proposals()[1], RULES)
+    assert "run.expires" in line and "harmless" not in line and "1 of 3 signatures; not signed yet: m1, m2" in line
+    amended = epochs.plus(RULES, proposal.encode(*board.with_signatures([change()])))
+    assert not board_at(amended, path=path).proposals()
+    assert not board_at(now_s=CREATED_S + VALID_S, path=path).proposals()
+
+
+def test_a_signature_from_a_file_joins_the_others_and_a_false_one_does_not() -> None:
+    board = board_at()
+    post(board, change(), 0)
+    board.take([wire.seal(key, wire.Endorsed(id_of([change()]), ("0" * 128,))) for key in (THIRD, STRANGER)])
+    assert proposal.missing(board.with_signatures([change()]), RULES) == 2
+    post(board, proposal.signed(change(), RULES, SECOND), 0)
+    assert proposal.missing(board.with_signatures([change()]), RULES) == 1
+
+
+def test_a_member_fills_only_its_own_share_and_a_stranger_none() -> None:
+    board = board_at()
+    data = proposal.encode(proposal.signed(change(), RULES, FIRST))
+    board.take([wire.seal(STRANGER, wire.Proposed(data, CREATED_S + 1)), wire.seal(STRANGER, INVITED)])
+    board.take(
+        [wire.seal(FIRST, wire.Proposed(data, CREATED_S + 2 * VALID_S)), wire.seal(FIRST, replace(INVITED, run_id=""))]
+    )
+    assert not board.proposals() and not board.invitations()
+    for days in range(1, MAX_OPEN_A_MEMBER + 3):
+        post(board, change(days), 0)
+    post(board, change(99), 1)
+    assert len(board.proposals()) == MAX_OPEN_A_MEMBER + 1
+
+
+def test_an_invitation_becomes_a_proposal_for_the_first_key_that_accepts() -> None:
+    def answer(member: int, *, declines: bool = False) -> wire.Frame:
+        reply = reply_to(SECRET, MEMBER_KEYS[member], peer_identity(9).peer_id, declines=declines)
+        return board.answer_invitee(wire.AnswerInvitation(reply, "", ""))
+
+    board = board_at()
+    assert answer(3) == UNKNOWN
+    board.take([wire.seal(FIRST, INVITED)])
+    answer(3, declines=True)
+    assert open_invitations(board) == ["rome in IT is invited, and has declined"] and not board.proposals()
+    assert answer(4) == USED != answer(3)
+    post(board, *board.proposals()[0].documents, 1)
+    assert answer(3) == wire.Signing((("m0", "here"), ("m1", "signed"), ("m2", "here")))
+    assert "new region it of IT, new member rome with key fingerprint" in open_proposal(*board.proposals(), RULES)
+
+
+@given(st.integers(0, 3), st.integers(0, 5), st.text() | st.binary() | st.integers(-(2**63), 2**63 - 1))
+def test_no_statement_of_a_member_breaks_the_board(which: int, field: int, value: object) -> None:
+    statements = [
+        wire.Proposed(proposal.encode(proposal.signed(change(), RULES, FIRST)), CREATED_S + 1),
+        wire.Endorsed(id_of([change()]), ("0" * 128,)),
+        INVITED,
+        wire.unseal(reply_to(SECRET, FIRST, OTHER.peer_id), wire.Reply),
+    ]
+    fields = msgspec.structs.fields(statements[which])
+    statements[which] = replace(statements[which], **{fields[field % len(fields)].name: value})
+    board = board_at()
+    post(board, change(2), 1)
+    board.take([wire.seal(FIRST, each) for each in statements])
+    lines = [*open_invitations(board), *(open_proposal(each, RULES) for each in board.proposals())]
+    assert any("not signed yet: m0, m2" in line for line in lines)

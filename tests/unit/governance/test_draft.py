@@ -1,0 +1,227 @@
+"""Invited members and a bootstrap node sign a draft, in virtual time."""
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from types import UnionType
+from typing import Any
+
+import base58
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from benchmarks.memory_network import run_virtual
+from peers.cli.charter.terms import terms
+from swarm.charter import files
+from swarm.charter.epochs import Rules
+from swarm.charter.manifest import Charter, SecureSum
+from swarm.charter.signing import SignedCharter, sign_charter, valid_signers
+from swarm.errors import CharterError, ProtocolError, UsageError
+from swarm.governance.applicant import Applicant
+from swarm.governance.draft import Draft, Invitee, is_draft, people, save_invitees
+from swarm.governance.invitations import VALID_S, reply_to
+from swarm.governance.wording import who_is_missing
+from swarm.identity.key import Identity
+from swarm.net import invite, wire
+from tests.long import LONG
+from tests.simulation import CREATED_S, make_charter, peer_identity
+
+ANYWHERE = invite.Invite("0" * 64, (f"/ip4/127.0.0.1/tcp/1/p2p/{peer_identity(0).peer_id}",))
+STRANGER = peer_identity(999)
+
+
+class Node:
+    """A bootstrap node, whose members are called m0, m1 and so on."""
+
+    def __init__(self, folder: Path, count: int = 3) -> None:
+        self.path, self.now_s, self.shown = folder / "charter.toml", float(CREATED_S), ""
+        keys = {f"m{n}": (peer_identity(2 * n).peer_id, peer_identity(2 * n + 1).peer_id) for n in range(count)}
+        members, founders, genesis = people(keys)
+        charter = make_charter(1, aggregation=SecureSum(across_regions=True, block_elements=512))
+        files.write(
+            self.path, SignedCharter(charter=replace(charter, members=members, founders=founders, genesis=genesis))
+        )
+        save_invitees(self.path, [Invitee(name=name, country="DE") for name in keys])
+        self.forge: Callable[[Charter], Charter] | None = None
+        self.restart()
+        self.members = [self.applicant(n) for n in range(count)]
+
+    def restart(self, **options: Any) -> None:
+        self.draft = Draft(self.path, lambda: self.now_s, **options)
+
+    def applicant(self, number: int) -> Applicant:
+        invited = self.draft.invitees[number]
+        invitation = invite.Invitation(ANYWHERE, invited.name, invited.country, invited.secret)
+        return Applicant(invitation, Identity.generate(), Identity.generate().peer_id)
+
+    async def ask(self, request: wire.Frame, expected: UnionType) -> Any:
+        answer: wire.Frame = wire.Refusal("draft", "")
+        if isinstance(request, wire.AnswerInvitation):
+            answer = self.draft.answer(request)
+        elif isinstance(request, wire.GetCharter) and b"signature" in (data := self.path.read_bytes()):
+            answer = wire.CharterIs(data)
+        if isinstance(answer, wire.Signing) and answer.charter and self.forge:
+            forged = SignedCharter(charter=self.forge(self.draft.charter))
+            answer = replace(answer, charter=files.encode_toml(forged).encode())
+        return wire.decode(wire.encode(answer), expected)
+
+    def visit(self, *members: Applicant) -> list[Rules | None]:
+        """What each gets to see within some seconds."""
+
+        def show(signing: wire.Signing) -> None:
+            self.shown = who_is_missing(signing.members)
+
+        async def wait(member: Applicant) -> Rules | None:
+            try:
+                return await asyncio.wait_for(member.wait(self.ask, show), 5)
+            except TimeoutError:
+                return None
+
+        async def main() -> list[Rules | None]:
+            return await asyncio.gather(*map(wait, members))
+
+        return run_virtual(main())
+
+    def sign(self, *members: Applicant) -> None:
+        for member, rules in zip(members, self.visit(*members), strict=True):
+            assert rules is not None and not member.is_member
+            member.agree(rules)
+        self.visit(*members)
+
+
+@pytest.mark.parametrize("count", [3, pytest.param(200, marks=LONG)])
+def test_all_members_read_one_short_summary_and_sign(count: int, tmp_path: Path) -> None:
+    node = Node(tmp_path, count)
+    node.sign(*node.members)
+    signed = files.read(node.path)
+    assert all(member.is_member and member.founding == signed for member in node.members)
+    assert valid_signers(signed) == {member.member.peer_id for member in node.members} and not is_draft(node.path)
+    summary = terms(Rules.genesis(signed.charter), "DE")
+    assert len(summary) <= 12 and max(map(len, summary)) <= 120
+    assert f"{2 * count // 3 + 1} of {count} members can change" in "".join(summary)
+
+
+def test_screens_name_who_is_missing_and_restarts_lose_nothing(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    first, second, third = node.members
+    assert node.visit(first, second) == [None, None] and node.shown == "not here yet: m2"
+    node.restart()
+    run_virtual(third.decline(node.ask))
+    node.sign(first)
+    node.restart()
+    again = Applicant(first.invitation, first.member, first.peer)
+    assert node.visit(again) == [None] and node.shown == "declined: m2; not signed yet: m1"
+    node.sign(second, third)
+    node.visit(again)
+    assert again.is_member
+
+
+def test_an_invitation_works_for_one_key_and_can_be_replaced(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    thief = node.applicant(2)
+    node.visit(thief)
+    node.sign(*node.members[:2])
+    with pytest.raises(CharterError, match=r"used with another key.*--reinvite m2"):
+        node.visit(node.members[2])
+    node.restart(renew=["M2"])
+    with pytest.raises(CharterError, match="was replaced"):
+        node.visit(thief)
+    node.sign(node.applicant(2), *node.members[:2])  # the first two are asked again, since the charter is another
+    assert node.draft.is_signed
+    with pytest.raises(CharterError, match=r"another key.*run invite"):
+        node.visit(thief)
+
+
+def test_only_unused_invitations_expire(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    node.visit(*node.members[:2])
+    node.now_s += VALID_S
+    with pytest.raises(CharterError, match="has expired"):
+        node.visit(node.members[2])
+    node.restart()
+    node.sign(node.applicant(2), *node.members[:2])
+    assert node.draft.is_signed
+
+
+def test_the_others_go_on_without_a_member_if_three_remain(tmp_path: Path) -> None:
+    node = Node(tmp_path, 4)
+    with pytest.raises(CharterError, match="secure sum of 2 members"):
+        node.restart(drop=["m0", "m3"])
+    with pytest.raises(UsageError, match="m0, m1"):
+        node.restart(drop=["m9"])
+    for _ in range(2):
+        node.restart(drop=["m3"])
+    node.sign(*node.members[:3])
+    assert len(valid_signers(files.read(node.path))) == 3
+
+
+def test_two_charters_have_two_fingerprints_and_make_no_run(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    *honest, victim = node.members
+    (real,) = set(node.visit(*node.members))
+    node.sign(*honest)
+    node.forge = lambda charter: replace(charter, training=replace(charter.training, inner_steps=1))
+    (other,) = node.visit(victim)
+    assert real and other and terms(real, "DE")[-1] != terms(other, "DE")[-1]
+    node.sign(victim)
+    assert not node.draft.is_signed and not victim.is_member
+
+
+@pytest.mark.parametrize(
+    "forge",
+    [
+        lambda c: replace(c, members=(replace(c.members[0], key=STRANGER.peer_id), *c.members[1:])),
+        lambda c: replace(c, founders=replace(c.founders, threshold=1)),
+        lambda c: replace(c, founders=replace(c.founders, keys=(*c.founders.keys, STRANGER.peer_id))),
+        lambda c: replace(c, genesis=replace(c.genesis, witnesses=(STRANGER.peer_id,))),
+        lambda c: replace(c, regions=c.regions[1:]),
+    ],
+)
+def test_a_charter_with_hidden_powers_is_not_offered(forge: Callable[[Charter], Charter], tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    node.visit(*node.members)
+    node.forge = forge
+    with pytest.raises(CharterError, match="It was not signed"):
+        node.visit(node.members[0])
+
+
+def test_a_threshold_of_signatures_does_not_begin_the_run(tmp_path: Path) -> None:
+    node = Node(tmp_path, 4)
+    node.visit(*node.members)
+    signed = SignedCharter(charter=node.draft.charter)
+    for member in node.members[1:]:
+        signed = sign_charter(signed, member.member)
+    files.write(node.path, signed)
+    for member in node.members[:2]:
+        with pytest.raises(CharterError, match="not all members signed"):
+            node.visit(member)
+
+
+def test_a_reply_cannot_be_moved_to_another_key(tmp_path: Path) -> None:
+    node = Node(tmp_path)
+    member = node.members[0]
+    reply = wire.unseal(reply_to(member.invitation.secret, member.member, member.peer), wire.Reply)
+    with pytest.raises(ProtocolError, match="does not belong"):
+        node.draft.answer(wire.AnswerInvitation(wire.seal(STRANGER, reply), "", ""))
+
+
+INVITATION = invite.Invitation(ANYWHERE, "Université de Lyon", "FR", bytes(range(16)))
+
+
+def test_an_invitation_survives_a_mail_and_is_no_invite() -> None:
+    text = invite.encode(INVITATION)
+    assert invite.decode_any(f"> {INVITATION.name}: tapestry join {text[:70]}\n> {text[70:]}.") == INVITATION
+    with pytest.raises(UsageError, match="the invitation of Université de Lyon"):
+        invite.decode(text)
+
+
+@given(st.integers(1, 120), st.integers(0, 120), st.binary(max_size=8))
+def test_a_damaged_invitation_is_read_exactly_or_refused(at: int, cut: int, put: bytes) -> None:
+    data = base58.b58decode_check(invite.encode(INVITATION))
+    text = base58.b58encode_check(data[:at] + put + data[at + cut :]).decode()
+    try:
+        assert invite.encode(invite.decode_any(text)) == text
+    except UsageError as error:
+        assert "invite" in str(error)
