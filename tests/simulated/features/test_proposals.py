@@ -12,7 +12,7 @@ from peers.cli.run import members, restart, sign
 from peers.cli.run.enacting import Outcome
 from peers.cli.run.set_ import SetOptions, set_values
 from peers.cli.run.visit import Visit
-from swarm import events
+from swarm import events, growing
 from swarm.charter.manifest import Charter, Founders, SecureSum
 from swarm.charter.restart import SignedRestart
 from swarm.errors import CharterError, StateError, UsageError
@@ -30,10 +30,10 @@ def _setting(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def started(charter: Charter, count: int, *, behind_nat: int = -1) -> Simulation:
-    sim = Simulation(charter)
+    sim = Simulation(replace(charter, needs=growing.THIS))  # the in-memory network names no releases
     sim.training_s = lambda: 5.0
     engines = [(await sim.start(number, dialable=number != behind_nat)).engine for number in range(count)]
-    await until(lambda: all(engine.keeping for engine in engines))
+    await until(lambda: all(engine.keeping and engine.announced() for engine in engines))
     for engine in engines:
         engine.keeping.append(asyncio.create_task(proposals.keep_sharing(engine, proposals.open_board(engine, None))))
     return sim
@@ -81,6 +81,7 @@ def test_a_proposal_reaches_every_screen_and_the_last_signature_enacts_it(count:
 def test_of_two_proposals_one_is_chosen_and_two_last_signers_enact_it() -> None:
     async def main() -> None:
         sim = await started(make_charter(3, members=3), 3)
+        await sim.until_round(1)
         wanted, _ = [(await command(sim, partial(set_values, SetOptions(days=days)))).fields for days in (5, 9)]
         with pytest.raises(UsageError, match="several proposals"):
             await command(sim, signs, member=1)
@@ -129,7 +130,7 @@ def test_members_leave_while_the_others_keep_a_quorum() -> None:
         sim.kill(2)
         await command(sim, partial(members.post_invitation, "m3", "DE", bytes(16)))
         await until_all_show(sim, "m3 in DE is invited, and has not come yet',), proposals=(), pauses=True")
-        await asyncio.wait_for(until(lambda: len(context(sim, 0).electorate.voters) == 2, 5), 1200)
+        await sim.until_round(sim.committed(0) + 1, 0, 1)
         with pytest.raises(StateError, match="no quorum"):
             await command(sim, members.leave_run, member=1)
         await end(sim)

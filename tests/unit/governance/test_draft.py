@@ -25,7 +25,7 @@ from swarm.governance.invitations import VALID_S, reply_to
 from swarm.governance.wording import who_is_missing
 from swarm.identity.key import Identity
 from swarm.net import invite, wire
-from tests.long import LONG
+from tests.long import LAB
 from tests.simulation import CREATED_S, make_charter, peer_identity
 
 ANYWHERE = invite.Invite("0" * 64, (f"/ip4/127.0.0.1/tcp/1/p2p/{peer_identity(0).peer_id}",))
@@ -91,7 +91,7 @@ class Node:
         self.visit(*members)
 
 
-@pytest.mark.parametrize("count", [3, pytest.param(200, marks=LONG)])
+@pytest.mark.parametrize("count", [12, pytest.param(200, marks=LAB)])
 def test_all_members_read_one_short_summary_and_sign(count: int, tmp_path: Path) -> None:
     node = Node(tmp_path, count)
     node.sign(*node.members)
