@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import count
 from pathlib import Path
 from types import UnionType
 from typing import Any, TypeVar
@@ -54,6 +55,8 @@ _SHOWN_NAME = "offered.toml"
 _INVITED_TO_NAME = "invited-to"
 _POLICY_NAME = "private-policy.toml"
 _LIMIT_S = 20.0
+_QUIET_TRIES = 2
+"""The node is away for a moment when the draft becomes a run."""
 T = TypeVar("T")
 
 
@@ -82,7 +85,8 @@ def enrol(typed: Options, invitation: Invitation) -> Options:
             write_document(noted, seat.encode(), CharterError)
             enrolment.complete(member)
         run_id = passports.read(state / PASSPORT_NAME).payload.run_id
-        _compare(expected, run_id)
+        if run_id != invitation.invite.run_id:  # a later member has compared the rules of its own day
+            _compare(expected, run_id)
         options = _with_privacy(replace(options, invite=encode(Invite(run_id, invitation.invite.addresses))))
     say(f"{invitation.name} is a member. Its key is {key_file}: keep a copy, since every vote needs it")
     say(f"the run's invite, for `tapestry run`: {options.invite}")
@@ -137,11 +141,13 @@ class _Enrolment:
         return shlex.join([*words, "--documents", str(folder)] if documents else words)
 
     def _consents(self, rules: Rules, how_to_read: str) -> bool:
+        if rules.charter.privacy.epsilon and self._options.trainer:
+            raise UsageError("the run's differential privacy needs the built-in trainer: leave out --trainer")
         for line in terms(rules, self._invitation.country):
             say(line)
         say(f"all rules: {how_to_read}")
         if self._expected:
-            _compare(self._expected, rules.run_id)
+            _compare(self._expected, rules.digest)
             return True
         if self._options.yes:
             say("--yes: signing without comparing the fingerprint, so you trust the bootstrap node")
@@ -172,7 +178,7 @@ class _Enrolment:
 
         async def ask(network: Network, request: wire.Frame, expected: UnionType) -> Any:
             caller = Caller(strangers_door(network.transport, Ledger(None, unix_s), growing.THIS))
-            while True:
+            for tries in count():
                 for address in await reach(network.transport, by_peer(addresses)):
                     self._has_met = True
                     with suppress(StreamLostError, ProtocolError, TimeoutError):
@@ -182,7 +188,8 @@ class _Enrolment:
                 if not self._has_met:
                     cause = f"nobody answers at {' or '.join(map(str, addresses))}"
                     raise no_way_in(network.transport, addresses, cause, "is the run's bootstrap node running?")
-                self._say_once("waiting until the bootstrap node answers again; nothing is lost")
+                if tries >= _QUIET_TRIES:
+                    self._say_once("waiting until the bootstrap node answers again; nothing is lost")
                 await asyncio.sleep(ASK_EVERY_S)
 
         async def inside(network: Network) -> T:
@@ -215,10 +222,10 @@ def _typed_fingerprint(text: str | None) -> str:
     return digits
 
 
-def _compare(expected: str, run_id: str) -> None:
-    if not run_id.startswith(expected):
+def _compare(expected: str, digest: str) -> None:
+    if not digest.startswith(expected):
         raise CharterError(
-            f"this charter has the fingerprint {fingerprint(run_id)}, and you expect {fingerprint(expected)}, so this "
+            f"this charter has the fingerprint {fingerprint(digest)}, and you expect {fingerprint(expected)}, so this "
             "command signs nothing. Compare again: if members see different ones, do not use this bootstrap node"
         )
 

@@ -51,7 +51,7 @@ def read_reply(sealed: wire.Sealed) -> wire.Reply:
 
 
 def fingerprint(digest: str) -> str:
-    """The beginning of a hex digest, in groups that people can read aloud. A charter's digest is its run id."""
+    """The beginning of a hex digest, in groups that people can read aloud."""
     return "-".join(digest[at : at + 4] for at in range(0, FINGERPRINT_DIGITS, 4))
 
 

@@ -8,7 +8,7 @@ from swarm.charter.epochs import Rules
 from swarm.charter.restart import SignedRestart
 from swarm.charter.revocation import SignedRevocation, scope
 from swarm.governance.board import Board, OpenProposal
-from swarm.governance.invitations import key_fingerprint
+from swarm.governance.invitations import fingerprint, key_fingerprint
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 
@@ -66,7 +66,8 @@ def open_proposal(found: OpenProposal, rules: Rules) -> str:
 
 def open_invitations(board: Board) -> list[str]:
     return [
-        f"{invited.name} in {invited.country} is invited, and has {'declined' if key else 'not come yet'}"
+        f"{invited.name} in {invited.country} is invited, and has {'declined' if key else 'not come yet'}; "
+        f"it must see the fingerprint {fingerprint(board.now()[0].digest)}"
         for invited, key, status in board.invitations()
         if status != "here"
     ]

@@ -32,7 +32,7 @@ def terms(rules: Rules, country: str) -> list[str]:
         "changes": f"{rules.threshold} of {len(voters)} members can change members, borders, weights, rate and end; "
         f"{founders.threshold} of {len(founders.keys)} founders can roll back",
         "fixed": "the model, the masking and the privacy. You can leave at any time, with the model",
-        "fingerprint": fingerprint(rules.run_id),
+        "fingerprint": fingerprint(rules.digest),
     }
     return [f"  {name:12}{text}" for name, text in rows.items()]
 

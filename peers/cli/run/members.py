@@ -42,7 +42,7 @@ def invite(
 
 async def post_invitation(name: str, country: str, secret: bytes, at: Visit) -> Outcome:
     from swarm.governance.board import MAX_OPEN_A_MEMBER
-    from swarm.governance.invitations import VALID_S, admitting, ticket_of
+    from swarm.governance.invitations import VALID_S, admitting, fingerprint, ticket_of
     from swarm.net import wire
 
     rules, ticket, entrance = (await steering_of(at)).rules, ticket_of(secret).peer_id, at.entrance
@@ -61,6 +61,8 @@ async def post_invitation(name: str, country: str, secret: bytes, at: Visit) -> 
             f"member may have {MAX_OPEN_A_MEMBER} open proposals and invitations"
         )
     outcome = Outcome({"run_id": rules.run_id, "name": name, "country": country, "expires": invited.expires})
+    shown = fingerprint(rules.digest)
+    outcome.add(f"{name} must see the fingerprint {shown}: compare it in a call", fingerprint=shown)
     is_masked = isinstance(rule, SecureSum) and rule.across_regions
     if not (charter.region_of(country) or is_masked or charter.reduce.single_update_may_cross):
         least = charter.reduce.least_members

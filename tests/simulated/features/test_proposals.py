@@ -129,7 +129,8 @@ def test_members_leave_while_the_others_keep_a_quorum() -> None:
         assert "training pauses" in str((await command(sim, members.leave_run, member=2)).lines)
         sim.kill(2)
         await command(sim, partial(members.post_invitation, "m3", "DE", bytes(16)))
-        await until_all_show(sim, "m3 in DE is invited, and has not come yet',), proposals=(), pauses=True")
+        await until_all_show(sim, "m3 in DE is invited, and has not come yet")
+        await until_all_show(sim, "pauses=True")
         await sim.until_round(sim.committed(0) + 1, 0, 1)
         with pytest.raises(StateError, match="no quorum"):
             await command(sim, members.leave_run, member=1)

@@ -82,7 +82,7 @@ def test_an_invitation_becomes_a_proposal_for_the_first_key_that_accepts() -> No
     assert answer(3) == UNKNOWN
     board.take([wire.seal(FIRST, INVITED)])
     answer(3, declines=True)
-    assert open_invitations(board) == ["rome in IT is invited, and has declined"] and not board.proposals()
+    assert "rome in IT is invited, and has declined" in open_invitations(board)[0] and not board.proposals()
     assert answer(4) == USED != answer(3)
     post(board, *board.proposals()[0].documents, 1)
     assert answer(3) == wire.Signing((("m0", "here"), ("m1", "signed"), ("m2", "here")))

@@ -1,0 +1,90 @@
+"""`found --member`, `bootstrap` and `join INVITATION` in scripts, and with the mistakes that people make."""
+
+import json
+import re
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from swarm import events
+from tests.long import LAB
+from tests.processes.conftest import LOOPBACK
+from tests.processes.papers import MODEL
+from tests.processes.processes import Peer, done, entrance_of, in_process, wait_for
+from tests.processes.test_secure_steering import COUNTRIES, write_text
+
+Start = Callable[..., Peer]
+FOUND = ("found", "run", "--name=r", "--config=model.json", "--sequence-length=32", "--inner-steps=2")
+MEMBERS = [f"--member={name}={country}" for name, country in COUNTRIES.items()]
+NODE = ("server", "bootstrap", "--charter=run/charter.toml", "--json")
+
+
+@pytest.fixture
+def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
+    def start(name: str, command: str, *words: object) -> Peer:
+        peer = Peer(tmp_path / name, *words, "--listen", LOOPBACK, by=command)
+        stack.callback(peer.kill)
+        return peer
+
+    monkeypatch.chdir(tmp_path)
+    Path("model.json").write_text(json.dumps(MODEL))
+    with ExitStack() as stack:
+        yield start
+
+
+def shows(peer: Peer, text: str) -> None:
+    wait_for(text, lambda: text in peer.stdout + peer.stderr or not peer.is_running)
+    assert text in peer.stdout + peer.stderr, peer.stderr
+
+
+def test_nothing_is_signed_unseen_and_each_side_reads_what_to_do(start: Start) -> None:
+    def refusal(*words: object) -> str:
+        result = in_process("join", invitations["madrid"], *words)
+        assert result.returncode
+        return result.stderr
+
+    done(*FOUND, *MEMBERS, "--member=rome=Italy", "--secure", "--epsilon=8")
+    invitations = entrance_of(node := start(*NODE))["invitations"]
+    berlin, paris = (start(name, "join", invitations[name], "--no-trainer", "--yes") for name in ("berlin", "paris"))
+    assert "is in France. It was not used" in refusal("--state=wrong", "--data", write_text("paris"))
+    for each in (node, berlin, paris):
+        shows(each, "not here yet: madrid, rome")
+    node.kill()
+    shows(berlin, "until the bootstrap node answers again")
+    node = start(*NODE, "--without=rome")
+    assert entrance_of(node)["invitations"].items() < invitations.items()
+
+    madrid = ("--state=madrid", "--data", write_text("madrid"))
+    (fingerprint,) = re.findall(r"(?s)fingerprint (\S{49}).*nothing is signed yet", refusal(*madrid))
+    assert "signs nothing" in refusal(*madrid, "--fingerprint", "0" * 40, "--yes")
+    assert "has been used with another key" in refusal("--state=second")
+    shows(node, "not signed yet: madrid\n")
+    shows(berlin, f"fingerprint {fingerprint}")
+    shows(berlin, "without comparing")
+    assert "needs the built-in trainer" in refusal(*madrid, "--trainer=true")
+
+    last = start("madrid", "join", invitations["madrid"], *madrid, "--fingerprint", fingerprint.upper())
+    shows(last, "as the charter demands: epsilon 8 for each sequence")
+    last.kill()
+    shows(berlin, "members without a running peer: madrid")
+    assert done("charter", "verify", "run/charter.toml")["run_id"].startswith(fingerprint.replace("-", ""))
+    assert node.end(signal.SIGINT) == 0 and json.loads(node.stdout)["draft"]
+
+
+@LAB
+def test_one_option_makes_every_member_train_privately(start: Start) -> None:
+    done(*FOUND, *MEMBERS, "--secure", "--epsilon=6", "--rounds=20")
+    invitations = entrance_of(start(*NODE))["invitations"]
+    peers = [
+        start(name, "join", invitations[name], "--data", write_text(name), "--yes", "--max-rounds=2")
+        for name in COUNTRIES
+    ]
+    for peer in peers:
+        assert peer.end() == 0, peer.stderr
+        spent = peer.happened(events.PrivacySpent)[-1]
+        assert 0 < spent.epsilon < spent.budget == 6
+        assert {len(each.trained) for each in peer.happened(events.RoundCommitted)} == {3}
+        done("audit", "verify", peer.state)
