@@ -42,15 +42,14 @@ class Enough(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def predicted(charter: Charter) -> Enough:
-    """The limits of a charter whose rounds are due after seconds. Without planned tokens, the run is
-    compute-optimal."""
+    """The limits of a charter. Without planned tokens, the run is compute-optimal."""
     training, parameters = charter.training, charter.model.all_parameters
-    assert training.round_seconds
     tokens = min(charter.lr_decay.tokens or TOKENS_A_PARAMETER * parameters, _MOST_TOKENS_A_PARAMETER * parameters)
     # At the critical batch size a run needs twice the least tokens (arXiv 1812.06162).
     critical_tokens = _CRITICAL_TOKENS * (tokens / 2) ** _EXPONENT
     by_batch = critical_tokens / (training.batch_size * training.sequence_length)
-    round_s = max(training.round_seconds, step_seconds(charter))  # a round waits for one whole step
+    least_steps = 1 if training.due == "seconds" else training.round_steps
+    round_s = max(training.round_seconds, least_steps * step_seconds(charter))
     by_outer_steps = gpu_seconds(parameters, tokens) / (LEAST_OUTER_STEPS * training.fragments * round_s)
     gpus = max(1, int(_rounded(min(by_batch, by_outer_steps))))
     return Enough(

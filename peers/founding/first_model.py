@@ -13,7 +13,7 @@ import msgspec
 
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_settings
-from peers.founding.recipe import PEERS, length_for
+from peers.founding.recipe import PEERS, TOKENS_A_PARAMETER, is_for_cpus, length_for, possible_tokens
 from peers.machine.fit import Fit, described
 from swarm.charter.manifest import Charter, Founders, Genesis, RunTable
 from swarm.charter.model import Model, text_config
@@ -91,6 +91,9 @@ def config_of(shape: Shape, sequence_length: int) -> dict[str, object]:
 def with_first_model(charter: Charter, options: RunOptions) -> Charter:
     """The draft of a charter with the largest shape that fits. The tokens of the draft's model stay as they are."""
     drafts = [_with(charter, shape, options) for shape in SHAPES]
+    if is_for_cpus(options):  # their time runs out before their memory
+        in_time = [one for one in drafts if possible_tokens(one, options) >= TOKENS_A_PARAMETER * one.model.parameters]
+        drafts = in_time or drafts[-1:]
     return next((each for each in drafts if _holds_with_ease(with_settings(each, options), options.gpu_gb)), drafts[-1])
 
 

@@ -11,7 +11,14 @@ from msgspec.structs import replace
 
 from peers.founding.options import RunOptions
 from peers.founding.pacing import PRETRAINED, paced, usual_chunk_elements, usual_fragments, with_codec
-from peers.founding.recipe import step_seconds, usual_recipe, with_adapter_batch, with_recipe, with_safe_rate
+from peers.founding.recipe import (
+    peer_step_seconds,
+    step_seconds,
+    usual_recipe,
+    with_adapter_batch,
+    with_recipe,
+    with_safe_rate,
+)
 from swarm.charter.manifest import MEASURED_DEADLINES, Charter, Mean, Nesterov, Quorum, SecureSum, Training, Weights
 from swarm.charter.needs import stated
 from swarm.charter.rules import MAX_ROUND_S
@@ -37,8 +44,8 @@ _FLOOR_SHARE = 1 / 8
 def with_settings(draft: Charter, options: RunOptions) -> Charter:
     """The draft with the settings of `found`. Its model, corpora, dates, regions and people stay.
 
-    A round lasts as long as the links need, and at least as long as a gaming GPU needs for its share of the inner
-    steps. Updates are int8 if that makes the round no longer, and else int2.
+    A round lasts as long as the links need, and at least as long as a gaming GPU or a slower expected peer needs
+    for its share of the inner steps. Updates are int8 if that makes the round no longer, and else int2.
     """
     optimizer = options.inner_optimizer or ("adamw" if draft.model.checkpoint_digest else "muon")
     recipe = usual_recipe("diloco", optimizer, Training().inner_steps, None)
@@ -59,7 +66,9 @@ def with_settings(draft: Charter, options: RunOptions) -> Charter:
     )
     training = replace(charter.training, fragments=usual_fragments(charter))
     charter = with_codec(replace(charter, training=training), options.codec or "int8")
-    steps_s = max(_LEAST_ROUND_S, step_seconds(charter) * training.inner_steps / training.fragments)
+    # A high mean speed does not shorten rounds, since the slower peers need their steps too.
+    step_s = max(step_seconds(charter), peer_step_seconds(charter, options))
+    steps_s = max(_LEAST_ROUND_S, step_s * training.inner_steps / training.fragments)
     if options.codec is None and link_round_seconds(charter, options.link_mbit) > (options.round_seconds or steps_s):
         charter = with_codec(charter, "int2")
     usual_s = min(MAX_ROUND_S, max(_rounded(steps_s), link_round_seconds(charter, options.link_mbit)))

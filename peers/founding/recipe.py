@@ -1,4 +1,4 @@
-"""Chooses a new run's training recipe from the model's size, and from whether it is pretrained. Pure.
+"""Chooses a new run's training recipe from the model's size, its origin and the expected swarm. Pure.
 
 The values are anchored at a billion parameters, and scaled by powers of the size (docs/models.md has the table).
 """
@@ -11,7 +11,7 @@ from typing import Literal
 from msgspec.structs import replace
 
 from peers.founding.options import RunOptions
-from swarm.charter.manifest import WARM_UP_SHARE, AdamW, Charter, Corpus, RateDecay, Recipe, Training
+from swarm.charter.manifest import WARM_UP_SHARE, AdamW, Charter, Corpus, RateDecay, Recipe, SecureSum, Training
 from swarm.charter.model import Model, context_of
 from swarm.charter.rules import MAX_BATCH_SEQUENCES, MAX_INNER_STEPS, MAX_RUN_TOKENS
 
@@ -22,10 +22,14 @@ MOST_EPOCHS = 4
 TINY = 5_000_000
 """Models with fewer parameters are for trying things out on a CPU."""
 _ANCHOR = 1e9
-_GPU_FLOPS = 10e12
-"""A gaming GPU's speed in training."""
-_DUTY = 1 / 3
-"""Share of the day in which a volunteer's PC trains."""
+GPU_TFLOPS, CPU_TFLOPS = 10.0, 0.05
+"""Speeds in training: of a gaming GPU, and of one or two cores."""
+USUAL_SWARM, _USUAL_PEERS = f"{PEERS} PCs for 8 hours a day", PEERS / 3
+"""Assumed without `--peers`: in words, and as machines that train at once."""
+_CPU_STEP_S, _LEAST_LENGTH = 5.0, 128
+"""A CPU's step is cut to this time, since Ctrl+C and every round wait for a whole step."""
+_MASKED_BITS = 32
+"""A parameter under secure sums: 16 bits of the update, and 16 of the sum."""
 TOKENS_A_PARAMETER = 20
 """With fewer, a smaller model would learn more from the same computing."""
 _EPOCHS_PRETRAINED = 2
@@ -66,7 +70,10 @@ def with_recipe(charter: Charter, options: RunOptions) -> Charter:
     """The draft of a charter whose model is known, with rate, warm-up, context, batch, inner steps and decay."""
     parameters, is_pretrained = charter.model.all_parameters, bool(charter.model.checkpoint_digest)
     length = options.sequence_length or _usual_length(charter.model)
-    tokens = options.tokens or _planned_tokens(charter, charter.data.corpora[: -1 if options.replays else None])
+    cpu_tokens = _CPU_STEP_S / peer_seconds(parameters, 1, options) if is_for_cpus(options) else None
+    if cpu_tokens and not options.sequence_length:
+        length = min(length, max(_LEAST_LENGTH, _power_of_two(cpu_tokens / 2)))
+    tokens = options.tokens or _planned_tokens(charter, options)
     if parameters < TINY:
         batch_size, inner_steps = Training().batch_size, Training().inner_steps
         warmup_steps = inner_steps // 5
@@ -77,6 +84,8 @@ def with_recipe(charter: Charter, options: RunOptions) -> Charter:
         batch_size = min(MAX_BATCH_SEQUENCES, 2 ** max(0, round(math.log2(sequences))))
         inner_steps = _INNER_STEPS
         warmup_steps = _WARM_UP_PRETRAINED if is_pretrained else PEERS * _WARM_UP
+    if cpu_tokens:
+        batch_size = min(batch_size, _power_of_two(cpu_tokens / length))
     batch_size = options.batch_size or batch_size
     warmup_steps = warmup_steps if options.warmup_steps is None else options.warmup_steps
     warmup_steps = min(warmup_steps, int(WARM_UP_SHARE * tokens / (batch_size * length)))
@@ -89,7 +98,10 @@ def with_recipe(charter: Charter, options: RunOptions) -> Charter:
         inner_lr=rate if options.inner_lr is None else options.inner_lr,
         recipe=replace(charter.training.recipe, warmup_steps=warmup_steps),
     )
-    return replace(charter, training=training, lr_decay=RateDecay(tokens=tokens))
+    charter = replace(charter, training=training)
+    if options.is_secure and not options.tokens:  # its trainers wait for the links
+        tokens = max(1, min(tokens, int(tokens_per_s(charter, options) * (charter.run.expires - charter.run.created))))
+    return replace(charter, lr_decay=RateDecay(tokens=tokens))
 
 
 def with_safe_rate(charter: Charter, options: RunOptions) -> Charter:
@@ -115,7 +127,7 @@ def with_adapter_batch(charter: Charter, options: RunOptions) -> Charter:
 
 def gpu_seconds(parameters: int, tokens: float) -> float:
     """A gaming GPU's time for so many tokens, at six operations for each parameter and token."""
-    return 6 * parameters * tokens / _GPU_FLOPS
+    return 6 * parameters * tokens / (GPU_TFLOPS * 1e12)
 
 
 def step_seconds(charter: Charter) -> float:
@@ -123,9 +135,50 @@ def step_seconds(charter: Charter) -> float:
     return gpu_seconds(charter.model.all_parameters, charter.training.batch_size * charter.training.sequence_length)
 
 
+def is_for_cpus(options: RunOptions) -> bool:
+    return (options.tflops or GPU_TFLOPS) < 1
+
+
+def peer_seconds(parameters: int, tokens: float, options: RunOptions) -> float:
+    """An expected peer's time for so many tokens."""
+    return gpu_seconds(parameters, tokens) * (GPU_TFLOPS / (options.tflops or GPU_TFLOPS))
+
+
+def peer_step_seconds(charter: Charter, options: RunOptions) -> float:
+    training = charter.training
+    return peer_seconds(charter.model.all_parameters, training.batch_size * training.sequence_length, options)
+
+
+def peers_at_once(options: RunOptions) -> float:
+    return options.peers or _USUAL_PEERS
+
+
+def waiting_seconds(charter: Charter, options: RunOptions) -> float:
+    """A link's time for a round of secure sums. In the other runs of `found`, trainers do not wait."""
+    is_secure = options.is_secure or isinstance(charter.aggregation, SecureSum)
+    return is_secure * _MASKED_BITS * charter.model.parameters / (options.link_mbit * 1e6)
+
+
+def tokens_per_s(charter: Charter, options: RunOptions) -> float:
+    """The pace of the expected swarm."""
+    training = charter.training
+    step_s = peer_step_seconds(charter, options) + waiting_seconds(charter, options) / training.inner_steps
+    return peers_at_once(options) * training.batch_size * training.sequence_length / step_s
+
+
+def possible_tokens(charter: Charter, options: RunOptions) -> float:
+    """The tokens of the expected swarm until the charter expires, if no trainer waits."""
+    run_s = charter.run.expires - charter.run.created
+    return peers_at_once(options) * run_s / peer_seconds(charter.model.all_parameters, 1, options)
+
+
 def epochs(corpora: Sequence[Corpus], tokens: int) -> list[float]:
     """How often a run of so many tokens reads each corpus."""
     return [tokens * corpus.share / corpus.tokens for corpus in corpora]
+
+
+def _power_of_two(most: float) -> int:
+    return 2 ** max(0, math.floor(math.log2(most)))
 
 
 def _usual_length(model: Model) -> int:
@@ -133,11 +186,11 @@ def _usual_length(model: Model) -> int:
     return min(usual, context_of(json.loads(model.config_json or "{}")) or usual)
 
 
-def _planned_tokens(charter: Charter, corpora: Sequence[Corpus]) -> int:
+def _planned_tokens(charter: Charter, options: RunOptions) -> int:
     """As many tokens as the text is good for, if the swarm can train on them before the charter expires."""
     parameters = charter.model.all_parameters
-    tokens = PEERS * _DUTY * (charter.run.expires - charter.run.created) / gpu_seconds(parameters, 1)
-    if corpora:
+    tokens = possible_tokens(charter, options)
+    if corpora := charter.data.corpora[: -1 if options.replays else None]:
         main = max(corpora, key=lambda corpus: corpus.share)
         of_text = (_EPOCHS_PRETRAINED if charter.model.checkpoint_digest else MOST_EPOCHS) * main.tokens / main.share
         is_toy = parameters < TINY and not charter.model.checkpoint_digest  # its few pages would end it within seconds

@@ -7,17 +7,18 @@ from typing import Any
 import msgspec
 
 from peers.data.shards.conversations import too_long
+from peers.founding import plan, recipe
 from peers.founding.enough import in_words, predicted
 from peers.founding.first_model import usual_memory_gb
 from peers.founding.options import RunOptions
 from peers.founding.presets import link_round_seconds, transfer_seconds
-from peers.founding.recipe import MOST_EPOCHS, TOKENS_A_PARAMETER, epochs, rate_of, step_seconds
+from peers.founding.recipe import MOST_EPOCHS, TOKENS_A_PARAMETER, epochs, peer_step_seconds, rate_of
 from peers.machine import wear
 from peers.machine.accelerator import Rung
 from peers.machine.fit import Fit, described
 from peers.machine.needs import Needs, needs_of, rungs_for
 from peers.machine.trainer_memory import Choices
-from peers.terminal.figures import counted, in_bytes
+from peers.terminal.figures import counted, in_bytes, in_time
 from swarm.charter.manifest import DECAY_SHARE, Charter, Nesterov, Outer
 from swarm.charter.model import Adapter, text_config
 
@@ -36,8 +37,9 @@ def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[
     dangers = warnings(charter, options)
     dangers += [line for text in options.corpus or () for line in too_long(text, charter.training.sequence_length)]
     fields = {"recipe": document(charter), "rungs": rungs_document(charter), "enough": enough_document(charter)}
-    return fields | {"warnings": dangers}, [
-        *lines(charter, options.link_mbit),
+    return fields | {"plan": plan_document(charter, options), "warnings": dangers}, [
+        *lines(charter, options),
+        *plan_lines(charter, options),
         *enough_lines(charter),
         *rungs_lines(charter, options.gpu_gb),
         *(f"warning: {text}" for text in dangers),
@@ -65,11 +67,10 @@ def document(charter: Charter) -> dict[str, Any]:
     }
 
 
-def lines(charter: Charter, link_mbit: float) -> list[str]:
+def lines(charter: Charter, options: RunOptions) -> list[str]:
     """The recipe as a table, with the option that changes each row."""
     model, training, corpora, tokens = charter.model, charter.training, charter.data.corpora, charter.lr_decay.tokens
     step_tokens = training.batch_size * training.sequence_length
-    steps, link_s = int(training.round_seconds / step_seconds(charter)), transfer_seconds(charter, link_mbit)
     expiry = datetime.fromtimestamp(charter.run.expires, UTC)
     rows = [
         *_adapter_rows(model.adapter),
@@ -84,10 +85,7 @@ def lines(charter: Charter, link_mbit: float) -> list[str]:
         ("rate", f"{training.inner_lr:g} at its peak", "--inner-lr"),
         ("warm-up", f"{training.recipe.warmup_steps:,} steps of all peers together", "--warmup-steps"),
         ("decay", f"linear, over the last {round(DECAY_SHARE * tokens):,} tokens", "--tokens"),
-        ("DiLoCo", f"{training.inner_steps:,} inner steps or more, {_outer_rate(charter.outer)}", "--inner-steps"),
-        ("round", f"{training.round_seconds:g} s: up to {steps:,} steps of a gaming GPU", "--round-seconds"),
-        ("updates", f"{charter.reduce.codec}; trainers go on during rounds", "--codec"),
-        ("link", f"{link_mbit:g} Mbit/s, busy for {link_s:,.1f} s a round", "--link-mbit"),
+        *_round_rows(charter, options),
         ("end", f"the run ends after {counted(_days(charter), 'day')}, on {expiry:%Y-%m-%d}", "--days"),
         *(
             ("corpus", f"{corpus.name}: share {100 * corpus.share:.3g}%, {times:,.1f} epochs", "DIR=SHARE")
@@ -99,6 +97,47 @@ def lines(charter: Charter, link_mbit: float) -> list[str]:
     title = f"recipe to {verb} {model.origin} ({licence}):" if model.origin else "recipe to train from scratch:"
     width = max(len(value) for _, value, _ in rows)
     return [title, *(f"  {name:8} {value:{width}}  {option}" for name, value, option in rows)]
+
+
+def plan_document(charter: Charter, options: RunOptions) -> dict[str, Any]:
+    """The expected swarm, and the predicted days at which its rate begins and ends to decay, for `--json`."""
+    daily = recipe.tokens_per_s(charter, options) * _DAY_S
+    return {
+        "peers": recipe.peers_at_once(options),
+        "tflops": options.tflops or recipe.GPU_TFLOPS,
+        "assumed": [name for name, value in (("peers", options.peers), ("tflops", options.tflops)) if value is None],
+        "tokens_per_day": round(daily),
+        "decay_day": (1 - DECAY_SHARE) * charter.lr_decay.tokens / daily,
+        "decayed_day": charter.lr_decay.tokens / daily,
+    }
+
+
+def plan_lines(charter: Charter, options: RunOptions) -> list[str]:
+    """The same in words, with the text's repeats, and the remedy if the tokens do not fit the days."""
+    planned, days, tokens = plan_document(charter, options), _days(charter), charter.lr_decay.tokens
+    from_s, to_s = planned["decay_day"] * _DAY_S, planned["decayed_day"] * _DAY_S
+    swarm = f"{counted(options.peers, 'peer')} at once" if options.peers else recipe.USUAL_SWARM
+    assumed = " and ".join(f"--{name}" for name in planned["assumed"])
+    said = [
+        f"plan for {swarm}, at {planned['tflops']:g} TFLOP/s each"
+        + (f" (assumed; give {assumed} for another swarm):" if assumed else ":"),
+        f"  the rate begins to decay after about {in_time(from_s)}, and is at a hundredth after {in_time(to_s)}",
+    ]
+    if round(planned["decayed_day"], 1) > days:
+        said.append(f"  the run ends before that, after {counted(days, 'day')}: lower --tokens, or raise --days")
+    elif planned["decayed_day"] < (1 - DECAY_SHARE) * days:
+        said.append("  later rounds teach little: end the run then with `tapestry run finish`, or plan more tokens")
+    if corpora := charter.data.corpora:
+        repeats = zip(corpora, epochs(corpora, tokens), strict=True)
+        said += [f"  by then, corpus {corpus.name} is read {times:,.2f} times" for corpus, times in repeats]
+    else:
+        each = tokens // (options.peers or recipe.PEERS)
+        said.append(f"  by then, each peer reads {each:,} tokens, and repeats its own text if that is shorter")
+    cpu_step_s = peer_step_seconds(charter, RunOptions(tflops=recipe.CPU_TFLOPS))
+    if options.tflops is None and not plan.has_gpu():
+        step = f", and a CPU needs about {in_time(cpu_step_s)} for a step" if cpu_step_s >= 1 else ""
+        said.append(f"  this machine has no GPU{step}: if CPUs will train, found with --tflops {recipe.CPU_TFLOPS:g}")
+    return said
 
 
 def enough_document(charter: Charter) -> dict[str, Any]:
@@ -174,6 +213,30 @@ def _adapter_rows(adapter: Adapter) -> list[tuple[str, str, str]]:
     ]
 
 
+def _round_rows(charter: Charter, options: RunOptions) -> list[tuple[str, str, str]]:
+    training, step_s = charter.training, peer_step_seconds(charter, options)
+    waiting_s, steps = recipe.waiting_seconds(charter, options), f"{training.inner_steps:,} inner steps"
+    if training.due == "seconds":
+        steps += " or more"
+        most = f"up to {int(training.round_seconds / step_s):,} steps of {_peer(options)}"
+        due = f"{training.round_seconds:g} s: {most}", "--round-seconds"
+    else:
+        due = f"after everybody's steps: {in_time(training.round_steps * step_s)} on {_peer(options)}", "--inner-steps"
+    link_s = waiting_s or transfer_seconds(charter, options.link_mbit)
+    return [
+        ("DiLoCo", f"{steps}, {_outer_rate(charter.outer)}", "--inner-steps"),
+        ("round", *due),
+        ("updates", "masked, in 16 bits; trainers wait for each round", "--secure")
+        if waiting_s
+        else ("updates", f"{charter.reduce.codec}; trainers go on during rounds", "--codec"),
+        ("link", f"{options.link_mbit:g} Mbit/s, busy for {link_s:,.1f} s a round", "--link-mbit"),
+    ]
+
+
+def _peer(options: RunOptions) -> str:
+    return "a gaming GPU" if options.tflops is None else "an expected peer"
+
+
 def _outer_rate(outer: Outer) -> str:
     if isinstance(outer, Nesterov) and outer.full_lr_peers:
         return f"outer rate 1 to {outer.lr:g} by the peers"
@@ -186,13 +249,15 @@ def _days(charter: Charter) -> int:
 
 def _of_machines(charter: Charter, options: RunOptions) -> list[str]:
     round_s, found = charter.training.round_seconds, small_pc_warnings(charter, options.gpu_gb)
+    if charter.training.due != "seconds":
+        return found
     if round_s < (link_s := link_round_seconds(charter, options.link_mbit)):
         found.append(
             f"links of {options.link_mbit:g} Mbit/s need rounds of {link_s:g} s, or newcomers get little of them: "
             "raise --round-seconds, or take a smaller model"
         )
-    if round_s < step_seconds(charter):
-        found.append("a gaming GPU's step takes longer than a round: raise --round-seconds, or lower --batch-size")
+    if round_s < peer_step_seconds(charter, options):
+        found.append(f"{_peer(options)}'s step takes longer than a round: raise --round-seconds, or lower --batch-size")
     return found
 
 
@@ -215,7 +280,7 @@ def rungs_lines(charter: Charter, gpu_gb: float) -> list[str]:
     for rung, least in _least(charter).items():
         memory = f"{in_bytes(least.without_files_bytes)} of memory"
         if (
-            wear.is_heavy(least, charter.training.round_seconds)
+            wear.is_heavy(least, wear.least_round_s(charter, least))
             and least.without_files_bytes > 1.25 * least.memory_bytes
         ):
             memory += f", or {in_bytes(least.memory_bytes)} with vectors in files"
@@ -247,11 +312,11 @@ def small_server(charter: Charter) -> Needs:
 
 def small_server_lines(charter: Charter) -> list[str]:
     """Nothing unless files halve the server's memory."""
-    small, round_s = small_server(charter), charter.training.round_seconds
+    small = small_server(charter)
     if 2 * small.memory_bytes > small.without_files_bytes:
         return []
     needs = f"{in_bytes(small.memory_bytes)} of memory and {in_bytes(small.disk_bytes)} of disk"
-    return [f"a smaller server does with {needs}, since {wear.wear(small, round_s)}"]
+    return [f"a smaller server does with {needs}, since {wear.wear(small, wear.least_round_s(charter, small))}"]
 
 
 def _least(charter: Charter) -> dict[Rung, Needs]:

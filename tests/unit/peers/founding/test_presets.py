@@ -106,7 +106,7 @@ def test_found_says_how_many_auxiliary_peers_the_bytes_need() -> None:
 def test_a_run_from_scratch_has_muon_unless_the_founder_chooses() -> None:
     usual, other = founded(1e9, RunOptions()), founded(1e9, RunOptions(inner_optimizer="adamw"))
     assert [summary.document(each)["inner_optimizer"] for each in (usual, other)] == ["muon", "adamw"]
-    assert any("Muon" in line and "--inner-optimizer" in line for line in summary.lines(usual, 20))
+    assert any("Muon" in line and "--inner-optimizer" in line for line in summary.lines(usual, RunOptions()))
     adopted = replace(usual, model=replace(usual.model, checkpoint_digest="0" * 64))
     assert with_settings(adopted, RunOptions(inner_optimizer="muon")).training.recipe.optimizer == "muon"
 
