@@ -150,7 +150,6 @@ def home(
     from benchmarks.home.day import Setup
     from benchmarks.home.play import play
 
-    played = charters.chosen(charter, parameters, rules, link_mbit)
     setup = Setup(
         peers=peers,
         days=days,
@@ -160,8 +159,9 @@ def home(
         server_mbit=server_mbit,
         nat_share=nat_share,
         night_share=night_share,
-        servers=servers or charters.servers(played, peers),
     )
+    played = charters.chosen(charter, parameters, rules, setup)
+    setup = replace(setup, servers=servers or charters.servers(played, peers))
     save(out)
     document = play(played, setup, say)
     show(document, report.lines(document), as_json=json)

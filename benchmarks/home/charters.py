@@ -4,9 +4,11 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from benchmarks.home import day
 from peers.cli.arguments import count
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_settings
+from peers.founding.recipe import GPU_TFLOPS
 from swarm.chain.run import Run
 from swarm.charter import files, manifest
 from swarm.charter.manifest import Charter
@@ -36,19 +38,28 @@ def identity(host: int, seed: int) -> Identity:
     return Identity.from_seed(seed.to_bytes(16) + (host + 1).to_bytes(16))
 
 
-def chosen(path: Path | None, parameters: str | None, rules: str, link_mbit: float) -> Charter:
+def chosen(path: Path | None, parameters: str | None, rules: str, setup: day.Setup) -> Charter:
     """The charter that the command's options name. Raises TapestryError."""
     if path is not None:
         if parameters is not None or rules != "today":
             raise UsageError("--charter has its own model and rules: leave out --parameters and --rules")
         return of_file(path)
     size = count("1B" if parameters is None else parameters, "--parameters", _MOST_PARAMETERS)
-    return of_found(size, link_mbit) if rules == "today" else of_release_0_8(size)
+    return planned_for(size, setup) if rules == "today" else of_release_0_8(size)
 
 
 def of_found(parameters: int, link_mbit: float) -> Charter:
     """The charter of `tapestry found --open`."""
     return with_settings(draft(parameters), RunOptions(link_mbit=link_mbit))
+
+
+def planned_for(parameters: int, setup: day.Setup) -> Charter:
+    """The same from a founder who expects these PCs, and says so with `--peers` and `--tflops`."""
+    days, drafted = RunOptions.valid_days, draft(parameters)
+    pcs, gpus = day.expected_swarm(setup, days)
+    options = RunOptions(link_mbit=setup.up_mbit, peers=round(pcs), tflops=GPU_TFLOPS * gpus / round(pcs))
+    run = replace(drafted.run, expires=CREATED_S + int(days * day.DAY_S))
+    return with_settings(replace(drafted, run=run), options)
 
 
 def of_release_0_8(parameters: int) -> Charter:

@@ -21,7 +21,7 @@ More than 100 PCs would download for hours. They all hold the first state instea
 import math
 import random
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 import msgspec
@@ -117,6 +117,20 @@ def hosts(setup: Setup) -> list[Host]:
             for number in range(setup.peers)
         ),
     ]
+
+
+def mean_swarm(machines: Iterable[Host], end_s: float) -> tuple[float, float]:
+    """The PCs that are on at once until `end_s`, on average: their number, and their speed in gaming GPUs."""
+    stays = [(pc.speed, stay) for pc in machines if pc.kind != "server" for stay in pc.stays if stay.from_s < end_s]
+    shares = [(speed, (min(stay.to_s, end_s) - stay.from_s) / end_s) for speed, stay in stays]
+    return sum(share for _, share in shares), sum(speed * share for speed, share in shares)
+
+
+def expected_swarm(setup: Setup, days: float) -> tuple[float, float]:
+    """The same if the simulated PCs keep their habits for so many days."""
+    # Speeds are drawn after the stays, so a longer setup alone would have other PCs.
+    longer = hosts(msgspec.structs.replace(setup, days=days))
+    return mean_swarm((replace(pc, stays=on.stays) for pc, on in zip(hosts(setup), longer, strict=True)), days * DAY_S)
 
 
 def _steady_stays(setup: Setup, count: int, draw: random.Random) -> list[tuple[Stay, ...]]:

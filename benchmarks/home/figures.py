@@ -7,13 +7,14 @@ from statistics import median
 import msgspec
 
 from benchmarks import harness as computers
-from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S, Setup, outages
+from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S, Setup, expected_swarm, mean_swarm, outages
 from benchmarks.home.links import DHT
 from benchmarks.home.log import Log, Round, Session
 from benchmarks.home.machine import Machine
 from benchmarks.home.usage import GROWTH, WRITTEN, Usage, Usual
 from peers.founding.enough import Enough, predicted
-from swarm.charter.manifest import Charter
+from swarm.charter.manifest import DECAY_SHARE, Charter
+from swarm.storage.tokens import counted
 
 _COMPUTE_SHARE, _COUNTED_SHARE = 0.95, 0.90
 _NEWCOMER_S, _RETURN_S = 25 * MINUTE_S, HOUR_S
@@ -26,6 +27,9 @@ _LATE = 1.1
 _GROWTH_BYTES, _OWNER_GROWTH_BYTES, _WRITTEN_BYTES = 100e6, 400e6, 100e9
 """A day. Only whole days are judged: downloads and the last saves weigh too much in a shorter time."""
 _SAMPLES = 300
+_DAYS_WITH_STATE = 0.1
+"""The decay is judged after a day, or after so long if no PC has to download. That includes the server's outage."""
+_MOST_HABIT_DAYS = 90
 
 
 class Level(msgspec.Struct, frozen=True):
@@ -124,6 +128,9 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     dht_bytes_per_day: int
     on: SwarmSize | None = None
     enough: Enough | None = None
+    planned_days: float | None = None
+    planned_tokens: int | None = None
+    decay_day: float | None = None
     errors: list[str]
     bars: list[Bar]
     samples: list[Sample]
@@ -166,6 +173,8 @@ def document(
         return Bar(name, limit, None if size_bytes is None or setup.days < 1 else size_bytes <= limit)
 
     of_owner, of_other, written_bytes = most(GROWTH, True), most(GROWTH, False), most(WRITTEN) or 0
+    planned_days = (charter.run.expires - charter.run.created) / DAY_S
+    decay_day = _decay_day(charter, setup, rounds, machines, planned_days)
 
     return Document(
         machine=computer,
@@ -199,6 +208,9 @@ def document(
         dht_bytes_per_day=daily(max(pc.link.sent_bytes[DHT] for pc in pcs)),
         on=swarm_size(sessions, [machine.link.host.speed for machine in machines], end_s),
         enough=predicted(charter) if charter.training.round_seconds else None,
+        planned_days=planned_days,
+        planned_tokens=charter.lr_decay.tokens or None,
+        decay_day=decay_day,
         errors=log.errors,
         bars=[
             Bar("forks", 0, not log.forks),
@@ -214,10 +226,32 @@ def document(
             of_a_day("other_disk_bytes_per_day", of_other, _GROWTH_BYTES),
             of_a_day("owner_disk_bytes_per_day", of_owner, _OWNER_GROWTH_BYTES),
             of_a_day("written_bytes_per_day", written_bytes, _WRITTEN_BYTES),
+            bar_of_the_decay(decay_day, planned_days, setup),
             *([_bar_of_the_clock(full_rounds, end_s / round_s)] if setup.holds_state else []),
         ],
         samples=_samples(rounds),
     )
+
+
+def _decay_day(
+    charter: Charter, setup: Setup, rounds: Sequence[Round], machines: Sequence[Machine], planned_days: float
+) -> float | None:
+    """When the rate begins to decay, if a GPU that is on keeps putting tokens on record at the simulated pace."""
+    on_record = sum(counted(charter, one.claims) for one in rounds)
+    if not (charter.lr_decay.tokens and on_record):
+        return None
+    end_s = rounds[-1].roster_s
+    _, gpus = mean_swarm((machine.link.host for machine in machines), end_s)
+    _, later_gpus = expected_swarm(setup, min(planned_days, _MOST_HABIT_DAYS))  # the first day has a short night
+    daily = on_record * (DAY_S / end_s) * (later_gpus / gpus)
+    return round((1 - DECAY_SHARE) * charter.lr_decay.tokens / daily, 2)
+
+
+def bar_of_the_decay(decay_day: float | None, planned_days: float, setup: Setup) -> Bar:
+    """The decay must begin in the last fifth of the planned days."""
+    first_day = round((1 - DECAY_SHARE) * planned_days, 2)
+    is_short = setup.days < (_DAYS_WITH_STATE if setup.holds_state else 1)
+    return Bar("decay_day", first_day, None if decay_day is None or is_short else first_day <= decay_day < planned_days)
 
 
 def longest_row(are_full: Sequence[bool], on_time: Sequence[bool]) -> int:

@@ -49,6 +49,8 @@ class Round:
     counted: int
     tokens: float
     """An update counts by the share of the chunks that hold it."""
+    claims: tuple[int, ...]
+    """The tokens that its seats state, which the rate's schedule follows."""
     dialable: int
     owner_share: float
     leader_bytes: float
@@ -102,6 +104,7 @@ class Log:
             roster_s=roster_s or now_s,
             counted=len(held),
             tokens=sum(roster.seats[seat].tokens * count / chunks for seat, count in held.items()),
+            claims=tuple(seat.tokens for seat in roster.seats if seat.contributes and seat.tokens),
             dialable=sum(seat.dialable for seat in roster.seats),
             owner_share=max(owned.values(), default=0) / chunks,
             leader_bytes=self._sent_bytes[leader] - before[leader],

@@ -33,6 +33,7 @@ FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
     "return_s": ("longest wait of the night PCs", _minutes),
     "outage_pause_s": ("longest pause without the server", _minutes),
     "errors": ("errors of peers", lambda errors: str(len(errors or ()))),
+    "decay_day": ("the rate begins to decay, extrapolated", lambda day: f"day {day:,.1f}"),
     "never_counted": ("PCs that were never counted", str),
     "rounds": ("rounds with updates", str),
     "on_time_share": ("rounds that are on time", _percent),
@@ -77,7 +78,7 @@ def lines(document: Document) -> list[str | Table]:
     elif any(bar.met is None for bar in document.bars):
         notes.append("a bar is not judged if its event is missing or not over: --days 0.2 has every kind of event")
     if document.setup.days < 1:
-        notes.append("the bars of the disk need a whole day")
+        notes.append(f"the bars of the disk{' and of the decay' * (not document.setup.holds_state)} need a whole day")
     figures = table(("figure", "value", "bar", "verdict"), rows)
     return [f"{24 * document.setup.days:.1f} simulated hours: {title(document)}", figures, *_of_size(document), *notes]
 

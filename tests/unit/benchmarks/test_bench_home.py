@@ -142,7 +142,7 @@ def test_a_small_run_of_a_founders_charter_meets_the_bars(tmp_path: Path, days: 
     done = bench(*options.split(), "--charter", str(tmp_path / "charter.toml"), "--out", str(tmp_path))
     found = json.loads(done.stdout)
     assert {bar["name"]: bar["met"] for bar in found["bars"] if not bar["met"]} == dict.fromkeys(
-        [*unjudged, *OF_A_DAY]
+        [*unjudged, *OF_A_DAY, "decay_day"]
     ), found
     assert found["newcomer_s"] > 8 * 4e9 / 100e6, "the state has to pass a downlink"
     assert found["counted_share"] <= 1, "no token counts twice"
