@@ -178,7 +178,8 @@ class _Enrolment:
 
         async def ask(network: Network, request: wire.Frame, expected: UnionType) -> Any:
             caller = Caller(strangers_door(network.transport, Ledger(None, unix_s), growing.THIS))
-            for tries in count():
+            tries = count()
+            while True:
                 for address in await reach(network.transport, by_peer(addresses)):
                     self._has_met = True
                     with suppress(StreamLostError, ProtocolError, TimeoutError):
@@ -188,7 +189,7 @@ class _Enrolment:
                 if not self._has_met:
                     cause = f"nobody answers at {' or '.join(map(str, addresses))}"
                     raise no_way_in(network.transport, addresses, cause, "is the run's bootstrap node running?")
-                if tries >= _QUIET_TRIES:
+                if next(tries) >= _QUIET_TRIES:
                     self._say_once("waiting until the bootstrap node answers again; nothing is lost")
                 await asyncio.sleep(ASK_EVERY_S)
 

@@ -16,6 +16,7 @@ from swarm.errors import PolicyError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import Credentials
+from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.policy import DpRules, read_policy
 from tests.processes.papers import MODEL
 from tests.processes.processes import done, in_process
@@ -90,6 +91,11 @@ def test_a_policy_is_only_tightened(name: str, noise: float) -> None:
 
 @pytest.mark.parametrize("dp", [None, DpRules(epsilon=3.5, noise_multiplier=1.0, max_grad_norm=1.0)])
 def test_a_node_refuses_less_privacy_than_the_charter_demands(dp: DpRules | None) -> None:
-    papers = Credentials(NodeConfig(join=(), state=".", jurisdiction="DE", dp=dp), Path(), Identity.generate(), print)
+    papers = Credentials(
+        NodeConfig(join=(), state=".", jurisdiction="DE", dp=dp, restrictions=Restrictions()),
+        Path(),
+        Identity.generate(),
+        print,
+    )
     with pytest.raises(PolicyError, match="demands differential privacy"):
         papers.passport(Run(replace(PRIVATE, admission=Admission(kind="open"))), outlasts_run=True)
