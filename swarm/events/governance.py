@@ -57,7 +57,7 @@ class RunEnded(Event, frozen=True, kw_only=True):
 
 
 class MembersAwaited(Event, frozen=True, kw_only=True):
-    """What a run of several members waits for from them. Each such event replaces the last one."""
+    """The members and the signatures that a run waits for. Each such event replaces the last one."""
 
     absent: tuple[str, ...]
     """Members without a running peer."""

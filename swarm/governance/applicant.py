@@ -103,7 +103,7 @@ class Applicant:
             self._genesis = Rules.genesis(verify_charter(signed))
             if self.is_founder and self.member.peer_id not in signed.charter.founders.keys:
                 raise self._refused(USED)
-            if self.is_founder and valid_signers(signed) != set(signed.charter.founders.keys):
+            if self.is_founder and valid_signers(signed) != frozenset(signed.charter.founders.keys):
                 raise CharterError("the run has begun with a charter that not all members signed: tell the others")
         answer = await ask(wire.GetDocuments(), wire.DocumentsAre | wire.Refusal)
         documents = answer.documents if isinstance(answer, wire.DocumentsAre) else ()

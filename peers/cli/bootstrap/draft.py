@@ -21,8 +21,8 @@ async def serve_draft(draft: Draft, opening: AbstractAsyncContextManager[Network
         invite = Invite(hashlib.sha256(me.encode()).hexdigest(), offered.addresses[:MAX_ADDRESSES])
         made = {each.name: encode(Invitation(invite, each.name, each.country, each.secret)) for each in draft.invitees}
         lines = [
-            f"send each member its own line, in private. A line works for one member, within {VALID_DAYS} days. The "
-            "member adds --data DIR",
+            f"send each member its own line, in private. A line works for one member, within {VALID_DAYS} days, as "
+            "`tapestry join INVITATION --data DIR`",
             *(f"{name}: tapestry join {text}" for name, text in made.items()),
             "if a member declines or never comes, start this command again with --without NAME",
             "if a line is lost or misused, --reinvite NAME replaces it",

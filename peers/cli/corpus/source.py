@@ -145,6 +145,8 @@ def choose_labelled(folder: Path, policy: Path | None, licence: str | None) -> C
         if licence is not None:
             _require_agreement(choice, licence)
         return choice
+    if licence is None:
+        _require_terminal(folder)
     dataset = _new_dataset(folder, licence)
     choice = choose_by(folder, Policy(version=POLICY_VERSION, datasets=(dataset,), origin=str(folder / POLICY_NAME)))
     try:
@@ -180,7 +182,6 @@ def _new_dataset(folder: Path, licence: str | None, country: str | None = None) 
     patterns = data_patterns(folder)
     label, residency, language = Label.OPEN, UNNAMED_JURISDICTION, UNNAMED_LANGUAGE  # no country binds open text
     if licence is None:
-        _require_terminal(folder)
         say(f"{folder} has no {POLICY_NAME} yet. Your answers label all text in it.")
         licence = _ask("Licence of the text, such as CC0-1.0 or CC-BY-4.0", "unknown", spelt_licence)
         typer.echo(_LABELS, err=True)

@@ -32,7 +32,7 @@ def invite(
     outcome = visit(invite, identity, check_member, partial(post_invitation, name, country, secret))
     text = encode(Invitation(decode(invite), name, country, secret))
     outcome.add(
-        f"send this line in private. It works for one member, within {VALID_DAYS} days. The member adds --data DIR",
+        f"send this line in private. It works within {VALID_DAYS} days, as `tapestry join INVITATION --data DIR`",
         f"{name}: tapestry join {text}",
         f"when {name} has come, every member's screen shows the proposal, and the line that signs it",
         invitation=text,
@@ -81,7 +81,7 @@ async def leave_run(at: Visit) -> Outcome:
     steering, key = await steering_of(at), at.key.peer_id
     rules, voters = steering.rules, steering.end.electorate
     name = next(each.name for each in rules.charter.members if each.key == key)
-    if rules.voters == {key}:
+    if len(rules.voters) == 1:
         raise StateError("you are the only member: `tapestry run finish` ends the run")
     if not voters.has_quorum(voters.voters - {peer for peer, member in voters.members if member == name}):
         raise StateError(

@@ -139,8 +139,9 @@ class Unsigned:
 
     @property
     def _line(self) -> str:
-        which = shlex.quote(self.file.name) if self.file else f"--proposal {self.posted}"
-        return f"tapestry run sign {self.invite} --identity KEY {which}"
+        if self.file is None:
+            return f"tapestry run sign {self.invite} --identity KEY --proposal {self.posted}"
+        return f"tapestry run sign {self.invite} --identity KEY {shlex.quote(self.file.name)}"
 
     @property
     def fields(self) -> dict[str, object]:

@@ -68,7 +68,7 @@ class Node:
         return wire.decode(wire.encode(answer), expected)
 
     def visit(self, *members: Applicant) -> list[Rules | None]:
-        """What each gets to see within some seconds."""
+        """The rules that each gets to see within some seconds."""
 
         def show(signing: wire.Signing) -> None:
             self.shown = who_is_missing(signing.members)

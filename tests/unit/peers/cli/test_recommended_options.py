@@ -16,7 +16,7 @@ from peers.cli.app import app
 from tests.unit.peers.cli.reachable import strings_from
 
 _READERS = ("export", "sample", "eval")
-_AMENDING = ("run set", "run ban", "run finish", "run sign")
+_AMENDING = ("run set", "run ban", "run finish", "run sign", "run invite", "run leave")
 _PEERS = ("join", "peer", "bootstrap")
 NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.founding.charter._model": ("found",),  # `found` shares exactly the corpora that it is given
@@ -54,7 +54,13 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         *_AMENDING,
         *_READERS,
     ),
-    "swarm.observer.recovery.Recovery": ("run set", "run finish", "run sign"),  # they replace voters that answer
+    "swarm.observer.recovery.Recovery": (
+        "run set",
+        "run finish",
+        "run sign",
+        "run invite",
+        "run leave",
+    ),  # they replace voters that answer
     "swarm.observer.rollback.Rollback": ("run sign",),  # it only delivers
     # At a run's end they print these errors as those of a `tapestry export` line, and write no GGUF.
     "peers.tools.export.write.Export": _PEERS,
