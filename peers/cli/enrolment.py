@@ -19,7 +19,7 @@ from typing import Any, TypeVar
 import typer
 
 from peers.cli.charter.terms import terms
-from peers.cli.corpus.source import has_terminal
+from peers.cli.corpus.source import ask_for_labels, has_terminal
 from peers.cli.long_work import ended_by_signals
 from peers.cli.output import say
 from peers.data.choice import choose, require_state_outside
@@ -33,11 +33,12 @@ from swarm.charter import passport as passports
 from swarm.charter.countries import name_of
 from swarm.charter.documents import write_document
 from swarm.charter.epochs import Rules, digest_of
+from swarm.charter.manifest import Charter
 from swarm.charter.signing import SignedCharter, check_not_expired
 from swarm.clock import unix_s
-from swarm.errors import CharterError, IdentityError, PassportError, ProtocolError, UsageError
+from swarm.errors import CharterError, IdentityError, PassportError, PolicyError, ProtocolError, UsageError
 from swarm.governance.applicant import Applicant, Ask
-from swarm.governance.invitations import FINGERPRINT_DIGITS, fingerprint, key_fingerprint
+from swarm.governance.invitations import FINGERPRINT_DIGITS, digests_of, fingerprint, key_fingerprint
 from swarm.governance.wording import who_is_missing
 from swarm.identity.key import Identity
 from swarm.net import wire
@@ -48,8 +49,11 @@ from swarm.net.server import ASK_EVERY_S
 from swarm.net.transport import StreamLostError
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
-from swarm.sovereignty.lattice import restrictions_of
+from swarm.sovereignty.dispatch import Request, check_dispatch, protections_of
+from swarm.sovereignty.gate import InForce
+from swarm.sovereignty.lattice import Restrictions, join_all, restrictions_of
 from swarm.sovereignty.ledger import Ledger
+from swarm.sovereignty.uses import Privacy, Use
 
 _SHOWN_NAME = "offered.toml"
 _INVITED_TO_NAME = "invited-to"
@@ -64,31 +68,37 @@ def enrol(typed: Options, invitation: Invitation) -> Options:
     """Ends the command if the member declines. Raises a TapestryError that says what to do next."""
     if typed.passport or typed.join or typed.run_id:
         raise UsageError("an invitation brings the run and the passport: leave out --join, --run-id and --passport")
-    # Several members may try a run out on one machine.
-    seat = hashlib.sha256(f"{invitation.invite.run_id}/{invitation.name}".encode()).hexdigest()
+    seat = hashlib.sha256(invitation.secret).hexdigest()  # several members may try a run out on one machine
     state = typed.state or state_folders.place_of(seat)
     options = replace(typed, invite=encode(invitation.invite), state=state, fingerprint=None, member_key=None)
     expected = _typed_fingerprint(typed.fingerprint)
+    enrolment, noted = _Enrolment(options, invitation, expected), state / _INVITED_TO_NAME
+    if not (noted.exists() and noted.read_text() == seat):
+        if (state / PASSPORT_NAME).exists() or (state / CHARTER_NAME).exists():
+            raise UsageError(f"{state} belongs to another invitation or run: give another --state")
+        enrolment.greet()
+    if unlabelled := options.unlabelled_data:
+        ask_for_labels(unlabelled, options.country() or invitation.country)
     check_ready(replace(options, jurisdiction=typed.jurisdiction or invitation.country))
-    _check_country(options, invitation)
+    bound = _restrictions(options, invitation)
     # The node can read its state folder, and must not be able to sign for the member.
     key_file = typed.member_key or Path(f"{state.resolve()}-member.key")
     with state_folders.lock(state), ended_by_signals():
-        noted = state / _INVITED_TO_NAME
-        if noted.read_text() != seat if noted.exists() else (state / CHARTER_NAME).exists():
-            raise UsageError(f"{state} belongs to another member or run: give another --state")
         if not (state / PASSPORT_NAME).exists():
             if typed.member_key is None and state.is_mount():
                 raise UsageError(f"{key_file} would lie outside the volume: give --member-key with a place that lasts")
-            enrolment = _Enrolment(options, invitation, expected)
-            member = enrolment.member_key(key_file)
+            try:
+                member = Identity.load_or_make(key_file)
+            except IdentityError as error:
+                raise IdentityError(f"{error} (--member-key names another file)") from None
             write_document(noted, seat.encode(), CharterError)
-            enrolment.complete(member)
+            enrolment.complete(member, bound)
         run_id = passports.read(state / PASSPORT_NAME).payload.run_id
         if run_id != invitation.invite.run_id:  # a later member has compared the rules of its own day
             _compare(expected, run_id)
         options = _with_privacy(replace(options, invite=encode(Invite(run_id, invitation.invite.addresses))))
     say(f"{invitation.name} is a member. Its key is {key_file}: keep a copy, since every vote needs it")
+    say(f"its state folder, for `tapestry export` and `tapestry audit`, is {state}")
     say(f"the run's invite, for `tapestry run`: {options.invite}")
     return replace(options, passport=state / PASSPORT_NAME, member_key=key_file)
 
@@ -99,17 +109,13 @@ class _Enrolment:
         self._asks = has_terminal() and not (options.yes or expected)
         self._said, self._has_met = "", False
 
-    def member_key(self, path: Path) -> Identity:
+    def greet(self) -> None:
         invitation = self._invitation
         say(f"this invitation is for {invitation.name} in {name_of(invitation.country)}")
-        if self._asks and not path.exists() and not typer.confirm("is that you?", default=True, err=True):
+        if self._asks and not typer.confirm("is that you?", default=True, err=True):
             raise UsageError("the invitation is still unused: ask its sender for your own")
-        try:
-            return Identity.load_or_make(path)
-        except IdentityError as error:
-            raise IdentityError(f"{error} (--member-key names another file)") from None
 
-    def complete(self, member: Identity) -> None:
+    def complete(self, member: Identity, bound: Restrictions) -> None:
         invitation, peer = self._invitation, Identity.load_or_make(self._options.key_file).peer_id
         applicant = Applicant(invitation, member, peer)
         while True:
@@ -118,9 +124,11 @@ class _Enrolment:
             how_to_read = self._keep(applicant.founding or SignedCharter(charter=rules.charter), applicant.documents)
             if applicant.is_member:
                 break
+            self._check_usable(rules.charter, bound)
             if not self._consents(rules, how_to_read):
                 self._talk(applicant.decline)
-                say("you have declined, and the others see that. If you change your mind, type the same line again")
+                remedy = "type the same line again" if applicant.is_founder else "ask for a new invitation"
+                say(f"you have declined, and the others see that. If you change your mind, {remedy}")
                 raise typer.Exit
             applicant.agree(rules)
             if not applicant.is_founder:
@@ -140,14 +148,27 @@ class _Enrolment:
             write_document(folder / f"{digest_of(data)}.json", data, CharterError)
         return shlex.join([*words, "--documents", str(folder)] if documents else words)
 
-    def _consents(self, rules: Rules, how_to_read: str) -> bool:
-        if rules.charter.privacy.epsilon and self._options.trainer:
+    def _check_usable(self, charter: Charter, bound: Restrictions) -> None:
+        """After the last signature, the others could no longer go on without a member that cannot train."""
+        if charter.privacy.epsilon and self._options.trainer:
             raise UsageError("the run's differential privacy needs the built-in trainer: leave out --trainer")
+        if not (charter.model.config_json or self._options.trainer or self._options.no_trainer):
+            raise UsageError(
+                'the run trains a model of its own: give --trainer "python SCRIPT" with the founder\'s script'
+            )
+        request = Request(Use.SHARED_BASE, self._invitation.country, charter, {Privacy.DP, *protections_of(charter)})
+        if denied := check_dispatch(InForce("", bound), request):
+            raise PolicyError(f"{denied.reason}. Nothing was signed: tell the other members", denied.code)
+
+    def _consents(self, rules: Rules, how_to_read: str) -> bool:
         for line in terms(rules, self._invitation.country):
             say(line)
         say(f"all rules: {how_to_read}")
         if self._expected:
-            _compare(self._expected, rules.digest)
+            if any(digest.startswith(self._expected) for digest in digests_of(rules)[1:]):
+                say("the members have amended the charter since it had your fingerprint")
+            else:
+                _compare(self._expected, rules.digest)
             return True
         if self._options.yes:
             say("--yes: signing without comparing the fingerprint, so you trust the bootstrap node")
@@ -200,20 +221,21 @@ class _Enrolment:
             return run_until_signal(from_outside(key, inside))
 
 
-def _check_country(options: Options, invitation: Invitation) -> None:
-    """Finds an invitation that went to the wrong member, before it is used up."""
-    homes = [options.country()]
+def _restrictions(options: Options, invitation: Invitation) -> Restrictions:
+    """Those of the member's text. Finds an invitation that went to the wrong member, before it is used up."""
+    homes, bound = [options.country()], list[Restrictions]()
     if options.data is not None:
         shows_all = options.trainer is not None
         require_state_outside(options.folder, options.data, options.policy, shows_all=shows_all)
         choice = choose(options.data, options.policy, shows_all=shows_all)
-        bound = (restrictions_of(file.dataset, choice.rules.isolation) for file in choice.trained)
+        bound = [restrictions_of(file.dataset, choice.rules.isolation) for file in choice.trained]
         homes += [code for each in bound for code in each.residency or ()]
     if home := next((code for code in homes if code not in (None, invitation.country)), None):
         raise UsageError(
             f"this invitation is for {invitation.name} in {name_of(invitation.country)}, and this machine or its text "
             f"is in {name_of(home)}. It was not used: ask its sender for your own"
         )
+    return join_all(bound)
 
 
 def _typed_fingerprint(text: str | None) -> str:

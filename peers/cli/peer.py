@@ -1,7 +1,6 @@
 """`tapestry join` and `tapestry peer`: the same peer, with a volunteer's screen or with an operator's."""
 
 import inspect
-import os
 import shlex
 from contextlib import nullcontext
 from typing import Any, cast
@@ -38,14 +37,8 @@ cast(Any, join).__signature__ = cast(Any, peer).__signature__ = inspect.Signatur
 def _take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) -> None:
     from peers.running.checks import check_ready
     from swarm.net.invite import Invitation, decode_any, encode
-    from swarm.sovereignty.policy import POLICY_NAME
 
-    invitation = found if options.invite and isinstance(found := decode_any(options.invite), Invitation) else None
-    if options.data and not (options.policy or options.yes or os.path.lexists(options.data / POLICY_NAME)):
-        from peers.cli.corpus.source import ask_for_labels
-
-        ask_for_labels(options.data, options.country() or (invitation.country if invitation else None))
-    if invitation is not None:
+    if options.invite and isinstance(invitation := decode_any(options.invite), Invitation):
         from peers.cli.enrolment import enrol
 
         options = enrol(options, invitation)
@@ -53,6 +46,10 @@ def _take_part(options: Options, final_model: FinalModel, *, is_detailed: bool) 
         raise UsageError(
             "--fingerprint and --member-key are for a member's invitation; an invite pins its run by itself"
         )
+    elif unlabelled := options.unlabelled_data:
+        from peers.cli.corpus.source import ask_for_labels
+
+        ask_for_labels(unlabelled, options.country())
     warnings = check_ready(options)  # before anything slow is imported
 
     from rich.console import Console

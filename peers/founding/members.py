@@ -2,7 +2,6 @@
 
 import dataclasses
 import math
-from collections import Counter
 from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
@@ -13,11 +12,11 @@ from peers.founding.presets import Preset, with_ranges
 from peers.founding.recipe import usual_decay
 from peers.privacy.demanded import BATCH_RECORDS, PLANNED_RECORDS
 from swarm.charter.countries import named
-from swarm.charter.manifest import CROSSING_MEMBERS, WARM_UP_SHARE, Charter, RateDecay, Region
+from swarm.charter.manifest import WARM_UP_SHARE, Charter, RateDecay, Region
 from swarm.charter.needs import stated
 from swarm.charter.rules import MAX_FOUNDERS, MAX_NOISE, SECURE_MEMBERS
 from swarm.errors import UsageError
-from swarm.governance.draft import people
+from swarm.governance.draft import has_small_region, people
 from swarm.identity.key import Identity
 
 _PRIVATE_ROUNDS = 30
@@ -37,9 +36,7 @@ def with_members(options: RunOptions, countries: Mapping[str, str], regions: Seq
     grouped = {code for region in regions for code in region.jurisdictions}
     alone = (code for code in dict.fromkeys(countries.values()) if code not in grouped)
     regions = (*regions, *(Region(name=code.lower(), jurisdictions=(code,)) for code in alone))
-    sizes = Counter(region for region in regions for code in countries.values() if code in region.jurisdictions)
-    # The sum of a small region may not cross a border. Masked parts may.
-    is_secure = options.is_secure or (len(regions) > 1 and min(sizes.values()) < CROSSING_MEMBERS)
+    is_secure = options.is_secure or has_small_region(regions, list(countries.values()))
     if is_secure and len(countries) < SECURE_MEMBERS:
         codes = list(dict.fromkeys(countries.values()))
         raise UsageError(

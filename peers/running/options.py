@@ -1,5 +1,7 @@
 """The options of `tapestry join` and `tapestry peer`, with their help. Each field is an option of both commands."""
 
+import os
+import sys
 from collections.abc import Collection
 from dataclasses import dataclass
 from functools import cached_property, partial
@@ -145,6 +147,14 @@ class Options:
     @property
     def key_file(self) -> Path:
         return self.identity or self.folder / IDENTITY_NAME
+
+    @property
+    def unlabelled_data(self) -> Path | None:
+        """The data folder, if a person can be asked for its missing labels."""
+        from swarm.sovereignty.policy import POLICY_NAME
+
+        is_asked = not (self.policy or self.yes) and sys.stdin and sys.stdin.isatty()
+        return self.data if self.data and is_asked and not os.path.lexists(self.data / POLICY_NAME) else None
 
     def country(self, known: Collection[str] = ()) -> str | None:
         """The code of the typed country. Takes `known` and raises as `code_of`."""

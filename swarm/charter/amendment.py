@@ -25,6 +25,7 @@ from swarm import growing
 from swarm.charter.cosigning import Signature
 from swarm.charter.documents import canonical
 from swarm.charter.manifest import Charter, Corpus
+from swarm.charter.needs import check_readable
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import content_of
 from swarm.compat.charters import least_release
@@ -99,6 +100,7 @@ def check_amendment(amendment: Amendment, before: Charter) -> None:
     Raises:
         CharterError: one sentence with the first rule that is broken.
     """
+    check_readable(amendment.charter.needs)
     # Genesis may name members that have left since: that does not make a later charter wrong.
     genesis = msgspec.structs.replace(amendment.charter.genesis, members=())
     check_charter(msgspec.structs.replace(amendment.charter, genesis=genesis, needs=least_release(amendment.charter)))

@@ -21,7 +21,7 @@ from swarm.charter.rules import check_charter
 from swarm.charter.signing import CHARTER_DOMAIN, SignedCharter, canonical_bytes, valid_signers, verify_charter
 from swarm.errors import CharterError
 from swarm.governance.draft import people
-from swarm.governance.invitations import USED, reply_to
+from swarm.governance.invitations import USED, digests_of, reply_to
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -60,12 +60,14 @@ class Applicant:
         refusal = None
         while True:
             if (rules := await self._in_force(ask)) is not None:
-                self.is_member = self.member.peer_id in rules.voters
+                # Anybody can put a public key into an amendment, so being named is not consent.
+                has_agreed = self.is_founder or self._agreed in digests_of(rules)
+                self.is_member = has_agreed and self.member.peer_id in rules.voters
                 if self.is_member:
                     return rules
                 if rules.revoked.has_key(self.member.peer_id):
                     raise CharterError("this member key has left the run: give another --state for a new invitation")
-                if rules.digest != self._agreed:
+                if not has_agreed:
                     return rules
             if refusal is not None:  # only now, since a node also forgets an invitation that has just succeeded
                 raise self._refused(refusal)

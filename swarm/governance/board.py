@@ -21,10 +21,11 @@ from swarm.charter.checks import check_name, folded
 from swarm.charter.cosigning import Signature, is_plain
 from swarm.charter.epochs import Rules
 from swarm.charter.passport import CLOCK_SKEW_S
+from swarm.charter.restart import SignedRestart
 from swarm.charter.rules import is_jurisdiction
 from swarm.clock import WallClock
 from swarm.errors import CharterError, ProtocolError, StateError
-from swarm.governance.invitations import UNKNOWN, USED, VALID_S, admitting, read_reply
+from swarm.governance.invitations import DECLINED, UNKNOWN, USED, VALID_S, admitting, read_reply
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -104,6 +105,8 @@ class Board:
         found = next((each for each in self.invitations() if each[0].ticket == ticket), None)
         if found is None or found[1] != key:
             return UNKNOWN if found is None else USED
+        if found[2] == "declined":
+            return DECLINED
         rules, signers = self.now()[0], frozenset[PeerId]()
         with suppress(CharterError):
             signers = self._signers(_admitting(rules, found[0], key).id)
@@ -114,18 +117,22 @@ class Board:
     def invitations(self) -> list[tuple[wire.Invited, PeerId, wire.SigningStatus]]:
         """Each with the key of its member, which is empty until that has come."""
         replies: dict[PeerId, tuple[PeerId, wire.SigningStatus]] = {}
-        for key, reply in sorted(self._all(wire.Reply), key=lambda each: not each[1].declines):
+        for key, reply in sorted(self._all(wire.Reply), key=lambda each: each[1].declines):  # declining is final
             replies[reply.ticket] = key, "declined" if reply.declines else "here"
         return [(each, *replies.get(each.ticket, (PeerId(""), "invited"))) for _, each in self._all(wire.Invited)]
 
-    def proposals(self) -> list[OpenProposal]:
+    def proposals(self, head: int = 0) -> list[OpenProposal]:
         """The oldest first. An invited member that has come is one, also before anybody has signed."""
         found = {each.id: each for each in (_parsed(posted.documents)[0] for _, posted in self._all(wire.Proposed))}
         for invited, key, status in self.invitations():
             if status == "here":
                 with suppress(CharterError):
                     found.setdefault((each := _admitting(self.now()[0], invited, key)).id, each)
-        return [OpenProposal(name, each.documents, self._signers(name)) for name, each in found.items()]
+        return [
+            OpenProposal(name, each.documents, self._signers(name))
+            for name, each in found.items()
+            if not _is_overtaken(each, head)
+        ]
 
     def with_signatures(self, documents: Sequence[proposal.Document]) -> list[proposal.Document]:
         """The documents with their own valid signatures, and with all that are known here."""
@@ -230,6 +237,12 @@ class _Admission:
 def id_of(documents: Sequence[proposal.Document]) -> str:
     """Names a proposal, whatever signatures it has."""
     return hashlib.sha256(b"".join(proposal.encode(replace(each, signatures=())) for each in documents)).hexdigest()
+
+
+def _is_overtaken(found: OpenProposal, head: int) -> bool:
+    """Whether it would recover a run that has gone on by itself."""
+    first = found.documents[0]
+    return isinstance(first, SignedRestart) and not first.restart.undoes and head > first.restart.round
 
 
 def _id_of(sealed: wire.Sealed) -> bytes:

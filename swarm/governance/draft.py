@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from swarm.charter import files
 from swarm.charter.checks import folded
 from swarm.charter.cosigning import Signature, holds, is_plain
-from swarm.charter.manifest import Charter, Founders, Genesis, Member
+from swarm.charter.manifest import CROSSING_MEMBERS, Charter, Founders, Genesis, Mean, Member, Region
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import CHARTER_DOMAIN, SignedCharter, canonical_bytes, run_id
 from swarm.clock import WallClock
@@ -54,6 +54,12 @@ def people(keys: Mapping[str, tuple[PeerId, PeerId]]) -> tuple[tuple[Member, ...
     return members, founders, Genesis(peers=tuple(peer for _, peer in keys.values()), members=tuple(keys))
 
 
+def has_small_region(regions: Sequence[Region], countries: Sequence[str]) -> bool:
+    """Whether members in these countries leave a region whose sum may cross a border only under masks."""
+    sizes = (sum(code in region.jurisdictions for code in countries) for region in regions)
+    return len(regions) > 1 and any(0 < size < CROSSING_MEMBERS for size in sizes)
+
+
 def save_invitees(charter: Path, invitees: Sequence[Invitee]) -> None:
     replace_file(charter.with_name(INVITATIONS_NAME), [msgspec.json.encode(invitees)], mode=0o600)
 
@@ -71,8 +77,9 @@ class Draft:
             kept = msgspec.json.decode(read_file(listed) or b"", type=list[Invitee])
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise StateError(f"{listed} is damaged ({error}): found the run again") from None
-        for name in (*renew, *drop):
-            if all(folded(name) != folded(each.name) for each in (*kept, *self._drafted.members)):
+        # A member that an earlier start has dropped may still be on the command line.
+        for name, known in (*((name, kept) for name in renew), *((name, self._drafted.members) for name in drop)):
+            if all(folded(name) != folded(each.name) for each in known):
                 raise UsageError(f"{name!r} is not invited: the members are {', '.join(each.name for each in kept)}")
         self.invitees = [
             self._invited(each) if folded(each.name) in map(folded, renew) or self._has_expired(each) else each
@@ -83,6 +90,13 @@ class Draft:
         self._compose()
         try:
             check_charter(self.charter)
+            is_open_sum = isinstance(self.charter.aggregation, Mean)
+            if (
+                drop
+                and is_open_sum
+                and has_small_region(self.charter.regions, [each.country for each in self.invitees])
+            ):
+                raise CharterError("a region would have too few members for its sum to cross a border")
         except CharterError as error:
             raise CharterError(f"{error}. Keep all members, or found the run again" if drop else str(error)) from None
         self._save()

@@ -26,6 +26,7 @@ FINGERPRINT_DIGITS = 40
 """160 bits, since whoever makes two charters may search for a pair with one fingerprint."""
 UNKNOWN = wire.Refusal("unknown_invitation", "this invitation has expired or was replaced")
 USED = wire.Refusal("used_invitation", "this invitation has been used with another key")
+DECLINED = wire.Refusal("declined_invitation", "you have declined this invitation")
 _DOMAIN = "invitation"
 
 
@@ -53,6 +54,11 @@ def read_reply(sealed: wire.Sealed) -> wire.Reply:
 def fingerprint(digest: str) -> str:
     """The beginning of a hex digest, in groups that people can read aloud."""
     return "-".join(digest[at : at + 4] for at in range(0, FINGERPRINT_DIGITS, 4))
+
+
+def digests_of(rules: Rules) -> list[str]:
+    """Of these rules and of all earlier epochs. Members who were compared at one of them have signed the later ones."""
+    return [rules.digest, *(digests_of(rules.before) if rules.before else ())]
 
 
 def key_fingerprint(key: PeerId) -> str:

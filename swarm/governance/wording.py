@@ -1,6 +1,7 @@
 """Says what a proposal does and who has yet to sign, in the same words on every screen."""
 
 from collections.abc import Iterable, Sequence
+from itertools import zip_longest
 
 from swarm.charter import proposal
 from swarm.charter.amendment import Change, SignedAmendment, changes
@@ -39,14 +40,21 @@ def changes_of(signed: SignedAmendment, rules: Rules) -> list[Change]:
 def effects(document: proposal.Document, rules: Rules) -> list[str]:
     """Describes a document by its content, and not by the reason that it gives."""
     match document:
-        case SignedAmendment():
-            return [line for change in changes_of(document, rules) for line in _lines_of(change)]
+        case SignedAmendment(amendment=amendment):
+            later = [f"only from round {amendment.from_round:,} on, and all further changes wait for it"] * (
+                amendment.from_round > 1
+            )
+            return later + [line for change in changes_of(document, rules) for line in _lines_of(change)]
         case SignedRevocation(revocation=revocation):
             whose = "".join(f" (member {each.name})" for each in rules.charter.members if each.key == revocation.key)
             return [f"{scope(revocation)} withdrawn{whose}: {revocation.reason}"]
         case SignedRestart(restart=restart):
-            voters = ", ".join((*restart.peers, *restart.witnesses))
-            return [f"a restart after round {restart.round}, which gives up later rounds; voters: {voters}"]
+            peers = zip_longest(restart.peers, restart.members)
+            voters = ", ".join(
+                (*(f"{peer} of {member}" if member else peer for peer, member in peers), *restart.witnesses)
+            )
+            gives_up = f"a restart after round {restart.round}, which gives up later rounds"
+            return [f"{gives_up}; term {restart.term:,}, voters: {voters}"]
 
 
 def unsigned_by(document: proposal.Document, signers: Iterable[PeerId], rules: Rules) -> list[str]:
@@ -66,8 +74,8 @@ def open_proposal(found: OpenProposal, rules: Rules) -> str:
 
 def open_invitations(board: Board) -> list[str]:
     return [
-        f"{invited.name} in {invited.country} is invited, and has {'declined' if key else 'not come yet'}; "
-        f"it must see the fingerprint {fingerprint(board.now()[0].digest)}"
+        f"{invited.name} in {invited.country} is invited, and has "
+        + ("declined" if key else f"not come yet; it must see the fingerprint {fingerprint(board.now()[0].digest)}")
         for invited, key, status in board.invitations()
         if status != "here"
     ]

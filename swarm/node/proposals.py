@@ -58,7 +58,7 @@ async def keep_sharing(engine: Engine, board: Board) -> NoReturn:
         news = events.MembersAwaited(
             absent=() if engine.is_sampled else tuple(absent),
             invited=tuple(wording.open_invitations(board)),
-            proposals=tuple(wording.open_proposal(each, rules) for each in board.proposals()),
+            proposals=tuple(wording.open_proposal(each, rules) for each in board.proposals(ctx.head.round)),
             pauses=ctx.run.secure is not None and len(here) < SECURE_MEMBERS,
         )
         if news != said:

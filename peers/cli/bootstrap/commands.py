@@ -135,12 +135,10 @@ def bootstrap(
                 opening = open_network(identity or founded, [address], _say, outside=chosen, forward_port=forward_port)
                 run_until_signal(serve_draft(draft, opening, as_json=as_json))
         except KeyboardInterrupt:
-            _say("keys and signatures are kept: the same command goes on")
+            _say("keys and signatures are kept: the same command goes on" + ", without --reinvite" * bool(reinvite))
             return
     elif reinvite or without:
-        raise UsageError(
-            "--reinvite and --without are for a draft: leave them out. `tapestry run invite` adds a member"
-        )
+        _say("--reinvite and --without have no effect on a signed charter: `tapestry run invite` adds a member")
     signed = files.read(charter)
     folder = state or bootstrap_folder(signed.charter)
     folder.mkdir(parents=True, exist_ok=True)

@@ -7,6 +7,7 @@ from bootstrap.node import offered_by
 from bootstrap.signing import collect_signatures
 from peers.cli.bootstrap.role import limits_of
 from peers.cli.output import say, show
+from swarm.charter.rules import SECURE_MEMBERS
 from swarm.governance.draft import Draft
 from swarm.governance.invitations import VALID_DAYS
 from swarm.governance.wording import who_is_missing
@@ -24,7 +25,9 @@ async def serve_draft(draft: Draft, opening: AbstractAsyncContextManager[Network
             f"send each member its own line, in private. A line works for one member, within {VALID_DAYS} days, as "
             "`tapestry join INVITATION --data DIR`",
             *(f"{name}: tapestry join {text}" for name, text in made.items()),
-            "if a member declines or never comes, start this command again with --without NAME",
+            "if a member declines or never comes, start this command again with --without NAME"
+            if len(made) > SECURE_MEMBERS
+            else "if a member declines or never comes, found the run again with another one",
             "if a line is lost or misused, --reinvite NAME replaces it",
         ]
 

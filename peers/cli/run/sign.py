@@ -45,7 +45,7 @@ def sign(
 ) -> None:
     """Add your signature to a proposal. The last signature that it needs puts it in force.
 
-    It first shows what the proposal does, and asks. A script gives --proposal, a file, or --yes.
+    It first shows what the proposal does, and asks. A script gives --proposal or a file.
     """
     if file and name:
         raise UsageError("give either a file or --proposal")
@@ -54,7 +54,7 @@ def sign(
     else:
         documents = _documents_in(file)
         shown = visit(invite, identity, _check_signer, partial(_read, documents)) if asks(yes=yes) else Outcome()
-    if asks(yes=yes) or not (file or name or yes):
+    if asks(yes=yes) or not (file or name):
         for line in shown.lines:
             say(line)
         if not asks(yes=yes):
@@ -89,7 +89,7 @@ async def find_open(name: str, at: Visit) -> tuple[list[proposal.Document], Outc
     await steering.look()
     rules, key = steering.rules, at.key.peer_id
     board = await board_of(at, rules, steering.next_term)
-    listed = board.proposals()
+    listed = board.proposals(steering.end.round)
     found = [each for each in listed if not name or name.lower() in (each.id, each.id[: wording.SHORT_ID])]
     found = [each for each in found if key in proposal.may_sign(each.documents[0], rules)]
     found = [each for each in found if key not in each.signers] or found  # signing again delivers a complete one

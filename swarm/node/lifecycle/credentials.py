@@ -138,7 +138,7 @@ class Credentials:
             why = run.rules.revoked.reason_for(signed)
             if why == LEAVES:
                 raise PassportError(
-                    f"{signed.payload.member} has left the run: `tapestry export` still takes its model"
+                    f"{signed.payload.member} has left the run: `tapestry export {self._config.state}` writes its model"
                 )
             refusal = f"the charter refuses this passport: {verdict.reason.value.replace('_', ' ')}"
             raise PassportError(f"{refusal}; the members have banned this peer: {why}" if why else refusal)

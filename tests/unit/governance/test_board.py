@@ -3,6 +3,7 @@
 from pathlib import Path
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
@@ -10,8 +11,10 @@ from msgspec.structs import replace
 from swarm.charter import epochs, proposal
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules
+from swarm.charter.restart import Restart, SignedRestart
+from swarm.errors import CharterError
 from swarm.governance.board import MAX_OPEN_A_MEMBER, Board, id_of
-from swarm.governance.invitations import UNKNOWN, USED, VALID_S, reply_to, ticket_of
+from swarm.governance.invitations import DECLINED, UNKNOWN, USED, VALID_S, reply_to, ticket_of
 from swarm.governance.wording import open_invitations, open_proposal
 from swarm.net import wire
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
@@ -81,12 +84,30 @@ def test_an_invitation_becomes_a_proposal_for_the_first_key_that_accepts() -> No
     board = board_at()
     assert answer(3) == UNKNOWN
     board.take([wire.seal(FIRST, INVITED)])
-    answer(3, declines=True)
-    assert "rome in IT is invited, and has declined" in open_invitations(board)[0] and not board.proposals()
-    assert answer(4) == USED != answer(3)
+    assert answer(3) != USED == answer(4)
     post(board, *board.proposals()[0].documents, 1)
     assert answer(3) == wire.Signing((("m0", "here"), ("m1", "signed"), ("m2", "here")))
     assert "new region it of IT, new member rome with key fingerprint" in open_proposal(*board.proposals(), RULES)
+    assert answer(3, declines=True) == answer(3) == DECLINED
+    assert open_invitations(board) == ["rome in IT is invited, and has declined"]
+
+
+def test_a_signer_sees_a_delay_and_no_overtaken_recovery() -> None:
+    board = board_at()
+    post(board, SignedAmendment(amendment=replace(change().amendment, from_round=10**9)), 0)
+    post(
+        board,
+        SignedRestart(restart=Restart(run_id=RULES.run_id, term=1, round=0, record="", peers=(OTHER.peer_id,))),
+        0,
+    )
+    assert len(board.proposals(head=0)) == 2
+    assert "only from round 1,000,000,000" in open_proposal(*board.proposals(head=1), RULES)
+
+
+def test_an_amendment_that_needs_no_known_release_is_refused() -> None:
+    odd = SignedAmendment(amendment=replace(change().amendment, charter=replace(RULES.charter, needs="x")))
+    with pytest.raises(CharterError, match="must be a release"):
+        epochs.plus(RULES, proposal.encode(odd))
 
 
 @given(st.integers(0, 3), st.integers(0, 5), st.text() | st.binary() | st.integers(-(2**63), 2**63 - 1))

@@ -14,19 +14,19 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
 from peers.cli.charter.terms import terms
-from swarm.charter import files
+from swarm.charter import files, proposal
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.signing import SignedCharter, sign_charter, valid_signers
 from swarm.errors import CharterError, ProtocolError, UsageError
 from swarm.governance.applicant import Applicant
 from swarm.governance.draft import Draft, Invitee, is_draft, people, save_invitees
-from swarm.governance.invitations import VALID_S, reply_to
+from swarm.governance.invitations import VALID_S, admitting, reply_to
 from swarm.governance.wording import who_is_missing
 from swarm.identity.key import Identity
 from swarm.net import invite, wire
 from tests.long import LAB
-from tests.simulation import CREATED_S, make_charter, peer_identity
+from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
 ANYWHERE = invite.Invite("0" * 64, (f"/ip4/127.0.0.1/tcp/1/p2p/{peer_identity(0).peer_id}",))
 STRANGER = peer_identity(999)
@@ -197,6 +197,23 @@ def test_a_threshold_of_signatures_does_not_begin_the_run(tmp_path: Path) -> Non
     for member in node.members[:2]:
         with pytest.raises(CharterError, match="not all members signed"):
             node.visit(member)
+
+
+def test_being_named_in_an_amendment_is_not_consent() -> None:
+    signed = sign_charter(SignedCharter(charter=make_charter(1, members=1)), MEMBER_KEYS[0])
+    rules = Rules.genesis(signed.charter)
+    added = proposal.encode(proposal.signed(admitting(rules, "rome", "IT", STRANGER.peer_id), rules, MEMBER_KEYS[0]))
+
+    async def ask(request: wire.Frame, _: UnionType) -> wire.Frame:
+        is_charter = isinstance(request, wire.GetCharter)
+        return wire.CharterIs(files.encode_toml(signed).encode()) if is_charter else wire.DocumentsAre((added,))
+
+    invitation = invite.Invitation(invite.Invite(rules.run_id, ()), "rome", "IT", bytes(16))
+    member = Applicant(invitation, STRANGER, peer_identity(5).peer_id)
+    shown = run_virtual(member.wait(ask, print))
+    assert not member.is_member
+    member.agree(shown)
+    assert run_virtual(member.wait(ask, print)) == shown and member.is_member
 
 
 def test_a_reply_cannot_be_moved_to_another_key(tmp_path: Path) -> None:
