@@ -62,6 +62,12 @@ class Model(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     dtype: Dtype = "float32"
     """Of the adopted weights, and so of exports. The Shared Base is always float32."""
     adapter: Adapter = Adapter()
+    named_tensors: bool = False
+    """Whether the model's files list the tensors of the members' own model (`swarm.diloco.layout`). The vector may then
+    hold buffers, and exports have the tensors' names."""
+    statistics: int = 0
+    """Elements at the front of the vector that are running statistics, such as BatchNorm's. Peers measure them anew in
+    every round, so they get no error feedback, and guards do not compare their directions."""
 
     @property
     def is_adapter(self) -> bool:
@@ -100,7 +106,10 @@ def with_tokens(config: Config, tokens: Config) -> Config:
 
 
 def check_adapter(model: Model) -> None:
-    """Raises CharterError, which names the key."""
+    """Checks the fields that make the vector something else than all parameters. Raises CharterError with the key."""
+    check_number("model.statistics", model.statistics, 0, model.parameters if model.named_tensors else 0)
+    if model.named_tensors and (model.config_json or not model.files_digest):
+        raise CharterError("model.named_tensors needs model.files_digest, and no model.config_json")
     adapter = model.adapter
     if adapter == Adapter():
         return

@@ -60,6 +60,7 @@ class TrainerRounds:
                 ctx.sink(events.UpdateLate(round=ctx.round, tokens=left.carried_tokens, kept=False, reason=reason))
             left = LeftOver(Residual(ctx.run.fragments, ctx.replica.store.chunks))
         self._residual = left.residual
+        self._residual.statistics = ctx.run.charter.model.statistics
         self.updates = UpdateTracker(
             ctx.replica.rulebook, ctx.me, trainer, left.residual, ctx.sink, left.carried_tokens
         )

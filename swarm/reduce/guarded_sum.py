@@ -129,10 +129,14 @@ class GuardedSum:
         """Adds the encoded mean of a group of `peers`. Its bytes were checked."""
         self._take(len(self._given), _Given(bytes(data), weight, self._norm(data), length, self._peak(peers, length)))
 
-    def merge(self) -> Merged:
-        """The mean of all updates that count, in the memory of `sum_n`."""
+    def merge(self, *, has_statistics: bool = False) -> Merged:
+        """The mean of all updates that count, in the memory of `sum_n`.
+
+        Running statistics are no evidence for the judge: a peer with other data pulls them against all others for good.
+        """
         counted = self._bounded(self._allowed())
-        self._show_judge(counted)
+        if not has_statistics:
+            self._show_judge(counted)
         if self._allowed() != counted.keys():
             counted = self._bounded(self._allowed())
         weight = sum(given.weight for given in counted.values())

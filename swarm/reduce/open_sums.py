@@ -232,7 +232,9 @@ class GuardedOpenSums(OpenSums):
         if open_sum is None or guarded is None:
             return self._nothing(chunk)
         self._keep(guarded.sum_n)
-        merged = guarded.merge()
+        fragments, model = self._run.fragments, self._run.charter.model
+        statistics = fragments.in_front(model.statistics, fragments.of_round(self._roster.round), chunk)
+        merged = guarded.merge(has_statistics=statistics > 0)
         if merged.own_factor:
             self._own_factors[chunk] = merged.own_factor
         counted = frozenset(open_sum.counted) - {self._roster.index[peer] for peer in merged.left_out}

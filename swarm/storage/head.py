@@ -202,7 +202,8 @@ async def _write_over(run: Run, head: Head, results: Sequence[Buffer], peers: Se
         stepped = _step_chunk(run, vectors, chunk, result, mean_n, steps, in_mean)
         leaves[chunk :: whole.chunks], checksums[chunk :: whole.chunks] = stepped
         if (rule := run.secure) is not None:
-            ranges.append(run.secure_codes.next_ranges(mean_n, kappa=rule.kappa, floor_rms=rule.floor_rms))
+            statistics = max(0, run.charter.model.statistics - whole.bounds(chunk).start)
+            ranges.append(run.secure_codes.next_ranges(mean_n, statistics, kappa=rule.kappa, floor_rms=rule.floor_rms))
         return thread_cpu_s() - began_cpu_s
 
     cpu_s = 0.0

@@ -45,6 +45,8 @@ class Residual:
         self._store = residual_store(chunks or ChunkStores(), fragments)
         self._kept: list[Int8Chunks | None] = [None] * fragments.count
         """By fragment; None for zeros."""
+        self.statistics = 0
+        """The charter's `model.statistics`. Each update has their whole distance from the base, so nothing is added."""
 
     @property
     def is_empty(self) -> bool:
@@ -101,9 +103,11 @@ class Residual:
         def apply(chunk: int) -> None:
             bounds = kept.grid.bounds(chunk)
             x_n = x_F[bounds]
+            measured = x_n[: self._fragments.in_front(self.statistics, fragment, chunk)].copy()
             if scale != 1:
                 x_n *= scale
             kept.add_to(chunk, x_n, factor)
+            x_n[: measured.size] = measured
             x_F[bounds] = x_n  # costs nothing for an array, whose slice is a view
 
         try:

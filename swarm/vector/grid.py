@@ -118,6 +118,11 @@ class Fragments:
     def of_round(self, round_number: int) -> int:
         return (round_number - 1) % self.count
 
+    def in_front(self, elements: int, fragment: int, chunk: int) -> int:
+        """How many of the whole vector's first `elements` lie in a chunk of a fragment."""
+        there = self.whole.bounds(chunk * self.count + fragment)
+        return max(0, min(elements, there.stop) - there.start)
+
     def changed(self, first: int, last: int) -> range | list[int]:
         """The fragments that rounds `first` to `last` have changed."""
         if last - first + 1 >= self.count:

@@ -95,14 +95,20 @@ class SecureCodes:
             rows_RB *= steps_K[blocks, None]
         return out_N
 
-    def next_ranges(self, mean_N: Vector, *, kappa: float, floor_rms: float) -> Vector:
-        """The ranges that follow from a committed mean of one chunk, float32 [K]: the same bits on every CPU."""
+    def next_ranges(self, mean_N: Vector, statistics: int = 0, *, kappa: float, floor_rms: float) -> Vector:
+        """The ranges that follow from a committed mean of one chunk, float32 [K]: the same bits on every CPU.
+
+        The first `statistics` elements get room for twice their last move. A few of them may have far to go, and would
+        hardly raise their block's root mean square.
+        """
         squares_K = np.empty(self.blocks(mean_N.size), np.float64)
         for tile, blocks in self._tiles(mean_N.size):
             rows_RB = mean_N[tile].reshape(blocks.stop - blocks.start, -1).astype(np.float64)
             squares_K[blocks] = _halved(np.multiply(rows_RB, rows_RB, out=rows_RB)) / rows_RB.shape[1]
         # Only operations that IEEE 754 rounds correctly are used, in a fixed order: + * / and square roots.
         ranges_K = kappa * np.maximum(np.sqrt(squares_K), floor_rms)
+        moves = np.abs(mean_N[:statistics])
+        np.maximum.at(ranges_K, np.arange(moves.size) // self.block_elements, 2 * moves)
         return _RANGES.decode(_RANGES.encode(ranges_K.astype(np.float32)), ranges_K.size)
 
     @property
