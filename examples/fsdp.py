@@ -2,8 +2,7 @@
 
 The script takes part in the run of `plain_pytorch.py`, with the same charter. The number of devices may differ:
 
-    torchrun --standalone --nproc-per-node 8 examples/fsdp.py --charter run.toml --bootstrap MULTIADDR \\
-        --identity peer.key --state state-1
+    torchrun --standalone --nproc-per-node 8 examples/fsdp.py --bootstrap INVITE --state state-1
 
 Lines marked (1) to (3) differ from training alone. DistributedDataParallel works as well as `fully_shard`.
 """

@@ -1,14 +1,12 @@
 """A plain PyTorch loop that trains together with others. Three lines differ from training alone, marked (1) to (3).
 
 The data are made up: every participant draws its own points of one hidden linear map, seeded by --seed. A small network
-learns the map. Make a charter for this model once, then start the loop on as many machines as you like:
+learns the map. Found a run for this model once, then start the loop on as many machines as you like:
 
     python examples/plain_pytorch.py --save-model model.safetensors
-    tapestry charter new run.toml --adopt model.safetensors --open --name regression --region eu=DE \\
-        --founder KEYID --genesis PEERID --min-contributors 1
-    tapestry charter sign run.toml --identity founder.key
-    tapestry bootstrap --charter run.toml
-    python examples/plain_pytorch.py --charter run.toml --bootstrap MULTIADDR --identity peer.key --state state-1
+    tapestry found regression --name regression --open --adopt model.safetensors
+    tapestry bootstrap --charter regression/charter.toml
+    python examples/plain_pytorch.py --bootstrap INVITE --state state-1
 
 Ctrl+C ends the loop after the step in progress. The same command goes on from there. The node keeps the Shared Base;
 this script keeps its optimizer's state and its place in the data.
@@ -86,9 +84,9 @@ def go_on(kept: Path, optimizer: torch.optim.Optimizer, points: torch.Generator)
 
 def read_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Train a small network together with others.")
-    parser.add_argument("--save-model", metavar="FILE", help="write the untrained model for `charter new --adopt`")
+    parser.add_argument("--save-model", metavar="FILE", help="write the untrained model for `tapestry found --adopt`")
     parser.add_argument("--charter", help="charter file; fetched from --bootstrap if left out")
-    parser.add_argument("--bootstrap", action="append", default=[], metavar="MULTIADDR", help="whom to join through")
+    parser.add_argument("--bootstrap", action="append", default=[], metavar="INVITE", help="or a multiaddr")
     parser.add_argument("--policy", help="policy file that labels the data; open data if left out")
     parser.add_argument("--identity", help="key file; made in --state if left out")
     parser.add_argument("--passport", help="passport file; a members' run needs one")

@@ -136,11 +136,7 @@ def first_weights(
         tokenizer = corpora[0] / TOKENIZER_FOLDER if corpora else None
         return _with_loss(_with_state(draft, state), tokenizer), FirstWeights(state.base)
     if typed.is_file():
-        from peers.models.model import adopted_state
-
-        require_shareable(typed)
-        state = adopted_state(typed, draft.outer, draft.reduce, room, say)
-        return _with_state(draft, state), FirstWeights(state.base)
+        return _from_file(draft, typed, room, say)
     # Before gigabytes are downloaded.
     if corpora and tokenizer_digest_of(locate.resolve(typed, weights=False).folder) != draft.model.tokenizer_digest:
         raise UsageError(
@@ -169,6 +165,21 @@ def first_weights(
     frozen = None if lora is None else found.folder
     start = FirstWeights(checkpoint.state.base, files, checkpoint.logits_LV, checkpoint.adapted, frozen)
     return _with_loss(charter, found.folder if model.tokenizer_digest else None), start
+
+
+def _from_file(draft: Charter, path: Path, room: "Room", say: "Say") -> tuple[Charter, FirstWeights]:
+    """Without statistics and masks, the preset decides whether tensors are named: `charter new` exports one vector."""
+    from peers.models.model import state_of  # imports torch
+    from peers.models.state_dict import read_state_dict
+
+    require_shareable(path)
+    own = read_state_dict(path)
+    if own.layout.statistics or any(each.is_floating_point() for each in own.layout.constants.values()):
+        if draft.training.mode == "gradient":
+            raise UsageError(f"{path} has buffers, which have no gradients: take mode diloco, or leave them out")
+        draft = replace(draft, model=own.named_in(draft.model))
+    state = state_of(own.vector, draft.outer, draft.reduce, room, say)
+    return _with_state(draft, state), FirstWeights(state.base, own.layout.files())
 
 
 def _with_state(draft: Charter, state: "State0") -> Charter:

@@ -1,13 +1,87 @@
-"""The settings of a run whose members bring their own model and training loop."""
+"""The settings of a run whose members bring their own model and training loop.
+
+Nothing is known of such a model's speed, rate or data. So rounds are due by the clock, and the outer step is the plain
+mean, which suits trained and untrained weights alike.
+"""
 
 from typing import Any
 
-from peers.founding.options import RunOptions
-from peers.founding.presets import Preset, with_settings
-from swarm.charter.manifest import Charter
+from msgspec.structs import replace
 
-PRESET = Preset(with_settings, tries_new_models=False, notes_corpora=False)
+from peers.data.tokenizer import TOKENIZER_NAME
+from peers.founding.options import RunOptions
+from peers.founding.pacing import PRETRAINED, usual_chunk_elements, with_codec
+from peers.founding.presets import Preset, link_round_seconds
+from peers.models.hub import CONFIG_NAME
+from swarm.charter.manifest import Charter, Mean, Quorum, RateDecay, Weights
+from swarm.charter.needs import stated
+from swarm.charter.rules import MAX_ROUND_S
+from swarm.errors import UsageError
+
+_LEAST_ROUND_S = 5.0
+"""Leaves a CPU time for some steps of a small net."""
+_RATE = 1e-3
+"""The default of torch's AdamW."""
+
+
+def _complete(draft: Charter, options: RunOptions) -> Charter:
+    """The model travels in one fragment, because weights in `channels_last` cannot be cut."""
+    from peers.models.state_dict import read_state_dict  # imports torch
+
+    file = options.adopt
+    assert file is not None, "this preset is for a safetensors file"
+    if all(file.with_name(name).is_file() for name in (CONFIG_NAME, TOKENIZER_NAME)):
+        raise UsageError(
+            f"{file} lies beside a language model's config and tokenizer: give the model's whole folder. For a "
+            "training loop of your own, copy the file to another folder"
+        )
+    for option, value in (("--corpus", options.corpus), ("--peers", options.peers), ("--tflops", options.tflops)):
+        if value:
+            raise UsageError(f"{option} is for the built-in trainer, and {file} needs your own loop: leave it out")
+    training = replace(
+        draft.training,
+        waits=False,
+        # A step counts as one token unless the loop reports more. The limits on means then grow with the steps.
+        batch_size=options.batch_size or 1,
+        sequence_length=options.sequence_length or 1,
+        inner_lr=options.inner_lr or _RATE,
+        recipe=replace(draft.training.recipe, warmup_steps=options.warmup_steps or 0),
+    )
+    charter = replace(
+        draft,
+        model=read_state_dict(file).named_in(draft.model),
+        lr_decay=RateDecay(tokens=options.tokens or 0),
+        outer=PRETRAINED,
+        reduce=replace(draft.reduce, chunk_elements=usual_chunk_elements(draft.model.parameters)),
+        aggregation=Mean(guarded=True),
+        weights=Weights(policy="tokens"),
+        quorum=Quorum(kind="committee"),
+    )
+    charter = with_codec(charter, options.codec or "int8")
+    usual_s = min(MAX_ROUND_S, max(_LEAST_ROUND_S, link_round_seconds(charter, options.link_mbit)))
+    return stated(replace(charter, training=replace(training, round_seconds=options.round_seconds or usual_s)))
+
+
+PRESET = Preset(_complete, tries_new_models=False, notes_corpora=False)
 
 
 def report(charter: Charter, options: RunOptions) -> tuple[dict[str, Any], list[str]]:
-    return {}, []
+    """The settings that concern a loop, as fields for `--json` and as lines."""
+    from peers.founding.summary import document
+
+    training, statistics = charter.training, charter.model.statistics
+    buffers = (
+        f"with {statistics:,} values of running statistics"
+        if statistics
+        else "which has no running statistics: if the model has BatchNorm, save its whole state_dict"
+    )
+    return {"recipe": document(charter), "statistics": statistics, "warnings": []}, [
+        "each peer trains with a loop of its own, as in examples/vision.py:",
+        "  with swarm.join(INVITE) as run:",
+        "      optimizer = run.wrap(model, optimizer)",
+        f"rounds average the floating-point tensors of {options.adopt}, {buffers}",
+        f"a round is due every {training.round_seconds:g} s (--round-seconds)"
+        if training.round_seconds
+        else f"a round is due after {training.inner_steps:,} steps of every peer (--inner-steps)",
+        f"a loop keeps its own learning rate, or follows the run's {training.inner_lr:g} (--inner-lr) with set_rate",
+    ]

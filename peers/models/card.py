@@ -94,7 +94,8 @@ def model_card(run: Run, mark: ChainPosition, dtype: str, *, is_adapter: bool = 
             f"{', '.join(map(as_code, each.licences)) or 'no stated licence'}, digest {as_code(each.digest)}."
             for each in corpora
         ),
-        f"- Peers {'may also train' if corpora else 'train'} on text of their own, which this card cannot name.",
+        f"- Peers {'may also train' if corpora else 'train'} on {'text' if model.config_json else 'data'} of their "
+        "own, which this card cannot name.",
         "",
         "## Limits",
         "",

@@ -1,7 +1,7 @@
 """Makes models from a charter: any causal LM that `transformers` can build, and its flat vector.
 
 Weights are read and written as safetensors only. The flat vector holds the floating-point parameters in the order of
-their names (swarm.vector.flatten). A member's own checkpoint is adopted in the same order.
+their names (swarm.vector.flatten).
 """
 
 import json
@@ -9,7 +9,6 @@ import sys
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -22,12 +21,11 @@ from transformers.utils import logging as transformers_logging
 
 from peers.data.shards.encoding import BYTE_VALUES
 from peers.models.attention import attend_without_mask
-from peers.models.mapped import mapped_tensors
 from peers.models.outline import Outline, Take, weightless
 from peers.models.torch_modes import product_dtype
 from swarm.chain.run import outer_rule
 from swarm.charter.manifest import Outer, Reduce
-from swarm.errors import ModelError, UsageError, first_line
+from swarm.errors import ModelError, first_line
 from swarm.vector.digest import state_digest
 from swarm.vector.flatten import elements, named_parameters, places, scatter, schema, schema_digest, trained_parameters
 from swarm.vector.grid import Grid, Readable, Vector
@@ -135,25 +133,6 @@ def state_from(base_N: Vector, named: Mapping[str, torch.Tensor], outer: Outer, 
 def vector_parameters(model: torch.nn.Module) -> dict[str, torch.Tensor]:
     """The parameters in the flat vector: the adapter's if the model has one, and else all."""
     return trained_parameters(model) if hasattr(model, "peft_config") else named_parameters(model)
-
-
-def adopted_state(path: Path, outer: Outer, reduce: Reduce, room: Room = IN_MEMORY, say: Say = quiet) -> State0:
-    """State 0 from a safetensors checkpoint that members bring themselves.
-
-    Raises:
-        UsageError: `path` does not exist.
-        ModelError: the file is no safetensors file, or has no floating-point tensors.
-    """
-    if not path.is_file():
-        raise UsageError(f"checkpoint {path} does not exist")
-    try:
-        tensors = mapped_tensors(path)
-    except ModelError as error:
-        raise ModelError(f"{path} is not a safetensors file: {first_line(error.__context__ or error)}") from None
-    named = {name: tensor for name, tensor in sorted(tensors.items()) if tensor.is_floating_point()}
-    if not named:
-        raise ModelError(f"{path} holds no floating-point tensor")
-    return state_of(named, outer, reduce, room, say)
 
 
 def load_vector(model: PreTrainedModel, vector_N: Readable) -> None:

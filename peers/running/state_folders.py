@@ -5,25 +5,19 @@ from pathlib import Path
 from swarm.charter.manifest import Charter
 from swarm.charter.signing import run_id
 from swarm.errors import StateError
-from swarm.node.lifecycle.paths import default_state
+from swarm.node.lifecycle.paths import RUN_CHARACTERS, RUN_PREFIX, default_state
+from swarm.node.lifecycle.paths import place_of as place_of
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.storage.disk import replace_file
 
-_PREFIX = "run-"
-_RUN_CHARACTERS = 16
 _SHARED = "bootstrap"
 _SHARED_UNTIL = "shared-until"
 """Unix seconds. A run whose charter is younger never had its node in the shared folder."""
 
 
-def place_of(run_id: str) -> Path:
-    """The state folder for this run. It may not exist yet."""
-    return default_state().with_name(f"{_PREFIX}{run_id[:_RUN_CHARACTERS]}")
-
-
 def places() -> list[Path]:
     """The state folders of all peers that were started without `--state`."""
-    named = f"{_PREFIX}{'[0-9a-f]' * _RUN_CHARACTERS}"  # leaves out other files beside them
+    named = f"{RUN_PREFIX}{'[0-9a-f]' * RUN_CHARACTERS}"  # leaves out other files beside them
     return sorted(folder for folder in (default_state(), *default_state().parent.glob(named)) if folder.is_dir())
 
 
@@ -61,7 +55,7 @@ def bootstrap_folder(charter: Charter) -> Path:
     shared = default_state().with_name(_SHARED)
     if (shared / "identity.key").exists() and charter.run.created <= _shared_until(shared):
         return shared
-    return shared.with_name(f"{_SHARED}-{run_id(charter)[:_RUN_CHARACTERS]}")
+    return shared.with_name(f"{_SHARED}-{run_id(charter)[:RUN_CHARACTERS]}")
 
 
 def _shared_until(shared: Path) -> int:

@@ -100,6 +100,23 @@ def log_note(note: Note) -> None:
     _log.log(logging.WARNING if note.is_warning else logging.INFO, "%s", note.text)
 
 
+def log_event(event: AnyEvent) -> None:
+    """Says why a loop waits or its steps do not count: it has no peer's screen."""
+    match event:
+        case Note():
+            log_note(event)
+        case events.QuorumMissing() | events.IslandBegan():
+            _log.warning("round %d waits for more voters. Missing: %s", event.round, ", ".join(event.missing))
+        case events.IslandEnded():
+            _log.warning("enough voters are online: rounds go on")
+        case events.UpdateDenied():
+            _log.warning("this round's update stays on this machine: %s", event.reason)
+        case events.RolledBack():
+            _log.warning("the founders have taken the run back to round %d", event.round)
+        case _:
+            pass
+
+
 class Swarm:
     """This process's place in a run; `close` (or leaving a `with` block) leaves the swarm cleanly."""
 
@@ -121,7 +138,7 @@ class Swarm:
         self._optimizer: SwarmOptimizer | None = None
         self._has_left = False
         self._happened: list[AnyEvent] = []
-        """Events that were read during a wait or at the end, for the next call of `events`."""
+        """Events that were read at the end, for the next call of `events`."""
         self._interrupts = Interrupts(self._end_after_the_step)
 
     @property
@@ -135,13 +152,15 @@ class Swarm:
         """Returns an optimizer that also takes part in rounds; `model` holds the Shared Base when this returns.
 
         Load no weights afterwards: the first step refuses them. The optimizer's own state may be loaded.
-        Frozen parameters stay out of the rounds, unless the charter was made with them.
+        Buffers and frozen parameters stay out of the rounds, unless the charter was made with them.
 
         Raises:
             NetworkError: the node process has ended, for example because this model is not the charter's.
             ModelError: nothing keeps the models of several ranks together; or the model's adapter, frozen weights or
                 trainable parameters are not the charter's.
         """
+        from swarm.diloco.buffers import Buffers, vector_by_layout
+        from swarm.diloco.layout import Layout
         from swarm.diloco.optimizer import SwarmOptimizer
         from swarm.diloco.parameters import is_kept_together, unwrapped, vector_in
         from swarm.diloco.ranked_end import RankedEnd
@@ -156,13 +175,16 @@ class Swarm:
                 "DistributedDataParallel, or fully_shard it, before run.wrap"
             )
         charter, first = self.charter, self._link
-        named = vector_in(model, charter.model)
+        if charter.model.named_tensors:
+            named, buffers = vector_by_layout(model, Layout.read(self.model_files(), charter.model))
+        else:
+            named, buffers = vector_in(model, charter.model), Buffers(model)
         if charter.model.is_adapter:
             check_frozen(unwrapped(model), read_file(self.model_files() / SKETCH_NAME) or b"", charter.model.origin)
         shared = SharedVectors(self._node.shared_fd, self._node.file_fd, self.state)
         end = RankedEnd(first, self._ranks) if first is None or self._ranks.count > 1 else first
         self._optimizer = SwarmOptimizer(
-            model, optimizer, end, shared, charter.training, charter.reduce.chunk_elements, self._ranks, named
+            model, optimizer, end, shared, charter.training, charter.reduce.chunk_elements, self._ranks, named, buffers
         )
         self._optimizer.score_with = self._score
         return self._optimizer
@@ -184,17 +206,13 @@ class Swarm:
         return self.state / model_files.FOLDER_NAME
 
     def wait_until(self, is_here: Callable[[], bool]) -> None:
-        """Waits for files that the node fetches, and logs its notes on them. Raises NetworkError if it ends first."""
+        """Waits for files that the node fetches. Raises NetworkError if it ends first."""
 
         def wait() -> bytes:
             assert self._link is not None, "only rank 0 has a link to the node"
             while not is_here():
                 if self._link.has_word(_LOOK_EVERY_S):
                     raise NetworkError("the node ended before the model's files were here")
-                while (stamped := self._node.next_event(0.0)) is not None:
-                    self._happened.append(event := stamped.event)
-                    if isinstance(event, Note) and event.holds_up == "files":
-                        log_note(event)
             return b""
 
         self._ranks.broadcast_bytes(wait)

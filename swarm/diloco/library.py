@@ -1,6 +1,6 @@
 """Library use: a plain PyTorch loop takes part with three changed lines.
 
-    with swarm.join(charter="charter.toml", bootstrap=[addr]) as run:
+    with swarm.join(INVITE) as run:
         optimizer = run.wrap(model, torch.optim.AdamW(model.parameters(), lr=4e-4))
         while not optimizer.is_finished:
             ...loss.backward(); optimizer.step(); optimizer.zero_grad()
@@ -21,15 +21,21 @@ from collections.abc import Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from swarm.charter import files
-from swarm.clock import process_s
-from swarm.diloco.handle import FirstRanksNode, GivenNode, Swarm, is_given
+from swarm.charter import passport as passports
+from swarm.charter.signing import SignedCharter
+from swarm.clock import process_s, unix_s
+from swarm.diloco.handle import FirstRanksNode, GivenNode, Swarm, is_given, log_event
 from swarm.diloco.ranks import Ranks, ranks_here
 from swarm.errors import NetworkError, PolicyError, TapestryError, UnlabelledDataError, UsageError
-from swarm.net.invite import ways_in
-from swarm.node.lifecycle.config import ANY_PORT, NodeConfig
-from swarm.node.lifecycle.paths import default_state
+from swarm.net.invite import Invite, decode, encode, ways_in
+from swarm.node.lifecycle.config import ANY_PORT, NO_PASSPORT, NodeConfig
+from swarm.node.lifecycle.paths import default_state, place_of
+from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, PreflightProcess
 from swarm.node.lifecycle.spawn import NodeProcess, wait_for_charter
+from swarm.node.lifecycle.state_lock import StateLock
 from swarm.node.lifecycle.unlabelled import require_label
 from swarm.node.training.memory import for_vectors
 from swarm.sandbox.levels import NONE, UNCONFINED, is_enough, refusal
@@ -45,6 +51,7 @@ PathText = str | Path
 
 
 def join(
+    invite: str | None = None,
     *,
     charter: PathText | None = None,
     bootstrap: Sequence[str] | str = (),
@@ -64,14 +71,16 @@ def join(
     all arguments are ignored. Of several ranks, the first one starts the node, and its arguments count.
 
     Args:
+        invite: as `tapestry bootstrap` prints it. If the run needs a passport and this peer has none, the call logs
+            the line that a member must type, and waits.
         charter: charter file; fetched from the swarm if left out.
         bootstrap: invites or multiaddrs to join through, or a single one.
         policy: policy file that labels the data this loop trains on; `policy.toml` beside the charter if there is one.
             Without either the data of an open run counts as open, with a warning; a members' run is refused.
         identity: key file; made in the state folder if left out.
-        passport: passport file; needed unless the run is open.
+        passport: passport file; needed unless the run is open or `invite` is given.
         jurisdiction: a country's name or ISO 3166 code, for a volunteer in an open run.
-        state: state folder; `$XDG_STATE_HOME/tapestry/default` if left out.
+        state: state folder; if left out, that of `tapestry join INVITE`, or else `$XDG_STATE_HOME/tapestry/default`.
         listen: multiaddrs to listen on.
         run_id: the run to insist on.
         max_rounds: stop when the Shared Base has reached this round.
@@ -89,40 +98,31 @@ def join(
     if not ranks.is_first:
         return _join_first_rank(ranks)
     with _failure_told_to(ranks):
-        if not bootstrap and charter is None:
-            raise UsageError("give swarm.join a charter file, a bootstrap address, or both")
-        ways = ways_in([bootstrap] if isinstance(bootstrap, str) else bootstrap, run_id)
-        folder = Path(state) if state is not None else default_state()
+        if invite is None and not bootstrap and charter is None:
+            raise UsageError("give swarm.join an invite; or a charter file, a bootstrap address, or both")
+        ways = ways_in([bootstrap] if isinstance(bootstrap, str) else bootstrap, run_id, invite=invite)
+        invited = None if invite is None else decode(invite)
+        folder = Path(state) if state is not None else place_of(invited.run_id) if invited else default_state()
         rules = _policy(policy, charter)
         keep_policy(folder, rules)
-        node = NodeProcess(
-            NodeConfig(
-                join=ways.addresses,
-                state=str(folder),
-                listen=tuple(listen),
-                identity=_text(identity),
-                passport=_text(passport),
-                jurisdiction=jurisdiction,
-                policy=rules.digest,
-                restrictions=join_all(restrictions_of(dataset, rules.isolation) for dataset in rules.datasets),
-                data=tuple(DataUsed.of(dataset) for dataset in rules.datasets),
-                charter=_text(charter),
-                run_id=ways.run_id,
-                max_rounds=max_rounds,
-                vectors_bytes=for_vectors(memory_gb),
-                needs_frozen=True,  # the node fetches them only once the loop has searched for them
-                began_s=process_s(),
-            )
+        config = NodeConfig(
+            join=ways.addresses,
+            state=str(folder),
+            listen=tuple(listen),
+            identity=_text(identity),
+            passport=_text(passport),
+            jurisdiction=jurisdiction,
+            policy=rules.digest,
+            restrictions=join_all(restrictions_of(dataset, rules.isolation) for dataset in rules.datasets),
+            data=tuple(DataUsed.of(dataset) for dataset in rules.datasets),
+            charter=_text(charter),
+            run_id=ways.run_id,
+            max_rounds=max_rounds,
+            vectors_bytes=for_vectors(memory_gb),
+            needs_frozen=True,  # the node fetches them only once the loop has searched for them
+            began_s=process_s(),
         )
-        try:
-            ready, _ = wait_for_charter(node, START_LIMIT_S)
-            signed = files.read(Path(ready.path))
-            require_label(rules.digest, signed.charter)
-        except BaseException as error:
-            node.close()
-            if isinstance(error, NetworkError):
-                _require_label_in(folder, rules.digest)
-            raise
+        node, signed = _start_invited(config, invited) if invited and passport is None else _start(config)
         if rules.digest == OPEN_ONLY.digest:
             _log.warning(
                 "open run, no policy: what this loop trains on is taken to be open data (policy=FILE labels it)"
@@ -130,6 +130,42 @@ def join(
         joined = Swarm(node, signed, ranks, folder.absolute())
         ranks.broadcast_bytes(joined.where)
         return joined
+
+
+def _start(config: NodeConfig) -> tuple[NodeProcess, SignedCharter]:
+    """A node that has verified its charter and its passport."""
+    node = NodeProcess(config)
+    node.on_event = log_event
+    try:
+        ready, _ = wait_for_charter(node, START_LIMIT_S)
+        signed = files.read(Path(ready.path))
+        require_label(config.policy, signed.charter)
+    except BaseException as error:
+        node.close()
+        if isinstance(error, NetworkError):
+            _require_label_in(Path(config.state), config.policy)
+        raise
+    return node, signed
+
+
+def _start_invited(config: NodeConfig, invite: Invite) -> tuple[NodeProcess, SignedCharter]:
+    """The same with the state folder's passport. Waits for one if the rules in force admit no volunteers."""
+    kept = Path(config.state, PASSPORT_NAME).absolute()
+    if not (kept.exists() and unix_s() < passports.read(kept).payload.expires):
+        try:
+            return _start(config)
+        except NetworkError as error:
+            if not str(error).startswith(NO_PASSPORT):
+                raise
+        with StateLock(kept.parent), PreflightProcess(config, ()) as scout:
+            _log.warning(
+                "waiting to be let in: send a member this line. They type their key file for KEY and your country for "
+                "COUNTRY\ntapestry admit %s --invite %s --identity KEY --jurisdiction COUNTRY",
+                scout.found().peer_id,
+                encode(invite),
+            )
+            scout.wait_for_passport()
+    return _start(replace(config, passport=str(kept)))
 
 
 @contextmanager

@@ -7,7 +7,7 @@ A round has a planned length, by the charter's clock or its token target. It is 
 however many steps this machine has made. Without either it is due after H steps.
 
 Both modes then wait for the new Shared Base and go on from it. Where the charter says that nobody waits, the loop goes
-on at once, and takes the new base under its steps later. Only floating-point parameters are shared; buffers are not.
+on at once, and takes the new base under its steps later. Buffers are shared if the charter has them (`buffers.py`).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -19,6 +19,7 @@ import torch
 from torch import nn
 
 from swarm.charter.manifest import RateDecay, Reduce, Training
+from swarm.diloco.buffers import Buffers
 from swarm.diloco.inner_steps import InnerSteps, copy_from_first
 from swarm.diloco.pace import StepPace, TokenCount
 from swarm.diloco.parameters import add_gradients, forget_gathered, shared_parameters
@@ -59,11 +60,12 @@ class SwarmOptimizer(torch.optim.Optimizer):
         chunk_elements: int = Reduce().chunk_elements,
         ranks: Ranks = ALONE,
         named: Mapping[str, torch.Tensor] | None = None,
+        buffers: Buffers | None = None,
     ) -> None:
         """Shakes hands with the node and loads the Shared Base into `model`: blocks until the base is there.
 
         Each of several ranks makes an optimizer, and `end` is then a `RankedEnd`. `named` has the parameters that are
-        the run's vector (`swarm.diloco.parameters`); by default, all of the model's.
+        the run's vector (`swarm.diloco.parameters`); by default, all of the model's. It includes `buffers.copies`.
 
         Raises:
             NetworkError: the node process has ended.
@@ -75,6 +77,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self.param_groups = inner.param_groups
         self.state = inner.state
         self._model = model
+        self._buffers = buffers or Buffers()
         self._ranks = ranks
         self._named = named = shared_parameters(model) if named is None else named
         self._weights = places(named)
@@ -181,7 +184,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
                 forget_gathered(self._model)
         if not self._is_awaited or self._fragments.of_round(self._round):
             return None  # a newer base is on its way, or this one has changed in part
-        with holding(self._model, self._weights, self._base_N):
+        with holding(self._model, self._weights, self._base_N, self._buffers):
             return look(self._model)
 
     def report(self, *, tokens: int, loss: float | SupportsFloat) -> None:
@@ -290,13 +293,16 @@ class SwarmOptimizer(torch.optim.Optimizer):
                 f"the model's weights ({first} first) were changed after run.wrap, which had loaded the Shared Base "
                 "into them. Nothing was handed in: the change would have gone to everybody as this peer's update. "
                 "Load no weights after run.wrap, only the optimizer's state. A run begins from weights of your own "
-                "with `tapestry charter new --adopt`"
+                "with `tapestry found --adopt`"
             )
         self._is_unstepped = False
 
     def _hand_over(self) -> None:
         """Hands the update over; then waits for the next base, if the charter says so."""
         update_F, goes_on = self._shared.update_F, not self._training.waits
+        self._buffers.read()
+        if self.steps:
+            self._buffers.warn_of_unshared()
         if self._gradient_N is None:
             self._inner_steps.take_update(self._fragments.of_round(self._round), update_F, goes_on=goes_on)
         else:
@@ -343,12 +349,13 @@ class SwarmOptimizer(torch.optim.Optimizer):
             case Finish(round_number):
                 self._is_called = round_number == self._round
             case Score(number, table):
-                candidate = holding(self._model, self._weights, self._shared.base(table))
+                candidate = holding(self._model, self._weights, self._shared.base(table), self._buffers)
                 self._end.send(scored(number, candidate, self.score_pieces_with, self.score_with))
             case Stop():
                 self._base_N = self._shared.base(message.table)
                 forget_gathered(self._model)
                 put(self._base_N, self._weights)
+                self._buffers.write()
                 self.is_finished = True
                 self.final_round = message.round
             case _:
@@ -364,11 +371,15 @@ class SwarmOptimizer(torch.optim.Optimizer):
         has_begun = self.steps > 0 or (self._round > 0 and self._fragments.count > 1)
         if base.keeps and has_begun and self._gradient_N is None:
             changed = self._fragments.changed(self._round, base.round - 1)
+            self._buffers.read()
             self._inner_steps.follow(self._base_N, changed)
             copy_from_first(self._copied, self._ranks)
+            # Statistics are measurements. Their change on top of a base that has made the same change would overshoot.
+            self._buffers.write(statistics=False)
         else:
             self._inner_steps.begin(self._base_N)
             put(self._base_N, () if self._ranks.is_first else self._copied)
+            self._buffers.write()
         self._ranks.wait()  # the first rank's next message lets the node drop the older base
         if not (base.keeps and self.steps):
             self._start_counting()

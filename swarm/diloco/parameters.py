@@ -111,6 +111,11 @@ def _count(named: Mapping[str, Tensor]) -> int:
     return sum(each.numel() for each in named.values())
 
 
+def saved_name(name: str) -> str:
+    """A tensor's name without the parts that a file may lack: those of wrappers, and the name of peft's adapter."""
+    return _ADAPTER_NAME.sub("", plain_name(name))
+
+
 def plain_name(name: str) -> str:
     """The name of a layer or parameter without its wrappers: peft, the compiler, and activation checkpointing."""
     return _WRAPPERS.sub("", name).removeprefix(_PEFT_MODEL).rstrip(".")

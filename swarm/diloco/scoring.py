@@ -7,6 +7,7 @@ from statistics import mean
 
 from torch import Tensor, nn
 
+from swarm.diloco.buffers import Buffers
 from swarm.diloco.parameters import forget_gathered
 from swarm.node.training.messages import Scored
 from swarm.vector.flatten import TensorSpan, put
@@ -14,7 +15,9 @@ from swarm.vector.grid import Readable
 
 
 @contextmanager
-def holding(model: nn.Module, weights: Sequence[TensorSpan], base_N: Readable) -> Generator[nn.Module]:
+def holding(
+    model: nn.Module, weights: Sequence[TensorSpan], base_N: Readable, buffers: Buffers | None = None
+) -> Generator[nn.Module]:
     """Loads a base into the model, and restores the weights on exit.
 
     The correction bytes of 24-bit weights stay untouched, because no forward pass reads them. The gradients of such
@@ -24,7 +27,8 @@ def holding(model: nn.Module, weights: Sequence[TensorSpan], base_N: Readable) -
     try:
         put(base_N, [TensorSpan(place.name, place.tensor, place.start, place.stop) for place in weights])
         forget_gathered(model)
-        yield model
+        with (buffers or Buffers()).written():
+            yield model
     finally:
         forget_gathered(model)
         for place, before in zip(weights, aside, strict=True):

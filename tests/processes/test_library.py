@@ -1,9 +1,12 @@
 """Library use by real processes: the scripts in examples/, with a charter made by a user's commands."""
 
+import re
 import runpy
 import signal
 import sys
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from unittest.mock import patch
 
@@ -11,12 +14,18 @@ import pytest
 from safetensors.torch import load_file
 
 import swarm
+from swarm import events
+from swarm.charter import files, passport, signing
 from swarm.identity.key import Identity
+from swarm.net.invite import Invite, encode
+from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
-from tests.processes.processes import Running, done, wait_for
+from tests.processes.papers import write_data
+from tests.processes.processes import LIMIT_S, Peer, Running, done, entrance_of, wait_for
 
 EXAMPLE = str(Path(__file__).parents[2] / "examples" / "plain_pytorch.py")
 FSDP_EXAMPLE = str(Path(__file__).parents[2] / "examples" / "fsdp.py")
+VISION = str(Path(__file__).parents[2] / "examples" / "vision.py")
 PLAIN = (sys.executable, EXAMPLE)
 TORCHRUN = (sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2", FSDP_EXAMPLE)
 ROUNDS = 4
@@ -72,6 +81,57 @@ def test_two_loops_end_with_the_same_shared_base(tmp_path: Path, mode: str, othe
         assert not first[name].equal(untrained[name]), name
 
 
+def test_friends_train_a_vision_net_whose_run_is_steered(tmp_path: Path) -> None:
+    example, untrained = runpy.run_path(VISION), tmp_path / "net.safetensors"
+    with patch("sys.argv", [VISION, "--save-model", str(untrained)]):
+        example["main"]()
+    made = done("found", tmp_path / "run", "--name", "x", "--open", "--adopt", untrained, "--round-seconds", 0.5)
+    with ExitStack() as stack:
+        server = Peer(tmp_path / "server", "--charter", made["charter"], "--json", "--listen", LOOPBACK, by="bootstrap")
+        stack.callback(server.kill)
+        invite = entrance_of(server)["invite"]
+        founder = (invite, "--identity", made["identity"])
+
+        def friend(name: str) -> Running:
+            words = (invite, "--listen", LOOPBACK, "--out", tmp_path / f"{name}.safetensors")
+            home = {"XDG_STATE_HOME": str(tmp_path / name)}
+            loop = Running(*words, command=(sys.executable, VISION), environment=home)
+            stack.callback(loop.process.kill)
+            return loop
+
+        def has_learnt() -> bool:
+            losses = re.findall(r"loss (\S+)", ada.stdout[seen:])
+            return len(losses) > 3 and float(losses[-1]) < 0.05
+
+        ada, bo = friend("ada"), friend("bo")
+        server.wait_for(events.RoundCommitted, lambda event: len(event.trained) == 2)
+        assert bo.end(signal.SIGINT) == 0, bo.stderr
+        assert "left the run; saved: the Shared Base" in bo.stderr and "Shared Base of round" in bo.stdout
+        bo = friend("bo")
+
+        assert done("run", "rollback", *founder, "--round", 0)["lost_rounds"] > 0
+        wait_for("the rollback", lambda: "back to round 0" in ada.stderr)
+        done("run", "set", *founder, "--inner-lr", 0.01)
+        wait_for("the new rate", lambda: all("at rate 0.01\n" in loop.stdout for loop in (ada, bo)))
+        seen = len(ada.stdout)
+        wait_for("a low loss", has_learnt)
+        done("export", invite, "--out", tmp_path / "meanwhile")
+        done("run", "finish", *founder, "--rounds", 3)
+        for each in (ada, bo, server):
+            assert each.end() == 0, each.stderr
+
+    final, model = load_file(server.state / "final-model/model.safetensors"), example["make_model"]()
+    first, *held = (load_file(tmp_path / f"{name}.safetensors") for name in ("net", "ada", "bo"))
+    for name in (name for name in first if first[name].is_floating_point()):
+        assert all(final[name].equal(each[name]) for each in held) and not final[name].equal(first[name]), name
+    model.load_state_dict(load_file(tmp_path / "meanwhile/model.safetensors"))
+    model.load_state_dict(final)
+    assert example["accuracy"](model) > 0.95
+    model.load_state_dict(final | {name: each for name, each in first.items() if "running" in name})
+    assert example["accuracy"](model) < 0.8
+
+
+@LAB
 def test_ctrl_c_leaves_a_model_and_the_next_start_goes_on(tmp_path: Path) -> None:
     charter = _found(tmp_path, genesis=1)
     state, out = tmp_path / "state", tmp_path / "out.safetensors"
@@ -106,13 +166,25 @@ def test_ctrl_c_leaves_a_model_and_the_next_start_goes_on(tmp_path: Path) -> Non
         bootstrap.end()
 
 
-def test_a_members_run_that_is_fetched_refuses_data_without_a_label(tmp_path: Path) -> None:
-    charter = _found(tmp_path, admission=("--member", f"ada={Identity.generate().peer_id}"))
+def test_a_members_run_wants_a_label_and_then_a_members_word(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    (member := Identity.generate()).save(tmp_path / "ada.key")
+    charter = _found(tmp_path, admission=("--member", f"ada={member.peer_id}"))
     bootstrap = Running("bootstrap", "--charter", charter, "--state", tmp_path / "bootstrap", "--listen", LOOPBACK)
     try:
         wait_for("the bootstrap node", lambda: "\n" in bootstrap.stdout)
         with pytest.raises(swarm.UnlabelledDataError, match=r"regression is a members' run.*policy=FILE"):
             swarm.join(bootstrap=[bootstrap.stdout.splitlines()[0]], state=tmp_path / "state", listen=[LOOPBACK])
+
+        invite = encode(Invite(signing.run_id(files.read(charter).charter), (bootstrap.stdout.splitlines()[0],)))
+        policy = write_data(tmp_path / "data", "ada") / "policy.toml"
+        pool = ThreadPoolExecutor()  # no `with`: a failure must not wait for the thread
+        joining = pool.submit(swarm.join, invite, state=tmp_path / "state", policy=policy, listen=[LOOPBACK])
+        pool.shutdown(wait=False)
+        wait_for("the line for a member", lambda: "tapestry admit" in caplog.text)
+        (line,) = re.findall(r"tapestry (admit .*)", caplog.text)
+        done(*({"KEY": tmp_path / "ada.key", "COUNTRY": "DE"}.get(word, word) for word in line.split()))
+        with joining.result(LIMIT_S) as run:
+            assert passport.read(run.state / "passport").payload.jurisdiction == "DE"
     finally:
         bootstrap.process.kill()
         bootstrap.end()

@@ -111,6 +111,8 @@ def open_folder(text: str) -> LoadedModel:
         return LoadedModel(load_model(folder), folder)
     place = read_place(folder)
     run = run_in(folder / CHARTER_COPY, None if place is None else place.run_id)
+    if run.charter.model.named_tensors and not (folder / hub.CONFIG_NAME).exists():
+        raise ModelError(f"{text} holds its members' own model: load it with safetensors.torch.load_model")
     return LoadedModel(_load(folder, run.charter.model, state), folder, run, None if place is None else place.round)
 
 

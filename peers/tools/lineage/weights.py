@@ -1,7 +1,8 @@
 """Compares a model folder's weights with a base bit for bit, and writes a base as a model folder. Safetensors only.
 
 If the charter names a `transformers` config, `transformers` can load the folder. In library use a base is one
-safetensors file with one tensor. The base of an adapter run is a folder for peft, or is merged into the frozen weights.
+safetensors file, with the founder's named tensors or with one vector. The base of an adapter run is a folder for peft,
+or is merged into the frozen weights.
 """
 
 from collections.abc import Callable
@@ -21,7 +22,7 @@ from swarm.vector.grid import Readable
 if TYPE_CHECKING:
     import torch
 
-BASE_NAME = "base.safetensors"
+BASE_NAME, NAMED_NAME = "base.safetensors", "model.safetensors"
 _PIECE_ELEMENTS = 2**20
 
 
@@ -33,6 +34,14 @@ def holds_base(folder: Path, run: Run, base_N: Readable, state: Path) -> bool:
         ModelError: the folder is a merge, and neither the state folder nor the hub's cache has the frozen weights.
     """
     model = run.charter.model
+    if model.named_tensors:
+        from peers.models.state_dict import tensors_of
+
+        stored = _stored(folder)
+        wanted = (dict(tensors_of(model, base_N, state, dtype)) for dtype in set[Dtype]((model.dtype, "float32")))
+        return any(
+            each.keys() == stored.keys() and all(each[key].equal(stored[key]) for key in each) for each in wanted
+        )
     if not model.is_adapter:
         return is_base(folder, base_N)
     if frozen_relation(folder, run) == "merge":
@@ -59,7 +68,7 @@ def is_base(folder: Path, base_N: Readable) -> bool:
     """
     from swarm.vector.flatten import places
 
-    stored = _stored(folder)
+    stored = {name: tensor for name, tensor in _stored(folder).items() if tensor.is_floating_point()}
     dtypes = {tensor.dtype for tensor in stored.values() if tensor.element_size() > 1}
     if sum(tensor.numel() for tensor in stored.values()) == base_N.size and all(
         _is_at(place.tensor, base_N, place.start, dtypes) for place in places(stored)
@@ -133,13 +142,19 @@ def write_model(
 
         save_model(model, base_N, files, folder, dtype, say)
         return
+    if model.named_tensors:
+        from peers.models.state_dict import tensors_of
+        from peers.models.weights import save_tensors
+
+        save_tensors(dict(tensors_of(model, base_N, state, dtype)), folder / NAMED_NAME)
+        return
     replace_file(folder / BASE_NAME, safetensors_parts({"base": base_N}))
     if files is not None:
         put_files(files, folder)
 
 
 def _stored(folder: Path) -> dict[str, "torch.Tensor"]:
-    """The floating-point tensors of a folder's files, mapped. Raises LineageError."""
+    """The tensors of a folder's files, mapped. Raises LineageError."""
     from peers.models.mapped import mapped_tensors
 
     named: dict[str, torch.Tensor] = {}
@@ -148,7 +163,7 @@ def _stored(folder: Path) -> dict[str, "torch.Tensor"]:
             named.update(mapped_tensors(path))
         except ModelError as error:
             raise LineageError(f"{path} is not a safetensors file: {error.__context__}") from None
-    return {name: tensor for name, tensor in named.items() if tensor.is_floating_point()}
+    return named
 
 
 def _is_at(tensor: "torch.Tensor", base_N: Readable, start: int, dtypes: set["torch.dtype"]) -> bool:

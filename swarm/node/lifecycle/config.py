@@ -10,6 +10,8 @@ from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.policy import DpRules
 from swarm.storage.placement import IN_MEMORY, Placement
 
+NO_PASSPORT = "this run admits members' peers only"
+"""Begins the cause with which a node ends if it needs `NodeConfig.passport`."""
 ANY_PORT = ("/ip4/0.0.0.0/tcp/0",)
 """A TCP port that stays the same for a peer, on every interface, for IPv4 and IPv6."""
 

@@ -26,7 +26,7 @@ from swarm.identity.key import Identity
 from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
 from swarm.node.discovery.charters import ask_charter, verified
-from swarm.node.lifecycle.config import NodeConfig
+from swarm.node.lifecycle.config import NO_PASSPORT, NodeConfig
 from swarm.node.lifecycle.paths import BROUGHT_NAME
 from swarm.round.local_peer import VOLUNTEER_S
 from swarm.sovereignty.dispatch import Request, check_dispatch, protections_of
@@ -112,7 +112,7 @@ class Credentials:
             expires_s = now_s + VOLUNTEER_S
             signed = passports.volunteer(self._identity, run.charter, jurisdiction, expires_s, now_s, run=run.id)
         else:
-            raise PassportError("this run admits members' peers only: ask one for a passport and give --passport FILE")
+            raise PassportError(f"{NO_PASSPORT}: ask one for a passport and give --passport FILE")
         jurisdiction = signed.payload.jurisdiction
         request = Request(Use.SHARED_BASE, jurisdiction, run.charter, self._protections(run.charter))
         denied = check_dispatch(InForce(self._config.policy, self._config.restrictions), request)

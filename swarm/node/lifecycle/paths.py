@@ -23,6 +23,12 @@ OPENING_KEY_NAME = "opening.key"
 """Keys beside the charter that `tapestry found` made: the bootstrap node's, and the one that begins the run."""
 BOOTSTRAP_PASSPORT_NAME = "bootstrap.passport"
 """Beside them: the passport with which the bootstrap node is an auxiliary peer."""
+RUN_PREFIX, RUN_CHARACTERS = "run-", 16
+
+
+def place_of(run_id: str) -> Path:
+    """The state folder of a run that is joined by an invite. It may not exist yet. Raises as `default_state`."""
+    return default_state().with_name(f"{RUN_PREFIX}{run_id[:RUN_CHARACTERS]}")
 
 
 def default_state() -> Path:

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Self
@@ -67,6 +67,8 @@ class NodeProcess:
         self.hand_over_s = 0.0
         """Seconds that limits on a stop must allow for the hand-over of the node's vote."""
         self._saves_until_s = 0.0
+        self.on_event: Callable[[events.AnyEvent], None] = lambda event: None
+        """Sees each event as it comes, in another thread."""
         self._readers = [threading.Thread(target=read, daemon=True) for read in (self._read_events, self._read_errors)]
         for reader in self._readers:
             reader.start()
@@ -149,6 +151,7 @@ class NodeProcess:
                     self.is_handing_over, self.hand_over_s = False, stamped.event.seconds
                 elif isinstance(stamped.event, events.LastSaveBegan):
                     self._saves_until_s = process_s() + stamped.event.limit_s
+                self.on_event(stamped.event)
                 self._events.put(stamped)
 
     def _read_errors(self) -> None:
