@@ -51,7 +51,8 @@ def found(
     adopt: Annotated[
         Path | None,
         typer.Option(
-            metavar="MODEL", help="Continue open weights: a Hugging Face id (owner/name[@revision]) or a folder."
+            metavar="MODEL",
+            help="Open weights (a Hugging Face id, owner/name[@revision], or a folder), or your model's safetensors file.",
         ),
     ] = None,
     lora: LoraOption = None,
@@ -243,6 +244,7 @@ def _of_founder(charter: Charter, key: Path) -> tuple[dict[str, object], list[st
     from peers.machine.needs import needs_of
     from peers.machine.trainer_memory import Choices
 
+    joins = "tapestry join" if charter.model.config_json else "swarm.join"
     server = needs_of(charter, Choices(has_trainer=False))
     return {
         "identity": str(key),
@@ -253,7 +255,7 @@ def _of_founder(charter: Charter, key: Path) -> tuple[dict[str, object], list[st
         f"your key is {key}: keep a copy of it, and never put it where a peer or a bootstrap node runs",
         "volunteers can come to vote; three peers that you admit, two of them dialable, keep all votes from strangers"
         if charter.admits_volunteers
-        else "you admit each machine: `tapestry join` shows the line for it there",
+        else f"you admit each machine: `{joins}` shows the line for it there",
         f"the server keeps the model and votes: it needs {in_bytes(server.memory_bytes)} of memory, "
         f"{in_bytes(server.disk_bytes)} of disk beside the run's files, one open port, and no GPU",
         *summary.small_server_lines(charter),

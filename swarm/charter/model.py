@@ -105,7 +105,7 @@ def with_tokens(config: Config, tokens: Config) -> Config:
     return config | ({"text_config": inner | tokens} if isinstance(inner, dict) else {}) | tokens
 
 
-def check_adapter(model: Model) -> None:
+def check_vector(model: Model) -> None:
     """Checks the fields that make the vector something else than all parameters. Raises CharterError with the key."""
     check_number("model.statistics", model.statistics, 0, model.parameters if model.named_tensors else 0)
     if model.named_tensors and (model.config_json or not model.files_digest):

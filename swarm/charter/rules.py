@@ -51,7 +51,7 @@ from swarm.charter.manifest import (
     Recipe,
     SecureSum,
 )
-from swarm.charter.model import check_adapter
+from swarm.charter.model import check_vector
 from swarm.charter.needs import check_needs
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
@@ -161,7 +161,7 @@ def _check_run_and_model(charter: Charter) -> None:
             raise CharterError(f"{key} must be at most {MAX_ORIGIN_CHARACTERS} printable characters")
     if charter.model.config_json:
         _check_config(charter.model.config_json)
-    check_adapter(charter.model)
+    check_vector(charter.model)
 
 
 def _check_config(config_json: str) -> None:

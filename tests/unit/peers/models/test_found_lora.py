@@ -14,7 +14,7 @@ from peers.models.lora.frozen import adapted
 from peers.models.model import load_vector, vector_parameters
 from swarm.charter import files
 from swarm.charter.manifest import Charter
-from swarm.charter.model import check_adapter
+from swarm.charter.model import check_vector
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
 from swarm.vector.flatten import schema, schema_digest
@@ -94,4 +94,4 @@ def test_the_recipe_follows_the_frozen_model(charter: Charter) -> None:
 )
 def test_a_charter_names_the_key_of_a_wrong_adapter(charter: Charter, change: dict[str, object]) -> None:
     with pytest.raises(CharterError, match=f"model.adapter.{next(iter(change))}"):
-        check_adapter(replace(charter.model, adapter=replace(charter.model.adapter, **change)))
+        check_vector(replace(charter.model, adapter=replace(charter.model.adapter, **change)))
