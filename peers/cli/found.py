@@ -52,7 +52,7 @@ def found(
         Path | None,
         typer.Option(
             metavar="MODEL",
-            help="Open weights (a Hugging Face id, owner/name[@revision], or a folder), or your model's safetensors file.",
+            help="A Hugging Face id (owner/name[@revision]), a model folder, or your own safetensors file.",
         ),
     ] = None,
     lora: LoraOption = None,
