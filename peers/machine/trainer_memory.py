@@ -4,9 +4,11 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from peers.machine import step_memory
-from peers.machine.accelerator import Form, Frozen, Precision, Rung, RungChoice, Split, States, devices_for
+from peers.machine.accelerator import Choice, Form, Precision, Rung, devices_for
 from peers.machine.step_memory import FLOAT_BYTES, HALF_BYTES, shape_of
+from peers.machine.trainer_options import TrainerOptions
 from swarm.charter.manifest import Charter, QualityVotes, Recipe, Training
+from swarm.sovereignty.policy import DpRules
 
 _CPU_TOKENS = 4096
 """Larger micro-batches make a CPU no faster."""
@@ -33,33 +35,35 @@ _MOST_PINNED_BYTES, _PIECE_PINNED_BYTES = 2**30, 2**27
 
 
 @dataclass(frozen=True, kw_only=True)
-class Choices:
-    """A peer's own choices that change what a run needs of its machine."""
+class Choices(TrainerOptions):
+    """A trainer's options, and what follows from its machine and its text. They decide what a run needs here."""
 
+    device: Choice = "auto"
     devices: int = 1
     """Each device has a rank of the trainer. Ranks rest if a batch cannot be shared evenly with them."""
     on_accelerator: bool = False
-    split: Split = "auto"
     device_bytes: int = 0
     """The memory of the smallest accelerator, which decides the rung and the split `auto`; 0 if unknown."""
     device_free_bytes: int = 0
     """Its free part; 0 if unknown. Ranks shard a model that fits only an empty device."""
-    rung: RungChoice = "auto"
     is_private: bool = False
     """Whether the trainer uses differential privacy."""
+    dp: DpRules | None = None
+    """Its rules, which only the trainer itself needs."""
     has_trainer: bool = True
     """False for an auxiliary peer."""
     own_trainer: bool = False
     """Whether the peer's own script trains: only the size of its weights is known."""
-    inner_state: States = "full"
     checkpoints: int = 2
     """States kept on the disk."""
-    frozen: Frozen = "auto"
-    """The form of an adapter run's frozen weights."""
     has_bf16: bool = True
     """Whether the device has units for bf16, which decides the precision in such a run."""
     memory_bytes: int = 0
     """The machine's memory that the peer may take; 0 if unknown. It decides the placement, and how a CPU trains."""
+
+    @property
+    def threads_of_rank(self) -> int:
+        return max(1, self.threads // self.devices)
 
 
 @dataclass(frozen=True)

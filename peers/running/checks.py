@@ -6,10 +6,11 @@ Checks only options and small files, and loads nothing slow. The node later chec
 import shlex
 import shutil
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from peers.data.policy_help import faults, policy_text, unlabelled
+from peers.machine.trainer_options import TRAINER_OPTIONS
 from peers.running.options import Options, checkpoint_bytes, memory_limit_bytes, sandbox_level, typed_name
 from swarm.charter import passport as passports
 from swarm.charter import restart
@@ -23,10 +24,7 @@ from swarm.net.addresses import parse_join_address, parse_listen_address
 from swarm.net.offered import parse_announced
 from swarm.sovereignty.policy import POLICY_NAME
 
-_OF_TRAINERS = (
-    *("data", "policy", "seed", "data_disk", "sink"),
-    *("trainer", "device", "devices", "rung", "split", "inner_state", "frozen", "threads", "sandbox"),
-)
+_OF_TRAINERS = ("data", "policy", "data_disk", "sink", "trainer", "device", "devices", *TRAINER_OPTIONS, "sandbox")
 
 
 def check_ready(typed: Options) -> list[str]:
@@ -56,11 +54,14 @@ def check_ready(typed: Options) -> list[str]:
     raise first
 
 
+def _given(typed: Options, names: Iterable[str]) -> list[str]:
+    """The flags of those options that differ from their defaults."""
+    return [f"--{name.replace('_', '-')}" for name in names if getattr(typed, name) not in (getattr(Options, name), [])]
+
+
 def _check_no_trainer(typed: Options) -> None:
-    names = [name for name in _OF_TRAINERS if getattr(typed, name) not in (getattr(Options, name), [])]
-    if typed.no_trainer and names:
-        given = ", ".join(f"--{name.replace('_', '-')}" for name in names)
-        raise UsageError(f"--no-trainer trains nothing: leave out {given}")
+    if typed.no_trainer and (given := _given(typed, _OF_TRAINERS)):
+        raise UsageError(f"--no-trainer trains nothing: leave out {', '.join(given)}")
     if checkpoint_bytes(typed.checkpoint_disk) is not None and not typed.no_trainer:
         raise UsageError("--checkpoint-disk is for an auxiliary peer: add --no-trainer, or keep more --checkpoints")
 
@@ -83,14 +84,8 @@ def _check_together(typed: Options) -> list[str]:
     for option, value in (("--trainer", typed.trainer), ("--policy", typed.policy), ("--sink", typed.sink)):
         if value and typed.data is None:
             raise UsageError(f"{option} is for text of your own, with a policy: give --data as well")
-    built_in = {
-        "--seed": typed.seed != Options.seed,
-        "--split": typed.split != Options.split,
-        "--inner-state": typed.inner_state != Options.inner_state,
-        "--frozen": typed.frozen != Options.frozen,
-        "--threads": typed.threads != Options.threads and typed.devices in (None, 1),
-    }
-    idle = [f"{option} has no effect with --trainer" for option, is_set in built_in.items() if is_set and typed.trainer]
+    built_in = (name for name in TRAINER_OPTIONS if name != "threads" or typed.devices in (None, 1))  # ranks share them
+    idle = [f"{option} has no effect with --trainer" for option in _given(typed, built_in) if typed.trainer]
     if typed.data is not None and typed.data_disk != Options.data_disk:
         idle.append("--data-disk has no effect with --data: it limits the run's own text")
     if idle and typed.invited:

@@ -22,13 +22,14 @@ from peers.machine.discovery import find
 from peers.machine.fit import Planned
 from peers.machine.resources import room_here
 from peers.machine.sandbox_level import HIGHEST, Allowed, choose_level
+from peers.machine.trainer_memory import Choices
+from peers.machine.trainer_options import TRAINER_OPTIONS
 from peers.models.locate import resolve
 from peers.models.lora.frozen_sources import here_bytes
 from peers.running.checks import script_words
 from peers.running.options import Options, checkpoint_bytes, memory_limit_bytes, sandbox_level
 from peers.running.screen import Screen
 from peers.running.supervisor import TrainerLaunch
-from peers.training.config import TrainerOptions
 from swarm.charter.manifest import Charter
 from swarm.clock import process_began_s, unix_s
 from swarm.errors import PolicyError, UsageError
@@ -136,19 +137,15 @@ def for_trainer(options: Options, me: PeerId, text: "OwnText | None") -> tuple[T
     if is_private and ranks > 1:
         sandbox = replace(sandbox, fewer=f"differential privacy trains on one device, not on {ranks}")
     room = room_here(options.folder, device, memory_limit_bytes(options.memory_gb))
-    choices = TrainerOptions(
+    seeded = replace(options, seed=own_seed(options.seed, me))
+    choices = Choices(
+        **{name: getattr(seeded, name) for name in TRAINER_OPTIONS},
         device=device.kind,
         devices=sandbox.ranks,
         on_accelerator=device.kind != "cpu",
         device_bytes=device.memory_bytes,
         has_bf16="bf16" in device.precisions,
         memory_bytes=room.planned_bytes or cpu().memory_bytes,
-        threads=options.threads,
-        seed=own_seed(options.seed, me),
-        rung=options.rung,
-        split=options.split,
-        inner_state=options.inner_state,
-        frozen=options.frozen,
         checkpoints=options.checkpoints,
         has_trainer=not options.no_trainer,
         own_trainer=bool(command),

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from peers.machine.accelerator import Frozen, RungChoice, Split, States
+from peers.machine.trainer_options import TrainerOptions
 from peers.running.state_folders import place_of
 from swarm import names
 from swarm.charter.countries import code_of
@@ -47,8 +47,8 @@ _run, _data, _trainer, _limits, _network, _disk, _output = (
 
 
 @dataclass(frozen=True, kw_only=True)
-class Options:
-    """A peer's options as typed. The properties fill in those that follow from others."""
+class _FirstOptions:
+    """Those that `--help` lists before `TrainerOptions`: a dataclass begins with the fields of its last base."""
 
     invite: Annotated[str | None, typer.Argument(help="As `tapestry bootstrap` or `tapestry invite` printed it.")] = (
         None
@@ -73,22 +73,17 @@ class Options:
     jurisdiction: Annotated[
         str | None, _data("The country whose law applies here: a name or an ISO 3166 code.", metavar="COUNTRY")
     ] = None
-    seed: Annotated[int, _data("Seed of the order in which data is drawn.", min=0)] = 0
 
     device: Annotated[
         Literal["auto", "cpu", "cuda", "mps", "xpu"], _trainer("auto takes the accelerator, if there is one.")
     ] = "auto"
     devices: Annotated[int | None, _trainer("Ranks, one a device; all accelerators if left out.", min=1, max=64)] = None
-    rung: Annotated[
-        RungChoice,
-        _trainer(
-            "lean: bf16 weights, 8-bit states; streamed: layers pass through the GPU; auto: the fastest that fits."
-        ),
-    ] = "auto"
-    split: Annotated[Split, _trainer("whole: a replica on each rank; parts: FSDP; auto: FSDP if needed.")] = "auto"
-    inner_state: Annotated[States, _trainer("Precision of AdamW's state on the float32 rung.")] = "full"
-    frozen: Annotated[Frozen, _trainer("The frozen weights of an adapter run; auto: bf16 if that fits.")] = "auto"
-    threads: Annotated[int, _trainer("CPU threads of the trainer.", min=1)] = 1
+
+
+@dataclass(frozen=True, kw_only=True)
+class Options(TrainerOptions, _FirstOptions):
+    """A peer's options as typed. The properties fill in those that follow from others."""
+
     trainer: Annotated[str | None, _trainer("Command of your own script that calls swarm.join(); sandboxed.")] = None
     sandbox: Annotated[str | None, _trainer(SANDBOX_HELP, metavar="LEVEL")] = None
     no_trainer: Annotated[

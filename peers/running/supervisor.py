@@ -19,10 +19,11 @@ import msgspec
 from peers.data.handover import Given, ReadSoFar, clear, hand_over, remarks_for_owner
 from peers.data.tokenizer import keep_tokenizer
 from peers.machine.sandbox_level import HIGHEST, SandboxChoice
+from peers.machine.trainer_memory import Choices
 from peers.models.lora.frozen_sources import FrozenSearch
 from peers.provenance.subjects import STATEMENT_NAME
 from peers.terminal.figures import in_bytes
-from peers.training.config import TrainerConfig, TrainerOptions
+from peers.training.config import TrainerConfig
 from peers.training.launcher import NODE_GONE, LastWords, Launch, Movement, kill_sandboxed
 from peers.training.state.files import forget
 from swarm import events
@@ -73,7 +74,7 @@ class TrainerLaunch:
     """The folder that the trainer may read and the node may not; None for the run's own corpora."""
     packed: Path | None = None
     """The folder in which the built-in trainer keeps the text as tokens. The node may not open it either."""
-    options: TrainerOptions = field(default_factory=TrainerOptions)
+    options: Choices = field(default_factory=Choices)
     adopted: Path | None = None
     """The checkpoint folder that the run began from. The trainer and the state folder need its tokenizer."""
     required: str = NONE

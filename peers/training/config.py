@@ -1,28 +1,8 @@
 """The settings of the built-in trainer, as its supervisor passes them. Imports nothing slow."""
 
-from dataclasses import dataclass
-
 import msgspec
 
-from peers.machine.accelerator import Choice
 from peers.machine.trainer_memory import Choices
-from swarm.sovereignty.policy import DpRules
-
-
-@dataclass(frozen=True, kw_only=True)
-class TrainerOptions(Choices):
-    """A peer's choices for its trainer: those that decide its needs, and the others."""
-
-    device: Choice = "auto"
-    threads: int = 1
-    """Of all ranks together."""
-    seed: int = 0
-    dp: DpRules | None = None
-    """The rules of differential privacy for the built-in trainer, if the policy demands it."""
-
-    @property
-    def threads_of_rank(self) -> int:
-        return max(1, self.threads // self.devices)
 
 
 class TrainerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -43,7 +23,7 @@ class TrainerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Folder with the tokenizer of the checkpoint that the run began from."""
     state: str = ""
     """The state folder, of which the trainer may read the model's files."""
-    options: TrainerOptions
+    options: Choices
     scratch: str = ""
     """The only other folder that the trainer may write to. It keeps the trainer's state for a restart."""
     export: str

@@ -8,10 +8,10 @@ from typing import Any, TypeVar
 from peers.data.handover import Given
 from peers.data.shards.mixture import Mixture
 from peers.machine.accelerator import Device
+from peers.machine.trainer_memory import Choices
 from peers.models.packing import PackedText
 from peers.models.reading import Reading
 from peers.training.attempts import Waiting
-from peers.training.config import TrainerOptions
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.rungs import Rungs
 from swarm import events
@@ -30,7 +30,7 @@ T = TypeVar("T")
 @dataclass(frozen=True, kw_only=True)
 class TrainerContext:
     charter: Charter
-    options: TrainerOptions
+    options: Choices
     given: Given
     packed: PackedText | None
     """The peer's text, if it is already packed with the run's tokenizer."""

@@ -11,7 +11,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from peers.data.handover import hand_over
-from peers.training.config import TrainerConfig, TrainerOptions
+from peers.machine.trainer_memory import Choices
+from peers.training.config import TrainerConfig
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.sovereignty.lattice import Restrictions
 from tests.lab.soak.family import NODE, STDERR, TRAINER
@@ -87,7 +88,7 @@ class Crew:
             shared_fd=-1,
             data=str(hand_over(papers.given(name), handed)),
             packed=str(packed),
-            options=TrainerOptions(seed=self._draw.getrandbits(31)),
+            options=Choices(seed=self._draw.getrandbits(31)),
             export=str(state / "shared-base"),
         )
         self.known.add(name)

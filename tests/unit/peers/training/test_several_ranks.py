@@ -14,8 +14,9 @@ import pytest
 
 from peers.data.handover import hand_over
 from peers.machine.accelerator import Device, Split, devices_for, devices_to_use
+from peers.machine.trainer_memory import Choices
 from peers.models.model import build, initial_state
-from peers.training.config import TrainerConfig, TrainerOptions
+from peers.training.config import TrainerConfig
 from peers.training.launcher import Launch
 from swarm.charter import files
 from swarm.charter.manifest import Recipe, Training
@@ -85,7 +86,7 @@ def train(folder: Path, ranks: int, split: Split = "auto", count: int = 1) -> Tr
         shared_fd=shared_fd,
         data=str(hand_over(given(data, scratch), scratch)),
         packed=str(folder / "packed"),
-        options=TrainerOptions(seed=1, device="cpu", split=split),
+        options=Choices(seed=1, device="cpu", split=split),
         scratch=str(scratch),
         export=str(folder / f"export-{ranks}-{split}"),
     )

@@ -1,0 +1,25 @@
+"""The options of the built-in trainer. A field here is an option of `join` and `peer`, and reaches the trainer."""
+
+from dataclasses import dataclass, fields
+from functools import partial
+from typing import Annotated
+
+import typer
+
+from peers.machine.accelerator import Frozen, RungChoice, Split, States
+
+_option = partial(typer.Option, rich_help_panel="Trainer")
+_RUNGS = "lean: bf16 weights, 8-bit states; streamed: layers pass through the GPU; auto: the fastest that fits."
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainerOptions:
+    seed: Annotated[int, _option(help="Seed of the order in which data is drawn.", min=0, rich_help_panel="Data")] = 0
+    rung: Annotated[RungChoice, _option(help=_RUNGS)] = "auto"
+    split: Annotated[Split, _option(help="whole: a replica on each rank; parts: FSDP; auto: FSDP if needed.")] = "auto"
+    inner_state: Annotated[States, _option(help="Precision of AdamW's state on the float32 rung.")] = "full"
+    frozen: Annotated[Frozen, _option(help="The frozen weights of an adapter run; auto: bf16 if that fits.")] = "auto"
+    threads: Annotated[int, _option(help="CPU threads of the trainer.", min=1)] = 1
+
+
+TRAINER_OPTIONS = tuple(field.name for field in fields(TrainerOptions))
