@@ -14,6 +14,7 @@ from swarm.errors import UsageError
 from swarm.printable import printable
 
 if TYPE_CHECKING:
+    from peers.cli.corpus.source import Source
     from peers.data.shards.manifest import Corpus
 
 app = typer.Typer(help="Pack text into token shards, and check and show them.")
@@ -90,6 +91,7 @@ def pack_corpus(
     most_tokens = None if tokens is None else arguments.count(tokens, "--tokens", MAX_RUN_TOKENS)
     given = None if tokenizer is None else resolve(tokenizer, weights=False).folder
     source = source_of(folder, policy, licence, field)
+    _warn_unless_open(source)
     order = Order(name=name or source.name, tokenizer=given, vocabulary=vocabulary, most_tokens=most_tokens)
     with ended_by_signals(), shown() as watcher:
         packed = pack(source.files, source.rules, out, order, watcher)
@@ -106,6 +108,19 @@ def pack_corpus(
         "unknown_tokens": packed.tally.unknown_tokens,
     }
     _show(out, packed.corpus, as_json=json, more=more)
+
+
+def _warn_unless_open(source: "Source") -> None:
+    """Only a warning, because a member may pack its own text for its own peers."""
+    from peers.data.shards.sharing import obstacles
+
+    names, rules = {text.file.dataset for text in source.files}, source.rules
+    if found := obstacles([dataset for dataset in rules.datasets if dataset.name in names], rules.isolation):
+        remedy = f"correct {rules.origin}" if rules.origin else "give --licence ID"
+        say(
+            f"warning: `tapestry found --corpus` will refuse this text: {'; '.join(found)}. You can still use it at "
+            f"home, with `tapestry join --data`. If anybody may have the text, {remedy} and pack it again."
+        )
 
 
 @app.command("verify")

@@ -5,7 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from peers.data.shards.layout import files_of
-from peers.data.shards.manifest import MANIFEST_NAME, TOKENIZER_FOLDER, Corpus, read_manifest
+from peers.data.shards.manifest import MANIFEST_NAME, TOKENIZER_FOLDER, Corpus, Source, read_manifest
 from peers.data.tokenizer import tokenizer_files
 from swarm.charter import manifest
 from swarm.corpora.contents import CONTENTS_NAME, MAX_CONTENTS_BYTES, Contents, contents_of, decode, digest_of, encode
@@ -14,7 +14,7 @@ from swarm.errors import DataError, PolicyError, StateError, UsageError
 from swarm.sandbox.levels import NONE
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.lattice import unaccepted
-from swarm.sovereignty.policy import POLICY_NAME, find_policy, read_policy
+from swarm.sovereignty.policy import POLICY_NAME, Dataset, find_policy, read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
 from swarm.storage.disk import read_file, replace_file
@@ -84,8 +84,20 @@ def require_open(folder: Path, corpus: Corpus, accepted: Sequence[str]) -> None:
         UnlabelledDataError: the corpus has no policy.
     """
     rules = read_policy(find_policy(folder, None))
+    if found := obstacles(rules.datasets, rules.isolation, corpus.sources, accepted):
+        raise PolicyError(
+            f"{folder}: {'; '.join(found)}: if the text may be shared, correct the {POLICY_NAME} of the text, remove "
+            f"{folder}, and pack the text again",
+            next(iter(found.values())),
+        )
+
+
+def obstacles(
+    datasets: Sequence[Dataset], isolation: str, packed: Sequence[Source] = (), accepted: Sequence[str] = ()
+) -> dict[str, Reason]:
+    """A sentence and a code for each reason why a run may not share this text."""
     found: dict[str, Reason] = {}  # by sentence, since manifest and policy mostly say the same
-    for source in (*corpus.sources, *rules.datasets):
+    for source in (*packed, *datasets):
         if source.label is not Label.OPEN:
             said = f"{source.name} is labelled {source.label}, and only open text may be shared with a run"
             found[said] = Reason.NEEDS_OPEN_DATA
@@ -95,19 +107,14 @@ def require_open(folder: Path, corpus: Corpus, accepted: Sequence[str]) -> None:
             said = f"{source.name} is under {source.licence}, and the charter accepts {', '.join(accepted)}"
             found[said] = Reason.LICENCE_NOT_ACCEPTED
     in_vain = "which nobody can demand of text that everybody has"
-    for dataset in rules.datasets:
+    for dataset in datasets:
         if Use.SHARED_BASE not in dataset.uses:
             found[f"{dataset.name} is not for {Use.SHARED_BASE}"] = Reason.PURPOSE_MISMATCH
         if dataset.privacy is not Privacy.LICENCE:
             found[f'{dataset.name} has privacy = "{dataset.privacy}", {in_vain}'] = Reason.PRIVACY_MISSING
-    if rules.isolation != NONE:
-        found[f'{POLICY_NAME} demands isolation = "{rules.isolation}", {in_vain}'] = Reason.ISOLATION_TOO_LOW
-    if found:
-        raise PolicyError(
-            f"{folder}: {'; '.join(found)}: if the text may be shared, correct the {POLICY_NAME} of the text, remove "
-            f"{folder}, and pack the text again",
-            next(iter(found.values())),
-        )
+    if isolation != NONE:
+        found[f'{POLICY_NAME} demands isolation = "{isolation}", {in_vain}'] = Reason.ISOLATION_TOO_LOW
+    return found
 
 
 def is_licence(text: str) -> bool:

@@ -50,7 +50,10 @@ def make_corpus(
     data.mkdir()
     (data / "policy.toml").write_text(POLICY.format(label=label, licence=licence, more=more))
     (data / "a.txt").write_text("".join(f"Der Antrag {n} wird angenommen.\n" for n in range(400)))
-    tapestry("corpus", "pack", data, "--out", place / name, "--name", name)
+    result = CliRunner().invoke(app, ["corpus", "pack", str(data), "--out", str(place / name), "--name", name])
+    assert result.exit_code == 0, result.output
+    is_warned = "`tapestry found --corpus` will refuse" in result.stderr.partition("training a tokenizer")[0]
+    assert is_warned == (label != "open" or licence == "unknown" or bool(more)), "before any work, and only with cause"
     return place / name
 
 
