@@ -67,6 +67,11 @@ class CorpusFolder:
         """The places of the files that every peer needs."""
         return range(self._first_of[0])
 
+    @property
+    def text(self) -> range:
+        """The places of the files with text. A corpus begins with its manifest: a folder without one is a model's."""
+        return range(self._first_of[0], len(self.files) if self.common else 0)
+
     def has(self, number: int) -> bool:
         """Whether a whole file is here."""
         file = self.files[number]

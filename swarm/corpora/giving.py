@@ -51,11 +51,12 @@ class Giver:
         Args:
             shared: digests of the corpora that the charter in force names.
         """
-        permit = self._gate.check_corpus(corpus=request.corpus, shared=shared, recipient=stream.remote)
+        folder = self._folders.get(request.corpus)
+        is_text = folder is not None and isinstance(request, wire.GetCorpusPieces) and request.file in folder.text
+        permit = self._gate.check_corpus(corpus=request.corpus, shared=shared, recipient=stream.remote, is_text=is_text)
         if isinstance(permit, Denied):
             await stream.send(wire.Refusal(permit.code, permit.reason))
             return
-        folder = self._folders.get(request.corpus)
         if folder is None:
             await stream.send(wire.Missing())
         elif isinstance(request, wire.GetCorpus):

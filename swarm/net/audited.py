@@ -183,6 +183,8 @@ class AuditedStream:
         """
         permit = permit or self._standing
         kind = _KIND_OF[type(frame)]
+        if kind is Kind.CORPUS and Kind.MODEL_FILES in permit.kinds:
+            kind = Kind.MODEL_FILES  # they travel in the same frames as text
         if not permit.covers(kind, self.remote):
             raise PermitViolationError(f"permit {permit.id} does not cover {kind} to {self.remote}")
         if permit.region and self._relay_region not in (None, permit.region):

@@ -317,8 +317,10 @@ class Gate:
             )
         return self._permit("observation", frozenset({Kind.OBSERVED}), frozenset({recipient}))
 
-    def check_corpus(self, *, corpus: str, shared: Collection[str], recipient: PeerId) -> Permit | Denied:
-        """Whether pieces of a corpus may go to a peer that takes part.
+    def check_corpus(
+        self, *, corpus: str, shared: Collection[str], recipient: PeerId, is_text: bool = True
+    ) -> Permit | Denied:
+        """Whether pieces of a corpus, or else of model files, may go to a peer that takes part.
 
         Args:
             corpus: digest of the corpus.
@@ -326,7 +328,8 @@ class Gate:
         """
         if corpus not in shared:
             return self._deny(Reason.NOT_SHARED, "this run's charter names no such corpus")
-        return self._permit(f"corpus/{corpus[:16]}", frozenset({Kind.CORPUS}), frozenset({recipient}))
+        kind, ending = (Kind.CORPUS, permits.SHARDS_PERMIT) if is_text else (Kind.MODEL_FILES, "")
+        return self._permit(f"{kind}/{corpus[:16]}{ending}", frozenset({kind}), frozenset({recipient}))
 
     def check_figures(self, *, address: str) -> Permit | Denied:
         """Whether this peer's own figures may go to a metrics service outside the run. The decision is recorded."""

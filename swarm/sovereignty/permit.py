@@ -9,6 +9,8 @@ from swarm.sovereignty.reasons import Reason
 DIGEST_CHARACTERS = 32
 """Hex digits that are written of a state digest; a policy's digest is written in full."""
 SANDBOX_ENTRY = "sandbox/"
+SHARDS_PERMIT = "/shards"
+"""Ends the id of a permit for text. Older `corpus` entries lack it, and may be model files."""
 _NONE = "-"
 
 
@@ -34,6 +36,8 @@ class Kind(StrEnum):
     """This peer's own figures, for a metrics service outside the run that its policy names."""
     CORPUS = "corpus"
     """Open text of a corpus that the charter names: the only data that travels."""
+    MODEL_FILES = "model-files"
+    """Files that travel like a corpus and hold no text: tokenizer, frozen weights, manifests and lists of files."""
     MASK = "mask"
     """A self-mask of a secure sum, this peer's own or one passed on. It opens the sum, and no single part."""
     SUM = "sum"
@@ -51,6 +55,7 @@ PROTOCOL_KINDS = frozenset(Kind) - {
     Kind.OBSERVED,
     Kind.FIGURES,
     Kind.CORPUS,
+    Kind.MODEL_FILES,
     Kind.DECISION,
 }
 """Kinds that carry no data, no single update and no fresh aggregate, and go to peers that take part."""

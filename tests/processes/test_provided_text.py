@@ -67,6 +67,7 @@ def test_peers_without_data_train_on_the_runs_text(charter: Path, tmp_path: Path
         assert re.search(r"given so far: [1-9]\d* rounds? counted", volunteer.stdout)
         sent = [json.loads(line)["kind"] for line in (tmp_path / "boot" / "ledger.jsonl").read_text().splitlines()]
         assert "corpus" in sent and "update" not in sent
+        assert done("audit", "verify", tmp_path / "boot")["summary"].startswith("Text has left this machine")
     finally:
         for running in (*peers, node):
             running.kill()

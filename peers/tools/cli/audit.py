@@ -169,10 +169,13 @@ def verify(
     peer: Peer = None,
     json: JsonFlag = False,
 ) -> None:
-    """Find edits, gaps and reordering; with --witness also rewrites and forks, against heads that others hold.
+    """Say whether any text has left a machine, and check the ledger that says so.
+
+    Finds edits, gaps and reordering; with --witness also rewrites and forks, against heads that others hold.
 
     Exit 1 with the cause, and its codes in brackets, when anything does not hold.
     """
+    from swarm.corpora.old_entries import OldEntries
     from swarm.sovereignty.auditing.audit import Audit, audit
     from swarm.sovereignty.auditing.export import check_export, is_export
 
@@ -181,12 +184,13 @@ def verify(
     owner = None if peer is None else arguments.peer_id(peer, "--peer")
     if is_export(path) and witnesses:
         raise UsageError("an export is checked against the signed head in it: --witness is for ledgers")
-    found = check_export(path, owner) if is_export(path) else audit(path, witnesses, owner)
+    recognise = OldEntries(path.parent).kind_of
+    found = check_export(path, owner) if is_export(path) else audit(path, witnesses, owner, recognise=recognise)
     if json or not found.faults:
         show(msgspec.to_builtins(found), found.text, as_json=json)
     if found.faults:
         codes = f" [{', '.join(found.codes)}]" if isinstance(found, Audit) else ""
-        raise StateError("; ".join(found.faults) + codes)
+        raise StateError(f"{found.summary}: {'; '.join(found.faults)}{codes}")
 
 
 @app.command("reconcile")

@@ -7,18 +7,21 @@ every entry under it. Entries after the newest witnessed head are not bound.
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId, parse_peer_id
+from swarm.printable import printable
 from swarm.sovereignty import statements
+from swarm.sovereignty.auditing.disclosure import REFUTED, Disclosure
 from swarm.sovereignty.entry import Entry, decode_line, event_of, follows
 from swarm.sovereignty.heads import HEADS_NAME
 from swarm.sovereignty.ledger import read_lines
 from swarm.sovereignty.merkle import EMPTY_ROOT, Frontier
+from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.signed import Signed, TreeHead
 from swarm.sovereignty.witness import WITNESS_NAME
 
@@ -30,6 +33,8 @@ _MOST_NAMED = 5
 """Faults that are written out; more of them are counted."""
 _MOST_LISTED = 20
 """Recipients that a text lists; the document has them all."""
+Recognise = Callable[[Entry], Kind | None]
+"""Gives today's kind of an entry of kind `corpus`, or None if it cannot tell."""
 
 
 def on_wire_bytes(payload_bytes: int) -> int:
@@ -89,6 +94,7 @@ class Replay:
     roots: dict[int, bytes] = field(default_factory=dict[int, bytes])
     """Merkle roots by number of entries: for each size that a head has, and for the whole ledger."""
     faults: list[Fault] = field(default_factory=list[Fault])
+    disclosure: Disclosure = field(default_factory=Disclosure)
 
 
 @dataclass(frozen=True)
@@ -101,7 +107,7 @@ class Audit:
     """"self-consistent, unwitnessed", "witnessed" or "refuted"."""
     entries: int
     bytes: dict[str, int]
-    """By kind."""
+    """By kind, as the ledger has it."""
     recipients: dict[str, int]
     """Bytes by peer id, "directory", or the address of a metrics service."""
     wire_bytes: int
@@ -117,21 +123,29 @@ class Audit:
     faults: tuple[str, ...]
     codes: tuple[str, ...]
     """Kinds of the faults, each once."""
+    summary: str
+    """Whether text has left, and what the ledger proves, for people."""
+    disclosure: Disclosure
     later_heads: int = 0
     """Witnessed heads that were signed after the checked copy was made."""
 
     @property
     def text(self) -> str:
         sent = sum(self.bytes.values())
-        lines = [f"{self.verdict}: {self.entries} entries, {sent} bytes sent, root {self.root}"]
+        found = self.disclosure
+        kinds = {**self.bytes, Kind.CORPUS: found.text_bytes, Kind.MODEL_FILES: found.model_file_bytes}
+        kinds[f"{Kind.MODEL_FILES} or {Kind.CORPUS} (before release 0.10 they were one kind)"] = found.unclear_bytes
+        lines = [self.summary, "", f"{self.verdict}: {self.entries} entries, {sent} bytes sent, root {self.root}"]
         lines.append(f"about {self.wire_bytes} bytes on an Ethernet, headers included, acknowledgements not")
         lines.append(f"peer {self.peer or 'unknown'}, {self.own_heads} heads of its own")
+        if found.sandboxes:
+            lines.append(f"the trainer's sandbox, as this machine reported it: {printable(', '.join(found.sandboxes))}")
         if self.witnesses:
             lines.append(
                 f"witnessed: the first {self.witnessed_entries} entries, by {len(self.witnesses)} witness files; "
                 f"unwitnessed tail: {self.unwitnessed_entries} entries"
             )
-        lines += [*self.notes, "bytes by kind:", *listed(self.bytes), "bytes by recipient:", *listed(self.recipients)]
+        lines += [*self.notes, "bytes by kind:", *listed(kinds), "bytes by recipient:", *listed(self.recipients)]
         return "\n".join(lines)
 
 
@@ -142,7 +156,14 @@ def listed(counts: Mapping[str, int]) -> list[str]:
     return [*lines, f"and {len(rows) - _MOST_LISTED} more, see --json"] if len(rows) > _MOST_LISTED else lines
 
 
-def audit(ledger: Path, witnesses: Sequence[Path], owner: PeerId | None, *, until_s: float = math.inf) -> Audit:
+def audit(
+    ledger: Path,
+    witnesses: Sequence[Path],
+    owner: PeerId | None,
+    *,
+    until_s: float = math.inf,
+    recognise: Recognise | None = None,
+) -> Audit:
     """Checks a ledger alone, and against the heads in `witnesses` (files, or folders of them).
 
     `until_s` is when the checked copy was made, in Unix seconds. Heads that its owner signed later are only counted.
@@ -164,7 +185,7 @@ def audit(ledger: Path, witnesses: Sequence[Path], owner: PeerId | None, *, unti
         held += [each for each in found if each.author == owner and (not run_ids or each.head.run_id in run_ids)]
     later = [each for each in held if each.head.at > until_s]
     held = [each for each in held if each.head.at <= until_s]
-    replay = read_ledger(ledger, [each.head.size for each in (*own, *held)])
+    replay = read_ledger(ledger, [each.head.size for each in (*own, *held)], recognise)
     faults += replay.faults
     faults += _against(own, replay, "its own head")
     faults += _forks([*held, *later])
@@ -193,6 +214,8 @@ def audit(ledger: Path, witnesses: Sequence[Path], owner: PeerId | None, *, unti
         notes=tuple(notes),
         faults=tuple(_few([fault.text for fault in faults])),
         codes=tuple(dict.fromkeys(fault.code.value for fault in faults)),
+        summary=REFUTED if faults else replay.disclosure.of_ledger(replay.entries, witnessed),
+        disclosure=replay.disclosure,
         later_heads=len(later),
     )
 
@@ -209,7 +232,7 @@ def newest_head(ledger: Path) -> Signed:
     raise StateError(f"no signed head lies beside {ledger}: nothing could be checked against it")
 
 
-def read_ledger(path: Path, sizes: Iterable[int]) -> Replay:
+def read_ledger(path: Path, sizes: Iterable[int], recognise: Recognise | None = None) -> Replay:
     """Reads every line, and the roots at `sizes`. Raises StateError when the file cannot be read."""
     replay, edge, wanted, check = Replay(), Frontier(), set(sizes), 0
     for number, line in enumerate(read_lines(path), 1):
@@ -223,6 +246,8 @@ def read_ledger(path: Path, sizes: Iterable[int]) -> Replay:
         check = entry.check
         replay.entries = entry.n + 1
         replay.totals[entry.kind] += entry.bytes
+        recognised = recognise(entry) if recognise and entry.kind is Kind.CORPUS else None
+        replay.disclosure.add(entry.kind, entry.bytes, entry.permit, recognised)
         replay.recipients[entry.peer] += entry.bytes
         replay.wire_bytes += on_wire_bytes(entry.bytes) if entry.bytes else 0
         edge.append(event_of(entry).leaf())

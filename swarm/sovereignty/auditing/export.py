@@ -16,6 +16,7 @@ import msgspec
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.auditing.audit import listed, newest_head
+from swarm.sovereignty.auditing.disclosure import REFUTED, Disclosure
 from swarm.sovereignty.entry import SALT_BYTES, Entry, Event, ForConsortium, ForOwner, Tier, commitment, event_of
 from swarm.sovereignty.ledger import read_entries
 from swarm.sovereignty.merkle import Levels, includes, inclusion_proof, roots_at
@@ -71,6 +72,8 @@ class ExportCheck:
     bytes: dict[str, int]
     """By kind, of the entries in it."""
     faults: tuple[str, ...]
+    summary: str
+    """Whether text has left, and what the export proves, for people."""
 
     @property
     def text(self) -> str:
@@ -78,7 +81,7 @@ class ExportCheck:
             f"{self.verdict}: {self.entries} of {self.size} entries of {self.peer}, {self.tier} tier, "
             f"{sum(self.bytes.values())} bytes sent, root {self.root}"
         )
-        return "\n".join([found, "bytes by kind:", *listed(self.bytes)])
+        return "\n".join([self.summary, "", found, "bytes by kind:", *listed(self.bytes)])
 
 
 def write_export(ledger: Path, out: Path, tier: Tier, kinds: frozenset[Kind]) -> tuple[ExportedHead, int]:
@@ -146,9 +149,11 @@ def check_export(path: Path, owner: PeerId | None) -> ExportCheck:
         faults.append(f"wrong signer: the head is by {header.head.author}")
     faults += _against_head(revealed, head)
     totals: Counter[str] = Counter()
+    disclosure = Disclosure()
     for each in revealed:
         faults += _commitment_faults(each)
         totals[each.event.kind] += each.event.bytes
+        disclosure.add(each.event.kind, each.event.bytes, each.consortium.permit if each.consortium else "")
     return ExportCheck(
         export=str(path),
         peer=header.head.author,
@@ -159,6 +164,7 @@ def check_export(path: Path, owner: PeerId | None) -> ExportCheck:
         root=head.root.hex(),
         bytes=dict(totals),
         faults=tuple(faults[:5]),
+        summary=REFUTED if faults else disclosure.of_export(len({each.n for each in revealed}), head.size),
     )
 
 

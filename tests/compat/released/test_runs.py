@@ -1,5 +1,6 @@
 """A release's run of `found`, its secure run and its adapter run verify offline, and go on with the same commands."""
 
+import shutil
 import signal
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,27 @@ def test_the_charter_and_every_ledger_verify(run: StoredRun) -> None:
     assert_same(done("charter", "verify", run.folder / CHARTER), run.expected["charter"], "run_id", "signatures")
     for state, then in run.expected["audit"].items():
         assert_same(done("audit", "verify", run.folder / state), then, "verdict", "peer", "entries", "bytes")
+
+
+@pytest.mark.parametrize(
+    ("run", "state", "said"),
+    [
+        ("4de837a-adapter", "server", "None of"),
+        ("4de837a-found", "ada", "None of"),
+        ("4de837a-found", "server", "Text has"),
+    ],
+    indirect=["run"],
+)
+def test_model_files_are_told_from_text(run: StoredRun, state: str, said: str, tmp_path: Path) -> None:
+    """These peers gave out frozen weights, a corpus's tokenizer, and a whole corpus: all under the kind `corpus`."""
+    copy = shutil.copytree(run.folder / state, tmp_path / "copy", symlinks=True)
+    found = done("audit", "verify", copy)
+    sent = found["disclosure"]
+    assert found["summary"].startswith(said)
+    assert sent["model_file_bytes"] == found["bytes"]["corpus"] - sent["text_bytes"] > 0
+    for file in (copy / "model-files").glob("corpus.*"):
+        file.write_bytes(b"damaged")
+    assert done("audit", "verify", copy)["summary"].startswith("Text may have left")
 
 
 def test_every_state_folder_opens_at_the_recorded_digest(run: StoredRun, tmp_path: Path) -> None:

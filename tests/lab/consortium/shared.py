@@ -51,7 +51,7 @@ def _facts(peer: Peer, peers: dict[str, Peer]) -> dict[str, Any]:
         "reachable": peer.happened(events.Reachable)[-1].how,
         "sandbox": peer.happened(events.TrainerReady)[-1].isolation,
         "trainer": peer.happened(events.TrainerSetUp)[0].reason,
-        "file_bytes_from_peers": sum(entry["bytes"] for entry in sent if entry["kind"] == "corpus"),
+        "file_bytes_from_peers": sum(entry["bytes"] for entry in sent if entry["kind"] == "model-files"),
         "tokens": sum(tokens for number, tokens in made.items() if number in counted),
         "late_updates": len(peer.happened(events.UpdateLate)),
         "state_digest": verify_base(peer.state, None).mark.state_digest.hex(),

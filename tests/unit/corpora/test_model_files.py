@@ -11,6 +11,7 @@ from peers.models.state0_file import write_state0
 from swarm.chain.run import Run
 from swarm.corpora import model_files
 from swarm.errors import ModelError
+from swarm.sovereignty.permit import Kind
 from tests.unit.corpora.town import Town, make_folder
 
 FILES = {"tokenizer.json": b"t" * 1_500_000, "LICENSE": b"Keep it.", "NOTICE": b"", "more/tools.jinja": b"{{ x }}"}
@@ -35,6 +36,8 @@ def test_they_travel_and_damaged_ones_come_again(tmp_path: Path, monkeypatch: py
             assert folder is not None and model_files.verified(state, DIGEST) is not None
             assert {name: (folder.path / name).read_bytes() for name in FILES} == FILES
             (folder.path / "LICENSE").write_bytes(b"Sell it.")
+        sent = town.ledgers[donors[1]].totals
+        assert sent[Kind.MODEL_FILES] > source.contents.bytes and not sent[Kind.CORPUS]
         monkeypatch.setattr(model_files, "MAX_BYTES", 10**6)
         with pytest.raises(ModelError, match="more than 1 MB"):
             await model_files.fetch(caller, donors, charter, state, town.report)

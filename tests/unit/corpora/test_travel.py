@@ -52,7 +52,11 @@ def test_a_corpus_travels_from_one_peer_to_the_next(source: CorpusFolder, tmp_pa
         assert await FileFetch(town.caller(), other, BIG, set(), town.report).run([second])
         assert is_same(source, other, BIG)
         sent = town.ledgers[first].totals
-        assert sent[Kind.CORPUS] > source.contents.bytes and not sent[Kind.STATE] and not sent[Kind.UPDATE]
+        common_bytes = sum(file.bytes for file in source.contents.common)
+        assert 0 < sent[Kind.MODEL_FILES] - common_bytes - len(source.encoded) < 400, "only their framing is added"
+        assert (
+            sent[Kind.CORPUS] > source.contents.bytes - common_bytes and not sent[Kind.STATE] and not sent[Kind.UPDATE]
+        )
         assert not town.reports and not town.refused
 
     run_virtual(scenario())
@@ -131,7 +135,7 @@ def test_what_the_charter_does_not_name_leaves_nobody(source: CorpusFolder, tmp_
         donor = await town.add(1, source, other)
         assert await fetch_contents(town.caller(), [donor], other.digest, tmp_path / "mine", town.report) is None
         assert "this run's charter names no such corpus" in town.reports[donor]
-        assert not town.ledgers[donor].totals[Kind.CORPUS]
+        assert not town.ledgers[donor].totals.keys() & {Kind.CORPUS, Kind.MODEL_FILES}
 
     run_virtual(scenario())
 

@@ -41,7 +41,7 @@ def test_verify_alone_and_with_witnesses(pair: tuple[Machine, Machine]) -> None:
     for path in (ada.path, ada.folder):
         assert "self-consistent, unwitnessed: 7 entries" in tapestry("verify", path)[0]
     text = tapestry("verify", ada.path, "--witness", bo.folder)[0]
-    assert text.startswith("witnessed: 7 entries") and "unwitnessed tail: 2 entries" in text
+    assert text.splitlines()[2].startswith("witnessed: 7 entries") and "unwitnessed tail: 2 entries" in text
     sent = {name: int(count) for count, name in re.findall(r"^ +(\d+)  (\S+)$", text, re.MULTILINE)}
     assert sent["directory"] + sent[BO.peer_id] == sent["control"] + sent["update"] + sent["result"] > 0
     file = bo.folder / "witness" / f"{ADA.peer_id}.jsonl"
