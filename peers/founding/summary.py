@@ -158,15 +158,18 @@ def enough_lines(charter: Charter) -> list[str]:
 
 
 def auxiliary_document(charter: Charter) -> list[dict[str, int]]:
-    """The auxiliary peers that a small and a large swarm need, for `--json`."""
+    """The auxiliary peers that a small and a large swarm need, for `--json`; unknown without `round_seconds`."""
     from swarm.chain.run import Run
     from swarm.reduce.cohorts import auxiliary_peers  # numpy
 
-    return [{"trainers": pcs, "needed": auxiliary_peers(Run(charter), pcs)} for pcs in _SWARMS]
+    swarms = _SWARMS if charter.training.round_seconds else ()
+    return [{"trainers": pcs, "needed": auxiliary_peers(Run(charter), pcs)} for pcs in swarms]
 
 
 def auxiliary_line(charter: Charter) -> str:
     """The same in words."""
+    if not charter.training.round_seconds:
+        return "rounds take as long as the links need, so no number of auxiliary peers is required"
     needs = ", ".join(f"{row['needed']:,} for {row['trainers']:,} PCs" for row in auxiliary_document(charter))
     return (
         f"auxiliary peers at 1 Gbit/s that the bytes need, this server included: {needs}; "
@@ -219,13 +222,14 @@ def _round_rows(charter: Charter, options: RunOptions) -> list[tuple[str, str, s
     if training.due == "seconds":
         steps += " or more"
         most = f"up to {int(training.round_seconds / step_s):,} steps of {_peer(options)}"
-        due = f"{training.round_seconds:g} s: {most}", "--round-seconds"
+        due = "round", f"{training.round_seconds:g} s: {most}", "--round-seconds"
     else:
-        due = f"after everybody's steps: {in_time(training.round_steps * step_s)} on {_peer(options)}", "--inner-steps"
+        steps_s = training.round_steps * step_s
+        due = "round", f"after everybody's steps: {in_time(steps_s)} on {_peer(options)}", "--inner-steps"
     link_s = waiting_s or transfer_seconds(charter, options.link_mbit)
     return [
         ("DiLoCo", f"{steps}, {_outer_rate(charter.outer)}", "--inner-steps"),
-        ("round", *due),
+        due,
         ("updates", "masked, in 16 bits; trainers wait for each round", "--secure")
         if waiting_s
         else ("updates", f"{charter.reduce.codec}; trainers go on during rounds", "--codec"),

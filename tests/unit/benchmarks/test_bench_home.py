@@ -152,6 +152,7 @@ def test_a_small_run_of_a_founders_charter_meets_the_bars(tmp_path: Path, days: 
     assert found["dht_bytes_per_day"] < 20e6, "peers use the DHT once a minute"
     on = found["on"]
     assert 1 < on["pcs"]["mean"] < on["pcs"]["peak"] == 4 < on["gpus"]["peak"] <= 40
+    assert 4 < found["decay_day"] < 72, "the charter is planned for a smaller swarm"
     assert found["enough"]["gpus"] == predicted(charter).gpus
     assert (tmp_path / "home.png").read_bytes().startswith(b"\x89PNG")
 

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.home import charters, report
-from benchmarks.home.figures import Document, Level, SwarmSize, swarm_size, verdict
+from benchmarks.home.figures import Document, Level, SwarmSize, bar_of_the_decay, swarm_size, verdict
 from benchmarks.home.log import Session
 from peers.founding.enough import predicted
 
@@ -46,3 +46,11 @@ def test_a_result_is_read_and_shown_with_and_without_the_prediction() -> None:
     )
     assert "90 on average, 100 at the peak" in size and "360 and 400" in size
     assert "beyond 80 gaming GPUs" in prediction and "upper bound" in bound and "past the limit" in judged
+
+
+@pytest.mark.parametrize(
+    ("days", "decay_day", "met"), [(1, 2.5, False), (1, 71.9, False), (1, 75, True), (1, 90, False), (0.2, 75, None)]
+)
+def test_the_decay_must_begin_in_the_last_fifth(days: float, decay_day: float, met: bool | None) -> None:
+    setup = replace(msgspec.json.decode(STORED.read_bytes(), type=Document).setup, days=days)
+    assert bar_of_the_decay(decay_day, 90, setup).met is met

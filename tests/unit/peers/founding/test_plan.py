@@ -1,0 +1,86 @@
+"""`found` asks for the expected swarm, and plans tokens and steps for it."""
+
+import io
+import math
+import sys
+from dataclasses import replace as changed
+
+import pytest
+from msgspec.structs import replace
+
+from peers.founding import plan, summary
+from peers.founding.options import RunOptions
+from swarm.charter.manifest import Corpus, Data, SecureSum
+from swarm.errors import UsageError
+from tests.unit.peers.founding.test_presets import founded
+
+
+class Terminal(io.StringIO):
+    def isatty(self) -> bool:
+        return True
+
+
+@pytest.fixture(autouse=True)
+def no_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(plan, "has_gpu", lambda: False)
+
+
+@pytest.mark.parametrize(
+    ("given", "keys", "wanted"),
+    [
+        (RunOptions(), "\n\n", (None, None)),
+        (RunOptions(), "many\n0\n2.5\n 50 \nnan\n1e9\n0,5\n39.5\n", (50, 39.5)),
+        (RunOptions(peers=3), "CPU\n", (3, 0.05)),
+        (RunOptions(peers=3, tflops=1), "", (3, 1)),
+    ],
+)
+def test_a_terminal_is_asked_for_what_is_missing(
+    given: RunOptions, keys: str, wanted: object, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "stdin", Terminal(keys))
+        patch.setattr(sys, "stderr", screen := Terminal())
+        options = plan.asked(given)
+    assert (options.peers, options.tflops) == wanted and not capsys.readouterr().out
+    assert ("answer cpu" in screen.getvalue()) == (given.tflops is None)
+
+
+def test_a_script_reads_what_was_assumed() -> None:
+    options = plan.asked(RunOptions())
+    said = "\n".join(summary.plan_lines(founded(1e9, options), options))
+    assert "8 PCs for 8 hours a day, at 10 TFLOP/s each (assumed" in said and "--tflops 0.05" in said
+    with pytest.raises(UsageError, match="--tflops takes a number"):
+        plan.asked(RunOptions(tflops=math.nan))
+
+
+@pytest.mark.parametrize("peers", [8, 50, 200])
+def test_the_tokens_last_the_expected_swarm_for_all_days(peers: int) -> None:
+    charter = founded(1e9, options := RunOptions(peers=peers, tflops=30))
+    assert charter.lr_decay.tokens == pytest.approx(peers * 5000 * 90 * 86_400)
+    assert "after about 72 days, and is at a hundredth after 90 days" in summary.plan_lines(charter, options)[1]
+
+
+@pytest.mark.parametrize(("billions", "remedy"), [(3, "run finish"), (900, "raise --days")])
+def test_repeats_and_tokens_that_do_not_fit_the_days_are_named(billions: int, remedy: str) -> None:
+    options = RunOptions(peers=8, tflops=10, tokens=billions * 10**9)
+    text = Corpus(name="laws", digest="", bytes=1, tokens=10**9, licences=(), share=1)
+    *_, advice, repeats = summary.plan_lines(replace(founded(1e9, options), data=Data(corpora=(text,))), options)
+    assert remedy in advice and f"laws is read {billions}.00 times" in repeats
+
+
+def test_cpus_get_short_steps_unless_the_founder_types_others() -> None:
+    options = RunOptions(tflops=0.05)
+    short, typed = (founded(135e6, one).training for one in (options, changed(options, sequence_length=1024)))
+    assert (short.batch_size, short.sequence_length, short.round_seconds) == (2, 128, 41)
+    assert (typed.batch_size, typed.sequence_length, typed.round_seconds) == (1, 1024, 120)
+
+
+def test_the_report_of_a_secure_run_counts_the_wait_for_its_rounds() -> None:
+    charter = founded(1e9, options := RunOptions(peers=3, aggregation="secure_sum"))
+    training = replace(charter.training, waits=True, fragments=1, round_seconds=0)
+    charter = replace(charter, training=training, aggregation=SecureSum())
+    fields, lines = summary.report(charter, options)
+    said = "\n".join([*lines, summary.auxiliary_line(charter), *summary.small_server_lines(charter)])
+    assert "after everybody's steps" in said and "trainers wait" in said and "--round-seconds" not in said
+    assert fields["plan"]["tokens_per_day"] == pytest.approx(3 * 30 * 65_536 * 86_400 / (1180 + 1600), rel=0.01)
+    assert fields["plan"]["decay_day"] == pytest.approx(72)
