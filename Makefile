@@ -124,6 +124,9 @@ rollback: setup #: the public run of `bench home` goes back, and 48 PCs download
 thousand: setup #: ten rounds of 1,000 home PCs on shared uplinks, in virtual time (ten minutes of one core)
 	$(BIN)/python -m tests.lab.thousand --out benchmarks/results/home/thousand.json
 
+epochs: setup #: the text that unequal peers leave unread in an epoch, in virtual time (a minute)
+	$(BIN)/python -m tests.lab.epochs
+
 simulate: setup #: 200 peers in four regions under churn, with a majority and rounds by steps, in virtual time
 	$(BIN)/python -m tests.simulated.scale
 

@@ -196,9 +196,9 @@ def peers_in(data: bytes) -> list[PeerId]:
     return [_peer_of(seat[0]) for seat in _rows(data)]
 
 
-def claims_in(data: bytes) -> list[int]:
+def claims_in(data: bytes) -> dict[PeerId, int]:
     """The tokens of the short seats that contribute, with nothing checked."""
-    return [tokens for _, flags, tokens, *_ in _rows(data) if flags & _CONTRIBUTES]
+    return {_peer_of(key): tokens for key, flags, tokens, *_ in _rows(data) if flags & _CONTRIBUTES}
 
 
 def _rows(data: bytes) -> Iterator[tuple[Any, ...]]:

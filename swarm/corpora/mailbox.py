@@ -31,13 +31,30 @@ ShardId = tuple[str, int]
 """A corpus by its digest, and the shard's place in its contents."""
 
 
+class Portion(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Text that only one peer reads in an epoch: a stretch of some shards' sequences, which all peers shuffle alike."""
+
+    epoch: int
+    shards: tuple[ShardId, ...]
+    tokens: int
+    """Of these shards together. `start` and `stop` lie between 0 and this."""
+    start: int
+    stop: int
+
+    @property
+    def size(self) -> int:
+        return self.stop - self.start
+
+
 class Turn(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One shard in one epoch. By the last roster, only this peer trains on it."""
+    """One shard in one epoch."""
 
     epoch: int
     shard: ShardId
     path: str = ""
     """Of its tokens."""
+    portion: Portion | None = None
+    """None for a spare shard, which a peer reads only while it has no portion. `epoch` is then the peer's own count."""
 
 
 class Offered(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -53,9 +70,16 @@ class Offered(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 class Trained(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     epoch: int = 0
     done: tuple[ShardId, ...] = ()
-    """Shards of this epoch that the trainer has finished."""
+    """Spare shards of this epoch that the trainer has finished."""
     now: tuple[ShardId, ...] = ()
     """Shards that the trainer draws from now."""
+    portions: tuple[tuple[Portion, ShardId], ...] = ()
+    """The last shards of portions that it has finished."""
+
+    def has_read(self, turn: Turn) -> bool:
+        if turn.portion is not None:
+            return (turn.portion, turn.shard) in self.portions
+        return turn.epoch < self.epoch or (turn.epoch == self.epoch and turn.shard in self.done)
 
 
 class _Mixture(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -1,116 +1,122 @@
-"""Shares the shards of an epoch out to the peers. All peers compute the same shares from the last roster.
+"""Deals a run's text out to its peers, so that they read each token once an epoch, whatever their speeds.
 
-A shard belongs to the peer with the highest hash of run, epoch, shard and peer (rendezvous hashing, Thaler and
-Ravishankar 1998). So every shard has one owner in an epoch, and all shares are about equal. A peer that comes or goes
-moves only the shards that it gets or leaves.
-
-A peer trains first on its shards with the highest hashes. A newcomer takes over shards with low hashes. Their old
-owners have mostly not reached those yet, so few shards are trained on twice.
-
-Shapes: S shards, P peers.
+The shards stand in an endless queue. Commit records state each peer's tokens, and so how far it has read. A peer that
+is about to run out gets the next portion, and the unread rest of a peer that has left returns to the queue's front.
+Every peer replays the same records, so all agree on the portions without a message. No round depends on that agreement.
 """
 
-from collections.abc import Sequence, Set
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 
 import blake3
-import numpy as np
-from numpy.typing import NDArray
+from msgspec.structs import replace
 
-from swarm.corpora.mailbox import ShardId, Trained
+from swarm.corpora.mailbox import Portion, ShardId
 from swarm.identity.peer_id import PeerId
+from swarm.storage.tokens import Claims
 
-_MOST_AT_ONCE = 2**22
-"""Hashes that are in memory at the same time."""
-
-
-def owned(run_id: str, epoch: int, shards: Sequence[ShardId], peers: Sequence[PeerId], me: PeerId) -> list[ShardId]:
-    """The shards that `me` owns in an epoch, in the order in which to train on them.
-
-    Args:
-        peers: the last roster, in any order; `me` is added if it is missing.
-    """
-    everybody = sorted({*peers, me})
-    mine, scores = _owners(run_id, epoch, shards, everybody)
-    found = np.flatnonzero(mine == everybody.index(me))
-    return [shards[int(number)] for number in found[np.argsort(scores[found])[::-1]]]
+MIXED = 4
+"""The most shards that a trainer draws from at the same time, so that its batches mix several texts."""
+_PORTIONS_AN_EPOCH = 8
+"""Of each peer, at least. With longer portions, some peers would be far into the next epoch before others finish."""
+_ROUNDS_AHEAD = 4
+"""A trainer is up to two rounds ahead of the records, and its node needs time to download."""
+_AWAY_ROUNDS = 16
+"""A peer without tokens in so many rounds has left."""
+_MOST_HELD = 16
+_RECORDS_AT_ONCE = 2000
+"""A newcomer replays a long chain in parts, so that its trainer gets text meanwhile."""
 
 
-def owner(run_id: str, epoch: int, shard: ShardId, peers: Sequence[PeerId]) -> PeerId:
-    everybody = sorted(peers)
-    return everybody[int(_owners(run_id, epoch, [shard], everybody)[0][0])]
+def shuffled(shards: Iterable[ShardId], key: str) -> list[ShardId]:
+    return sorted(shards, key=lambda shard: blake3.blake3(f"{key} {shard[0]} {shard[1]}".encode()).digest())
 
 
-def _owners(
-    run_id: str, epoch: int, shards: Sequence[ShardId], peers: Sequence[PeerId]
-) -> tuple[NDArray[np.int64], NDArray[np.uint64]]:
-    """The place of each shard's owner among the peers, and the owner's hash; both [S]."""
-    shards_S = np.array([_hash(f"{corpus} {number}") for corpus, number in shards], np.uint64)
-    peers_P = np.array([_hash(f"{run_id} {epoch} {peer}") for peer in peers], np.uint64)
-    owners_S, best_S = np.empty(len(shards), np.int64), np.empty(len(shards), np.uint64)
-    step = max(1, _MOST_AT_ONCE // len(peers))
-    for start in range(0, len(shards), step):
-        scores_sP = _mixed(shards_S[start : start + step, None] ^ peers_P)
-        owners_S[start : start + step] = scores_sP.argmax(axis=1)
-        best_S[start : start + step] = scores_sP.max(axis=1)
-    return owners_S, best_S
+@dataclass
+class _Reader:
+    held: deque[Portion] = field(default_factory=deque)
+    read: int = 0
+    """Tokens of the first held portion."""
+    finished: tuple[Portion, ...] = ()
+    """The last one by the records. The trainer may be a little behind them."""
+    last_round: int = 0
 
 
-def _hash(text: str) -> int:
-    return int.from_bytes(blake3.blake3(text.encode()).digest()[:8])
+class ShardQueue:
+    """The portions of all peers, after the records that it has followed."""
 
+    def __init__(self, run_id: str, tokens: Mapping[ShardId, int], share: float = 1.0) -> None:
+        """`tokens` are each shard's, above 0. `share` is the part of a peer's tokens that comes from these shards."""
+        self._tokens, self._total, self._share = tokens, sum(tokens.values()), share
+        # All epochs have one order, so a corpus that is added later is read whole from wherever the queue stands.
+        self._order = shuffled(tokens, run_id)
+        self.holders = defaultdict[ShardId, deque[PeerId]](lambda: deque(maxlen=MIXED))
+        """The last peers that got each shard. They are likely to have it still."""
+        self._restart()
 
-def _mixed(values: NDArray[np.uint64]) -> NDArray[np.uint64]:
-    """Mixes each value, so that every bit depends on all its bits (the last steps of SplitMix64)."""
-    values = (values ^ (values >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)  # wraps around, as it should
-    values = (values ^ (values >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
-    return values ^ (values >> np.uint64(31))
+    def _restart(self) -> None:
+        self._followed = 0, b""
+        self._rounds = self._dealt_shards = 0
+        self._front = deque[Portion]()
+        self._readers = defaultdict[PeerId, _Reader](_Reader)
 
+    def follow(self, head: tuple[int, bytes], claims_of: Callable[[int], Claims | None]) -> bool:
+        """Replays records towards a head, given by round and record digest. Returns whether it is reached."""
+        if head != self._followed and head[0] <= self._followed[0]:  # after a rollback
+            self._restart()
+        for number in range(self._followed[0] + 1, head[0] + 1)[:_RECORDS_AT_ONCE]:
+            if (claims := claims_of(number)) is None:
+                break
+            if claims.previous != self._followed[1]:
+                self._restart()
+                break
+            self.deal(claims.tokens)
+            self._followed = number, claims.digest
+        return self._followed == head
 
-class ShardAssignment:
-    """Deals one peer its shares, epoch by epoch, while other peers come and go.
+    def portions(self, peer: PeerId) -> list[Portion]:
+        """In the order in which to read them; none before a record has tokens of the peer."""
+        reader = self._readers.get(peer)
+        return [] if reader is None else [*reader.finished, *reader.held]
 
-    When a peer leaves in the middle of an epoch, its share falls to the others. It has trained on the first shards
-    already, but no record says on how many. So each other peer assumes that it was as far as itself. After a restart,
-    shards of peers that left before it count as not trained on.
-    """
+    def deal(self, claims: Mapping[PeerId, int]) -> None:
+        """Takes note of one round's tokens."""
+        self._rounds += bool(claims)
+        of_all = sum(claims.values())
+        for peer, claimed in sorted(claims.items()):
+            reader, tokens = self._readers[peer], max(1, round(claimed * self._share))
+            reader.last_round, reader.read = self._rounds, reader.read + tokens
+            while reader.held and reader.read >= reader.held[0].size:
+                reader.read -= reader.held[0].size
+                reader.finished = (reader.held.popleft(),)
+            if not reader.held:
+                reader.read = 0
+            if of_all * self._share >= self._total:  # each round reads all of so short a text anyway
+                continue
+            most = max(tokens, self._total * claimed // (_PORTIONS_AN_EPOCH * of_all))
+            # Short rounds would leave no time for a download, so a part of a shard is the least lead.
+            ahead = max(_ROUNDS_AHEAD * tokens, min(most, self._total // len(self._order)) // 8)
+            while len(reader.held) < _MOST_HELD and sum(each.size for each in reader.held) - reader.read < ahead:
+                reader.held.append(self._take(most, len(claims)))
+                for shard in reader.held[-1].shards:
+                    self.holders[shard].append(peer)
+        for peer in [peer for peer, one in self._readers.items() if self._rounds - one.last_round >= _AWAY_ROUNDS]:
+            if (reader := self._readers.pop(peer)).held:
+                reader.held[0] = replace(reader.held[0], start=reader.held[0].start + reader.read)
+                self._front.extendleft(reversed(reader.held))
 
-    def __init__(self, run_id: str, me: PeerId) -> None:
-        self._run_id = run_id
-        self._me = me
-        self._shards: Sequence[ShardId] = ()
-        self._peers: tuple[PeerId, ...] = ()
-        self._shares: dict[int, list[ShardId]] = {}
-        self._settled: tuple[int, set[ShardId]] = 0, set()
-        """An epoch, and the shards that count as trained on in it by peers that have left."""
-
-    def deal(self, shards: Sequence[ShardId], peers: Sequence[PeerId], trained: Trained) -> None:
-        """Takes note of all shards and of the peers that share them.
-
-        Args:
-            peers: the last roster.
-            trained: how far this peer is.
-        """
-        if self._settled[0] != trained.epoch:
-            self._settled = trained.epoch, set()
-        if (shards, tuple(peers)) == (self._shards, self._peers):
-            return
-        if shards == self._shards:
-            self._settle(set(self._peers) - set(peers) - {self._me}, trained)
-        self._shards, self._peers, self._shares = shards, tuple(peers), {}
-
-    def share(self, epoch: int) -> list[ShardId]:
-        """This peer's shards in an epoch, in the order in which to train on them."""
-        if epoch not in self._shares:
-            self._shares[epoch] = self._owned(epoch, self._me)
-        settled = self._settled[1] if epoch == self._settled[0] else ()
-        return [shard for shard in self._shares[epoch] if shard not in settled]
-
-    def _settle(self, gone: Set[PeerId], trained: Trained) -> None:
-        mine = self._owned(trained.epoch, self._me)
-        part = len({*mine} & {*trained.done}) / max(1, len(mine))
-        for peer in gone:
-            theirs = self._owned(trained.epoch, peer)
-            self._settled[1].update(theirs[: int(part * len(theirs))])
-
-    def _owned(self, epoch: int, peer: PeerId) -> list[ShardId]:
-        return owned(self._run_id, epoch, self._shards, self._peers, peer)
+    def _take(self, most_tokens: int, peers: int) -> Portion:
+        if not self._front:
+            epoch, first = divmod(self._dealt_shards, len(self._order))
+            # Mixing costs downloads if a peer reads only a part of each shard. Many peers mix texts by their mean.
+            count = min(MIXED, max(-(-2 * MIXED // peers), most_tokens * len(self._order) // self._total))
+            shards = tuple(self._order[first : first + count])
+            tokens = sum(self._tokens[shard] for shard in shards)
+            self._front.append(Portion(epoch=epoch, shards=shards, tokens=tokens, start=0, stop=tokens))
+            self._dealt_shards += len(shards)
+        portion = self._front.popleft()
+        if 2 * portion.size <= 3 * most_tokens:  # a small rest is not worth another peer's download
+            return portion
+        self._front.appendleft(replace(portion, start=portion.start + most_tokens))
+        return replace(portion, stop=portion.start + most_tokens)

@@ -1,4 +1,4 @@
-"""Supplies a peer's trainer with shards: fetches the next ones of its share, offers them, and deletes old ones.
+"""Supplies a peer's trainer with shards: fetches those of its next portions, offers them, and deletes old ones.
 
     STATE/corpora/DIGEST/   a corpus of the charter, as much of it as there is room for (`folder.py`)
 
@@ -11,7 +11,8 @@ import shutil
 from collections.abc import Callable, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import filterfalse
+from functools import lru_cache
+from itertools import filterfalse, islice
 from pathlib import Path
 from random import Random
 from typing import Literal
@@ -23,26 +24,21 @@ from swarm.corpora import mailbox
 from swarm.corpora.fetching import FileFetch, fetch_contents
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
-from swarm.corpora.mailbox import Offered, ShardId, Trained, Turn
-from swarm.corpora.shares import ShardAssignment, owner
+from swarm.corpora.mailbox import Offered, Portion, ShardId, Trained, Turn
+from swarm.corpora.shares import MIXED, ShardQueue, shuffled
 from swarm.errors import DataError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net.calls import Caller
 from swarm.storage.disk import disk_errors
+from swarm.storage.tokens import Claims
 
-_AT_ONCE = 4
-"""Shards that a trainer draws from at the same time, so that its batches mix several texts."""
 _MOST_DONORS = 8
-_EARLIER_EPOCHS = 4
-"""A shard's owners in so many earlier epochs are asked first: they are likely to have it still."""
 _MOST_REPORTS = 1000
 _LOOK_EVERY_S = 2.0
 _TRY_AGAIN_S = 10.0
 _FULL_PAUSE_S = 60.0
 PATIENCE_S = 60.0
 """How long no donor may give anything before that is reported."""
-_EPOCHS_AHEAD = 64
-"""Epochs in which a peer looks for shards of its own. With many peers and few shards, it has none in most epochs."""
 
 
 @dataclass(frozen=True)
@@ -51,8 +47,10 @@ class NodeView:
 
     corpora: Callable[[], Sequence[Corpus]]
     """Of the charter in force."""
-    roster: Callable[[], Sequence[PeerId]]
-    """Of the last committed round."""
+    head: Callable[[], tuple[int, bytes]]
+    """The last committed round, and the digest of its record."""
+    claims: Callable[[int], Claims | None]
+    """Of a round. It is called in a thread."""
     donors: Callable[[], Sequence[PeerId]]
     """Peers to ask, the likeliest first: those that this peer joined through may have whole corpora."""
     downloading: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -103,7 +101,11 @@ class ShardSupply:
         """Shards that no donor had when asked. Other shards come first."""
         self._again_s: dict[str, float] = {}
         """When to ask again for a corpus that no donor gave."""
-        self._dealer = ShardAssignment(run_id, caller.peer_id)
+        self._queue = ShardQueue(run_id, {})
+        self._queued: tuple[list[Corpus], float] = [], 0.0
+        """The corpora of the queue, and their share."""
+        self._head = 0, b""
+        self._own_order = lru_cache(2)(self._shuffled)
         self._since_s = monotonic_s()
         """When a shard last came, or none was missing."""
         self._said = ""
@@ -141,10 +143,13 @@ class ShardSupply:
         trained = mailbox.trained(self._scratch)
         scored = await self._keep_scored(trained)
         at_once = self._at_once(spared=len(scored))
-        coming = await asyncio.to_thread(self._coming, trained, 2 * at_once)
-        here = tuple(turn for turn in coming if self._has(turn.shard))
-        self._offer(Offered(turns=here, at_once=at_once, held_out=scored[0].path if scored else ""))
+        portions = await asyncio.to_thread(self._portions, self._node.corpora(), self._node.head())
+        coming = await asyncio.to_thread(self._coming, portions, trained, at_once)
         missing = [turn for turn in coming if not self._has(turn.shard)]
+        # The shards of a portion are shuffled together, so the trainer gets all of them or none.
+        partial = {turn.portion for turn in missing if turn.portion}
+        here = tuple(turn for turn in coming if turn not in missing and turn.portion not in partial)
+        self._offer(Offered(turns=here, at_once=at_once, held_out=scored[0].path if scored else ""))
         for turn in missing:
             if not self._make_room(turn.shard, {*trained.now, *(other.shard for other in (*coming, *scored))}):
                 break
@@ -159,24 +164,47 @@ class ShardSupply:
 
     # --- this peer's share ----------------------------------------------------------------------------------------
 
-    def _coming(self, trained: Trained, most: int) -> list[Turn]:
-        """This peer's next turns, each with another shard."""
-        shards = [(digest, n) for digest, folder in self._folders.items() for n in range(len(folder.contents.shards))]
-        self._dealer.deal(shards, self._node.roster(), trained)
-        found: dict[ShardId, Turn] = {}
-        for epoch in range(trained.epoch, trained.epoch + _EPOCHS_AHEAD):
-            done = set(trained.done) if epoch == trained.epoch else set[ShardId]()
-            for shard in self._dealer.share(epoch):
-                if shard not in done and shard not in found and shard not in self._absent:
-                    found[shard] = self._turn(epoch, shard)
-            if len(found) >= min(most, len(shards)):
+    def _portions(self, corpora: Sequence[Corpus], head: tuple[int, bytes]) -> list[Portion]:
+        """This peer's portions by the records, without those that no donor gave in this round."""
+        ours, of_all = [one for one in corpora if one.digest in self._folders], sum(one.share for one in corpora)
+        share = sum(one.share for one in ours) / of_all if of_all else 1.0
+        if (ours, share) != self._queued:
+            tokens: dict[ShardId, int] = {}
+            for corpus in ours:  # a node reads no manifest, so it takes tokens to follow bytes
+                sizes = [files[0].bytes for files in self._folders[corpus.digest].contents.shards]
+                total = max(1, sum(sizes))
+                tokens |= {(corpus.digest, n): max(1, corpus.tokens * size // total) for n, size in enumerate(sizes)}
+            self._queue, self._queued = ShardQueue(self._run_id, tokens, share), (ours, share)
+        portions = self._queue.portions(self._caller.peer_id) if self._queue.follow(head, self._node.claims) else []
+        if head != self._head:
+            self._head = head
+            self._absent -= {shard for portion in portions for shard in portion.shards}
+        return [portion for portion in portions if self._absent.isdisjoint(portion.shards)]
+
+    def _coming(self, portions: Sequence[Portion], trained: Trained, at_once: int) -> list[Turn]:
+        """This peer's next turns, with twice `at_once` shards at most: its portions, and then spare shards."""
+        found, shards = list[Turn](), set[ShardId]()
+        for portion in portions:
+            turns = (self._turn(portion.epoch, shard, portion) for shard in portion.shards)
+            unread = list(islice(filterfalse(trained.has_read, turns), at_once))
+            if len(more := shards | {turn.shard for turn in unread}) > 2 * at_once:
                 break
-        if not found and self._absent:
+            found, shards = found + unread, more
+        spares: dict[ShardId, Turn] = {}
+        for epoch, done in ((trained.epoch, set(trained.done)), (trained.epoch + 1, set[ShardId]())):
+            for shard in filterfalse((done | self._absent).__contains__, self._own_order(epoch, tuple(self._folders))):
+                if len(shards | {shard}) > 2 * at_once:
+                    return [*found, *spares.values()]
+                shards.add(shard)
+                spares.setdefault(shard, self._turn(epoch, shard))
+        if not spares and self._absent:
             self._absent.clear()
-            return self._coming(trained, most)
-        if not found:  # with far more peers than shards, all train on the same ones
-            found = {shard: self._turn(trained.epoch + 1, shard) for shard in self._random.sample(shards, 1)}
-        return list(found.values())[:most]
+            return self._coming(portions, trained, at_once)
+        return [*found, *spares.values()]
+
+    def _shuffled(self, epoch: int, digests: tuple[str, ...]) -> list[ShardId]:
+        shards = ((digest, n) for digest in digests for n in range(len(self._folders[digest].contents.shards)))
+        return shuffled(shards, f"{self._caller.peer_id} {epoch}")
 
     async def _keep_scored(self, trained: Trained) -> list[Turn]:
         """The shard with the run's held-out text, if it can be had and leaves room for two others.
@@ -192,9 +220,10 @@ class ShardSupply:
             self._absent.add(turn.shard)
         return [turn] if self._has(turn.shard) else []
 
-    def _turn(self, epoch: int, shard: ShardId) -> Turn:
+    def _turn(self, epoch: int, shard: ShardId, portion: Portion | None = None) -> Turn:
         folder = self._folders[shard[0]]
-        return Turn(epoch=epoch, shard=shard, path=str(folder.path / folder.contents.shards[shard[1]][0].name))
+        path = folder.path / folder.contents.shards[shard[1]][0].name
+        return Turn(epoch=epoch, shard=shard, path=str(path), portion=portion)
 
     def _offer(self, now: Offered) -> None:
         if now != self._offered:
@@ -234,7 +263,7 @@ class ShardSupply:
                 f"shards of this run take up to {largest / 1e9:.2f} GB and two must fit, but --data-disk allows "
                 f"{self._limit_bytes / 1e9:g} GB{' for each corpus' if self._only else ''}: allow more"
             )
-        return min(_AT_ONCE, (self._limit_bytes - spared * largest) // (2 * largest))
+        return min(MIXED, (self._limit_bytes - spared * largest) // (2 * largest))
 
     def _make_room(self, wanted: ShardId, kept: set[ShardId]) -> bool:
         """Deletes shards that are not needed, the oldest first. Returns whether the wanted one fits then."""
@@ -294,10 +323,9 @@ class ShardSupply:
         return True
 
     def _donors_of(self, turn: Turn) -> list[PeerId]:
-        """The peers that owned the shard in earlier epochs, and some others."""
-        peers, known = self._node.roster(), list(self._node.donors())
-        earlier = range(max(0, turn.epoch - _EARLIER_EPOCHS), turn.epoch)
-        likely = [owner(self._run_id, epoch, turn.shard, peers) for epoch in earlier] if peers else []
+        """The peers that have read from the shard and are still there, and some others."""
+        known = list(self._node.donors())
+        likely = [peer for peer in self._queue.holders.get(turn.shard, ()) if peer in known]
         first, others = known[: _MOST_DONORS // 2], known[_MOST_DONORS // 2 :]
         self._random.shuffle(others)
         found = dict.fromkeys((*likely, *first, *others))

@@ -7,7 +7,7 @@ import asyncio
 import math
 from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -33,6 +33,7 @@ from swarm.sovereignty.policy import POLICY_NAME, POLICY_VERSION, read_policy
 from swarm.sovereignty.uses import Use
 from swarm.storage.disk import disk_errors, replace_file
 from swarm.storage.policies import keep_policy
+from swarm.storage.tokens import read_claims
 
 _ASK_AGAIN_S = 5.0
 _LOOK_EVERY_S = 2.0
@@ -150,19 +151,15 @@ def _supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -> lis
     def corpora() -> Sequence[Corpus]:
         return [corpus for corpus in engine.run_now.charter.data.corpora if corpus.digest in digests]
 
-    @lru_cache(1)
-    def roster(round_number: int) -> Sequence[PeerId]:
-        last = None if engine.ctx is None else engine.ctx.replica.archive.committed(round_number)
-        charter = engine.run_info.charter
-        if last is None:
-            return charter.genesis.peers if len(charter.genesis.peers) > 1 else ()  # a sole first voter may not train
-        return [seat.peer for seat in last.roster.seats if not seat.is_auxiliary]
-
     named = ", ".join(f"{corpus.name}, {corpus.bytes / 1e6:,.1f} MB" for corpus in corpora())
     text = f"this peer trains on text that the run provides ({named}): it waits for the first shard"
     downloads.sink(events.Note(text=text))
     node = NodeView(
-        corpora=corpora, roster=lambda: roster(engine.head.round), donors=downloads.donors, downloading=downloads.lock
+        corpora=corpora,
+        head=lambda: (engine.head.round, engine.head.record_digest),
+        claims=partial(read_claims, engine.run_info.charter, engine.load_record),
+        donors=downloads.donors,
+        downloading=downloads.lock,
     )
     scratch = state / SCRATCH_NAME
     digest_at = {mailbox.folder_of(scratch, digest): digest for digest in digests}

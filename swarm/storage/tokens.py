@@ -4,14 +4,16 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from statistics import median_low
+from typing import NamedTuple
 
 import msgspec
 
 from swarm import growing
-from swarm.chain.records import Record, Value
+from swarm.chain.records import Record, Value, value_digest
 from swarm.chain.seat import claims_in
 from swarm.charter.manifest import Charter
 from swarm.errors import ProtocolError, StateError
+from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.storage.disk import read_file, replace_file
 
@@ -25,15 +27,42 @@ SUM_EVERY = 128
 """Rounds between two saved sums. A start or a rollback reads fewer records than this."""
 
 
+class Claims(NamedTuple):
+    """The tokens that one record counts for each peer, with its digest and that of the record before it."""
+
+    tokens: dict[PeerId, int]
+    digest: bytes
+    previous: bytes
+
+
+def read_claims(charter: Charter, load_record: Callable[[int], bytes | None], number: int) -> Claims | None:
+    """None for a missing or damaged record. Records were verified before they were saved."""
+    try:
+        encoded = wire.decode(load_record(number) or b"", Record).value
+        value = wire.decode(encoded, Value)
+        roster = wire.decode(value.roster.payload, wire.Roster)
+        joins = {sealed.author: wire.decode(sealed.payload, wire.Join) for sealed in roster.joins}
+        claims = {peer: join.tokens for peer, join in joins.items() if join.contributes} | claims_in(roster.short_seats)
+    except (ProtocolError, StateError):
+        return None
+    claims = {} if value.keeps_base else {peer: tokens for peer, tokens in claims.items() if tokens > 0}
+    limited = dict(zip(claims, _limited(charter, list(claims.values())), strict=True))
+    return Claims(limited, value_digest(encoded), value.previous)
+
+
 def counted(charter: Charter, claims: Sequence[int]) -> int:
     """The tokens that the claims of one round count for."""
+    return sum(_limited(charter, claims))
+
+
+def _limited(charter: Charter, claims: Sequence[int]) -> list[int]:
     training, median = charter.training, median_low(claims or [0])
     usual = training.target_tokens or training.round_steps * training.batch_size * training.sequence_length
     most, medians = _MOST_ROUNDS * usual, _MOST_MEDIANS
     if training.due == "seconds":
         most = max(most, int(_MOST_FLOPS * training.round_seconds / (6 * charter.model.all_parameters)))
         medians = _MOST_MEDIANS_BY_SPEED
-    return sum(min(tokens, most, medians * median) for tokens in claims)
+    return [min(tokens, most, medians * median) for tokens in claims]
 
 
 class TokensOnRecord:
@@ -64,7 +93,8 @@ class TokensOnRecord:
                 break
             if current is not None and number % SUM_EVERY == 0:
                 after[current] = total
-            tokens, current = self._of_round(number)
+            claims = read_claims(self._charter, self._load_record, number)
+            tokens, current = (0, None) if claims is None else (sum(claims.tokens.values()), claims.previous)
             total, is_whole = total + tokens, is_whole and current is not None
         self._last = digest, total, is_whole
         if after and is_whole:  # a damaged record may be fetched again
@@ -73,15 +103,3 @@ class TokensOnRecord:
                 with suppress(StateError):
                     replace_file(self._path, [growing.to_msgpack(self._sums)])
         return total
-
-    def _of_round(self, number: int) -> tuple[int, bytes | None]:
-        """A round's tokens, and the digest of the record before it. Records were verified before they were saved."""
-        try:
-            value = wire.decode(wire.decode(self._load_record(number) or b"", Record).value, Value)
-            roster = wire.decode(value.roster.payload, wire.Roster)
-            joins = [wire.decode(sealed.payload, wire.Join) for sealed in roster.joins]
-            claims = [*(join.tokens for join in joins if join.contributes), *claims_in(roster.short_seats)]
-        except (ProtocolError, StateError):
-            return 0, None
-        claims = [] if value.keeps_base else [tokens for tokens in claims if tokens > 0]
-        return counted(self._charter, claims), value.previous

@@ -1,13 +1,13 @@
 """The run's own text for the built-in trainer: shards that the node has fetched, a few at a time.
 
-The trainer draws every token of these shards once, in the peer's own order. Then it takes the next shards. The trainer
-never waits for them: while there are none, it draws from the last shards again.
+The trainer reads its portions (`swarm.corpora.shares`) one after the other. It never waits for them: while it has none,
+it reads spare shards in its own order, and without those it draws from the last shards again.
 """
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from threading import Event
+from threading import Event, Lock
 
 import msgspec
 import numpy as np
@@ -19,15 +19,15 @@ from peers.data.shards.sampler import PackedSampler, TooShortError
 from peers.data.shards.text import shard_path
 from swarm.charter.manifest import Training
 from swarm.corpora import mailbox
-from swarm.corpora.mailbox import Trained, Turn
+from swarm.corpora.mailbox import Portion, Trained, Turn
 from swarm.errors import DataError, NetworkError, StateError
 from swarm.node.training.link import TrainerEnd
 from swarm.storage.disk import read_file, replace_file
 
-NAME = "drawn.json"
+NAME, _PORTION_NAME = "drawn.json", "drawn-portion.json"
 _LOOK_EVERY_S = 0.5
-_LOOK_EVERY_BATCHES = 64
-"""Batches between two looks for new shards, while the trainer draws from old ones again."""
+_REMEMBERED = 128
+"""Finished shards of portions. A peer holds fewer than these at any time."""
 _AGAIN = 2**32
 _MOST_SHORT = 20
 """Shards may be shorter than a sequence so many times in a row."""
@@ -44,9 +44,9 @@ class _Drawn(msgspec.Struct, frozen=True, kw_only=True):
 class CorpusPosition:
     """One peer's place in one corpus."""
 
-    def __init__(self, folder: Path, training: Training, seed: int, corpus: str) -> None:
+    def __init__(self, folder: Path, training: Training, seed: int, corpus: str, name: str = NAME) -> None:
         """`corpus` is the digest of the text."""
-        self._path = folder / NAME
+        self._path = folder / name
         self._now = _Drawn(corpus=corpus, seed=seed, sequence_length=training.sequence_length, sequences=0)
 
     def before(self) -> int:
@@ -77,8 +77,9 @@ class ProvidedText:
         self._training = training
         self._seed = seed
         self._trained = mailbox.trained(scratch)
-        self._place: CorpusPosition | None = None
-        self._sampler: PackedSampler | None = None
+        self._reading: tuple[CorpusPosition, PackedSampler] | None = None
+        self._keeping = Lock()
+        """The thread that draws and the one that steps both note the place."""
 
     def await_first(self, end: TrainerEnd) -> Path | None:
         """Waits for the first shard. Returns the folder of its corpus; None if the run withdraws the text.
@@ -98,7 +99,7 @@ class ProvidedText:
         return bool(self._coming())
 
     def batches(self) -> Iterator[NDArray[np.int64]]:
-        """An endless stream of [B, L+1] arrays of tokens. Needs a shard.
+        """An endless stream of [B, L+1] arrays of tokens; a portion's last one may be shorter. Needs a shard.
 
         Raises:
             DataError: no shard can be read any more, or all are too short.
@@ -153,38 +154,51 @@ class ProvidedText:
 
     def keep(self, sequences: int) -> None:
         """Notes the place for a restart. The restart skips batches that were read ahead."""
-        if self._place is not None and self._sampler is not None:
-            self._place.keep(self._sampler.drawn)
+        if (reading := self._reading) is not None:
+            place, sampler = reading
+            with self._keeping:
+                place.keep(sampler.drawn)
 
-    def _coming(self) -> Sequence[Turn]:
-        """The next shards to draw from together. All are of one epoch."""
-        offered, trained = mailbox.offered(self._scratch), self._trained
-        done = {(trained.epoch, shard) for shard in trained.done}
-        new = [turn for turn in offered.turns if turn.epoch >= trained.epoch and (turn.epoch, turn.shard) not in done]
-        return [turn for turn in new if turn.epoch == new[0].epoch][: offered.at_once]
+    def _coming(self, begun: Portion | None = None) -> Sequence[Turn]:
+        """The next shards to draw from together: of one portion, the `begun` one if it is still offered, or spares."""
+        offered = mailbox.offered(self._scratch)
+        new = [turn for turn in offered.turns if not self._trained.has_read(turn)]
+        new = [turn for turn in new if begun and turn.portion == begun] or new
+        return [turn for turn in new if (turn.epoch, turn.portion) == (new[0].epoch, new[0].portion)][: offered.at_once]
 
     def _pass(self, turns: Sequence[Turn], paths: Sequence[Path], *, is_again: bool) -> Iterator[NDArray[np.int64]]:
-        """Yields every token of these shards once. With `is_again`, stops as soon as there are new shards."""
+        """Yields a portion, or every token of other shards, once. Stops early if the node offers better text."""
         self._tell(replace(self._trained, now=tuple(turn.shard for turn in turns)))
-        training = self._training
-        seed = (self._seed + turns[0].epoch + is_again * _AGAIN) % 2**64  # another order each time
-        named = " ".join(f"{turn.epoch} {turn.shard[0]} {turn.shard[1]}" for turn in turns)
-        self._place = None if is_again else CorpusPosition(self._scratch, training, seed, named)
-        drawn = 0 if self._place is None else self._place.before()
-        self._sampler = PackedSampler(paths, training.batch_size, training.sequence_length, seed, drawn)
-        self.sentences = self.sentences or [f"in shards of the run's text: {each}" for each in self._sampler.sentences]
-        for count, batch_BL in enumerate(self._sampler.batches(), 1):
-            yield batch_BL
-            if self._sampler.epoch or (is_again and count % _LOOK_EVERY_BATCHES == 0 and self._coming()):
-                break
+        training, portion = self._training, None if is_again else turns[0].portion
+        seed = portion.epoch + 2 * _AGAIN if portion else (self._seed + turns[0].epoch + is_again * _AGAIN) % 2**64
+        sampler = PackedSampler(paths, training.batch_size, training.sequence_length, seed)
+        self.sentences = self.sentences or [f"in shards of the run's text: {each}" for each in sampler.sentences]
+        named, start, stop = " ".join(f"{one.epoch} {one.shard[0]} {one.shard[1]}" for one in turns), 0, sampler.count
+        if portion:
+            start, stop = (sampler.count * edge // portion.tokens for edge in (portion.start, portion.stop))
+            named += f" from {start}"
+        place = CorpusPosition(self._scratch, training, seed, named, _PORTION_NAME if portion else NAME)
+        sampler.drawn = 0 if is_again else max(start, place.before())
+        self._reading, batches = None if is_again else (place, sampler), sampler.batches()
+        while (left := stop - sampler.drawn) > 0:
+            yield next(batches)[: left if portion else None]
+            coming = self._coming(portion) if sampler.drawn < stop else ()
+            if coming and (is_again or coming[0].portion != portion):
+                with suppress(StateError):
+                    self.keep(sampler.drawn)
+                return
         if not is_again:
             self._drew(turns)
 
     def _drew(self, turns: Sequence[Turn]) -> None:
-        """Notes that these shards, all of one epoch, were drawn."""
-        epoch, shards = turns[0].epoch, tuple(turn.shard for turn in turns)
-        before = self._trained.done if self._trained.epoch == epoch else ()
-        self._tell(Trained(epoch=epoch, done=tuple(dict.fromkeys((*before, *shards))), now=shards))
+        """Notes that these shards, all of one portion or epoch, were drawn."""
+        epoch, shards, trained = turns[0].epoch, tuple(turn.shard for turn in turns), self._trained
+        if portion := turns[0].portion:
+            finished = (*trained.portions, *((portion, shard) for shard in shards))
+            self._tell(replace(trained, portions=finished[-_REMEMBERED:], now=shards))
+        else:
+            before = trained.done if trained.epoch == epoch else ()
+            self._tell(replace(trained, epoch=epoch, done=tuple(dict.fromkeys((*before, *shards))), now=shards))
 
     def _tell(self, trained: Trained) -> None:
         self._trained = trained

@@ -82,8 +82,9 @@ class PackedSampler:
         if not self._of_text and (opened or not others):
             text = "the text beside the conversations is left out: it" if others else "all text together"
             self.sentences.append(f"{text} has {tokens:,} tokens; a training sequence needs {sequence_length + 1:,}")
-        self._count = self._of_text + len(self._conversations.trained)
-        if not self._count:
+        self.count = self._of_text + len(self._conversations.trained)
+        """The sequences of an epoch."""
+        if not self.count:
             raise TooShortError("; ".join(self.sentences))
         self._first_cuts = max(1, min(sequence_length, tokens - self._of_text * sequence_length))
         """Number of places where an epoch's first sequence may begin."""
@@ -91,7 +92,7 @@ class PackedSampler:
     @property
     def epoch(self) -> int:
         """The epoch of the next sequence."""
-        return self.drawn // self._count
+        return self.drawn // self.count
 
     def batches(self) -> Iterator[NDArray[np.int64]]:
         """An endless stream of [B, L+1] arrays of tokens. Raises DataError if a shard changes."""
@@ -116,12 +117,12 @@ class PackedSampler:
 
     def _places(self, numbers_B: NDArray[np.int64]) -> NDArray[np.int64]:
         """[B, 2]: each sequence's place before shuffling, and its epoch's first cut. A batch may span two epochs."""
-        epochs_B, within_B = np.divmod(numbers_B, self._count)
+        epochs_B, within_B = np.divmod(numbers_B, self.count)
         places_B2 = np.empty((len(numbers_B), 2), np.int64)
         for epoch in np.unique(epochs_B):
             key = int.from_bytes(sha256(f"{self._seed} {epoch}".encode()).digest()[:8])
             is_of_it_B = epochs_B == epoch
-            places_B2[is_of_it_B, 0] = places(within_B[is_of_it_B], self._count, key)
+            places_B2[is_of_it_B, 0] = places(within_B[is_of_it_B], self.count, key)
             places_B2[is_of_it_B, 1] = key % self._first_cuts
         return places_B2
 

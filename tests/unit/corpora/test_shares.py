@@ -1,69 +1,74 @@
-"""Shards among peers: one owner each, equal shares, and few repeats when peers change in the middle of an epoch."""
+"""Text among peers: each token is read once an epoch, also by unequal peers that come and go."""
 
-from collections import Counter
+from functools import partial
+from pathlib import Path
 
+import numpy as np
 import pytest
 
-from swarm.corpora.mailbox import ShardId, Trained
-from swarm.corpora.shares import ShardAssignment, owned, owner
+from benchmarks.memory_network import run_virtual
+from swarm.chain.run import Run
+from swarm.corpora.shares import ShardQueue
 from swarm.identity.peer_id import PeerId
-from tests.long import LONG
+from swarm.storage.tokens import Claims, read_claims
+from tests.lab.epochs import SWARMS, reads
+from tests.unit.state.samples import make_chain, small_charter
 
 RUN = "a" * 64
-SHARDS: list[ShardId] = [("c" * 64, number) for number in range(4000)]
+SHARD_TOKENS = 200
+SHARDS = {("c" * 64, number): SHARD_TOKENS for number in range(100)}
 
 
-def people(first: int, last: int) -> list[PeerId]:
-    return [PeerId(f"peer-{number}") for number in range(first, last)]
+def people(first: int, last: int) -> dict[PeerId, int]:
+    return {PeerId(f"peer-{number}"): 1 + number % 10 for number in range(first, last)}
 
 
-def test_every_shard_has_one_owner_and_shares_are_equal() -> None:
-    peers = people(0, 20)
-    for epoch in range(3):
-        shares = {peer: owned(RUN, epoch, SHARDS, peers[::-1], peer) for peer in peers}
-        assert sorted(shard for share in shares.values() for shard in share) == SHARDS
-        assert all(140 <= len(share) <= 260 for share in shares.values())
-        assert all(owner(RUN, epoch, share[0], peers) == peer for peer, share in shares.items())
+@pytest.mark.parametrize("after", [people(0, 40), people(4, 44), people(0, 44), people(0, 36), people(40, 60)])
+def test_every_token_is_read_once_when_peers_change_in_the_middle(after: dict[PeerId, int]) -> None:
+    queue, reads_ST, places = ShardQueue(RUN, SHARDS), np.zeros((len(SHARDS), SHARD_TOKENS), int), {}
+    for number in range(200):
+        claims = people(0, 40) if number < 45 else after
+        for peer, left in claims.items():
+            for portion in queue.portions(peer):
+                start = places.get((peer, portion), portion.start)
+                stop = places[peer, portion] = min(portion.stop, start + left)
+                ((_, shard),) = portion.shards
+                reads_ST[shard, start:stop] += portion.epoch == 0
+                left -= stop - start
+            assert not left or number in (0, 45), "only a newcomer reads spare shards"
+        queue.deal(claims)
+    assert (reads_ST == 1).all()
 
 
-def test_another_epoch_and_another_run_deal_anew() -> None:
-    peers = people(0, 10)
-    first = set(owned(RUN, 0, SHARDS, peers, peers[0]))
-    for run_id, epoch in ((RUN, 1), ("b" * 64, 0)):
-        again = set(owned(run_id, epoch, SHARDS, peers, peers[0]))
-        assert len(first & again) < 0.2 * len(first)
+def test_real_supplies_and_samplers_leave_little_unread(tmp_path: Path) -> None:
+    reads_ST = run_virtual(reads(tmp_path, *SWARMS["3 unequal PCs"]))
+    assert reads_ST.any(axis=1).all() and (reads_ST == 0).mean() < 0.03
 
 
-def test_a_newcomer_counts_before_a_roster_names_it() -> None:
-    assert owned(RUN, 0, SHARDS, people(0, 4), PeerId("new"))
-    assert owned(RUN, 0, SHARDS[:1], (), PeerId("alone")) == SHARDS[:1]
+def test_real_records_are_followed_up_to_a_missing_one() -> None:
+    run = Run(small_charter())
+    chain, queue = make_chain(run, 3), ShardQueue(RUN, dict.fromkeys(SHARDS, 10**6))
+    records = {1: chain[0].record, 3: chain[2].record}
+    head, claims_of = (3, chain[2].digest), partial(read_claims, run.charter, records.get)
+    assert not queue.follow(head, claims_of)
+    records[2] = chain[1].record
+    assert queue.follow(head, claims_of) and all(map(queue.portions, run.charter.genesis.peers))
 
 
-@pytest.mark.parametrize(
-    ("after", "most"),
-    [
-        (people(0, 40), 0),
-        (people(2, 42), 0.02),
-        (people(4, 44), 0.03),
-        (people(0, 44), 0.02),
-        (people(0, 36), 0.002),
-    ],
-    ids=["steady", "a tenth changes", "a tenth goes and a tenth comes", "a tenth comes", "a tenth leaves"],
-)
-@LONG
-def test_little_is_trained_on_twice_when_peers_change_in_the_middle(after: list[PeerId], most: float) -> None:
-    before = people(0, 40)
-    trained = Counter[ShardId]()
-    dealers = {peer: ShardAssignment(RUN, peer) for peer in {*before, *after}}
-    done = dict.fromkeys(dealers, Trained())
-    for peer in before:
-        dealers[peer].deal(SHARDS, before, done[peer])
-        share = dealers[peer].share(0)
-        done[peer] = Trained(done=tuple(share[: len(share) // 2]))
-        trained.update(done[peer].done)
-    for peer in after:
-        dealers[peer].deal(SHARDS, after, done[peer])
-        trained.update(shard for shard in dealers[peer].share(0) if shard not in done[peer].done)
-    repeated = sum(count - 1 for count in trained.values()) / len(SHARDS)
-    missed = 1 - len(trained) / len(SHARDS)
-    assert repeated <= most and missed <= 0.002, (repeated, missed)
+@pytest.mark.parametrize("rounds", [20, 30, 40])
+def test_after_a_rollback_a_peer_agrees_with_a_newcomer(rounds: int) -> None:
+    def record(name: str, peers: int, number: int) -> Claims:
+        return Claims(people(0, peers), name.encode() * number, name.encode() * (number - 1))
+
+    old, new = ShardQueue(RUN, SHARDS), ShardQueue(RUN, SHARDS)
+    assert old.follow((30, b"a" * 30), partial(record, "a", 9))
+    for queue in (old, old, new):
+        queue.follow((rounds, b"b" * rounds), partial(record, "b", 5))
+    assert all(old.portions(peer) == new.portions(peer) != [] for peer in people(0, 5))
+
+
+def test_a_corpus_is_read_at_the_pace_of_its_share() -> None:
+    queue, peer = ShardQueue(RUN, SHARDS, share=0.25), PeerId("alone")
+    for _ in range(250):
+        queue.deal({peer: 800})
+    assert {portion.epoch for portion in queue.portions(peer)} == {2}

@@ -13,10 +13,11 @@ from swarm.corpora import mailbox
 from swarm.corpora.folder import CorpusFolder
 from swarm.corpora.giving import Giver
 from swarm.corpora.mailbox import Trained
-from swarm.corpora.shares import owned
+from swarm.corpora.shares import ShardQueue, shuffled
 from swarm.corpora.supply import PATIENCE_S, NodeView, ShardSupply
 from swarm.errors import DataError
 from swarm.identity.peer_id import PeerId
+from swarm.storage.tokens import Claims
 from swarm.sync.upload import free_upload
 from tests.unit.corpora.town import ME, Town, make_folder
 
@@ -37,7 +38,6 @@ class Home:
         town: Town,
         place: Path,
         donors: Sequence[PeerId],
-        roster: Sequence[PeerId] = (),
         *,
         room: int = 100,
         scored: str = "",
@@ -48,11 +48,13 @@ class Home:
         self.folder = place / "corpora"
         self.seen: list[events.AnyEvent] = []
         self.corpora = list(town.run.charter.data.corpora)
+        self.head = 0, b""
+        first = Claims({ME.peer_id: 40, PeerId("other"): 40}, b"first", b"")
         self.supply = ShardSupply(
             run_id=town.run.id,
             caller=town.caller(),
             giver=Giver(town.gate(), free_upload(), town.said.append),
-            node=NodeView(lambda: self.corpora, lambda: roster, lambda: donors),
+            node=NodeView(lambda: self.corpora, lambda: self.head, lambda _: first, lambda: donors),
             folder=self.folder,
             scratch=self.scratch,
             limit_bytes=room * (SHARD_BYTES + 50),
@@ -81,17 +83,22 @@ class Home:
         return [event.text for event in self.seen if isinstance(event, events.Note)]
 
 
-def test_a_peer_gets_the_shards_that_are_its_own_in_its_order(source: CorpusFolder, tmp_path: Path) -> None:
+def test_a_peer_gets_spare_shards_and_then_its_portion_as_a_whole(source: CorpusFolder, tmp_path: Path) -> None:
     async def scenario() -> None:
         town = Town(source)
-        donor = await town.add(1, source)
-        others = [PeerId("one"), PeerId("two")]
-        home = Home(town, tmp_path / "home", [donor], others)
+        home = Home(town, tmp_path / "home", [await town.add(1, source)])
+        home.corpora[0] = replace(home.corpora[0], tokens=1000 * SHARDS)
         await home.steps()
-        shards = [(source.digest, number) for number in range(SHARDS)]
-        share = [number for _, number in owned(town.run.id, 0, shards, others, ME.peer_id)]
-        assert home.offered()[: len(share)] == share and len(home.offered()) == 8
-        assert len([event for event in home.seen if isinstance(event, events.ShardReady)]) == 8
+        assert len(home.offered()) == len([event for event in home.seen if isinstance(event, events.ShardReady)]) == 8
+        queue = ShardQueue(town.run.id, dict.fromkeys(_ids(source, range(SHARDS)), 1000))
+        queue.deal({ME.peer_id: 40, PeerId("other"): 40})
+        (portion,), home.head = queue.portions(ME.peer_id), (1, b"first")
+        assert {number for _, number in portion.shards} - home.held(source)
+        while await home.supply.step() == 0:
+            assert not any(turn.portion for turn in mailbox.offered(home.scratch).turns)
+        turns = mailbox.offered(home.scratch).turns
+        assert [(turn.portion, turn.shard) for turn in turns[:4]] == [(portion, shard) for shard in portion.shards]
+        assert len(set(home.offered())) == 8
 
     run_virtual(scenario())
 
@@ -168,7 +175,7 @@ def test_shards_that_are_gone_do_not_keep_others_from_coming(source: CorpusFolde
         donor = await town.add(1, source)
         home = Home(town, tmp_path / "home", [donor])
         shards = [(source.digest, number) for number in range(SHARDS)]
-        first = [number for _, number in owned(town.run.id, 0, shards, (), ME.peer_id)][:8]
+        first = [number for _, number in shuffled(shards, f"{ME.peer_id} 0")][:8]
         for number in first:
             source.drop_shard(number)
         running = asyncio.create_task(home.supply.run())

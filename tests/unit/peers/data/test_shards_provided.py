@@ -6,12 +6,13 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from peers.data.shards.layout import ShardWriter
 from peers.data.shards.provided import ProvidedText
 from swarm.charter.manifest import Training
 from swarm.corpora import mailbox
-from swarm.corpora.mailbox import Offered, Turn
+from swarm.corpora.mailbox import Offered, Portion, Turn
 from swarm.errors import DataError, NetworkError
 from swarm.node.training.link import TrainerEnd
 
@@ -95,3 +96,16 @@ def test_a_trainer_that_waits_for_the_first_shard_ends_with_its_node(tmp_path: P
             text.await_first(TrainerEnd(end))
         mailbox.offer(tmp_path, Offered(turns=(turn(tmp_path, 1),)))
         assert text.await_first(TrainerEnd(end)) == tmp_path
+
+
+def test_a_portion_interrupts_a_spare_shard_and_ends_at_its_place_after_a_restart(tmp_path: Path) -> None:
+    portion = Portion(epoch=0, shards=(("c", 2),), tokens=100, start=25, stop=75)
+    spare, dealt = turn(tmp_path, 1, tokens=1000), replace(turn(tmp_path, 2, tokens=41 * 16), portion=portion)
+    for wanted in ([2] * 12, [2] * 8 + [1] * 4):  # half of its 40 sequences
+        mailbox.offer(tmp_path, Offered(turns=(spare,)))
+        text = ProvidedText(tmp_path, TRAINING, seed=5)
+        batches = text.batches()
+        assert drawn(batches, 2) == [1, 1]
+        mailbox.offer(tmp_path, Offered(turns=(dealt, spare)))
+        assert drawn(batches, 12) == wanted
+        text.keep(0)
