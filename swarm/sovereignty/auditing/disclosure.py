@@ -48,7 +48,7 @@ class Disclosure:
         """The first line of the audit of a ledger without faults."""
         if not entries:
             return "This ledger is empty, so it cannot tell whether text has left."
-        proof = "It lists what this peer sent, but without a witness (--witness) its owner could have rewritten it."
+        proof = "It lists what this peer sent, but without a witness its owner could have rewritten it."
         if witnessed:
             bound = "all" if witnessed == entries else f"the first {witnessed:,} of"
             proof = f"It lists what this peer sent, and witnesses prove {bound} its {entries:,} entries unchanged."

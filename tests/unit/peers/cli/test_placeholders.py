@@ -13,7 +13,6 @@ import pytest
 
 import peers
 from peers.cli import arguments
-from peers.cli.charter import new
 from peers.cli.corpus import source as labels
 from peers.data.policy_help import faults, policy_text
 from peers.running.options import sandbox_level
@@ -28,7 +27,7 @@ from tests.unit.peers.cli.test_recommended_options import COMMANDS
 ROOT = Path(peers.__file__).parents[1]
 READERS: dict[str, Callable[[str], object]] = {
     "--jurisdiction": lambda text: code_of(text, ""),
-    "--region": new._region,
+    "--region": arguments.region,
     "--licence": labels.open_licence,
     "--hours": parse_hours,
     "--sandbox": sandbox_level,
