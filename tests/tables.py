@@ -19,6 +19,7 @@ from benchmarks.scaling import report as scaling_report
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import DRIVER_BYTES, Choices
 from peers.terminal.figures import in_bytes
+from swarm.charter.manifest import DECAY_SHARE
 from tests.lab.adapter_memory import cases as adapter_cases
 from tests.lab.gpu import predicted as speeds
 from tests.lab.race.verdict import PATCHED
@@ -233,6 +234,18 @@ def home() -> Rows:
         marks = [{True: "", False: ", **missed**", None: ", not judged"}[bar.get("met", True)] for bar in bars]
         cells = (shown(field, one.get(field)) + mark for one, mark in zip(runs, marks, strict=True))
         yield title, shown(field, bars[0]["limit"]) if bars[0] else "", *(cell.removeprefix("-, ") for cell in cells)
+    yield from (f"- {_origin(name)}" for name in names)
+
+
+def decay() -> Rows:
+    found = (f"home/{path.name}" for path in RESULTS.glob("home/decay-*.json"))
+    names = sorted(found, key=lambda name: _read(name)["setup"]["peers"])
+    yield "PCs", "simulated hours", "planned tokens", "the decay begins", "and ends", "bar"
+    for run in map(_read, names):
+        setup, (bar,) = run["setup"], (bar for bar in run["bars"] if bar["name"] == "decay_day")
+        days = (shown("decay_day", run["decay_day"] / share) for share in (1, 1 - DECAY_SHARE))
+        tokens = f"{run['planned_tokens'] / 1e9:,.0f} B"
+        yield setup["peers"], f"{24 * setup['days']:.1f}", tokens, *days, _verdict(bar["met"])
     yield from (f"- {_origin(name)}" for name in names)
 
 
