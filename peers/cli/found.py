@@ -124,6 +124,7 @@ def found(
     from peers.founding.charter import write_charter
     from peers.founding.first_model import among_peers
     from peers.founding.presets import HOME_LINKS
+    from peers.founding.recipe import is_for_cpus
     from peers.machine.fit import traffic
     from peers.machine.needs import needs_of
     from swarm.governance.draft import Invitee, save_invitees
@@ -221,6 +222,8 @@ def found(
     }
     sent = traffic(needs_of(among_peers(charter)), link_mbit * 1e6)
     why = "" if config or adopt else f"; the largest that a GPU of {gpu_gb:g} GB holds (--gpu-gb)"
+    if why and is_for_cpus(options):
+        why = "; the largest that these CPUs can train in time (--tflops)"
     lines = [
         f"run {name} is in {folder}: {size_in_words(charter.model)}, {sent}{why}",
         *recipe_lines,
@@ -275,6 +278,8 @@ def _of_draft(charter: Charter, countries: dict[str, str]) -> tuple[dict[str, ob
         else "members of a region can read each other's updates; --secure masks them",
         "the server has no vote and reads no update. It needs one open port, and so does at least one member",
     ]
+    if not charter.model.config_json:
+        lines.append('members start that loop with `tapestry join INVITATION --data DIR --trainer "python SCRIPT"`')
     if privacy.epsilon:
         lines.append(
             f"differential privacy with noise multiplier {privacy.noise_multiplier:g}: epsilon {privacy.epsilon:g} "

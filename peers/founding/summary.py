@@ -72,6 +72,7 @@ def lines(charter: Charter, options: RunOptions) -> list[str]:
     model, training, corpora, tokens = charter.model, charter.training, charter.data.corpora, charter.lr_decay.tokens
     step_tokens = training.batch_size * training.sequence_length
     expiry = datetime.fromtimestamp(charter.run.expires, UTC)
+    whose = "all peers together" if training.due == "seconds" else "each peer"
     rows = [
         *_adapter_rows(model.adapter),
         ("tokens", f"{tokens:,} by all peers together", "--tokens"),
@@ -83,7 +84,7 @@ def lines(charter: Charter, options: RunOptions) -> list[str]:
         ),
         ("inner", _OPTIMIZERS[training.recipe.optimizer], "--inner-optimizer"),
         ("rate", f"{training.inner_lr:g} at its peak", "--inner-lr"),
-        ("warm-up", f"{training.recipe.warmup_steps:,} steps of all peers together", "--warmup-steps"),
+        ("warm-up", f"{training.recipe.warmup_steps:,} steps of {whose}", "--warmup-steps"),
         ("decay", f"linear, over the last {round(DECAY_SHARE * tokens):,} tokens", "--tokens"),
         *_round_rows(charter, options),
         ("end", f"the run ends after {counted(_days(charter), 'day')}, on {expiry:%Y-%m-%d}", "--days"),
@@ -232,7 +233,11 @@ def _round_rows(charter: Charter, options: RunOptions) -> list[tuple[str, str, s
         due,
         ("updates", "masked, in 16 bits; trainers wait for each round", "--secure")
         if waiting_s
-        else ("updates", f"{charter.reduce.codec}; trainers go on during rounds", "--codec"),
+        else (
+            "updates",
+            f"{charter.reduce.codec}; trainers {'wait for' if training.waits else 'go on during'} rounds",
+            "--codec",
+        ),
         ("link", f"{options.link_mbit:g} Mbit/s, busy for {link_s:,.1f} s a round", "--link-mbit"),
     ]
 
