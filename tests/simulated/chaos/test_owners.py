@@ -101,8 +101,8 @@ def test_a_fault_before_the_scaling_is_found_too(fault: Fault) -> None:
         charter = clocked(make_charter(1, ceiling_s=10.0), ROUND_S, is_guarded=True)
         sim = await home_run(3, charter=charter)
 
-        def wrong(self: GuardedSum) -> Merged:
-            merged = merge(self)
+        def wrong(self: GuardedSum, *, has_statistics: bool) -> Merged:
+            merged = merge(self, has_statistics=has_statistics)
             merged.values_n[:] *= 1000 if self._judge is context(sim, 3).aggregator.judge else 1
             return merged
 

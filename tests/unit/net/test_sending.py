@@ -118,6 +118,7 @@ def test_with_a_ledger_that_cannot_be_written_nothing_leaves() -> None:
 def test_every_frame_that_travels_has_a_kind() -> None:
     statements = {"Vote", "Join", "Promise", "Roster", "Proposal", "Announcement", "RelayKey", "Value", "Record"}
     statements |= {"Name", "MeanMade", "QualityVote", "PartsKept", "AllKept", "SelfMask", "Summary"}
+    statements |= {"Proposed", "Endorsed", "Invited", "Reply"}
     assert {kind.__name__ for kind in FRAMES} - statements == {kind.__name__ for kind in _KIND_OF}
     others = {Kind.ANNOUNCE, Kind.FIGURES, Kind.DECISION}  # to the directory, to services outside, and noted only
     assert set(_KIND_OF.values()) | others | {Kind.MODEL_FILES} == set(Kind)
