@@ -37,7 +37,7 @@ def test_a_terminal_shows_it_and_q_leaves(tmp_path: Path) -> None:
         signal.alarm(int(LIMIT_S))  # a read that never returns fails the test
         while not all(words in "\n".join(screen.display) for words in ("round 4", "3 peers", "asia", f"{4:064x}"[:12])):
             stream.feed(os.read(controller, 65_536))
-        text = "\n".join(screen.display)
+        text = " ".join(" ".join(screen.display).split())  # the folder's length decides where the title wraps
         assert "ada" in text and "confined" in text and "1 frames refused" in text and "from \\ to" in text
         assert "ε 0.50 spent at most" in text
         os.write(controller, b"q")
