@@ -167,7 +167,7 @@ def enter(
     found = scout.found()
     founding = Run(files.read(options.folder / CHARTER_NAME).charter)
     charter = asyncio.run(governed(founding, (), DiskStore(options.folder))).charter  # members may have closed the run
-    if not (charter.model.config_json or options.no_trainer or options.trainer):
+    if charter.model.named_tensors and not (options.no_trainer or options.trainer):
         raise UsageError(
             f"the run {charter.run.name} trains a model of its founder's own: ask for the script, which calls "
             "swarm.join(INVITE) (docs/loops.md)"
