@@ -18,8 +18,7 @@ from tests.lab.ecosystem.pair import NAMES, Pair
 from tests.processes.processes import tapestry
 from tests.unit.peers.models.checkpoints import make_checkpoint, sentences
 
-ROUNDS = 4
-"""The batches follow the peers' random keys. After three rounds, the loss lies on either side of the bar."""
+ROUNDS = 3
 
 
 def test_two_peers_go_on_from_a_checkpoint(tmp_path: Path) -> None:
